@@ -1,6 +1,10 @@
 //! Every planted bug of this crate is caught by a scenario.
 #![allow(clippy::unwrap_used, unreachable_pub, dead_code)]
 
+#[path = "hosts/closing.rs"]
+mod closing;
+#[path = "hosts/forked.rs"]
+mod forked;
 #[path = "hosts/import_guards.rs"]
 mod import_guards;
 #[path = "hosts/machine.rs"]
@@ -9,12 +13,13 @@ mod machine;
 use longboat_raft::plant;
 
 fn main() {
-    for (_, scenario) in import_guards::GUARDS {
+    let guards = [closing::GUARDS, import_guards::GUARDS].concat();
+    for (_, scenario) in &guards {
         scenario();
     }
     // From here on a panic is what is hoped for.
     std::panic::set_hook(Box::new(|_| {}));
-    let missed: Vec<_> = import_guards::GUARDS
+    let missed: Vec<_> = guards
         .iter()
         .filter(|(name, scenario)| {
             plant::set(Some(name));

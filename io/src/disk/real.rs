@@ -8,6 +8,7 @@
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
+use longboat_raft::plant;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -98,7 +99,7 @@ impl Disk for RealDisk {
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path.join(LOCK_FILE))?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        Ok(Box::new(RealLock { _file: file }))
+        Ok(Box::new(RealLock { file }))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -110,10 +111,22 @@ impl Disk for RealDisk {
 /// A lock that the operating system takes back when the process ends, however it ends.
 #[derive(Debug)]
 struct RealLock {
-    _file: File,
+    file: File,
 }
 
 impl DiskLock for RealLock {}
+
+impl Drop for RealLock {
+    /// Closing the file is not enough. The lock lasts until the last copy of its descriptor is closed (flock(2)), and a child
+    /// process that any thread starts has a copy from its `fork` to its `exec`.
+    fn drop(&mut self) {
+        if !plant::is("lock-left-to-a-child")
+            && let Err(error) = rustix::fs::flock(&self.file, FlockOperation::Unlock)
+        {
+            tracing::warn!(%error, "a directory stays locked until every copy of its lock file is closed");
+        }
+    }
+}
 
 #[derive(Debug)]
 struct RealFile {

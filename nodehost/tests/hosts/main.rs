@@ -1,11 +1,13 @@
 //! Whole hosts over loopback TCP and real directories.
 #![allow(clippy::unwrap_used)]
 
+mod closing;
 mod cluster;
 mod compressed;
 mod disk;
 mod faulty;
 mod files;
+mod forked;
 mod import;
 mod import_guards;
 mod journal;

@@ -5,6 +5,7 @@ use super::token;
 use super::wake::Waker;
 use crate::sync::Bell;
 use bytes::BytesMut;
+use longboat_raft::plant;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -13,7 +14,7 @@ use rustix::time::Timespec;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -124,6 +125,19 @@ impl SystemSocket {
     }
 }
 
+impl Drop for SystemSocket {
+    /// Closing the descriptor is not enough: a child process that any thread starts has a copy from its `fork` to its `exec`. For so
+    /// long the port would stay taken, the other end would hear nothing, and epoll would report events that nobody can clear.
+    fn drop(&mut self) {
+        if plant::is("socket-left-to-a-child") {
+            return;
+        }
+        // They fail where there is nothing to undo: the socket was never watched, or is not connected.
+        let _ = epoll::delete(&self.epoll, &self.socket);
+        let _ = self.socket.shutdown(Shutdown::Both);
+    }
+}
+
 impl Connection for SystemSocket {
     fn watch(&self, name: u64, events: EventFlags) -> Result<(), Errno> {
         self.tell(name, events)
@@ -188,4 +202,28 @@ fn set_options(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+
+    #[test]
+    fn a_dropped_connection_ends_and_has_no_events_though_its_descriptor_has_a_copy() {
+        let system = System::new().expect("descriptors");
+        let (near, mut far) = Socket::pair(Domain::UNIX, Type::STREAM, None).expect("descriptors");
+        far.set_nonblocking(true).expect("a socket");
+        let _copy = near.try_clone().expect("a descriptor");
+        let near = system.adopt(near);
+        near.tell(7, EventFlags::OUT).expect("watched");
+        let mut events = Vec::new();
+        system.gather(&mut events);
+        assert_eq!(std::mem::take(&mut events), [(7, EventFlags::OUT)]);
+
+        drop(near);
+        system.gather(&mut events);
+        assert_eq!(events, []);
+        assert_eq!(far.read(&mut [0]).expect("the end of the stream"), 0);
+    }
 }

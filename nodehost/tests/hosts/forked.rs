@@ -1,0 +1,40 @@
+//! A child process that is held between its `fork` and its `exec`, where it has a copy of every descriptor of this one. The only
+//! unsafe code of these tests.
+
+use std::io::{Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// A child whose parent was killed ends after so long.
+const HELD_MAX: Duration = Duration::from_secs(120);
+
+/// The child goes on, and ends, when this is dropped.
+pub(crate) struct Forked {
+    leash: UnixStream,
+    starter: Option<JoinHandle<()>>,
+}
+
+impl Forked {
+    /// Returns when the child is there.
+    pub(crate) fn new() -> Self {
+        let (mut leash, mut childs) = UnixStream::pair().unwrap();
+        childs.set_read_timeout(Some(HELD_MAX)).unwrap();
+        let mut command = Command::new("true");
+        // SAFETY: the child only sends and receives on a socket. These calls are async-signal-safe, and take neither memory nor locks.
+        unsafe { command.pre_exec(move || childs.write_all(&[1]).and_then(|()| childs.read(&mut [0]).map(drop))) };
+        let starter = std::thread::spawn(move || drop(command.status()));
+        leash.read_exact(&mut [0]).expect("the child is there");
+        Self { leash, starter: Some(starter) }
+    }
+}
+
+impl Drop for Forked {
+    fn drop(&mut self) {
+        let _ = self.leash.shutdown(Shutdown::Both);
+        let _ = self.starter.take().map(JoinHandle::join);
+    }
+}
