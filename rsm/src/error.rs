@@ -281,8 +281,8 @@ pub enum RequestError {
     /// The lease of a log pin has ended: what it held may be gone.
     #[error("the lease of the log pin has ended")]
     PinExpired,
-    /// No snapshot of this replica could be recovered, and it waits for one of the leader's. Ask another replica. A proposal
-    /// may have been applied there.
+    /// A snapshot of this replica could not be recovered, and it waits for an older one or one of the leader's. Ask another replica.
+    /// A proposal may have been applied there.
     #[error("this replica lost its state and waits for a snapshot")]
     StateLost,
     /// A snapshot request failed.

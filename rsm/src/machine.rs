@@ -266,6 +266,9 @@ pub trait DynMachine: Send {
     }
 
     /// The whole state was just recovered from the snapshot at `index`, whose last command is `last_command`.
+    ///
+    /// Invariant: from [`DynMachine::recover`] until this call the state is none that the group ever had. No lookup is shown it, and
+    /// nothing goes on from it. A recovery that fails leaves it so.
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {}
 }
 

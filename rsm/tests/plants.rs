@@ -3,16 +3,19 @@
 
 #[path = "scenarios/guards.rs"]
 mod guards;
+#[path = "scenarios/recoveries.rs"]
+mod recoveries;
 #[path = "scenarios/support.rs"]
 mod support;
 
 use longboat_raft::plant;
 
 fn main() {
-    for (_, scenario) in guards::GUARDS {
+    let guards = [guards::GUARDS, recoveries::GUARDS].concat();
+    for (_, scenario) in &guards {
         scenario();
     }
-    let missed: Vec<_> = guards::GUARDS
+    let missed: Vec<_> = guards
         .iter()
         .filter(|(name, scenario)| {
             plant::set(Some(name));

@@ -5,12 +5,14 @@
 mod guards;
 #[path = "scenarios/kinds.rs"]
 mod kinds;
+#[path = "scenarios/recoveries.rs"]
+mod recoveries;
 #[path = "scenarios/support.rs"]
 mod support;
 
 #[test]
 fn every_guard_holds() {
-    for (name, scenario) in guards::GUARDS {
+    for (name, scenario) in [guards::GUARDS, recoveries::GUARDS].concat() {
         eprintln!("the scenario for {name}");
         scenario();
     }

@@ -255,6 +255,10 @@ impl DynMachine for Watched {
         Ok(())
     }
 
+    fn recovered_at(&mut self, index: Index, last_command: Index) {
+        self.inner.recovered_at(index, last_command);
+    }
+
     fn state_hash(&self) -> Option<u64> {
         self.inner.state_hash()
     }

@@ -75,7 +75,8 @@ pub trait ConcurrentMachine: Send + 'static {
         Ok(())
     }
 
-    /// Replaces the whole state by one that [`ConcurrentMachine::save`] wrote, perhaps on another host.
+    /// Replaces the whole state by one that [`ConcurrentMachine::save`] wrote, perhaps on another host. Lookups see the view
+    /// of before until this and [`ConcurrentMachine::recover_files`] have succeeded.
     ///
     /// # Errors
     /// An error stops this replica.
@@ -212,14 +213,18 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let recovered = self.machine.0.recover(input);
-        self.publish();
+        if plant::is("view-of-half-a-recovery") {
+            self.publish();
+        }
         recovered
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
-        let recovered = self.machine.0.recover_files(files);
+        self.machine.0.recover_files(files)
+    }
+
+    fn recovered_at(&mut self, _index: Index, _last_command: Index) {
         self.publish();
-        recovered
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -43,7 +43,8 @@ pub trait DiskMachine: Send + 'static {
     /// An error stops this replica.
     fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError>;
 
-    /// A reader of the storage. Called after [`DiskMachine::open`] and after [`DiskMachine::recover`].
+    /// A reader of the storage. Called after [`DiskMachine::open`] and after a [`DiskMachine::recover`] that has succeeded. Until
+    /// then lookups use the reader of before, which must not show a state that is half replaced.
     fn reader(&self) -> Self::Reader;
 
     /// Answers a query. Many run at once, and while commands are applied.
@@ -90,6 +91,7 @@ pub trait DiskMachine: Send + 'static {
 
     /// Replaces the whole state by one that [`DiskMachine::save_part`] wrote, perhaps on another host, and makes it durable.
     /// When this is cut off, [`DiskMachine::open`] must find the state before it, or the one after it, or none at index zero.
+    /// When the snapshot turns out to be damaged, this is called again with another one before any command is applied.
     ///
     /// # Errors
     /// An error stops this replica.
@@ -153,12 +155,21 @@ struct TypedDisk<M: DiskMachine> {
     reader: Arc<ReaderCell<M>>,
     state: StorageState,
     opened: bool,
+    /// A recovery has begun and not succeeded: the storage has the state of before, the new one, or none.
+    half_recovered: bool,
 }
 
 impl<M: DiskMachine> TypedDisk<M> {
     fn new(machine: OnDisk<M>) -> Self {
         let reader = Arc::new(ReaderCell(RwLock::new(None)));
-        Self { machine, applier: Applier::new(None), reader, state: StorageState::default(), opened: false }
+        Self {
+            machine,
+            applier: Applier::new(None),
+            reader,
+            state: StorageState::default(),
+            opened: false,
+            half_recovered: false,
+        }
     }
 
     fn check_open(&self) -> Result<(), MachineError> {
@@ -215,8 +226,14 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         self.check_open()?;
+        if !plant::is("half-recovered-storage-trusted") {
+            self.state = StorageState::default();
+            self.half_recovered = true;
+        }
         let recovered = self.machine.0.recover(input);
-        self.publish_reader();
+        if plant::is("reader-of-half-a-recovery") {
+            self.publish_reader();
+        }
         recovered
     }
 
@@ -255,7 +272,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
         self.check_open()?;
         let applied = self.state.applied;
-        if applied < last_command && !plant::is("metadata-snapshot-trusted") {
+        if self.half_recovered || (applied < last_command && !plant::is("metadata-snapshot-trusted")) {
             return Err(MachineError::Behind { applied, needed: last_command });
         }
         self.state.applied = applied.max(index);
@@ -264,6 +281,8 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn recovered_at(&mut self, index: Index, last_command: Index) {
         self.state = StorageState { applied: index, last_command, durable: index };
+        self.half_recovered = false;
+        self.publish_reader();
     }
 }
 

@@ -7,7 +7,7 @@ use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
-use longboat_raft::{Index, Run};
+use longboat_raft::{Index, Run, plant};
 use std::io;
 
 /// A replicated state machine in memory, with exclusive access: one call at a time.
@@ -128,12 +128,14 @@ impl<S: StateMachine> Applies for S {
 pub struct Typed<S: StateMachine> {
     machine: S,
     applier: Applier<S::Output>,
+    /// A recovery has begun and not succeeded. A read that waited for it has its turn before the replica hears of the failure.
+    half_recovered: bool,
 }
 
 impl<S: StateMachine> Typed<S> {
     /// Wraps `machine`.
     pub fn new(machine: S) -> Self {
-        Self { machine, applier: Applier::new(<S as StateMachine>::session_results()) }
+        Self { machine, applier: Applier::new(<S as StateMachine>::session_results()), half_recovered: false }
     }
 }
 
@@ -145,6 +147,9 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {
+        if self.half_recovered && !plant::is("lookup-in-half-a-recovery") {
+            return reads.fail(&RequestError::StateLost);
+        }
         Reads::<S>::answer(reads, |query| {
             self.machine.lookup(query).map_err(|e| RequestError::LookupFailed(e.to_string()))
         });
@@ -167,11 +172,16 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        self.half_recovered = true;
         self.machine.recover(input)
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         self.machine.recover_files(files)
+    }
+
+    fn recovered_at(&mut self, _index: Index, _last_command: Index) {
+        self.half_recovered = false;
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -366,6 +366,7 @@ proptest! {
                     single = Typed::new(List::default());
                     single.restore_sessions(&whole.sessions()).unwrap();
                     single.recover(&mut &state[..]).unwrap();
+                    single.recovered_at(Index(next - 1), Index::ZERO);
                 }
             }
             prop_assert_eq!(applied(&whole), model.list.clone(), "a command was applied twice or not at all");

@@ -355,10 +355,7 @@ fn a_full_disk_takes_small_snapshots_and_no_large_ones() {
 fn damaged(dir: &TempDir) {
     let machine = shared(List((0..100).collect()));
     save(&store(dir), &machine, 3, Content::Full);
-    let mut bytes = std::fs::read(snapshot_file(dir, 3)).unwrap();
-    let at = bytes.len() - 200;
-    bytes[at] ^= 1;
-    std::fs::write(snapshot_file(dir, 3), bytes).unwrap();
+    damage_last_block(dir, 3);
 }
 
 fn a_damaged_block_is_not_recovered() {

@@ -1,4 +1,4 @@
-//! Small state machines of each kind, and a log to feed them.
+//! Small state machines of each kind, and a log to feed them. Each lets go of its state before it reads a snapshot's.
 
 use bytes::{BufMut, BytesMut};
 use longboat_io::{Job, JobState, RealDisk};
@@ -61,6 +61,7 @@ impl StateMachine for List {
     }
 
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        self.0.clear();
         self.0 = read_list(input)?;
         Ok(())
     }
@@ -101,6 +102,7 @@ impl ConcurrentMachine for Versions {
     }
 
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        self.list = Arc::default();
         self.list = Arc::new(read_list(input)?);
         Ok(())
     }
@@ -186,8 +188,11 @@ impl DiskMachine for Shelf {
     }
 
     fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        // Should this fail, it is left with empty storage, and readers of before with what they had.
+        let before = std::mem::take(&mut self.disk);
         let mut all = read_list(input)?;
         let applied = all.remove(0);
+        self.disk = before;
         let mut disk = self.disk.lock();
         disk.seen = (all, applied);
         disk.durable = disk.seen.clone();
@@ -324,6 +329,13 @@ pub fn recover_from(
 
 pub fn snapshot_file(dir: &TempDir, index: u64) -> PathBuf {
     dir.path().join(format!("snapshots/{GROUP}/{REPLICA}/snapshot-{index}/snapshot.bin"))
+}
+
+pub fn damage_last_block(dir: &TempDir, index: u64) {
+    let mut bytes = std::fs::read(snapshot_file(dir, index)).unwrap();
+    let at = bytes.len() - 200;
+    bytes[at] ^= 1;
+    std::fs::write(snapshot_file(dir, index), bytes).unwrap();
 }
 
 /// Opens an on-disk machine on `disk`.
