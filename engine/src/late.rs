@@ -75,14 +75,16 @@ impl StepWorker {
     pub(crate) fn after_durable(&mut self, at: SlotRef, after: AfterDurable) {
         if let AfterDurable::Stopped(state) = after {
             // Its storage may still be in use: until it is not, nobody may open it again.
-            match self.host.group(state.group) {
-                Some(shared) if shared.kind == MachineKind::OnDisk && !shared.machine_gone.load(Ordering::SeqCst) => {
+            let in_use = |s: &Arc<GroupShared>| s.kind == MachineKind::OnDisk && !s.machine_gone.load(Ordering::SeqCst);
+            // Filtered, not guarded: a handle that lived through `stopped` would be the last, and free the state machine on this thread.
+            match self.host.group(state.group).filter(in_use) {
+                Some(shared) => {
                     self.host.unloading.lock().insert(state.group, GroupState::clone(&state));
                     self.reseal_stopped(&shared);
                     self.closing.insert(state.group, (shared, state));
                     return;
                 }
-                _ => return self.stopped(state),
+                None => return self.stopped(state),
             }
         }
         if let AfterDurable::Quarantined { group, term, vote } = after {
