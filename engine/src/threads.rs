@@ -68,6 +68,9 @@ pub enum CloseError {
     /// A thread did not end in time; it is left behind.
     #[error("thread {0} did not stop in time")]
     Hung(String),
+    /// A call of the host on another thread, one that starts replicas above all, did not return in time.
+    #[error("a call of the host did not return in time, and holds its directory until it does")]
+    InUse,
     /// A call of a state machine did not return in time; its thread is left behind.
     #[error("the state machine of group {group} (replica {replica}) did not return in time")]
     Machine {

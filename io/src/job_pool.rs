@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rayon::ThreadPool;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Bytes of work per step on the real pool: large enough to amortise a task switch, small enough to stop soon.
@@ -40,6 +40,8 @@ struct Inner {
     running: AtomicUsize,
     /// Steps in a row that found their job waiting.
     waiting: AtomicUsize,
+    /// No step begins any more.
+    closed: AtomicBool,
 }
 
 impl RayonSpawner {
@@ -51,8 +53,8 @@ impl RayonSpawner {
         let (name, threads) = (name.to_owned(), threads.max(1));
         let pool = pool(&name, threads)?;
         let line = Line::new(threads, SPARES_MAX);
-        let (spares, running, waiting) = Default::default();
-        Ok(Self(Arc::new(Inner { name, pool, spares, line, running, waiting })))
+        let (spares, running, waiting, closed) = Default::default();
+        Ok(Self(Arc::new(Inner { name, pool, spares, line, running, waiting, closed })))
     }
 
     /// Jobs that were spawned and are not done.
@@ -60,9 +62,19 @@ impl RayonSpawner {
         self.0.running.load(Ordering::Acquire)
     }
 
+    /// What the names of its threads begin with.
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
     /// Lets go of the jobs that wait for a step, which tell their owners so: their host has closed, and what holds all threads may
-    /// never return.
-    pub fn drop_waiting(&self) {
+    /// never return. Those that are in a step go when it has ended.
+    pub fn close(&self) {
+        self.0.closed.store(true, Ordering::SeqCst);
+        self.drop_waiting();
+    }
+
+    fn drop_waiting(&self) {
         for job in self.0.line.take_waiting() {
             let_go(job);
             self.0.running.fetch_sub(1, Ordering::AcqRel);
@@ -71,6 +83,9 @@ impl RayonSpawner {
 
     /// One step of the job that has waited longest, if there is room.
     fn turn(self) {
+        if self.0.closed.load(Ordering::SeqCst) {
+            return self.drop_waiting();
+        }
         let begun = self.0.line.begin(|job| job.progress().map(id_of));
         let Some((mut job, id)) = begun else { return };
         // Its place in memory is the step's id: no other job's may be there before the step has ended.
@@ -324,6 +339,28 @@ mod tests {
         assert_eq!(spawner.replace(&held[0]), Replaced::Ended);
     }
 
+    /// Never done; each step waits at the gate.
+    struct Endless(Hangs);
+
+    impl Job for Endless {
+        fn step(&mut self, budget: usize) -> JobState {
+            self.0.step(budget);
+            JobState::Blocked
+        }
+    }
+
+    #[test]
+    fn a_job_that_is_in_a_step_when_its_pool_closes_goes_after_that_step() {
+        let spawner = RayonSpawner::new("test", 1).expect("a thread");
+        let (progress, gate) = (Arc::<Progress>::default(), Arc::<(StdMutex<bool>, Condvar)>::default());
+        spawner.spawn(Box::new(Endless(Hangs(Arc::clone(&progress), Arc::clone(&gate)))));
+        assert!(wait(|| progress.place().is_some()));
+        spawner.close();
+        *gate.0.lock().expect("nobody panics with it") = true;
+        gate.1.notify_all();
+        assert!(wait(|| spawner.running() == 0));
+    }
+
     #[test]
     fn jobs_behind_what_hangs_can_be_let_go_of() {
         let spawner = RayonSpawner::new("test", 1).expect("a thread");
@@ -332,7 +369,7 @@ mod tests {
         assert!(wait(|| progress.place().is_some()));
         let dropped = Arc::new(AtomicUsize::new(0));
         spawner.spawn(Box::new(Panics(Arc::clone(&dropped))));
-        spawner.drop_waiting();
+        spawner.close();
         assert_eq!((dropped.load(Ordering::SeqCst), spawner.running()), (1, 1));
         *gate.0.lock().expect("nobody panics with it") = true;
         gate.1.notify_all();

@@ -1,6 +1,7 @@
 //! `NodeHost`: one per process, owner of all groups on this host.
 
-use crate::after;
+mod close;
+
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use crate::events::Listeners;
 use crate::group::Group;
@@ -25,7 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Why a host was not opened.
 #[derive(Debug, thiserror::Error)]
@@ -139,8 +140,6 @@ pub struct NodeHost {
 const SNAPSHOT_THREADS: usize = 4;
 /// Threads that settle the journal and read what is not in memory. They mostly wait for the disk.
 const HOUSEKEEPING_THREADS: usize = 2;
-/// How long dropping the last handle waits for work under way.
-const DROP_DEADLINE: Duration = Duration::from_secs(5);
 
 impl NodeHost {
     /// Opens the data directory, or makes it, and starts the host's threads. Replicas are started one by one or with
@@ -466,10 +465,13 @@ impl NodeHost {
     }
 
     /// Closes the host: refuses new requests, lets those under way end until `deadline`, ends the rest, seals the log,
-    /// joins every thread. Returns at once when another call is at it already.
+    /// joins every thread. Only the first call does so, and only its result counts: any other returns `Ok` at once.
+    ///
+    /// When it has closed in order, its directory and its address can be opened again at once. Otherwise whatever the error names
+    /// may hold the directory until it ends.
     ///
     /// # Errors
-    /// When the log could not be sealed or a thread did not end in time. The host is closed all the same.
+    /// When the log could not be sealed or a thread, or a call of another thread, did not end in time. The host is closed all the same.
     pub fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         self.inner.close(deadline)
     }
@@ -515,81 +517,6 @@ impl std::fmt::Debug for NodeHost {
 impl Inner {
     fn starter(&self) -> Option<Arc<Starter>> {
         self.starter.lock().clone()
-    }
-
-    fn close(&self, deadline: Duration) -> Result<(), CloseError> {
-        let deadline = after(deadline);
-        let Some(threads) = self.threads.lock().take() else { return Ok(()) };
-        self.shared.closing.store(true, Ordering::SeqCst);
-        while !self.drained() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        if let Some(starter) = self.starter.lock().take() {
-            let groups: Vec<_> = self.shared.groups.read().keys().copied().collect();
-            for group in groups {
-                starter.stop(group);
-            }
-        }
-        // Threads are given a moment of their own beyond the requests' deadline.
-        let deadline = deadline.max(Instant::now()) + Duration::from_secs(1);
-        let closed = threads.close(deadline);
-        // Jobs hold the log store, and so the directory's lock. They end at their next step.
-        while self.has_jobs() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        let closed = closed.and_then(|()| self.jobs_ended());
-        // Those that wait for a thread would hold the store for as long as one hangs there.
-        self.pools.iter().for_each(RayonSpawner::drop_waiting);
-        self.shared.let_go();
-        self.shared.forget_commands();
-        self.shared.events.close();
-        if let Some(listener) = self.listener.lock().take() {
-            join_listener(listener, deadline);
-        }
-        closed
-    }
-
-    fn has_jobs(&self) -> bool {
-        self.pools.iter().any(|pool| pool.running() > 0)
-    }
-
-    /// A job that still runs, though it was told to stop, hangs in the state machine of whoever waits for it.
-    fn jobs_ended(&self) -> Result<(), CloseError> {
-        if !self.has_jobs() {
-            return Ok(());
-        }
-        let in_use = self.shared.apply.iter().find_map(|inbox| inbox.in_use().into_iter().next());
-        in_use.map_or(Ok(()), |(group, replica)| Err(CloseError::Machine { group, replica }))
-    }
-
-    /// Nothing waits and nothing is under way.
-    fn drained(&self) -> bool {
-        self.shared.has_failed.load(Ordering::SeqCst)
-            || self.shared.groups.read().values().all(|g| {
-                let queued = g.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
-                let queued = queued || g.rare_waiting.load(Ordering::SeqCst) > 0;
-                // Looked at last: workers count what they take before they take it.
-                !queued && g.published.under_way.load(Ordering::SeqCst) == 0
-            })
-    }
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        if let Err(error) = self.close(DROP_DEADLINE) {
-            tracing::error!(%error, "host did not close in order");
-        }
-    }
-}
-
-/// A listener that hangs, or that closes the host itself, is left behind.
-fn join_listener(listener: JoinHandle<()>, deadline: Instant) {
-    let own = listener.thread().id() == std::thread::current().id();
-    while !own && !listener.is_finished() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    if !own && listener.is_finished() && listener.join().is_err() {
-        tracing::error!("the thread of event listeners panicked");
     }
 }
 

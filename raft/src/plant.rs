@@ -343,6 +343,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("directory-taken-while-in-use", "a data directory is opened although a host has it"),
     ("lock-left-to-a-child", "a closed host's directory stays locked while a child process is being started"),
     ("socket-left-to-a-child", "a closed host's port stays taken while a child process is being started"),
+    ("closed-beside-a-job", "a host says that it has closed in order while a job of its own still runs"),
     ("damaged-import-left-out", "one damaged export of several is left out, and the others are imported"),
     ("abort-not-seen", "a save goes on although it was aborted"),
     ("rolled-back-host-is-believed", "a host that starts anew is not asked whether it has all that it had"),

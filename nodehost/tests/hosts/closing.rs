@@ -3,13 +3,16 @@
 
 use crate::forked::Forked;
 use longboat::*;
+use std::io::{Read, Write};
 use std::net::SocketAddr;
+use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use tempfile::TempDir;
 
 pub(crate) const GUARDS: &[(&str, fn())] = &[
     ("lock-left-to-a-child", a_host_is_opened_again_while_a_child_process_is_being_started),
     ("socket-left-to-a-child", a_host_is_opened_again_while_a_child_process_is_being_started),
+    ("closed-beside-a-job", a_host_does_not_close_in_order_while_a_job_hangs),
 ];
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -49,4 +52,63 @@ fn a_host_is_opened_again_while_a_child_process_is_being_started() {
         assert!(matches!(second, Err(OpenError::Log(StoreError::Locked(_)))), "the new lock holds: {second:?}");
     }
     host.close(PATIENCE).unwrap();
+}
+
+/// A state machine that hangs when it is dropped by the snapshot pool, until whoever is told of that drops the sender that it is given.
+struct Lingers(Sender<Sender<()>>);
+
+impl Drop for Lingers {
+    fn drop(&mut self) {
+        let (release, released) = channel();
+        if std::thread::current().name().is_some_and(|name| name.contains("snap")) && self.0.send(release).is_ok() {
+            let _ = released.recv();
+        }
+    }
+}
+
+impl StateMachine for Lingers {
+    type Command = u64;
+    type Output = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: Index, _: u64) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+}
+
+fn a_host_does_not_close_in_order_while_a_job_hangs() {
+    // On a slow machine another thread may be late as well, and is named first.
+    let another_is_late = |closed: &_| matches!(closed, Err(CloseError::Hung(name)) if name != "lb1-snap");
+    let closed =
+        [0, 2, 10, 60].into_iter().map(Duration::from_secs).map(close_beside_a_job).find(|c| !another_is_late(c));
+    assert!(matches!(closed, Some(Err(CloseError::Hung(_)))), "{closed:?}");
+}
+
+fn close_beside_a_job(deadline: Duration) -> Result<(), CloseError> {
+    let dir = TempDir::new().unwrap();
+    let host = NodeHost::open(config(&dir)).unwrap();
+    // A stopped replica is dropped by a job, unless another thread happens to have the last handle on it.
+    let hanging = (1..=100).map(GroupId).find_map(|group| {
+        let (tell, told) = channel();
+        let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
+        let settings = GroupConfig { group, replica: ReplicaId(1), ..GroupConfig::default() };
+        drop(host.start_replica(members, settings, || Lingers(tell)).unwrap());
+        host.stop_replica(group).unwrap();
+        told.recv_timeout(PATIENCE).ok()
+    });
+    assert!(hanging.is_some(), "no state machine was dropped by a job");
+    host.close(deadline)
 }

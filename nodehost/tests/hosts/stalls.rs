@@ -106,21 +106,37 @@ fn a_concurrent_state_machine_that_hangs_anywhere_holds_up_no_other_group() {
 #[test]
 fn a_state_machine_on_disk_that_hangs_anywhere_holds_up_no_other_group() {
     let hall = Hall::<OnDisk<Stored>>::open(Threads::Compact);
+    let (counts, started) = while_storage_is_opened(&hall, || hall.add_one(1..=GROUPS));
+    assert!(counts.into_iter().all(|count| count == 1));
+    started.expect("starts");
+    assert_eq!(hall.add_one(std::iter::once(OPENED)), [1]);
+    hall.close();
+    hangs_anywhere_and_holds_up_no_other_group::<OnDisk<Stored>>(Threads::Compact);
+}
+
+/// Does something while another thread hangs in the start of a replica; what came of either.
+fn while_storage_is_opened<T>(hall: &Hall<OnDisk<Stored>>, work: impl FnOnce() -> T) -> (T, Result<(), StartError>) {
     hall.trap(OPENED).hangs(At::Open);
     std::thread::scope(|scope| {
         let starting = scope.spawn(|| {
             let start = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
             let machine = || OnDisk::<Stored>::with(hall.trap(OPENED));
-            hall.host.start_replica(start, Hall::<OnDisk<Stored>>::config(OPENED), machine)
+            hall.host.start_replica(start, Hall::<OnDisk<Stored>>::config(OPENED), machine).map(drop)
         });
         hall.trap(OPENED).caught();
-        assert!(hall.add_one(1..=GROUPS).into_iter().all(|count| count == 1));
+        let done = work();
         hall.trap(OPENED).hangs(At::Nowhere);
-        starting.join().expect("no panic").expect("starts");
-    });
-    assert_eq!(hall.add_one(std::iter::once(OPENED)), [1]);
-    hall.close();
-    hangs_anywhere_and_holds_up_no_other_group::<OnDisk<Stored>>(Threads::Compact);
+        (done, starting.join().expect("no panic"))
+    })
+}
+
+#[test]
+fn a_host_does_not_close_in_order_while_a_start_holds_its_directory() {
+    let hall = Hall::<OnDisk<Stored>>::open(Threads::Compact);
+    let (closed, started) = while_storage_is_opened(&hall, || hall.host.close(Duration::from_secs(1)));
+    // On a slow machine a thread may be late as well, and is named first.
+    assert!(matches!(closed, Err(CloseError::InUse | CloseError::Hung(_))), "{closed:?}");
+    assert!(matches!(started, Err(StartError::Closed(_))), "{started:?}");
 }
 
 #[test]

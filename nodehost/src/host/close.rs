@@ -1,0 +1,111 @@
+//! Closing a host: first its requests end, then its threads, its jobs, and calls of other threads.
+//!
+//! Invariant: when it has closed in order none of these holds the log store, and so the directory's lock.
+
+use super::Inner;
+use crate::after;
+use longboat_engine::{CloseError, Starter};
+use longboat_io::RayonSpawner;
+use longboat_raft::plant;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// How long dropping the last handle waits for work under way.
+const DROP_DEADLINE: Duration = Duration::from_secs(5);
+/// How long threads have beyond the deadline of a closing host's requests, and the last steps of jobs beyond that.
+const GRACE: Duration = Duration::from_secs(1);
+
+impl Inner {
+    pub(super) fn close(&self, deadline: Duration) -> Result<(), CloseError> {
+        let deadline = after(deadline);
+        let Some(threads) = self.threads.lock().take() else { return Ok(()) };
+        self.shared.closing.store(true, Ordering::SeqCst);
+        wait_until(deadline, || self.drained());
+        let starter = self.starter.lock().take();
+        if let Some(starter) = &starter {
+            let groups: Vec<_> = self.shared.groups.read().keys().copied().collect();
+            for group in groups {
+                starter.stop(group);
+            }
+        }
+        let deadline = deadline.max(Instant::now()) + GRACE;
+        let closed = threads.close(deadline);
+        // Jobs hold the log store, and so the directory's lock. They end at their next step.
+        wait_until(deadline, || !self.has_jobs());
+        let closed = closed.and_then(|()| self.machines_returned());
+        let closed = closed.and(self.drop_jobs());
+        let closed = closed.and(starter.map_or(Ok(()), |starter| drop_last(starter, deadline)));
+        self.shared.let_go();
+        self.shared.forget_commands();
+        self.shared.events.close();
+        if let Some(listener) = self.listener.lock().take() {
+            join_listener(listener, deadline);
+        }
+        closed
+    }
+
+    fn has_jobs(&self) -> bool {
+        self.pools.iter().any(|pool| pool.running() > 0)
+    }
+
+    /// A job that still runs, though it was told to stop, hangs in the state machine of whoever waits for it.
+    fn machines_returned(&self) -> Result<(), CloseError> {
+        if !self.has_jobs() {
+            return Ok(());
+        }
+        let in_use = self.shared.apply.iter().find_map(|inbox| inbox.in_use().into_iter().next());
+        in_use.map_or(Ok(()), |(group, replica)| Err(CloseError::Machine { group, replica }))
+    }
+
+    /// Drops the jobs that are left, each when it waits for its next step: behind one that hangs they would hold the store for ever. A
+    /// step that does not end may hold it, too, so that is an error.
+    fn drop_jobs(&self) -> Result<(), CloseError> {
+        self.pools.iter().for_each(RayonSpawner::close);
+        wait_until(after(GRACE), || !self.has_jobs());
+        let busy = self.pools.iter().find(|pool| pool.running() > 0 && !plant::is("closed-beside-a-job"));
+        busy.map_or(Ok(()), |pool| Err(CloseError::Hung(pool.name().to_owned())))
+    }
+
+    /// Nothing waits and nothing is under way.
+    fn drained(&self) -> bool {
+        self.shared.has_failed.load(Ordering::SeqCst)
+            || self.shared.groups.read().values().all(|g| {
+                let queued = g.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
+                let queued = queued || g.rare_waiting.load(Ordering::SeqCst) > 0;
+                // Looked at last: workers count what they take before they take it.
+                !queued && g.published.under_way.load(Ordering::SeqCst) == 0
+            })
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if let Err(error) = self.close(DROP_DEADLINE) {
+            tracing::error!(%error, "host did not close in order");
+        }
+    }
+}
+
+/// Calls of other threads hold the starter, and with it the store. They end first, so that the directory is free when this returns.
+fn drop_last(starter: Arc<Starter>, deadline: Instant) -> Result<(), CloseError> {
+    let is_last = || Arc::strong_count(&starter) == 1;
+    wait_until(deadline, is_last);
+    if is_last() { Ok(()) } else { Err(CloseError::InUse) }
+}
+
+fn wait_until(deadline: Instant, is_so: impl Fn() -> bool) {
+    while !is_so() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// A listener that hangs, or that closes the host itself, is left behind.
+fn join_listener(listener: JoinHandle<()>, deadline: Instant) {
+    let own = listener.thread().id() == std::thread::current().id();
+    wait_until(deadline, || own || listener.is_finished());
+    if !own && listener.is_finished() && listener.join().is_err() {
+        tracing::error!("the thread of event listeners panicked");
+    }
+}
