@@ -9,6 +9,7 @@ pub mod heap;
 pub mod job;
 mod job_pool;
 mod line;
+mod plants;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod sync;
@@ -20,4 +21,5 @@ pub use disk::{
 };
 pub use job::{Job, JobState, Progress, Replaced, Spawner};
 pub use job_pool::{RayonSpawner, SPARES_MAX, STEP_BYTES};
+pub use plants::PLANTS;
 pub use throttle::Throttle;

@@ -21,6 +21,7 @@ pub mod fuzzing;
 mod identity;
 mod index;
 mod kv;
+mod plants;
 mod reader;
 mod recover;
 mod rot;
@@ -36,6 +37,7 @@ pub use config::RocksEnv;
 pub use config::{
     JOURNAL_BYTES_MAX_DEFAULT, KeyValue, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SharedLogConfig,
 };
+pub use plants::PLANTS;
 pub use store::SharedLog;
 
 use longboat_raft::{

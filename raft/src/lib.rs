@@ -9,6 +9,7 @@ pub mod ids;
 pub mod membership;
 pub mod message;
 pub mod plant;
+mod plants;
 pub mod quorum;
 pub mod run;
 pub mod session;
@@ -54,6 +55,8 @@ pub use output::{
     RefusedWhy, TransferOutcome, TransferRefused, Unread,
 };
 pub use payload::PayloadCodec;
+pub use plants::PLANTS;
 pub use progress::{Progress, ProgressState};
+pub use rng::Rng;
 pub use run::{EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};
 pub use session::SessionCall;

@@ -8,6 +8,7 @@ pub mod error;
 pub mod files;
 pub mod machine;
 pub mod packed;
+mod plants;
 pub mod reads;
 pub mod retry;
 pub mod session;
@@ -22,5 +23,6 @@ pub use machine::{
     Commands, Concurrent, ConcurrentMachine, DiskMachine, DynMachine, Lookups, Machine, MachineError, MachineKind,
     OnDisk, SavePart, SaveView, StateMachine, StopSignal, StorageState, Typed, WitnessMachine,
 };
+pub use plants::PLANTS;
 pub use reads::{AnyReads, IndexReads, Reads, panic_text};
 pub use session::{SessionAnswer, SessionTable};

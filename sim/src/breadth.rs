@@ -9,8 +9,8 @@
 
 use crate::network::Streams;
 use crate::operator::Operation;
-use crate::rng::Rng;
 use crate::swarm::{FaultKind, Swarm, members};
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, HostId};
 
 const MILLI: u64 = 1_000_000;

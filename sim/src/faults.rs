@@ -1,10 +1,10 @@
 //! Which faults are made, when, and how they end.
 
 use crate::planned::Failure;
-use crate::rng::Rng;
 use crate::swarm::{FaultKind, Swarm};
 use crate::world::World;
 use longboat_io::sim::SimOp;
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, HostId, Time, sometimes};
 use std::sync::Arc;
 

@@ -17,7 +17,6 @@ use crate::network::{Network, ShippedTransport};
 use crate::oracle::Oracle;
 use crate::placed::Placed;
 use crate::recorder::Recorder;
-use crate::rng::Rng;
 use crate::strikes::Strikes;
 use crate::swarm::Swarm;
 use longboat_engine::shared::HostShared;
@@ -28,6 +27,7 @@ use longboat_engine::{
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{LogError, OpenError, Opened, SharedLog};
+use longboat_raft::Rng;
 use longboat_raft::{Core, GroupId, HostId, ReplicaId, StoreId, Time, sometimes};
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{DynMachine, WitnessMachine};

@@ -13,7 +13,6 @@
 //! Must not know: how an import is made.
 
 use crate::placed::Placed;
-use crate::rng::Rng;
 use crate::swarm::Swarm;
 use crate::world::World;
 use longboat::driven::import_into;
@@ -22,6 +21,7 @@ use longboat_engine::SnapshotOptions;
 use longboat_engine::SnapshotOutcome;
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{GroupState, SharedLog};
+use longboat_raft::Rng;
 use longboat_raft::{ConfigChange, GroupEpoch, GroupId, HostId, Index, LogPos, Promotion, ReplicaId, sometimes};
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{Pending, RequestError};

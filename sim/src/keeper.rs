@@ -8,13 +8,13 @@ use crate::cabinet;
 use crate::client::{Asked, Clients};
 use crate::machine::Ledger;
 use crate::oracle::Oracle;
-use crate::rng::Rng;
 use crate::world::World;
 use longboat_engine::{
     Compacted, EntryLimits, GroupShared, LogEntries, LogPin, LogRequest, Rare, SnapshotOptions, SnapshotOutcome,
     Verdict,
 };
 use longboat_io::{Clock, SharedDisk};
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, HostId, Index, Time};
 use longboat_rsm::snapshot::{SnapshotError, open_export};
 use longboat_rsm::{DynMachine, MachineKind, Pending, RequestError, StopSignal, Typed};

@@ -16,11 +16,11 @@
 use crate::client::Asked;
 use crate::operator::Operations;
 use crate::placed::Placed;
-use crate::rng::Rng;
 use crate::swarm::{FaultKind, Swarm};
 use crate::world::World;
 use longboat_engine::{PeerFile, PeerStores, Rare, Replacement, STORE_NOT_KNOWN};
 use longboat_logdb::GroupState;
+use longboat_raft::Rng;
 use longboat_raft::{ConfigChange, GroupId, HostId, Index, Member, Membership, ReplicaId, StoreId, Time, sometimes};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -129,7 +129,7 @@ fn plant_bug(name: &str) -> Result<(), String> {
 
 #[cfg(feature = "plant")]
 fn check_name(name: &str) -> Result<(), String> {
-    let is_known = plant::ALL.iter().any(|(known, _)| *known == name);
+    let is_known = longboat_sim::plants::all().iter().any(|(known, _)| *known == name);
     if is_known { Ok(()) } else { Err(format!("no planted bug is called {name}: see --list-bugs")) }
 }
 
@@ -154,7 +154,7 @@ fn main() -> ExitCode {
         None => {}
     }
     if arguments.list_bugs {
-        for (name, what) in plant::ALL {
+        for (name, what) in longboat_sim::plants::all() {
             println!("{name:<34} {what}");
         }
         return ExitCode::SUCCESS;

@@ -16,10 +16,10 @@ pub mod table;
 use crate::network::Streams;
 use crate::operator::Operations;
 use crate::planned::Failure;
-use crate::rng::Rng;
 use crate::swarm::Swarm;
 use crate::{Trace, World};
 use expect::Expected;
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, HostId, Time};
 use scene::Scene;
 

@@ -77,7 +77,10 @@ impl Tests {
 
 /// The bugs of these names, in the order of the registry; all if no name is given.
 fn named(only: &[String]) -> impl Iterator<Item = &'static str> + '_ {
-    plant::ALL.iter().map(|(name, _)| *name).filter(move |name| only.is_empty() || only.iter().any(|only| only == name))
+    crate::plants::all()
+        .into_iter()
+        .map(|(name, _)| name)
+        .filter(move |name| only.is_empty() || only.iter().any(|only| only == name))
 }
 
 /// Plants these bugs in turn, or every one if none is named, and looks for each in whole worlds alone, from seed 0 on. `told` is given each
@@ -107,7 +110,7 @@ pub fn all(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> Vec
             plant::set(Some(name));
             by_models(&mut row);
             by_scenarios(&mut row);
-            if plant::IN_WORLDS.contains(&name) {
+            if crate::plants::IN_WORLDS.contains(&name) {
                 by_worlds(&mut row, begun, budget);
             }
             plant::set(None);
@@ -115,7 +118,7 @@ pub fn all(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> Vec
             if row.by.is_none() && tests.get_or_insert_with(Tests::run).caught.contains(name) {
                 row.by = Some("the tests of its crate".to_owned());
             }
-            if row.by.is_none() && !plant::IN_WORLDS.contains(&name) {
+            if row.by.is_none() && !crate::plants::IN_WORLDS.contains(&name) {
                 let begun = Instant::now();
                 plant::set(Some(name));
                 by_worlds(&mut row, begun, budget);

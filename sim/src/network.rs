@@ -12,9 +12,9 @@
 
 use crate::clock::SimClock;
 use crate::oracle::Oracle;
-use crate::rng::Rng;
 use bytes::{Bytes, BytesMut};
 use longboat_io::Clock;
+use longboat_raft::Rng;
 use longboat_raft::{Body, HostId, StoreId, Time, sometimes};
 use longboat_transport::{FrameSink, Lane, Sent, Transport, TransportStats, wire};
 use parking_lot::Mutex;

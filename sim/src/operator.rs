@@ -8,9 +8,9 @@
 use crate::client::{Asked, Ended};
 use crate::host::SimHost;
 use crate::placed::Placed;
-use crate::rng::Rng;
 use crate::world::World;
 use longboat_engine::{GroupShared, Rare, Replacement};
+use longboat_raft::Rng;
 use longboat_raft::{
     Change, ConfigChange, Core, GroupId, HostId, Member, Membership, Promotion, ReplicaId, Role, StoreId, Time,
     Transition,

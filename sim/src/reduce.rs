@@ -9,9 +9,9 @@
 use crate::network::NetworkFaults;
 use crate::operator::Operations;
 use crate::report::{Report, live};
-use crate::rng::Rng;
 use crate::swarm::{FaultKind, Swarm};
 use crate::world::{Trace, World};
+use longboat_raft::Rng;
 use longboat_raft::plant;
 use std::fmt;
 use std::str::FromStr;

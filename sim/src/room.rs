@@ -3,9 +3,9 @@
 //! Each is a function that panics when what its name says does not hold. Must not know: how room is looked for.
 
 use crate::machine::{Add, Ledger};
-use crate::rng::Rng;
 use crate::swarm::Swarm;
 use crate::{Trace, World};
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, HostId, ProposeOptions, Role};
 use longboat_rsm::RequestError;
 

@@ -4,7 +4,7 @@
 //! Without one it does so only when `Attempts` says that it may. [`Table`] says which of the attempts in the log
 //! counts: it is written from the description in `docs/sessions.md`, and shares no code with the table of the engine.
 
-use crate::rng::Rng;
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, Index, SessionCall, SessionId};
 use longboat_rsm::RequestError;
 use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};

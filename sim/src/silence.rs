@@ -5,9 +5,9 @@
 //!
 //! Must not know: how silence is agreed upon.
 
-use crate::rng::Rng;
 use crate::swarm::Swarm;
 use crate::{Trace, World};
+use longboat_raft::Rng;
 use longboat_raft::{Core, GroupId, HostId, Role};
 
 const MILLI: u64 = 1_000_000;

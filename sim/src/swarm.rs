@@ -2,10 +2,10 @@
 
 use crate::network::{NetworkFaults, Streams};
 use crate::operator::Operations;
-use crate::rng::Rng;
 use longboat_engine::{EngineConfig, ReplicaConfig};
 use longboat_io::sim::SimDiskConfig;
 use longboat_logdb::{KeyValue, SharedLogConfig};
+use longboat_raft::Rng;
 use longboat_raft::{GroupId, HostId, Member, Membership, ReplicaId, StoreId};
 use longboat_rsm::snapshot::Compression;
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,7 +16,7 @@ fn every_planted_bug_has_a_row_in_its_page() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/planted-bugs.md");
     let page = std::fs::read_to_string(page).expect("the page is there");
     let missing =
-        longboat_raft::plant::ALL.iter().map(|(name, _)| *name).filter(|n| !page.contains(&format!("| `{n}` |")));
+        longboat_sim::plants::all().into_iter().map(|(name, _)| name).filter(|n| !page.contains(&format!("| `{n}` |")));
     let missing: Vec<&str> = missing.collect();
     assert!(
         missing.is_empty(),

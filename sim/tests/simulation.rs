@@ -2,9 +2,9 @@
 //!
 //! A failing seed is replayed by the command that the test prints.
 
+use longboat_raft::Rng;
 use longboat_raft::{HostId, Time};
 use longboat_sim::reduce::{Reduction, run_reduced};
-use longboat_sim::rng::Rng;
 use longboat_sim::swarm::Swarm;
 use longboat_sim::{Report, Totals, Trace, World, replay, room, run, silence};
 

@@ -12,12 +12,14 @@ use std::time::Duration;
 
 mod counters;
 pub mod in_process;
+mod plants;
 pub mod registry;
 mod sync;
 pub mod tcp;
 pub mod wire;
 
 pub use in_process::{InProcessHub, InProcessTransport};
+pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
 pub use tcp::{BindError, TcpConfig, TcpTransport};
 

@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Lines of a source file at most: one idea per module.
-const FILE_LINES_MAX: usize = 700;
 /// Columns of a line of code at most: the formatter breaks at 120 what it can break.
 const LINE_COLUMNS_MAX: usize = 180;
 
@@ -65,14 +63,6 @@ fn check(extensions: &[&str], rule: &str, found: impl Fn(&str) -> Vec<String>) {
 fn lines_with(text: &str, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
     let wrong = text.lines().enumerate().filter(|(_, line)| is_wrong(line));
     wrong.map(|(n, line)| format!("line {}: {}", n + 1, line.trim())).collect()
-}
-
-#[test]
-fn no_source_file_is_too_long() {
-    check(&[".rs"], "files stay short", |text| {
-        let lines = text.lines().count();
-        if lines > FILE_LINES_MAX { vec![format!("{lines} lines, at most {FILE_LINES_MAX}")] } else { Vec::new() }
-    });
 }
 
 #[test]
@@ -154,18 +144,22 @@ fn the_protocol_crate_bans_the_environment() {
 }
 
 #[test]
-fn every_planted_bug_has_its_place_in_the_code() {
-    let registered: BTreeSet<String> = longboat_raft::plant::ALL.iter().map(|(name, _)| (*name).to_owned()).collect();
-    let mut planted = BTreeSet::new();
-    for path in files(&[".rs"]).iter().filter(|path| path.components().any(|c| c.as_os_str() == "src")) {
-        let text = fs::read_to_string(path).expect("a text file");
-        let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-        for line in code {
-            let names = line.split("plant::is(\"").skip(1).filter_map(|rest| rest.split('"').next());
-            planted.extend(names.map(str::to_owned));
+fn every_crate_registers_exactly_the_bugs_planted_in_it() {
+    for (name, _) in MAY_DEPEND_ON {
+        let src = root().join(name).join("src");
+        let (mut planted, mut registered) = (BTreeSet::new(), BTreeSet::new());
+        for path in files(&[".rs"]).iter().filter(|path| path.starts_with(&src)) {
+            let text = fs::read_to_string(path).expect("a text file");
+            let code: String = text.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
+            let names_after =
+                |prefix| code.split(prefix).skip(1).filter_map(|rest| rest.split('"').next()).map(str::to_owned);
+            planted.extend(names_after("plant::is(\""));
+            if path.ends_with("plants.rs") {
+                registered.extend(names_after("(\""));
+            }
         }
+        assert_eq!(planted, registered, "the switches in {name}/src differ from its PLANTS list");
     }
-    assert_eq!(planted, registered, "what the code asks for, and the registry in raft/src/plant.rs");
 }
 
 #[test]

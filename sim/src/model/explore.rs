@@ -11,7 +11,7 @@ use super::configs::Config;
 use super::hash::ByHash;
 use super::state::{Budget, State};
 use super::trace;
-use crate::rng::Rng;
+use longboat_raft::Rng;
 use std::collections::VecDeque;
 use std::time::Instant;
 

@@ -476,7 +476,7 @@ mod tests {
     use crate::clock::SimClock;
     use crate::network::{Network, NetworkFaults};
     use crate::oracle::Oracle;
-    use crate::rng::Rng;
+    use longboat_raft::Rng;
 
     const HERE: HostId = HostId(1);
     const THERE: HostId = HostId(2);

@@ -1,0 +1,45 @@
+//! The bugs planted in this crate, which prove that a checker can detect a fault.
+
+/// The name of each planted bug, and the rule that it breaks.
+pub const PLANTS: &[(&str, &str)] = &[
+    ("shrunk-without-its-schedule", "the simulator prints a smaller world without the schedule under which it fails"),
+    ("another-failure-shrunk", "the simulator takes any failure of a smaller world for the one that it looks for"),
+];
+
+/// The planted bugs that random simulation runs detect within a few seeds. Scenarios and models detect the others.
+pub const IN_WORLDS: &[&str] = &[
+    "ack-before-durable",
+    "duplicate-append-acked-in-flight",
+    "request-vote-before-durable",
+    "vote-lost-on-recycle",
+    "reopen-without-rewrite",
+    "commit-old-term-by-counting",
+    "aba-token",
+    "apply-before-durable",
+    "session-retry-applied",
+    "evicted-session-applied",
+    "sessions-unbounded",
+    "session-use-not-counted",
+    "sessions-not-saved",
+    "unknown-outcome-sent-again",
+    "saves-unbounded",
+    "orphans-kept",
+    "relief-only-counted",
+];
+
+/// The planted bugs of all crates, sorted by name. A bug planted in two crates is listed once.
+pub fn all() -> Vec<(&'static str, &'static str)> {
+    let crates = [
+        longboat_raft::PLANTS,
+        longboat_io::PLANTS,
+        longboat_rsm::PLANTS,
+        longboat_logdb::PLANTS,
+        longboat_transport::PLANTS,
+        longboat_engine::PLANTS,
+        PLANTS,
+    ];
+    let mut all = crates.concat();
+    all.sort_unstable();
+    all.dedup_by_key(|(name, _)| *name);
+    all
+}

@@ -1,0 +1,5 @@
+//! The bugs planted in this crate, which prove that a checker can detect a fault.
+
+/// The name of each planted bug, and the rule that it breaks.
+pub const PLANTS: &[(&str, &str)] =
+    &[("looked-before-it-sleeps", "a worker that was notified while it fell asleep sleeps on")];
