@@ -1,8 +1,8 @@
-//! How fast snapshots are saved and recovered, next to what the machine does with the same bytes without us.
+//! Compares snapshot save and recovery throughput with plain file I/O.
 //!
-//! `snapshot_rate [directory] [files] [MiB of each file]`. Per file, alternating: a plain write and sync of a new file, a save,
-//! a plain read with a checksum and a copy, a recovery. The machine makes its bytes as it goes and checks them, so that memory is
-//! not its own. Times of all files are summed before rates and ratios are taken.
+//! Usage: `snapshot_rate [directory] [files] [MiB per file]`. For each file it times a plain write and sync, a save, a
+//! plain read with checksum and copy, and a recovery. The state machine generates and checks its data on the fly, so it
+//! holds no memory. Rates and ratios use the total times over all files.
 
 use longboat_io::disk::SharedDisk;
 use longboat_io::{Job, JobState, RealDisk};

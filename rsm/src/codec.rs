@@ -1,31 +1,32 @@
-//! How commands become bytes in the log.
+//! Serialization of commands and of the outputs that client sessions cache.
 
 use crate::error::RequestError;
 use bytes::{Bytes, BytesMut};
 use std::ops::{Deref, Range};
 
-/// The bytes of one log entry: borrowed, or shared without a copy on demand.
+/// The payload of one log entry, as passed to [`Codec::decode`]. Dereferences to `[u8]`.
 #[derive(Clone, Debug)]
 pub struct Payload<'a> {
     bytes: &'a [u8],
-    /// The memory that has them at this place, if it may be shared.
+    /// The backing buffer and the payload's offset in it, if the buffer can be shared.
     memory: Option<(&'a Bytes, usize)>,
 }
 
 impl<'a> Payload<'a> {
-    /// The part `range` of the memory that has a run's payload area.
+    /// Creates a payload for `area[range]` that can share the buffer. Panics if `range` is out of bounds.
     pub fn new(area: &'a Bytes, range: Range<usize>) -> Self {
         let at = range.start;
         Self { bytes: &area[range], memory: Some((area, at)) }
     }
 
-    /// Bytes that are in nobody's memory for long.
+    /// Creates a payload from a slice, for example to test a [`Codec`]. [`Payload::to_bytes`] will copy it.
     pub fn borrowed(bytes: &'a [u8]) -> Self {
         Self { bytes, memory: None }
     }
 
-    /// The bytes as an owned handle that shares the log's memory; few bytes may be copied instead. What is shared may keep a
-    /// whole receive buffer alive, with other groups' entries in it: copy what is kept for long.
+    /// Returns the payload as [`Bytes`] that share the log's buffer. Small payloads may be copied instead.
+    ///
+    /// The result may keep a whole receive buffer alive, including other groups' entries. Copy long-lived data.
     pub fn to_bytes(&self) -> Bytes {
         match self.memory {
             Some((memory, at)) => memory.slice(at..at + self.bytes.len()),
@@ -33,7 +34,7 @@ impl<'a> Payload<'a> {
         }
     }
 
-    /// The bytes, for as long as the run is borrowed.
+    /// Returns the payload as a slice.
     pub fn as_slice(&self) -> &'a [u8] {
         self.bytes
     }
@@ -47,12 +48,12 @@ impl Deref for Payload<'_> {
     }
 }
 
-/// A command can't be read back from its bytes.
+/// The error returned by [`Codec::decode`], with a description of the problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("command can't be decoded: {0}")]
 pub struct CodecError(pub String);
 
-/// How the results of commands are kept for client sessions: as bytes that every replica has.
+/// Serializes the outputs that client sessions cache. See [`crate::StateMachine::session_results`].
 #[derive(Debug)]
 pub struct OutputCodec<O> {
     encode: fn(&O, &mut BytesMut),
@@ -68,7 +69,7 @@ impl<O> Clone for OutputCodec<O> {
 impl<O> Copy for OutputCodec<O> {}
 
 impl<O: Codec> OutputCodec<O> {
-    /// By the result's own [`Codec`]. Its bytes must be the same on every replica, as the result is.
+    /// Uses the output's own [`Codec`], which must produce the same bytes on every replica.
     pub fn new() -> Self {
         Self { encode: O::encode, decode: O::decode }
     }
@@ -84,27 +85,31 @@ impl<O> OutputCodec<O> {
     pub(crate) fn encode(&self, output: &O) -> Bytes {
         let mut out = BytesMut::new();
         (self.encode)(output, &mut out);
-        // Without the spare room of a growing buffer: results are kept for long.
+        // Cached outputs are long-lived, so drop the buffer's spare capacity.
         Bytes::copy_from_slice(&out)
     }
 
-    /// What a retry is answered. Bytes that are no result concern this one request: the state is what it should be.
+    /// Decodes a cached output for a retry. A failure affects only that request, because the state is intact.
     pub(crate) fn decode(&self, bytes: Bytes) -> Result<O, RequestError> {
         (self.decode)(Payload::new(&bytes, 0..bytes.len())).map_err(|e| RequestError::ResultUnreadable(e.to_string()))
     }
 }
 
-/// Turns commands into bytes and back.
+/// Serializes commands to and from log entries.
 ///
-/// `decode(encode(x)) == x` on every replica, whatever its version: the bytes are the replicated truth.
+/// `decode(encode(x))` must equal `x` on every replica and across versions of your application: entries are stored on
+/// disk, replayed after a restart, and exchanged between old and new hosts during an upgrade.
+///
+/// Implemented for [`Bytes`], `Vec<u8>`, `String` (UTF-8), `u64` (little-endian) and `()`.
 pub trait Codec: Sized + Send + 'static {
-    /// Appends the command's bytes to `out`.
+    /// Appends the encoded value to `out`. Must not modify the bytes already in `out`.
     fn encode(&self, out: &mut BytesMut);
 
-    /// Reads a command.
+    /// Decodes a value written by [`Codec::encode`].
     ///
     /// # Errors
-    /// When the bytes are not a command. The replica then stops: it must not skip what others may apply.
+    /// Fail if the payload is invalid. The replica then stops, because it must not skip a command that others may
+    /// apply.
     fn decode(payload: Payload<'_>) -> Result<Self, CodecError>;
 }
 

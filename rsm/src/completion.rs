@@ -1,10 +1,10 @@
-//! Where the results of requests appear, and how clients wait for them.
+//! Delivery of request results to waiting clients.
 //!
-//! Requests that travel together share one [`Completion`]: one allocation per chunk, one lock per batch of results.
-//! Each [`Pending`] is a slot of it.
+//! The requests of a chunk share one [`Completion`], which costs one allocation per chunk and one lock acquisition per
+//! batch of results. Each [`Pending`] refers to one of its slots.
 //!
-//! Invariants: a slot is resolved once, the first outcome wins; a resolved slot never changes; whoever drops a
-//! `Pending` unresolved leaves no trace; waiters are woken outside of the lock.
+//! Invariants: the first outcome of a slot is final; dropping an unresolved `Pending` leaks nothing; waiters are woken
+//! outside the lock.
 
 use crate::error::RequestError;
 use crate::sync::{Condvar, Mutex};
@@ -48,19 +48,19 @@ impl<T> Slots<T> {
     }
 }
 
-/// The results of requests that travel together.
+/// The result slots of a chunk of requests.
 pub struct Completion<T> {
     inner: Mutex<Slots<T>>,
     ready: Condvar,
 }
 
 impl<T: Send + 'static> Completion<T> {
-    /// A completion. Slots come to be when somebody first waits for them or resolves them, so that adding a request to a chunk costs no lock here.
+    /// Creates a completion. Slots are created on first use, so adding a request to a chunk takes no lock here.
     pub fn new() -> Arc<Self> {
         Arc::new(Self { inner: Mutex::new(Slots { slots: Vec::new(), blocked: 0 }), ready: Condvar::new() })
     }
 
-    /// Resolves the slots from `first` on with `results`, all under one lock. Slots that are resolved already keep their outcome.
+    /// Resolves consecutive slots, starting at `first`, under one lock. Resolved slots keep their outcome.
     pub fn complete(&self, first: u32, results: impl ExactSizeIterator<Item = Result<T, RequestError>>) {
         let mut wakers: Vec<Waker> = Vec::new();
         let before = plant::is("waiters-counted-too-early").then(|| self.inner.lock().blocked > 0);
@@ -139,15 +139,15 @@ impl<T> fmt::Debug for Completion<T> {
     }
 }
 
-/// A completion whose result type the engine does not know.
+/// A type-erased [`Completion`].
 pub trait AnyCompletion: Send + Sync + fmt::Debug {
     /// Resolves `count` slots from `first` on with an error.
     fn fail(&self, first: u32, count: u32, error: &RequestError);
 
-    /// For the typed side to find its type again.
+    /// Upcasts to [`Any`], for downcasting to the concrete type.
     fn as_any(&self) -> &dyn Any;
 
-    /// For the typed side to find its type again, owned.
+    /// The owned form of [`AnyCompletion::as_any`].
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
 }
 
@@ -165,10 +165,10 @@ impl<T: Send + 'static> AnyCompletion for Completion<T> {
     }
 }
 
-/// The result of one request, when it comes: a [`Future`] for any executor, or [`Pending::wait`] without one.
+/// The future result of a request. `.await` it on any executor, or block with [`Pending::wait`].
 ///
-/// Every request is resolved in the end: with its result, or with an error at its deadline at the latest.
-/// Dropping it cancels nothing.
+/// The request is already submitted: it runs without being polled, and dropping this handle does not cancel it. It
+/// always resolves, at the latest with an error at its deadline.
 #[must_use = "a request's outcome is known only to who waits for it"]
 pub struct Pending<T> {
     completion: Arc<Completion<T>>,
@@ -176,30 +176,30 @@ pub struct Pending<T> {
 }
 
 impl<T: Send + 'static> Pending<T> {
-    /// The pending result in `slot`.
+    /// Creates a handle to one slot of `completion`. Used by the engine.
     pub fn new(completion: Arc<Completion<T>>, slot: u32) -> Self {
         Self { completion, slot }
     }
 
-    /// One request on its own, and where to complete it (slot 0).
+    /// Creates a handle and the completion whose slot 0 resolves it. Used by the engine.
     pub fn single() -> (Self, Arc<Completion<T>>) {
         let completion = Completion::new();
         (Self { completion: Arc::clone(&completion), slot: 0 }, completion)
     }
 
-    /// Blocks until the request is resolved.
+    /// Blocks the current thread until the request resolves.
     ///
     /// # Errors
-    /// Why the request did not complete.
+    /// Returns the request's error. Check [`RequestError::may_have_applied`] before retrying a proposal.
     pub fn wait(self) -> Result<T, RequestError> {
         self.completion.wait_ready(self.slot..self.slot + 1, None);
         self.completion.take(self.slot)
     }
 
-    /// Blocks for at most `timeout`; gives the pending result back when it is not there by then.
+    /// Blocks the current thread for at most `timeout`. The request's own deadline is unaffected.
     ///
     /// # Errors
-    /// `self`, when nothing came in time.
+    /// Returns `self` if the request is still unresolved, so that you can wait again.
     pub fn wait_timeout(self, timeout: Duration) -> Result<Result<T, RequestError>, Self> {
         if self.completion.wait_ready(self.slot..self.slot + 1, Instant::now().checked_add(timeout)) {
             Ok(self.completion.take(self.slot))
@@ -226,7 +226,7 @@ impl<T> fmt::Debug for Pending<T> {
     }
 }
 
-/// The results of a batch of requests, in the order in which they were given. See [`Pending`].
+/// The future results of a batch of requests, in submission order. Behaves like [`Pending`].
 #[must_use = "a request's outcome is known only to who waits for it"]
 pub struct PendingBatch<T> {
     /// A batch may have filled more than one chunk.
@@ -234,7 +234,7 @@ pub struct PendingBatch<T> {
 }
 
 impl<T: Send + 'static> PendingBatch<T> {
-    /// The pending results in these ranges of slots.
+    /// Creates a handle to the given ranges of slots. Used by the engine.
     pub fn new(parts: Vec<(Arc<Completion<T>>, Range<u32>)>) -> Self {
         Self { parts }
     }
@@ -249,7 +249,7 @@ impl<T: Send + 'static> PendingBatch<T> {
         self.len() == 0
     }
 
-    /// Blocks until all are resolved.
+    /// Blocks the current thread until all requests resolve. Each one succeeds or fails individually.
     pub fn wait(self) -> Vec<Result<T, RequestError>> {
         for (completion, range) in &self.parts {
             completion.wait_ready(range.clone(), None);

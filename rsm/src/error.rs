@@ -1,9 +1,9 @@
-//! How requests fail, and whether the command may have been applied all the same.
+//! Request errors, and whether a failed proposal may still take effect.
 
 use longboat_raft::{ChangeError, GroupId, Index, ReplicaId, Term, TransferOutcome, TransferRefused};
 use std::path::PathBuf;
 
-/// The stage in which a request was when its deadline passed.
+/// The stage that a request had reached when it timed out. See [`RequestError::Timeout`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
@@ -31,34 +31,34 @@ impl std::fmt::Display for Stage {
     }
 }
 
-/// Why leadership was not handed over.
+/// The reason why a leader transfer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The target was asked to campaign, and did not win in an election timeout. It may win yet.
+    /// The target was told to campaign but did not win within an election timeout. It may still win.
     #[error("the target did not take over within an election timeout")]
     TimedOut,
-    /// The target's log was not complete after an election timeout. The leader goes on.
+    /// The target did not catch up within an election timeout. The current leader keeps leading.
     #[error("the target is too far behind: it has {matched} of {last}")]
     TooFarBehind {
-        /// How far the target's log was known to match.
+        /// The last index known to be replicated to the target.
         matched: Index,
-        /// The end of the leader's log.
+        /// The leader's last log index.
         last: Index,
     },
-    /// The target is no member any more, or none that can lead.
+    /// The target was removed or demoted during the transfer.
     #[error("the target was removed or demoted meanwhile")]
     TargetGone,
-    /// Somebody else leads now, or nobody.
+    /// The leader stepped down. A replica other than the target leads now, or there is no leader.
     #[error("the leader lost its leadership to another replica than the target")]
     LostLeadership,
-    /// The target does not vote.
+    /// The target is not a voter.
     #[error("replica {0} is not a voter")]
     NotAVoter(ReplicaId),
     /// The target is a witness.
     #[error("replica {0} is a witness and can't lead")]
     Witness(ReplicaId),
-    /// Leadership is being handed to another replica.
+    /// A transfer to the given replica is already in progress.
     #[error("a transfer to replica {0} is under way")]
     Busy(ReplicaId),
 }
@@ -75,7 +75,7 @@ impl From<TransferRefused> for TransferError {
 }
 
 impl From<TransferOutcome> for TransferError {
-    /// Of an outcome that is a failure.
+    /// Converts the outcome of a failed transfer.
     fn from(outcome: TransferOutcome) -> Self {
         match outcome {
             TransferOutcome::TooFarBehind { matched, last } => Self::TooFarBehind { matched, last },
@@ -86,68 +86,70 @@ impl From<TransferOutcome> for TransferError {
     }
 }
 
-/// Why a snapshot was not begun. Nothing was made.
+/// The reason why a snapshot request was rejected. Nothing was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotRefusal {
-    /// The request overrides both how many entries are kept and through which index the log goes.
+    /// The request sets both a compaction overhead and a compaction index.
     #[error("a compaction overhead and a compaction index are given: give one of them")]
     TwoOverrides,
-    /// The request is an export and says what of the log goes.
+    /// The request is an export with a compaction option. Exports never compact the log.
     #[error("an export truncates no log: request a snapshot or a compaction for that")]
     ExportKeepsLog,
-    /// The directory for an export is not there.
+    /// The export directory does not exist.
     #[error("export directory {0} does not exist")]
     ExportDirectory(PathBuf),
     /// The replica is a witness.
     #[error("a witness has no state to save")]
     Witness,
-    /// The replica has applied nothing: it has no state, and no place in the log.
+    /// The replica has not applied any entry, so it has neither state nor a log position to save.
     #[error("the replica has not applied anything yet")]
     NothingApplied,
-    /// The threads that make snapshots are all held by state machines that hang, and so are those in their place. The host's figures
-    /// name them; restart the host if they do not return.
+    /// All snapshot threads, including the spares, are blocked in stalled state machines. The host's statistics list
+    /// them. Restart the host if they do not resume.
     #[error("all threads for snapshots are held by state machines that hang")]
     PoolStalled,
-    /// The log was to go through an index that the snapshot does not reach.
+    /// The requested compaction index is beyond the snapshot.
     #[error("the log can't go through index {asked}: the snapshot is of index {index}")]
     CompactionIndex {
-        /// The index that was asked for.
+        /// The requested compaction index.
         asked: Index,
-        /// The snapshot's.
+        /// The snapshot's index.
         index: Index,
     },
 }
 
-/// Why a request did not complete.
+/// The reason why a request failed.
 ///
-/// [`RequestError::may_have_applied`] tells whether a proposal may nevertheless take or have taken effect.
+/// A failed proposal may still take effect, for example when it times out after it was appended to the log. Check
+/// [`RequestError::may_have_applied`] before retrying: if it returns `true`, a retry can apply the command twice unless
+/// it is made in a client session. [`Attempts`](crate::retry::Attempts) implements this policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// A queue is full. Nothing was taken; try again a little later.
+    /// A queue is full. The request was not accepted; retry after a short delay.
     #[error("the group's queue is full, try again later")]
     Busy,
-    /// More at once than a queue ever takes: split them.
+    /// The batch is larger than the group's queue. Split it.
     #[error("{asked} requests at once are above the limit of {limit}: split them")]
     TooMany {
-        /// How many.
+        /// The number of requests in the batch.
         asked: usize,
-        /// The most that a group's queue holds.
+        /// The capacity of the group's queue.
         limit: usize,
     },
-    /// The host's disk is nearly full. Nothing was taken; reads, snapshots and membership changes go on, and proposals are taken
-    /// again as soon as there is room.
+    /// The host's disk is nearly full, so the proposal was not accepted. Reads, snapshots and membership changes still
+    /// work, and proposals resume as soon as space is freed.
     #[error(
         "the disk of this host has {free_bytes} bytes left, proposals need a reserve of {reserve_bytes}: make room"
     )]
     DiskFull {
-        /// Bytes left where the log is.
+        /// Free space on the log's file system.
         free_bytes: u64,
         /// The configured reserve.
         reserve_bytes: u64,
     },
-    /// The payload is larger than allowed.
+    /// The encoded command exceeds the size limit.
     #[error("payload of {bytes} bytes is above the limit of {limit}")]
     PayloadTooLarge {
         /// The payload's size.
@@ -158,147 +160,150 @@ pub enum RequestError {
     /// The group has no replica on this host.
     #[error("group {0} has no replica on this host")]
     NotHere(GroupId),
-    /// The group's replica was started with another state machine.
+    /// The replica was started with a different state machine type than the one requested.
     #[error("group {group} runs another state machine than {asked}")]
     OtherMachine {
         /// The group.
         group: GroupId,
-        /// The type that was asked for.
+        /// The name of the requested type.
         asked: &'static str,
     },
-    /// There is no leader that could take the request. It was not applied.
+    /// The group has no leader to accept the request. It was not applied and is safe to retry.
     #[error("the group has no leader, try again later")]
     NoLeader,
-    /// Another leader's entry took the place, or the leader refused it. It was not applied and never will be.
+    /// The leader rejected the request, or a new leader overwrote its entry. It will never be applied.
     #[error("the request was dropped and not applied, try again")]
     Dropped,
-    /// The deadline passed.
+    /// The request's deadline passed.
     #[error("deadline passed while {stage}")]
     Timeout {
-        /// What the request was waiting for.
+        /// The stage that the request had reached.
         stage: Stage,
-        /// Whether it was a proposal that had left the queue.
+        /// Whether the request is a proposal that had left the queue, and so may still take effect.
         may_have_applied: bool,
     },
-    /// The replica lost track: it restarted, stopped or installed a snapshot over the place. A proposal may have been applied.
+    /// The replica lost track of the request because it restarted, stopped, or installed a snapshot that covers the
+    /// entry. A proposal may have been applied.
     #[error("the outcome is unknown")]
     OutcomeUnknown,
-    /// The replica was stopped or the host closed before the request was sent on. It was not applied.
+    /// The replica stopped or the host closed before the request was processed. It was not applied.
     #[error("the replica was stopped")]
     Stopped,
-    /// The host's log store failed; the host takes no more requests.
+    /// The host's log store failed, and the host accepts no more requests. A pending proposal may have been applied.
     #[error("the host failed: {0}")]
     HostFailed(String),
-    /// The user's state machine returned an error or panicked; its replica stopped.
+    /// The state machine returned an error or panicked, and its replica stopped. A proposal may have been applied.
     #[error("the state machine of replica {replica} failed: {reason}")]
     MachineFailed {
         /// The replica that stopped.
         replica: ReplicaId,
-        /// What the state machine said.
+        /// The error or panic message.
         reason: String,
     },
-    /// This replica does not lead, and the request was not to be forwarded. It was not applied.
+    /// This replica is not the leader, and the request does not allow forwarding. It was not applied.
     #[error("this replica does not lead")]
     NotLeader {
-        /// Who does, as far as is known here.
+        /// The current leader, if this replica knows it.
         leader: Option<ReplicaId>,
     },
-    /// The group is in another term than the request was meant for. It was not applied.
+    /// The request was restricted to a term other than the current one. It was not applied.
     #[error("the group is in term {current} now")]
     TermChanged {
-        /// The term as it is.
+        /// The current term.
         current: Term,
     },
-    /// A membership change was refused. It was not made.
+    /// A membership change was rejected. The membership is unchanged.
     #[error("membership change refused: {0}")]
     ConfigRefused(#[source] ChangeError),
-    /// Leadership was not handed over.
+    /// A leader transfer failed.
     #[error("leadership was not transferred: {0}")]
     TransferFailed(#[source] TransferError),
-    /// The replica was removed from its group: ask another one. A request that was under way may have been carried out.
+    /// The replica was removed from its group; use another one. A pending request may have been applied.
     #[error("the replica was removed from its group")]
     Removed,
-    /// The group was imported from a snapshot elsewhere, and goes on in a later epoch without this replica: ask one of its new
-    /// members. A request that was under way may have been carried out, in a history that has ended.
+    /// The group was imported from a snapshot elsewhere and continues in a later epoch without this replica; use one of
+    /// its new members. A pending request may have been applied in the abandoned epoch.
     #[error("the group goes on without this replica: it was imported from a snapshot")]
     Superseded,
-    /// The group is quarantined here, and which replica was here is not known any more: the data directory has to go before
-    /// the group can come back to this host. Its other members can put a new replica in its place elsewhere.
+    /// The group is quarantined on this host and its replica ID is lost. The group cannot return to this host until the
+    /// data directory is deleted. The other members can replace the replica with one on another host.
     #[error("group {0} is quarantined, and which of its replicas was on this host is not known any more")]
     ReplicaNotKnown(GroupId),
-    /// The group's replica has stopped, and a call of its state machine has not returned: its storage is in use until then. Ask again
-    /// when it has, which the host's figures and events tell, or in another process.
+    /// The replica has stopped, but a stalled state machine call still holds its storage. Retry once the host's
+    /// statistics or events show that the call has returned, or restart the process.
     #[error("the replica of group {0} has stopped, but its state machine hangs and holds its storage")]
     MachineHangs(GroupId),
-    /// The group's replica is running: stop it first.
+    /// The operation requires the group's replica to be stopped first.
     #[error("group {0} has a running replica on this host: stop it first")]
     StillRunning(GroupId),
-    /// The replica has not applied the index that a local read was to reflect.
+    /// The replica has not yet applied the index that a local read requires.
     #[error("index {asked} is not applied here yet, {applied} is")]
     NotApplied {
-        /// The index that was asked for.
+        /// The required index.
         asked: Index,
-        /// Through where the replica has applied.
+        /// The replica's applied index.
         applied: Index,
     },
-    /// The state machine refused this query.
+    /// The lookup returned an error or panicked, or the replica has no state to query. The replica keeps running.
     #[error("lookup failed: {0}")]
     LookupFailed(String),
-    /// The session was never registered here, was closed, or was evicted because the group has too many. The command was
-    /// not applied by this attempt. Register a new session; a command whose earlier attempt has an unknown outcome must
-    /// not be sent in it.
+    /// The session was never registered, was closed, or was evicted. This attempt was not applied.
+    ///
+    /// Register a new session, but do not use it to resend a command whose earlier attempt has an unknown outcome: the
+    /// new session cannot detect the duplicate.
     #[error("the session is not known to the group: it was closed or evicted")]
     SessionExpired,
-    /// The client said before that it has this command's result. The command was not applied again.
+    /// The client already acknowledged this command, so its result is no longer cached. It was not applied again.
     #[error("the result of this command was acknowledged before and is not kept")]
     SessionAnswered,
-    /// The session has too many results that the client did not acknowledge, or the command's number is not one. The
-    /// command was not applied.
+    /// The session has too many unacknowledged results, or the sequence number is invalid. The command was not applied.
     #[error("the session's window of unacknowledged results is full, or the number is not valid in it")]
     SessionWindow,
-    /// The state machine has no client sessions: it is on disk, or does not say how its results are kept.
+    /// The state machine is on disk, or does not implement [`crate::StateMachine::session_results`].
     #[error("this state machine has no client sessions")]
     SessionsUnsupported,
-    /// The command was applied by an earlier attempt, and its kept result can't be decoded.
+    /// An earlier attempt applied the command, but its cached result cannot be decoded.
     #[error("the command was applied before, its kept result can't be read: {0}")]
     ResultUnreadable(String),
-    /// The log does not have what was asked for.
+    /// The requested entries are outside the range that this replica's log holds.
     #[error("the log has entries from {first} through {last} here")]
     LogRange {
-        /// The first entry that it has.
+        /// The first available index.
         first: Index,
-        /// The last committed one.
+        /// The last committed index.
         last: Index,
     },
-    /// Entries of the log can't be read, or their space can't be freed.
+    /// Log entries could not be read, or their disk space could not be reclaimed.
     #[error("log of group {group}: {reason}")]
     LogUnreadable {
         /// The group.
         group: GroupId,
-        /// What went wrong.
+        /// The log store's error message.
         reason: String,
     },
-    /// The lease of a log pin has ended: what it held may be gone.
+    /// The lease of a log pin expired. The pinned entries may have been compacted.
     #[error("the lease of the log pin has ended")]
     PinExpired,
-    /// A snapshot of this replica could not be recovered, and it waits for an older one or one of the leader's. Ask another replica.
-    /// A proposal may have been applied there.
+    /// The replica could not recover from its snapshot and is waiting for an older one or the leader's; use another
+    /// replica. A proposal may have been applied.
     #[error("this replica lost its state and waits for a snapshot")]
     StateLost,
     /// A snapshot request failed.
     #[error("snapshot failed: {0}")]
     Snapshot(String),
-    /// A snapshot was not begun.
+    /// A snapshot request was rejected before anything was written.
     #[error("snapshot refused: {0}")]
     SnapshotRefused(#[source] SnapshotRefusal),
-    /// A snapshot was aborted on request. What was written of it is removed.
+    /// The snapshot was aborted on request, and its partial files were removed.
     #[error("the snapshot was aborted")]
     SnapshotAborted,
 }
 
 impl RequestError {
-    /// Whether a proposal that ended like this may have been applied, or may be applied later. That is about what a pending result
-    /// comes to: when the call itself returns an error nothing was taken, whatever this says.
+    /// Returns whether a proposal that failed with this error may have been applied, or may be applied later.
+    ///
+    /// This describes errors that a [`Pending`](crate::Pending) resolves to. If the submitting call itself returns an
+    /// error, the proposal was not accepted, whatever this method returns.
     pub fn may_have_applied(&self) -> bool {
         match self {
             Self::Timeout { may_have_applied, .. } => *may_have_applied,

@@ -1,14 +1,14 @@
-//! Files of the user's that travel in a snapshot beside what the state machine writes.
+//! External files that a state machine includes in its snapshots.
 
 use crate::machine::MachineError;
 use std::path::{Path, PathBuf};
 
-/// Most files of one snapshot.
+/// The maximum number of external files in a snapshot.
 pub const FILES_MAX: usize = 4096;
-/// Most bytes that describe one file.
+/// The maximum size of one file's metadata.
 pub const FILE_METADATA_BYTES_MAX: usize = 64 << 10;
 
-/// Gathers the files that belong to a snapshot.
+/// Collects the external files to copy into a snapshot. See [`crate::StateMachine::save_files`].
 #[derive(Debug, Default)]
 pub struct SnapshotFiles {
     files: Vec<NamedFile>,
@@ -22,10 +22,11 @@ pub(crate) struct NamedFile {
 }
 
 impl SnapshotFiles {
-    /// Adds the file at `path`, which is read after this. It is found again by `id`, with the same `metadata`.
+    /// Adds the file at `path`, which is read after `save_files` returns. On recovery, [`RecoveredFiles::find`] returns
+    /// it by `id`, together with `metadata`.
     ///
     /// # Errors
-    /// When the id is taken, or there are more files or bytes of metadata than a snapshot may have.
+    /// Fails if `id` is already used, the snapshot already has 4,096 files, or `metadata` exceeds 64 KiB.
     pub fn add(&mut self, id: u64, path: impl Into<PathBuf>, metadata: &[u8]) -> Result<(), MachineError> {
         if self.files.iter().any(|f| f.id == id) {
             return Err(MachineError::user(format!("two files of a snapshot have the id {id}")));
@@ -46,13 +47,14 @@ impl SnapshotFiles {
     }
 }
 
-/// The files of a snapshot, each checked and written to a temporary directory.
+/// The external files of a snapshot, verified and extracted to a temporary directory. See
+/// [`crate::StateMachine::recover_files`].
 #[derive(Debug, Default)]
 pub struct RecoveredFiles {
     files: Vec<RecoveredFile>,
 }
 
-/// One file of a snapshot.
+/// An external file extracted from a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredFile {
     pub(crate) id: u64,
@@ -62,22 +64,22 @@ pub struct RecoveredFile {
 }
 
 impl RecoveredFile {
-    /// The id with which it was added.
+    /// The ID passed to [`SnapshotFiles::add`].
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Where it is now. It may be renamed; it is not synced.
+    /// The file's temporary path. Rename the file to keep it. It has not been synced to disk.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What was said of it when it was added.
+    /// The metadata passed to [`SnapshotFiles::add`].
     pub fn metadata(&self) -> &[u8] {
         &self.metadata
     }
 
-    /// Its length.
+    /// The file's size in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -108,10 +110,10 @@ impl RecoveredFiles {
         self.files.is_empty()
     }
 
-    /// For a state machine that has no files.
+    /// Checks that the snapshot has no external files. This is the default behaviour of `recover_files`.
     ///
     /// # Errors
-    /// When there are some all the same: another kind of state machine saved the snapshot.
+    /// Fails if there are any, which means that a different state machine saved the snapshot.
     pub fn none_expected(&self) -> Result<(), MachineError> {
         match self.files.len() {
             0 => Ok(()),

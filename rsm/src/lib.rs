@@ -1,6 +1,6 @@
-//! Replicated state machines: the traits that users implement, the results that their clients wait for, and snapshot files.
+//! Replicated state machines: the traits that users implement, request results, client sessions and snapshot files.
 //!
-//! Must not know: raft messages, journals, sockets, workers.
+//! This crate knows nothing of Raft messages, journals, sockets or workers.
 
 pub mod codec;
 pub mod completion;

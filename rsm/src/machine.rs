@@ -1,10 +1,5 @@
-//! The state machines that users write, and the untyped form in which the engine runs them.
-//!
-//! There are three kinds: [`StateMachine`], in memory with exclusive access; [`ConcurrentMachine`], in memory, whose
-//! lookups and saves work on point-in-time views while applies go on; [`DiskMachine`], with storage of its own. [`Machine`]
-//! is what they have in common.
-//!
-//! Must not know: raft messages, journals, workers.
+//! The three state machine traits (compared at [`Machine`]), and [`DynMachine`], the type-erased form that the engine
+//! runs.
 
 mod apply;
 mod concurrent;
@@ -27,57 +22,59 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The user's state machine failed. Its replica stops; other groups go on.
+/// An error in a state machine. Wrap your own errors with [`MachineError::user`]; I/O errors convert with `?`.
+///
+/// An error while applying or recovering stops the replica. Other groups on the host keep running.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MachineError {
-    /// A command of the log can't be decoded.
+    /// A committed command could not be decoded.
     #[error("entry {index}: {source}")]
     Decode {
-        /// The entry.
+        /// The index of the entry.
         index: Index,
-        /// What is wrong with it.
+        /// The codec's error.
         source: crate::codec::CodecError,
     },
-    /// A batch of commands was applied, and the number of results is not that of the commands.
+    /// `apply_batch` did not consume every command and push exactly one output for each.
     #[error("{results} results for {commands} commands, the last of them at {last}")]
     Results {
-        /// Results returned.
+        /// The number of outputs pushed.
         results: usize,
-        /// Commands in the batch.
+        /// The number of commands read from the batch.
         commands: usize,
-        /// The last command.
+        /// The index of the last command read.
         last: Index,
     },
-    /// The storage of an on-disk state machine lacks entries that the log no longer has.
+    /// The storage of an on-disk state machine lacks entries that have been compacted from the log.
     #[error(
         "storage has applied through {applied}, entries from {needed} on are gone: the replica needs a full snapshot"
     )]
     Behind {
-        /// Through where the storage has applied.
+        /// The storage's applied index.
         applied: Index,
-        /// The first entry that it lacks, or a later one.
+        /// The index of a missing entry, not necessarily the first.
         needed: Index,
     },
-    /// The table of sessions in a snapshot can't be read.
+    /// A snapshot's session table is invalid, or a state machine without session support was given session data.
     #[error("session table: {0}")]
     Sessions(String),
     /// Reading or writing a snapshot failed.
     #[error("snapshot: {0}")]
     Io(#[from] io::Error),
-    /// The user's code returned this error.
+    /// An application error.
     #[error("{0}")]
     User(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl MachineError {
-    /// Wraps an error of the user's own.
+    /// Wraps an application error or message.
     pub fn user(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         Self::User(error.into())
     }
 }
 
-/// The kind of a state machine.
+/// Identifies the trait that a state machine implements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum MachineKind {
@@ -86,199 +83,172 @@ pub enum MachineKind {
     Exclusive = 1,
     /// In memory, concurrent lookups and saves: [`ConcurrentMachine`].
     Concurrent = 2,
-    /// With storage of its own: [`DiskMachine`].
+    /// Backed by its own storage: [`DiskMachine`].
     OnDisk = 3,
 }
 
-/// Whether a step of a save was the last.
+/// The progress reported by [`DiskMachine::save_part`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SavePart {
     /// There is more to write.
     More,
-    /// All is written.
+    /// The whole state has been written.
     Done,
 }
 
-/// Tells long work that it should end early.
+/// A cancellation flag that long-running calls such as [`DiskMachine::open`] should poll.
 #[derive(Clone, Debug, Default)]
 pub struct StopSignal(Arc<AtomicBool>);
 
 impl StopSignal {
-    /// A signal that is given when `flag` is set.
+    /// Creates a signal that is set whenever `flag` is `true`.
     pub fn new(flag: Arc<AtomicBool>) -> Self {
         Self(flag)
     }
 
-    /// Whether to stop: the result of what is being done is not needed any more.
+    /// Returns whether the call should return early because its result is no longer needed.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A state machine of whatever kind: what is replicated, what can be asked, and how the engine runs it.
+/// Any state machine that a host can run.
 ///
-/// Not implemented by users: every [`StateMachine`] is one, and so is a [`Concurrent`] around a [`ConcurrentMachine`]
-/// and an [`OnDisk`] around a [`DiskMachine`].
+/// Do not implement this trait directly. Implement one of these:
+///
+/// | Trait | State | Lookups and saves | Client sessions | Start it as |
+/// | --- | --- | --- | --- | --- |
+/// | [`StateMachine`] | in memory | block applies | optional | `machine` |
+/// | [`ConcurrentMachine`] | in memory | run alongside applies | optional | [`Concurrent(machine)`](Concurrent) |
+/// | [`DiskMachine`] | in its own storage | run alongside applies | no | [`OnDisk(machine)`](OnDisk) |
 pub trait Machine: Send + Sized + 'static {
-    /// What is replicated.
+    /// A write operation, replicated through the log.
     type Command: Codec;
-    /// What applying a command returns to who proposed it.
+    /// The result of a command, returned to its proposer.
     type Output: Send + 'static;
-    /// What can be asked.
+    /// A read operation.
     type Query: Send + 'static;
-    /// What asking returns.
+    /// The result of a query.
     type Answer: Send + 'static;
-    /// The kind.
+    /// The trait that this state machine implements.
     const KIND: MachineKind;
 
-    /// How results are kept for client sessions. `None` when the machine has no sessions.
+    /// The codec for outputs cached by client sessions, or `None` if sessions are not supported.
     fn session_results() -> Option<OutputCodec<Self::Output>>;
 
-    /// The form in which the engine runs it.
+    /// Erases the state machine's types. Used by the engine.
     fn into_dyn(self) -> Box<dyn DynMachine>;
 }
 
-/// Answers queries without the state machine, while it applies.
+/// Answers queries concurrently with applies, without locking the state machine.
 pub trait Lookups: Send + Sync {
     /// Answers queries.
     fn lookup(&self, reads: Box<dyn AnyReads>);
 }
 
-/// A state machine's state at one place of the log, to be written while later entries are applied.
+/// A point-in-time view of a state machine, saved while later entries are applied.
 pub trait SaveView: Send {
-    /// Writes the next part, about a block's worth or all there is. Not called again after [`SavePart::Done`].
-    ///
-    /// # Errors
-    /// The user's, or the writer's.
+    /// Writes the next part: about one block, or the remainder. Not called again after [`SavePart::Done`].
     fn write_part(&mut self, out: &mut dyn io::Write) -> Result<SavePart, MachineError>;
 
-    /// Names the files that belong to the state.
-    ///
-    /// # Errors
-    /// The user's.
+    /// Lists the external files that belong to the state.
     fn files(&mut self, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
         Ok(())
     }
 }
 
-/// A state machine whose types the engine does not know.
+/// A type-erased state machine. Fallible methods pass on the errors of the user's implementation.
 pub trait DynMachine: Send {
-    /// The kind.
+    /// The trait that this state machine implements.
     fn kind(&self) -> MachineKind {
         MachineKind::Exclusive
     }
 
-    /// Applies the commands of `run` in order. Their results go to the slots of `results` from the given one on, one slot an entry.
+    /// Applies the commands of `run` in order, resolving one slot of `results` per entry, from the given slot on.
     ///
     /// # Errors
-    /// The first error; the commands before it were applied and completed.
+    /// Stops at the first error. The commands before it have been applied and their slots resolved.
     fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError>;
 
-    /// Answers queries, with the machine at hand.
+    /// Answers queries while the caller holds the state machine's lock.
     fn lookup(&self, reads: Box<dyn AnyReads>);
 
-    /// What answers queries without the machine, if this kind has that. Good for as long as the machine lives.
+    /// A handle for concurrent lookups, if this kind supports them. Valid for the state machine's lifetime.
     fn lookups(&self) -> Option<Arc<dyn Lookups>> {
         None
     }
 
-    /// The table of sessions as it is now, for a snapshot. Empty when there is none.
+    /// The encoded session table, for a snapshot. Empty if there are no sessions.
     fn sessions(&self) -> Vec<u8> {
         Vec::new()
     }
 
-    /// Replaces the table of sessions by one that [`DynMachine::sessions`] returned.
-    ///
-    /// # Errors
-    /// When the bytes are not one.
+    /// Replaces the session table with one from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
         if bytes.is_empty() { Ok(()) } else { Err(MachineError::Sessions("this state machine has none".to_owned())) }
     }
 
-    /// The state as it is now, to be saved while applies go on. `None` when the kind must be saved with
-    /// [`DynMachine::save`] while nothing is applied.
-    ///
-    /// # Errors
-    /// The user's.
+    /// Captures a view to save concurrently with applies. Returns `None` if this kind needs [`DynMachine::save`].
     fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {
         Ok(None)
     }
 
     /// See [`StateMachine::save`].
-    ///
-    /// # Errors
-    /// The user's.
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
     /// See [`StateMachine::save_files`].
-    ///
-    /// # Errors
-    /// The user's.
     fn save_files(&self, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
         Ok(())
     }
 
     /// See [`StateMachine::recover`].
-    ///
-    /// # Errors
-    /// The user's.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// See [`StateMachine::recover_files`].
-    ///
-    /// # Errors
-    /// The user's.
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         files.none_expected()
     }
 
-    /// See [`StateMachine::state_hash`]. With sessions, their table is part of the state.
+    /// See [`StateMachine::state_hash`]. Also covers the session table.
     fn state_hash(&self) -> Option<u64>;
 
-    /// See [`DiskMachine::open`]. Zero for a machine in memory: it starts with nothing.
-    ///
-    /// # Errors
-    /// The user's.
+    /// See [`DiskMachine::open`]. Returns zero for in-memory state machines, which start empty.
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
         Ok(Index::ZERO)
     }
 
-    /// Makes all that was applied durable in the machine's own storage. Nothing for a machine in memory.
-    ///
-    /// # Errors
-    /// The user's.
+    /// See [`DiskMachine::sync`]. Does nothing for in-memory state machines.
     fn sync(&mut self) -> Result<(), MachineError> {
         Ok(())
     }
 
-    /// Where the machine's own storage stands. `None` for a machine in memory.
+    /// The progress of the state machine's own storage, or `None` if it is in memory.
     fn storage(&self) -> Option<StorageState> {
         None
     }
 
-    /// The state is to be that of the snapshot at `index`, which is the machine's own storage when that was saved with
-    /// `last_command` applied. Later entries follow.
+    /// Resumes after the snapshot at `index` from the state machine's own storage, without reading the snapshot.
     ///
     /// # Errors
-    /// [`MachineError::Behind`] when the storage does not have that.
+    /// Returns [`MachineError::Behind`] if the storage lacks `last_command`, the snapshot's last command.
     fn resume_at(&mut self, _index: Index, _last_command: Index) -> Result<(), MachineError> {
         Err(MachineError::user("a snapshot without state can't restore a state machine in memory"))
     }
 
-    /// The whole state was just recovered from the snapshot at `index`, whose last command is `last_command`.
+    /// Completes a recovery from the snapshot at `index`, whose last command is `last_command`.
     ///
-    /// Invariant: from [`DynMachine::recover`] until this call the state is none that the group ever had. No lookup is shown it, and
-    /// nothing goes on from it. A recovery that fails leaves it so.
+    /// Invariant: from [`DynMachine::recover`] until this call the state is partial, so lookups do not see it and
+    /// nothing resumes from it. A failed recovery leaves it partial.
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {}
 }
 
-/// Where the storage of an on-disk state machine stands.
+/// The progress of an on-disk state machine's storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageState {
-    /// Through which entry it has applied, entries that are no commands included.
+    /// The last applied entry, including entries that are not commands.
     pub applied: Index,
-    /// The last command among these: what [`DiskMachine::open`] must return at least, once all is durable.
+    /// The last applied command. Once it is durable, [`DiskMachine::open`] must return at least this index.
     pub last_command: Index,
-    /// Through which entry it would be whole after a power loss.
+    /// The last entry that would survive a power loss.
     pub durable: Index,
 }

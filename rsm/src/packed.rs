@@ -1,7 +1,7 @@
-//! Compressed payloads of entries: made where a command is proposed, undone where it is applied or shown.
+//! Compression of entry payloads. The proposer compresses; applies and log readers decompress.
 //!
-//! Invariants: what is packed is smaller than what it stands for; what is unpacked is no larger than any proposal may be, which
-//! is checked before memory is taken for it; bytes that are nothing packed are an error, and never a panic.
+//! Invariants: a payload is compressed only if it shrinks; its decompressed size is checked against the proposal limit
+//! before allocating; invalid input returns an error and never panics.
 
 use crate::codec::CodecError;
 use crate::snapshot::Compression;
@@ -10,13 +10,13 @@ use longboat_raft::run::RUN_PAYLOAD_BYTES_MAX;
 use longboat_raft::{EntryRef, PayloadCodec, plant};
 use std::cell::RefCell;
 
-/// Bytes that a payload may have unpacked: what a run has room for.
+/// The maximum decompressed size of a payload, which is the capacity of a run.
 pub const UNPACKED_BYTES_MAX: usize = RUN_PAYLOAD_BYTES_MAX;
-/// Payloads of fewer bytes are left as they are: there is next to nothing to gain.
+/// Smaller payloads are not compressed, because the gain is negligible.
 pub const PACK_BYTES_MIN: usize = 64;
-/// Bytes of the length in front.
+/// The size of the length prefix.
 const LENGTH_BYTES: usize = 4;
-/// Commands are compressed on the way of a write: the fastest level.
+/// The fastest level, because compression is on the write path.
 const ZSTD_LEVEL: i32 = 1;
 
 thread_local! {
@@ -25,16 +25,16 @@ thread_local! {
         const { RefCell::new((None, None)) };
 }
 
-/// Payloads of a batch, each packed if that makes it smaller.
+/// The payloads of a batch, each compressed if that makes it smaller.
 #[derive(Debug, Default)]
 pub struct PackedBatch {
     bytes: Vec<u8>,
-    /// The end of each in `bytes`, and how it is written.
+    /// Each payload's end offset in `bytes`, and its codec.
     ends: Vec<(usize, PayloadCodec)>,
 }
 
 impl PackedBatch {
-    /// Adds one.
+    /// Adds a payload.
     pub fn add(&mut self, compression: Compression, raw: &[u8]) {
         let from = self.bytes.len();
         let codec = if raw.len() < PACK_BYTES_MIN { None } else { pack(compression, raw, &mut self.bytes) };
@@ -52,7 +52,7 @@ impl PackedBatch {
     }
 }
 
-/// Appends the packed form to `out`, which is left longer or not if there is none: because it would not be smaller.
+/// Appends the compressed payload to `out`. Returns `None` if it does not shrink; the caller then truncates `out`.
 fn pack(compression: Compression, raw: &[u8], out: &mut Vec<u8>) -> Option<PayloadCodec> {
     let (codec, bound) = match compression {
         Compression::None => return None,
@@ -77,10 +77,10 @@ fn pack(compression: Compression, raw: &[u8], out: &mut Vec<u8>) -> Option<Paylo
     (LENGTH_BYTES + packed < raw.len() || plant::is("packed-though-longer")).then_some(codec)
 }
 
-/// What the entry's payload stands for; `None` when that is the payload itself.
+/// Decompresses the entry's payload. Returns `None` if it is not compressed.
 ///
 /// # Errors
-/// When it is not what its codec says, or stands for more than any proposal may have.
+/// Fails if the payload is invalid for its codec or exceeds [`UNPACKED_BYTES_MAX`].
 pub fn unpack(entry: &EntryRef<'_>) -> Result<Option<Bytes>, CodecError> {
     if entry.codec == PayloadCodec::Plain {
         return Ok(None);

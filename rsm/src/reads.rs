@@ -1,4 +1,4 @@
-//! Queries that travel together to the state machine.
+//! Batches of queries for a state machine.
 
 use crate::completion::{AnyCompletion, Completion, Pending};
 use crate::error::RequestError;
@@ -9,7 +9,7 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-/// What a panic said.
+/// Extracts the message from a panic payload.
 pub fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|s| (*s).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic".to_owned())
@@ -22,7 +22,7 @@ pub struct Reads<S: Machine> {
 }
 
 impl<S: Machine> Reads<S> {
-    /// No queries yet.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self { queries: Vec::new(), completion: Completion::new() }
     }
@@ -41,14 +41,14 @@ impl<S: Machine> Reads<S> {
         (Arc::clone(&self.completion), first)
     }
 
-    /// Answers each of `reads` with what `answer` says.
+    /// Resolves each query in `reads` by calling `answer`.
     pub(crate) fn answer(
         mut reads: Box<dyn AnyReads>,
         mut answer: impl FnMut(S::Query) -> Result<S::Answer, RequestError>,
     ) {
         let reads: &mut Self =
             reads.as_any_mut().downcast_mut().expect("a group's reads are made by its own typed handle");
-        // A query that panics fails nobody else's.
+        // A panic fails only the query that caused it.
         let mut one = |query| {
             let answered = std::panic::catch_unwind(AssertUnwindSafe(|| answer(query)));
             answered.unwrap_or_else(|panic| Err(RequestError::LookupFailed(panic_text(&*panic))))
@@ -70,7 +70,7 @@ impl<S: Machine> fmt::Debug for Reads<S> {
     }
 }
 
-/// Queries whose types the engine does not know.
+/// A type-erased batch of queries.
 pub trait AnyReads: Send + fmt::Debug {
     /// The number of queries.
     fn len(&self) -> usize;
@@ -83,20 +83,19 @@ pub trait AnyReads: Send + fmt::Debug {
     /// Resolves all of them with an error.
     fn fail(&self, error: &RequestError);
 
-    /// Where the answers go, slot 0 on.
+    /// The completion that receives the answers, starting at slot 0.
     fn results(&self) -> Arc<dyn AnyCompletion>;
 
-    /// Answers with the applied index alone, where nothing else was asked. Returns whether that was so: then there is
-    /// nothing left for the state machine.
+    /// Resolves the batch if it needs only the applied index. Returns `false` if it needs the state machine.
     fn answer_applied(&mut self, _applied: Index) -> bool {
         false
     }
 
-    /// For the typed side to find its type again.
+    /// Upcasts to [`Any`], for downcasting to the concrete type.
     fn as_any_mut(&mut self) -> &mut dyn Any;
 }
 
-/// Requests that wait until a state machine has applied far enough, and ask it nothing.
+/// Requests that only wait for the state machine to reach an applied index.
 #[derive(Debug)]
 pub struct IndexReads {
     count: u32,
@@ -104,12 +103,12 @@ pub struct IndexReads {
 }
 
 impl IndexReads {
-    /// No requests yet.
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self { count: 0, completion: Completion::new() }
     }
 
-    /// Adds a request; returns its slot and what it waits on.
+    /// Adds a request and returns its slot and pending result.
     pub fn add(&mut self) -> (u32, Pending<Index>) {
         let slot = self.count;
         self.count += 1;

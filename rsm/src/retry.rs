@@ -1,7 +1,7 @@
-//! What a client does after a failed attempt, without doing a command twice. Pure: no clock, no waiting, no sending.
+//! The client's retry policy, which never applies a command twice. It uses no clock and does no I/O.
 //!
-//! A command whose attempt may have been applied is sent again only within a session, under the same number. The page
-//! `docs/sessions.md` says when a client needs that.
+//! A command that may have been applied is retried only in a session, with the same sequence number. See
+//! `docs/sessions.md`.
 
 use crate::error::RequestError;
 use crate::session::SESSION_WINDOW;
@@ -10,10 +10,13 @@ use std::collections::BTreeSet;
 
 /// Milliseconds before the first retry; each later one waits twice as long.
 pub const BACKOFF_MS_MIN: u64 = 2;
-/// Milliseconds before any retry at most: about an election, after which another answer can be expected.
+/// The maximum backoff: about one election, after which a retry can have a different outcome.
 pub const BACKOFF_MS_MAX: u64 = 256;
 
-/// A client's side of a session: numbers its commands and knows which results it has.
+/// The client side of a session: assigns sequence numbers and tracks which results have been received.
+///
+/// For each command, call [`begin`](Self::begin) once, use its [`Series`] for every attempt, and then call
+/// [`end`](Self::end).
 #[derive(Debug)]
 pub struct ClientSession {
     id: SessionId,
@@ -24,23 +27,23 @@ pub struct ClientSession {
     arrived: BTreeSet<u64>,
 }
 
-/// The number of a command in its session.
+/// The sequence number of a command in its session. Retries reuse it, which lets the group detect duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Series(u64);
 
 impl ClientSession {
-    /// A session that was just registered.
+    /// Creates the client state for a newly registered session.
     pub fn new(id: SessionId) -> Self {
         Self { id, next: 1, responded_to: 0, arrived: BTreeSet::new() }
     }
 
-    /// No session, for code that is written for one: commands without a number, each attempt on its own, and only those that
-    /// were certainly not applied may be sent again.
+    /// Creates a no-op session, for code that expects a session. Its commands are not deduplicated, so only those that
+    /// were certainly not applied may be retried.
     pub fn noop() -> Self {
         Self::new(SessionId::ZERO)
     }
 
-    /// Whether this is no session.
+    /// Whether this is a [no-op](Self::noop) session.
     pub fn is_noop(&self) -> bool {
         self.id.is_zero()
     }
@@ -50,12 +53,13 @@ impl ClientSession {
         self.id
     }
 
-    /// Before the first attempt of a command.
+    /// Creates the retry state for a new command.
     pub fn attempts(&self) -> Attempts {
         if self.is_noop() { Attempts::without_session() } else { Attempts::in_session() }
     }
 
-    /// A number for a new command. `None` while as many are open as the group keeps results of.
+    /// Assigns a sequence number to a new command. Returns `None` while the window is full: it spans 64 commands,
+    /// starting at the oldest that has not [ended](Self::end).
     pub fn begin(&mut self) -> Option<Series> {
         if !self.is_noop() && self.next - self.responded_to > SESSION_WINDOW as u64 {
             return None;
@@ -65,13 +69,13 @@ impl ClientSession {
         Some(series)
     }
 
-    /// What an attempt of this command carries, the first as any retry. `None` for no session.
+    /// Returns the session data to attach to each attempt of a command, or `None` for a no-op session.
     pub fn call(&self, series: Series) -> Option<SessionCall> {
         let responded_to = self.responded_to.min(series.0 - 1);
         (!self.is_noop()).then_some(SessionCall::Propose { session: self.id, series: series.0, responded_to })
     }
 
-    /// The command's result has arrived, or nobody waits for it any longer: it is not sent again.
+    /// Marks a command as answered or abandoned, so that the group can discard its cached result. Do not retry it.
     pub fn end(&mut self, series: Series) {
         if series.0 > self.responded_to && !self.is_noop() {
             self.arrived.insert(series.0);
@@ -82,21 +86,21 @@ impl ClientSession {
     }
 }
 
-/// What to do after a failed attempt.
+/// The action to take after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// Wait, then send the same command again, under the same number if it has one.
+    /// Wait, then resend the command, with the same sequence number if it has one.
     Retry {
-        /// How long to wait.
+        /// The backoff in milliseconds. It starts at 2 and doubles up to 256.
         after_ms: u64,
     },
     /// Give up: the command was not applied and never will be.
     NotApplied,
-    /// Give up: whether the command was or will be applied can't be known.
+    /// Give up: the command may have been applied, or may be applied later.
     Unknown,
 }
 
-/// The attempts of one command.
+/// The retry state of one command. Decides whether a retry is safe and useful, and how long to back off.
 #[derive(Debug)]
 pub struct Attempts {
     in_session: bool,
@@ -106,22 +110,22 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    /// Before the first attempt of a command with a number of a session.
+    /// Creates the state for a command in a session, which is safe to retry even after an unknown outcome.
     pub fn in_session() -> Self {
         Self { in_session: true, failed: 0, may_have_applied: false }
     }
 
-    /// Before the first attempt of a command without a session.
+    /// Creates the state for a command without a session, which is retried only if it was certainly not applied.
     pub fn without_session() -> Self {
         Self { in_session: false, failed: 0, may_have_applied: false }
     }
 
-    /// An attempt was taken, and failed.
+    /// Records that an attempt was accepted and its [`Pending`](crate::Pending) resolved to `error`.
     pub fn failed(&mut self, error: &RequestError) -> NextStep {
         self.after(error, error.may_have_applied())
     }
 
-    /// An attempt was not taken: the call itself returned this error, and nothing of the command is anywhere.
+    /// Records that the submitting call itself returned `error`, so the attempt had no effect.
     pub fn refused(&mut self, error: &RequestError) -> NextStep {
         self.after(error, false)
     }
@@ -137,7 +141,7 @@ impl Attempts {
         self.give_up()
     }
 
-    /// The client's own time is over, or the failure will not pass.
+    /// Returns the final outcome when the client stops retrying, for example at its own deadline.
     pub fn give_up(&self) -> NextStep {
         if self.may_have_applied { NextStep::Unknown } else { NextStep::NotApplied }
     }
@@ -195,7 +199,7 @@ mod tests {
             let NextStep::Retry { after_ms } = attempts.failed(&TIMEOUT) else { panic!("worth another attempt") };
             assert!((BACKOFF_MS_MIN..=BACKOFF_MS_MAX).contains(&after_ms));
         }
-        // This replica is of no use to anybody; another one may be.
+        // These errors concern one replica; another may succeed.
         for gone in [RequestError::StateLost, RequestError::Removed, RequestError::Superseded] {
             assert!(matches!(attempts.failed(&gone), NextStep::Retry { .. }), "{gone}");
         }

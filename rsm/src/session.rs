@@ -1,12 +1,10 @@
-//! Client sessions: which commands of which client were applied, and with what result, so that a retry is answered and not
-//! applied again.
+//! Client sessions: a table of applied commands and their results, used to deduplicate retries.
 //!
-//! The table is replicated state. It changes only by entries of the log, in their order; its bound is in the entries
-//! that register sessions; it is saved and restored with the state machine. So every replica has the same table at the
-//! same index.
+//! The table is replicated state. Only log entries change it, the registration entries carry its size limit, and
+//! snapshots include it. Every replica therefore has the same table at the same index.
 //!
-//! Invariants: a command is applied at most once for each (session, series); a session's id is never used again, so a
-//! session that was evicted can't come back with its history forgotten; nothing here grows without a bound.
+//! Invariants: each (session, series) is applied at most once; session IDs are never reused, so an evicted session
+//! cannot return without its history; the table's size is bounded.
 
 mod encoding;
 #[cfg(test)]
@@ -17,27 +15,27 @@ use bytes::Bytes;
 use longboat_raft::{Index, SessionId, plant};
 use std::collections::BTreeMap;
 
-/// Most sessions that a group may be told to keep.
+/// The largest configurable number of sessions per group.
 pub const SESSIONS_LIMIT: u32 = 65_536;
-/// Results that a session keeps until its client acknowledges them. A command beyond that is refused.
+/// The maximum number of unacknowledged results per session. Further commands are rejected.
 pub const SESSION_WINDOW: usize = 64;
-/// Bytes of kept results in a group, beyond which the sessions that were not used for longest are evicted.
+/// The maximum size of a group's cached results. Above it, the least recently used sessions are evicted.
 pub const SESSION_RESULT_BYTES_MAX: u64 = 64 << 20;
 
-/// What a call to the table itself is answered.
+/// The result of registering or closing a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SessionAnswer {
-    /// The session is there, under this id.
+    /// The session was registered with this ID.
     Registered(SessionId),
-    /// The session is gone.
+    /// The session was closed.
     Closed {
-        /// Whether it was there before.
+        /// Whether the session existed.
         existed: bool,
     },
 }
 
-/// What is to be done with a command of a session.
+/// The table's decision on a session's command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Apply it, and keep its result.
@@ -46,14 +44,14 @@ pub(crate) enum Verdict {
     Answered(Bytes),
     /// The session is not known.
     Expired,
-    /// The client has its result.
+    /// The client has already acknowledged the result.
     Acknowledged,
-    /// Too many results are kept, or the number is not one that the session can have now.
+    /// The window is full, or the sequence number is invalid.
     Window,
 }
 
 impl Verdict {
-    /// How a command that is not applied is refused.
+    /// The error for a rejected command.
     pub(crate) fn error(&self) -> RequestError {
         match self {
             Self::Expired => RequestError::SessionExpired,
@@ -80,7 +78,7 @@ impl Session {
     }
 }
 
-/// The sessions of one group. A group without sessions has no table: all functions that change it take the place of one.
+/// The sessions of one group. A group without sessions has no table, so mutators take an `Option<Box<Self>>`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
@@ -100,7 +98,7 @@ impl SessionTable {
         self.sessions.is_empty()
     }
 
-    /// The entry at `index` registers a session; its id is returned. Beyond `sessions_max` those not used for longest go.
+    /// Registers a session at `index`, evicting the least recently used ones above `sessions_max`.
     pub(crate) fn register(table: &mut Option<Box<Self>>, index: Index, history: u64, sessions_max: u32) -> SessionId {
         let table = table.get_or_insert_default();
         let history = if plant::is("session-ids-come-again") { 0 } else { history };
@@ -116,7 +114,7 @@ impl SessionTable {
         id
     }
 
-    /// The session ends. Returns whether it was there.
+    /// Closes a session and returns whether it existed.
     pub(crate) fn close(slot: &mut Option<Box<Self>>, id: SessionId) -> bool {
         let Some(table) = slot else { return false };
         let existed = table.remove(id);
@@ -126,7 +124,7 @@ impl SessionTable {
         existed
     }
 
-    /// The entry at `index` is the command `series` of a session. What comes of it is the same on every replica.
+    /// Decides, deterministically, what to do with a session's command `series` at `index`.
     pub(crate) fn propose(
         table: &mut Option<Box<Self>>,
         index: Index,
@@ -141,7 +139,7 @@ impl SessionTable {
             session.used = index;
         }
         table.by_use.insert(session.used, id);
-        // A client that has the results of commands that it is yet to send is mistaken.
+        // A client cannot acknowledge a command that it is still sending.
         if responded_to >= series {
             return Verdict::Window;
         }
@@ -160,7 +158,7 @@ impl SessionTable {
         if session.results.len() >= SESSION_WINDOW { Verdict::Window } else { Verdict::Apply }
     }
 
-    /// Keeps the result of a command for which the verdict was to apply it.
+    /// Caches the result of an applied command.
     pub(crate) fn keep_result(slot: &mut Option<Box<Self>>, id: SessionId, series: u64, result: Bytes) {
         let Some(table) = slot else { return };
         let Some(session) = table.sessions.get_mut(&id) else { return };
@@ -168,8 +166,8 @@ impl SessionTable {
         if let Some(old) = session.results.insert(series, result) {
             table.result_bytes -= old.len() as u64;
         }
-        // The session itself was just used, so it is the last to go. It does where its own results are more than a group keeps: a
-        // snapshot would have a table that nobody reads back.
+        // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
+        // snapshots could hold a table too large to read back.
         let stays = usize::from(plant::is("results-of-one-session-unbounded"));
         while table.result_bytes > SESSION_RESULT_BYTES_MAX && table.sessions.len() > stays {
             table.evict_oldest();

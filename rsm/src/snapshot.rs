@@ -1,14 +1,11 @@
-//! Snapshot files: how a state machine's state is written, published, read back and moved to another host.
+//! Snapshot files: saving, publishing, recovering and transferring them. See `docs/snapshot-format.md`.
 //!
-//! Invariants: a directory with its final name holds a whole, durable file; everything unfinished has a name that ends
-//! in `.tmp` and goes when its maker fails, stops, or the replica starts again; no byte is handed to a state machine,
-//! and no received file is made durable, before its checksum was found good. The format is in
-//! `docs/snapshot-format.md`.
+//! Invariants: a directory with its final name holds a complete, durable file. Unfinished directories end in `.tmp` and
+//! are removed when their job fails or stops, or when the replica restarts. Checksums are verified before data reaches
+//! a state machine and before a received file is made durable.
 //!
-//! A file here counts for nothing until a record of the log store names it: whoever drives this module writes that
-//! record after the publication is done, and only then truncates the log or acknowledges an install.
-//!
-//! Must not know: raft messages, journals, sockets, workers.
+//! A snapshot takes effect only once the log store records it. The caller writes that record after publication, and
+//! only then compacts the log or acknowledges an install.
 
 mod ahead;
 mod encoder;

@@ -1,3 +1,3 @@
-//! The locks of what several threads share, in one place: `tests/interleavings.rs` puts others there, which try every order.
+//! The synchronization primitives that `tests/interleavings` replaces with model-checked ones.
 
 pub(crate) use parking_lot::{Condvar, Mutex};

@@ -1,4 +1,4 @@
-//! State machines of the three kinds, their sessions and snapshots, through the crate's public face.
+//! Tests of the three kinds of state machine, their sessions and their snapshots, through the public API.
 #![allow(clippy::unwrap_used, unreachable_pub, dead_code)]
 
 #[path = "scenarios/guards.rs"]

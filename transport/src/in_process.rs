@@ -1,9 +1,9 @@
-//! The transport for hosts of one process: tests and examples without a network.
+//! A transport between hosts in one process, for tests and examples.
 //!
-//! A [`InProcessHub`] knows the hosts; sending puts a frame into the receiver's queue for this sender and lane, bounded as over TCP.
-//! There is no handshake, no delay and no loss but what is asked for with [`InProcessHub::set_cut`].
+//! Sending appends to the receiver's queue for that sender and lane, with the same bounds as TCP. There is no handshake
+//! or delay, and links fail only through [`InProcessHub::set_cut`].
 //!
-//! Invariant: frames of a lane are handed over in the order of their sending, control lanes first.
+//! Invariant: each lane delivers in order, and control lanes are delivered first.
 
 use crate::counters::{Counters, bump};
 use crate::tcp::{BULK_QUEUE_BYTES_MAX, CONTROL_QUEUE_BYTES_MAX, SNAPSHOT_QUEUE_BYTES_MAX};
@@ -28,7 +28,7 @@ pub struct InProcessHub {
 #[derive(Debug, Default)]
 struct Net {
     hosts: BTreeMap<HostId, Arc<Inbox>>,
-    /// Sender and receiver between whom nothing passes.
+    /// The (sender, receiver) links that are cut.
     cut: BTreeSet<(HostId, HostId)>,
 }
 
@@ -41,7 +41,7 @@ pub struct InProcessTransport {
     counters: Counters,
 }
 
-/// What has come for a host.
+/// A host's incoming frames and connection events.
 #[derive(Debug)]
 struct Inbox {
     store: StoreId,
@@ -52,7 +52,7 @@ struct Inbox {
 
 #[derive(Debug, Default)]
 struct Arrived {
-    /// Ordered as they are handed over: lane (in the order of urgency) and sender.
+    /// Keyed in delivery order: by lane priority, then sender.
     queues: BTreeMap<(u8, HostId), Queue>,
     news: Vec<News>,
     woken: bool,
@@ -77,7 +77,7 @@ impl InProcessHub {
         Self::default()
     }
 
-    /// Adds a host, or its next life: the former one is closed.
+    /// Adds a host, closing its previous incarnation if there is one.
     pub fn join(&self, host: HostId, store: StoreId, incarnation: u64) -> Arc<InProcessTransport> {
         let inbox = Arc::new(Inbox { store, incarnation, arrived: Mutex::default(), wake: Condvar::new() });
         let mut net = self.net.write();
@@ -96,7 +96,7 @@ impl InProcessHub {
         Arc::new(InProcessTransport { host, hub: self.clone(), inbox, counters: Counters::default() })
     }
 
-    /// Cuts, or heals, the way from one host to another; the way back is another one.
+    /// Cuts or heals the link from one host to another. The reverse direction is unaffected.
     pub fn set_cut(&self, from: HostId, to: HostId, cut: bool) {
         let mut net = self.net.write();
         let changed = if cut { net.cut.insert((from, to)) } else { net.cut.remove(&(from, to)) };
@@ -155,7 +155,7 @@ impl Arrived {
         self.news.is_empty() && self.queues.values().all(|queue| queue.frames.is_empty())
     }
 
-    /// Takes what one poll hands over of each sender and lane.
+    /// Dequeues one poll's share from each sender and lane.
     fn portion(&mut self) -> Vec<(HostId, Lane, Bytes)> {
         let mut portion = Vec::new();
         for (&(lane, from), queue) in &mut self.queues {
@@ -232,7 +232,7 @@ impl Transport for InProcessTransport {
 
     fn close(&self) {
         let mut net = self.hub.net.write();
-        // A later life of this host is none of our business.
+        // Do not remove a newer incarnation of this host.
         if net.hosts.get(&self.host).is_some_and(|inbox| Arc::ptr_eq(inbox, &self.inbox)) {
             net.hosts.remove(&self.host);
             net.leave(self.host, &self.inbox);

@@ -1,10 +1,10 @@
-//! How hosts reach each other: frames on lanes, over TCP or within one process.
+//! Host-to-host transport of frames, over TCP or within one process. See `docs/wire-format.md`.
 //!
-//! A frame is a bag of raft messages for many groups, or a snapshot chunk; this crate moves frames and knows how messages are laid out in
-//! them ([`wire`]), not what they mean. Frames may be lost and connections may break: nothing is retried here.
-//! Per lane and connection, frames arrive in order.
+//! A frame holds Raft messages for many groups, a host message or a snapshot chunk. This crate encodes ([`wire`]) and
+//! delivers frames without interpreting them. Frames may be lost and are never retried. Within a lane and connection
+//! they arrive in order.
 //!
-//! Must not know: disks, workers, replicas.
+//! This crate knows nothing of disks, workers or replicas.
 
 use bytes::Bytes;
 use longboat_raft::{HostId, StoreId};
@@ -23,7 +23,7 @@ pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
 pub use tcp::{BindError, TcpConfig, TcpTransport};
 
-/// The lanes between two hosts. Bulk never delays control; chunks have a connection of their own.
+/// A traffic class. Each has its own connection, so bulk data never delays control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Acknowledgements, votes, heartbeats.
@@ -35,11 +35,11 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// The lanes, in the order of their urgency.
+    /// All lanes, highest priority first.
     pub const ALL: [Self; 3] = [Self::Control, Self::Bulk, Self::Snapshot];
 }
 
-/// What became of a frame that was given to [`Transport::send`]. Of one that was dropped nothing reaches the other host.
+/// The outcome of [`Transport::send`]. No part of a dropped frame reaches the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
     /// Written to the socket or queued for it.
@@ -59,12 +59,12 @@ pub trait Transport: Send + Sync + 'static {
     /// checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent;
 
-    /// Starts to connect to a host that will soon be spoken to, so that the first frame finds a connection. Optional.
+    /// Connects to a host in advance, so that the first frame is not dropped. Optional.
     fn connect(&self, host: HostId) {
         let _ = host;
     }
 
-    /// Reads what has arrived, hands it to `sink`, writes what waited. Does not block. Returns the number of frames handed over.
+    /// Delivers received frames to `sink` and flushes queued writes, without blocking. Returns the frame count.
     fn poll(&self, sink: &mut dyn FrameSink) -> usize;
 
     /// Blocks until [`Transport::poll`] has something to do, [`Transport::wake`] was called, or `timeout` has passed.
@@ -73,10 +73,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Ends a `wait` that is under way, or the next one.
     fn wake(&self);
 
-    /// Lets go of buffers that hold nothing. For the polling thread, when there has been nothing to do for long. Optional.
+    /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shed(&self) {}
 
-    /// Figures so far.
+    /// The current counters.
     fn stats(&self) -> TransportStats;
 
     /// Closes every connection and listener. Later sends are `Unreachable`.
@@ -85,35 +85,35 @@ pub trait Transport: Send + Sync + 'static {
 
 /// Receives frames, on the polling thread.
 pub trait FrameSink {
-    /// A whole frame arrived and its checksum, which covers the sender's first part, is good. The host at the other end proved its id in the handshake.
+    /// A frame arrived from the host named in the handshake. The checksum of its first part has been verified.
     fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes);
 
-    /// The connections to this host broke, or it has restarted. What was sent lately may be lost. May come several times.
+    /// A connection to this host broke, or the host restarted. Recent frames may be lost. May be called repeatedly.
     fn disconnected(&mut self, host: HostId);
 
-    /// A connection to or from this host was made: the store that it has, and the incarnation that it is in. Comes per connection.
+    /// A connection to or from this host was established. Called once per connection.
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         let _ = (host, store, incarnation);
     }
 }
 
-/// Counters of a transport.
+/// Cumulative network counters of a host, summed over all peers. One frame can carry messages of many groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransportStats {
-    /// Frames written or queued.
+    /// Frames written to a socket or queued for one.
     pub frames_sent: u64,
-    /// Bytes of those frames.
+    /// Bytes sent, excluding frame headers.
     pub bytes_sent: u64,
     /// Frames received.
     pub frames_received: u64,
-    /// Bytes of those frames.
+    /// Bytes received, excluding frame headers.
     pub bytes_received: u64,
-    /// Frames dropped because a queue was full.
+    /// Frames dropped because the peer's send queue was full or the frame exceeded the size limit.
     pub dropped_full: u64,
-    /// Frames dropped because there was no connection.
+    /// Frames dropped because the peer was not connected.
     pub dropped_unreachable: u64,
-    /// Connections closed because of garbage, oversized, truncated or wrong-version frames, or a failed handshake.
+    /// Connections closed after a failed handshake or a corrupt, oversized, truncated or wrong-version frame.
     pub closed_bad: u64,
-    /// Connections made.
+    /// Connections established, inbound and outbound, including those since closed.
     pub connected: u64,
 }

@@ -1,4 +1,4 @@
-//! Where hosts live: addresses by [`HostId`]. Logs and snapshots name hosts only; addresses are never learnt from frames.
+//! Maps each [`HostId`] to an address. Logs and snapshots store only host IDs, and frames never supply addresses.
 
 use longboat_raft::HostId;
 use parking_lot::{Mutex, RwLock};
@@ -6,16 +6,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
-/// Told of each change of a host's address. Returns whether it wants to be told again.
+/// A callback for address changes. It returns `false` to unsubscribe.
 pub type AddressWatcher = Box<dyn Fn(HostId) -> bool + Send + Sync>;
 
-/// Knows the addresses of hosts. A host without an address is not spoken to, and its connections are refused.
+/// Resolves host addresses. A host without an address is never dialled, and its connections are rejected.
 pub trait Registry: Send + Sync + 'static {
-    /// Where this host listens.
+    /// The address that `host` listens on.
     fn resolve(&self, host: HostId) -> Option<SocketAddr>;
 
-    /// Asks to be told when an address has changed. A registry that never changes may do nothing; without being told,
-    /// a transport asks again whenever it connects.
+    /// Subscribes to address changes. Optional: the transport also resolves the address on each connection attempt.
     fn watch(&self, watcher: AddressWatcher) {
         drop(watcher);
     }
@@ -34,7 +33,7 @@ impl StaticRegistry {
         Self { addresses: RwLock::new(addresses.into_iter().collect()), watchers: Mutex::default() }
     }
 
-    /// Gives a host an address, known or not before. Connections to its former address move.
+    /// Adds or changes a host's address. Existing connections move to the new address.
     pub fn set_peer_address(&self, host: HostId, address: SocketAddr) {
         let before = self.addresses.write().insert(host, address);
         if before != Some(address) {
@@ -42,7 +41,7 @@ impl StaticRegistry {
         }
     }
 
-    /// Forgets a host. Connections to it end, and it is refused.
+    /// Removes a host, closing its connections and rejecting new ones.
     pub fn remove_peer(&self, host: HostId) {
         if self.addresses.write().remove(&host).is_some() {
             self.tell(host);

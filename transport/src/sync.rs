@@ -1,11 +1,10 @@
-//! What the polling thread's waker is made of, in one place: the engine's `tests/interleavings` puts others there, and orders their
-//! every step.
+//! The waker's primitives, which the engine's `tests/interleavings` replaces with model-checked ones.
 
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 pub(crate) use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A descriptor that is readable once it was rung, until it is silenced.
+/// An eventfd: readable from `ring` until `silence`.
 #[derive(Debug)]
 pub(crate) struct Bell(OwnedFd);
 
@@ -21,7 +20,7 @@ impl Bell {
 
     pub(crate) fn silence(&self) {
         let mut count = [0u8; 8];
-        // Nothing to read is fine: it is silent then.
+        // The read fails only if the counter is already zero.
         let _ = rustix::io::read(&self.0, &mut count);
     }
 }

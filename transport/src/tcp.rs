@@ -1,24 +1,18 @@
-//! The transport over TCP.
+//! The TCP transport.
 //!
-//! Each host connects to each host that it sends to, once per lane, and only sends there; what it receives comes over the
-//! connections that the others made. One direction per connection costs twice the sockets of a shared one, and buys that no two
-//! hosts ever have to agree on which of two crossing connections stays, that a lane's state has one owner on each side, and that
-//! what a restart or a change of address invalidates is exactly one side's connections.
+//! Connections are unidirectional: a host dials each peer once per lane and only sends on that connection. This doubles
+//! the sockets, but simultaneous connects need no tie-break, each side of a lane has one owner, and a restart or
+//! address change invalidates exactly one side's connections. A host that accepts a connection dials back at once, so
+//! that its first reply is not dropped.
 //!
-//! A connection starts with a handshake in both directions ([`hello`]); after it come frames ([`frame`]). Whoever sends
-//! garbage loses the connection and is counted, and nothing else happens.
+//! A connection starts with a handshake ([`hello`]), followed by frames ([`frame`]), whose contents are opaque here.
+//! Invalid input closes the connection and is counted; it has no other effect.
 //!
-//! A host that is spoken to connects back at once, so that its first answer finds a connection.
+//! Sending threads write directly to sockets. One polling thread connects, accepts, reads and flushes queued writes.
+//! Only [`crate::Transport::wait`] blocks. All I/O goes through [`sockets::Sockets`].
 //!
-//! Sending threads write sockets themselves; the one polling thread does all the rest: connecting, accepting, reading, and
-//! writing what a full socket did not take. Nothing here blocks but [`crate::Transport::wait`].
-//!
-//! All of this is written over [`sockets::Sockets`], of which the operating system's are one kind.
-//!
-//! Invariants: frames of a lane arrive in the order of their sending, or the connection breaks. A host's id is believed only as far as
-//! the registry knows it. Every queue, buffer and number of connections has a named bound.
-//!
-//! Must not know: what is in a frame.
+//! Invariants: a lane's frames arrive in order or the connection breaks; only hosts in the registry are accepted; every
+//! queue, buffer and connection count has a named bound.
 
 mod frame;
 #[cfg(any(test, feature = "fuzz"))]
@@ -54,22 +48,22 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 use system::System;
 
-/// Bytes that may wait on a control connection: acknowledgements that are older than this many are of no use.
+/// The send queue limit of a control connection. Acknowledgements delayed by more than this are useless.
 pub const CONTROL_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Bytes that may wait on a bulk connection: a few rounds' worth for a host that is slow for a moment. One frame is always taken.
+/// The send queue limit of a bulk connection: a few rounds for a briefly slow peer. An empty queue accepts any frame.
 pub const BULK_QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Bytes that may wait on a snapshot connection: few, so that whoever reads a snapshot from disk feels the network's pace.
+/// The send queue limit of a snapshot connection. It is small, so that backpressure reaches the snapshot's reader.
 pub const SNAPSHOT_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The first delay after a failed attempt to connect, in milliseconds; it doubles from attempt to attempt.
 pub const RECONNECT_MS_MIN: u64 = 100;
 /// The longest delay between attempts to connect, in milliseconds.
 pub const RECONNECT_MS_MAX: u64 = 3_000;
-/// How long connecting, or saying who one is, may take, in milliseconds.
+/// The timeout for connecting and completing the handshake, in milliseconds.
 pub const HANDSHAKE_MS_MAX: u64 = 5_000;
 /// How long closing waits for a poll that is under way, which closes by itself when it ends.
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
-/// What a [`TcpTransport`] is told.
+/// The configuration of a [`TcpTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpConfig {
     /// Where to listen. Port 0 takes a free port, see [`TcpTransport::local_address`].
@@ -80,7 +74,7 @@ pub struct TcpConfig {
     pub host_id: HostId,
     /// The store that this host has.
     pub store_id: StoreId,
-    /// Greater with every start of this host: connections of its former lives make way.
+    /// Increases with every start of this host. Peers close the connections of older incarnations.
     pub incarnation: u64,
     /// Bytes that may wait for a host on its control connection.
     pub control_queue_bytes_max: usize,
@@ -92,9 +86,9 @@ pub struct TcpConfig {
     pub reconnect_ms_min: u64,
     /// The longest delay between attempts to connect.
     pub reconnect_ms_max: u64,
-    /// How long connecting, or saying who one is, may take.
+    /// The timeout for connecting and completing the handshake, in milliseconds.
     pub handshake_ms_max: u64,
-    /// Where the jitter of delays starts from.
+    /// The seed for backoff jitter.
     pub seed: u64,
 }
 
@@ -136,34 +130,34 @@ impl TcpConfig {
     }
 }
 
-/// Why a transport could not be made.
+/// The reason why a host could not start listening for peers.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// A field of the configuration is out of bounds.
+    /// A configuration value is out of range.
     #[error("{field} is {value}, it must be {limit}")]
     Config {
         /// The field.
         field: &'static str,
         /// Its value.
         value: u64,
-        /// What it must be.
+        /// A description of the valid range.
         limit: &'static str,
     },
-    /// The address can't be listened on: it is taken, or not this machine's, or not allowed.
+    /// The listen address is in use, does not belong to this machine, or is not permitted.
     #[error("can't listen on {address}")]
     Address {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The operating system has no more descriptors for the transport.
+    /// Setting up epoll failed, usually because the process has run out of file descriptors.
     #[error("can't set up polling")]
     Polling(#[source] io::Error),
 }
 
-/// What sending threads and the polling thread share.
+/// State shared by the sending threads and the polling thread.
 struct Shared {
     config: TcpConfig,
     registry: Arc<dyn Registry>,
@@ -180,7 +174,7 @@ struct Shared {
 #[derive(Default)]
 struct Peers {
     by_host: AHashMap<HostId, Arc<Peer>>,
-    /// In the order of their making; a place here is part of an event's name, so none is ever taken out.
+    /// Append-only, because event tokens contain indexes into it.
     all: Vec<Arc<Peer>>,
 }
 
@@ -213,7 +207,7 @@ impl Shared {
         Some((peer, slot % Lane::ALL.len()))
     }
 
-    /// Wants connections to a host on these lanes.
+    /// Requests connections to a host on these lanes.
     fn want(&self, host: HostId, lanes: &[Lane]) {
         if let Some(peer) = self.peer(host).or_else(|| self.make_peer(host)) {
             let now = self.sockets.now();
@@ -258,10 +252,10 @@ impl TcpTransport {
         Self::over(config, registry, Arc::new(system), listener, local)
     }
 
-    /// The same over any sockets, with a listener among them that is at `local_address`.
+    /// Like [`TcpTransport::bind`], but over the given sockets and a listener bound to `local_address`.
     ///
     /// # Errors
-    /// When the configuration is out of bounds, or the listener can't be watched.
+    /// Fails if the configuration is invalid or the listener cannot be registered.
     pub fn over(
         config: TcpConfig,
         registry: Arc<dyn Registry>,
@@ -292,7 +286,7 @@ impl TcpTransport {
         Ok(Arc::new(Self { shared, poller: Mutex::new(Poller::new(listener)), local_address }))
     }
 
-    /// When [`Transport::poll`] has something to do though nothing happens to a connection. For who polls without waiting.
+    /// The next timer deadline, for callers that use [`Transport::poll`] without `wait`.
     pub fn due(&self) -> Option<Instant> {
         if self.shared.attention() { Some(self.shared.sockets.now()) } else { self.poller.lock().due() }
     }
@@ -318,7 +312,7 @@ impl Transport for TcpTransport {
         let peers = shared.peers.read();
         if let Some(peer) = peers.by_host.get(&to) {
             let mut outbound = peer.lanes[lane as usize].lock();
-            // Looked at under the lane's lock: closing takes it after having set this.
+            // Checked under the lane's lock, which `close` takes after setting the flag.
             if !shared.closed.load(SeqCst) {
                 return outbound.send(shared, parts, len);
             }

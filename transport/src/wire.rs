@@ -1,40 +1,12 @@
-//! How raft messages and snapshot chunks are laid out in frames.
+//! The encoding of frame bodies: Raft messages, host messages and snapshot chunks. See `docs/wire-format.md`.
 //!
-//! A frame's body is a *head* and a *tail*. The head holds fixed little-endian records and small runs; the tail holds
-//! large runs and chunk data. [`crate::Transport`] checksums the first part of a frame, which is the head; runs and chunk data
-//! carry checksums of their own, so that no payload byte is summed twice.
+//! A body has a *head* (fixed little-endian records and small runs) and a *tail* (large runs and chunk data). The frame
+//! checksum covers only the head. The tail's contents have their own checksums and are not hashed twice.
 //!
-//! All integers are little-endian. A body starts with its kind (1: messages, 2: chunk, 3: chunk status, 4: a host's message) and [`WIRE_VERSION`].
+//! Invariants: [`messages`] returns the messages given to [`FrameBuilder`], in order. Decoders check lengths before
+//! allocating and report every failure as a [`WireError`]. A decoded run keeps its whole frame alive.
 //!
-//! | messages: offset | size | field |
-//! | --- | --- | --- |
-//! | 0 | 4 | kind, version, zero, zero |
-//! | 4 | 4 | length of the records |
-//! | 8 | 4 | length of the tail |
-//! | 12 | 4 | zero |
-//! | 16 | | records, one after the other |
-//! | | | tail: the large runs, in the order of the records that they belong to |
-//!
-//! | record: offset | size | field |
-//! | --- | --- | --- |
-//! | 0 | 1 | kind |
-//! | 1 | 1 | flags, by kind |
-//! | 2 | 2 | number of runs (append, forward), else zero |
-//! | 4 | 4 | length of what follows this header |
-//! | 8 | 5 x 8 | group, epoch, sender, addressee, term |
-//! | 48 | | fields by kind, 8 bytes each, in the order of [`longboat_raft::Body`] |
-//! | | 4 each | length of each run; the top bit says that it is in the tail |
-//! | | | the other runs |
-//!
-//! Commits in a row share one record: kind, three zeros, count (4), then group, epoch, sender, addressee, term and commit of each.
-//!
-//! Decoding trusts nothing: lengths are compared with what is there before anything is allocated, and every failure
-//! is a [`WireError`].
-//!
-//! Invariants: what [`FrameBuilder`] makes, [`messages`] takes apart into equal messages in the same order.
-//! A decoded run shares the frame's memory: whoever keeps one run keeps the frame.
-//!
-//! Must not know: sockets, who lives where, what a message means to a replica.
+//! This module knows nothing of sockets, addresses or the meaning of messages.
 
 mod build;
 mod chunk;
@@ -70,7 +42,7 @@ pub const FRAME_BYTES_LIMIT: usize = FRAME_BYTES_MAX + MESSAGE_BYTES_MAX;
 /// entries in the socket's vector.
 pub const RUN_INLINE_BYTES_MAX: usize = 4 << 10;
 
-/// The most runs that one append may carry. Leaders keep to it: runs of one small command come to it before an append is full.
+/// The maximum number of runs in an append. Leaders enforce it, because tiny runs reach it before the byte limit.
 pub const APPEND_RUNS_MAX: usize = 4 << 10;
 
 /// The most bytes of a snapshot's metadata: a membership with tens of thousands of removed ids.
@@ -79,7 +51,7 @@ pub const META_BYTES_MAX: usize = 1 << 20;
 /// The most data bytes of one snapshot chunk.
 pub const CHUNK_DATA_BYTES_MAX: usize = 1 << 20;
 
-/// Why bytes are not a frame of messages or a chunk.
+/// The reason why a frame body is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
@@ -100,18 +72,18 @@ pub enum WireError {
     /// A body or record of a kind that this build does not know, or that does not belong here.
     #[error("{what} of kind {kind} is not known here")]
     Kind {
-        /// What has the kind.
+        /// The item whose kind is unknown.
         what: &'static str,
         /// The kind.
         kind: u8,
     },
-    /// A field that no sender writes.
+    /// A field has an invalid value.
     #[error("frame is malformed: {0}")]
     Malformed(&'static str),
-    /// A run that can't be taken.
+    /// A run is invalid.
     #[error("frame carries a bad run")]
     Run(#[from] RunError),
-    /// Snapshot metadata whose membership can't be taken.
+    /// The membership in snapshot metadata is invalid.
     #[error("frame carries a bad membership")]
     Membership(#[from] DecodeError),
     /// Chunk data that does not match its checksum.
@@ -173,9 +145,9 @@ mod flag {
     pub(super) const PRE: u8 = 1;
     /// The leader asked for this election.
     pub(super) const TRANSFER: u8 = 2;
-    /// The vote was given, or the question was agreed to.
+    /// The vote was granted, or the quiesce request accepted.
     pub(super) const GRANTED: u8 = 4;
-    /// The sender of a heartbeat response has no room for entries.
+    /// The sender of a heartbeat response cannot accept more entries.
     pub(super) const OVERLOADED: u8 = 1;
     /// A read index response carries an index.
     pub(super) const SOME: u8 = 1;

@@ -1,7 +1,7 @@
-//! Applying runs of entries, the same for every kind of state machine: decoding, sessions, results.
+//! The apply path shared by all kinds of state machine: decoding, session deduplication and results.
 //!
-//! Invariants: every command is given to the machine once and in order; a command of a session is given to it only
-//! when the table of sessions says so; entries without a session pay nothing for those that have one.
+//! Invariants: each command reaches the state machine once and in order; a session's command reaches it only if the
+//! session table allows; entries without a session incur no session overhead.
 
 use super::MachineError;
 use crate::codec::{Codec, CodecError, OutputCodec, Payload};
@@ -14,11 +14,13 @@ use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, 
 use std::any::Any;
 use std::cell::Cell;
 
-/// Commands that were committed together, each with its index, in order.
+/// An iterator over a batch of committed commands and their log indexes, in log order.
+///
+/// Passed to `apply_batch`. It yields at least one command and must be consumed completely.
 #[derive(Debug)]
 pub struct Commands<'a, C> {
     run: &'a Run,
-    /// What comes after; `None` for one entry alone.
+    /// The remaining entries; `None` in a single-entry batch.
     entries: Option<Entries<'a>>,
     /// Decoded ahead, so that a batch is known to have a command.
     ahead: Option<(Index, C)>,
@@ -38,7 +40,7 @@ impl<'a, C: Codec> Commands<'a, C> {
         commands
     }
 
-    /// The command of one entry alone.
+    /// Creates a single-entry batch.
     fn only(run: &'a Run, entry: &EntryRef<'a>) -> Self {
         let mut commands =
             Self { run, entries: None, ahead: None, session: None, error: None, given: 0, last: entry.index };
@@ -94,7 +96,7 @@ impl<C: Codec> Iterator for Commands<'_, C> {
     }
 }
 
-/// A command that was compressed where it was proposed.
+/// Decodes a command that its proposer compressed.
 fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
     let unpacked = packed::unpack(entry)?.expect("its codec is another than plain");
     sometimes!("payload-unpacked");
@@ -104,7 +106,7 @@ fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
 /// The entry of a session at which a batch ended, and the entries after that.
 type Left<'a> = Option<(EntryRef<'a>, Entries<'a>)>;
 
-/// What runs are applied to.
+/// The part of a state machine that [`Applier`] needs.
 pub(super) trait Applies {
     type Command: Codec;
     type Output: Send + 'static;
@@ -120,21 +122,20 @@ pub(super) trait Applies {
 #[derive(Debug)]
 struct Results<O> {
     outputs: Vec<O>,
-    /// Results of a run with sessions, of which some are refusals. Empty otherwise.
+    /// The results of a run with sessions, which may include rejections. Otherwise empty.
     mixed: Vec<Result<O, RequestError>>,
-    /// Answers to what a run asked of the table itself, by position.
+    /// The results of session registrations and closes, by position in the run.
     answers: Vec<(usize, Result<SessionAnswer, RequestError>)>,
 }
 
 thread_local! {
-    /// The room for results that the last run on this thread took, so that the steady path allocates nothing. It belongs to the
-    /// thread and not to a replica: one run is applied at a time, and thousands of replicas that had room of their own would keep
-    /// it, outside of every cache, for the next time that each of them has something to apply.
+    /// The result buffers of this thread's previous run, reused so that the steady state does not allocate. A thread
+    /// applies one run at a time; per-replica buffers would hold cache-cold memory for thousands of replicas.
     static ROOM: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
 }
 
 impl<O: Send + 'static> Results<O> {
-    /// Empty ones, in the room that results of this type had last.
+    /// Returns empty buffers, reusing this thread's if they have the same type.
     fn empty() -> Box<Self> {
         let room = ROOM.take().and_then(|room| room.downcast().ok());
         room.unwrap_or_else(|| Box::new(Self { outputs: Vec::new(), mixed: Vec::new(), answers: Vec::new() }))
@@ -157,7 +158,7 @@ impl<O: Send + 'static> Results<O> {
         }
     }
 
-    /// Leaves the room to the next run. What was not handed out goes: nobody is to find it.
+    /// Discards undelivered results and keeps the buffers for the next run.
     fn done(mut self: Box<Self>) {
         self.outputs.clear();
         self.mixed.clear();
@@ -166,7 +167,7 @@ impl<O: Send + 'static> Results<O> {
     }
 }
 
-/// Applies runs and keeps the table of sessions.
+/// Applies runs and owns the session table.
 #[derive(Debug)]
 pub(super) struct Applier<O> {
     /// Between [`Applier::apply`] and [`Applier::complete`].
@@ -180,7 +181,7 @@ impl<O: Send + 'static> Applier<O> {
         Self { results: None, codec, table: None }
     }
 
-    /// Gives the machine what is new of `run`: what comes after `through`. The results wait for [`Applier::complete`].
+    /// Applies the entries of `run` after `through`. Results are held until [`Applier::complete`].
     pub(super) fn apply<M>(&mut self, machine: &mut M, run: &Run, through: Index) -> Result<(), MachineError>
     where
         M: Applies<Output = O>,
@@ -235,11 +236,11 @@ impl<O: Send + 'static> Applier<O> {
         {
             return (None, Err(error));
         }
-        // A machine that takes fewer commands than there are, or counts them differently, would leave its replicas apart.
+        // Replicas would diverge if a state machine skipped or miscounted commands.
         let results = outputs.len() - before;
         if results != commands.given || commands.ahead.is_some() || commands.next().is_some() {
             let Commands { given, last, .. } = commands;
-            // Nobody knows whose they are.
+            // These outputs cannot be matched to commands.
             outputs.truncate(before);
             return (None, Err(MachineError::Results { results, commands: given, last }));
         }
@@ -249,7 +250,7 @@ impl<O: Send + 'static> Applier<O> {
         }
     }
 
-    /// One entry of a session.
+    /// Applies one session entry.
     fn session_entry<M>(
         &mut self,
         machine: &mut M,
@@ -262,7 +263,7 @@ impl<O: Send + 'static> Applier<O> {
     {
         let call = entry.session.expect("called for entries of sessions");
         let Some(codec) = self.codec else {
-            // Whoever proposed it has another version of this state machine, and applies it: to pass over it would leave the two apart.
+            // The proposer runs a version of this state machine that applies the entry, so skipping it would diverge.
             return Err(MachineError::Sessions(format!(
                 "entry {} is of one, and this state machine has none",
                 entry.index
@@ -299,7 +300,7 @@ impl<O: Send + 'static> Applier<O> {
         Ok(Ok(output))
     }
 
-    /// Hands out the results of the last run. Those of calls to the table itself go to a completion of their own type.
+    /// Delivers the last run's results. Registrations and closes use a completion of their own type.
     pub(super) fn complete(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
         let mut of_run = self.results.take().expect("a run was applied");
         if let Some((completion, first)) = results {
@@ -321,7 +322,7 @@ impl<O: Send + 'static> Applier<O> {
         Ok(())
     }
 
-    /// The machine's hash and that of the table of sessions as one.
+    /// Combines the state machine's hash with the session table's.
     pub(super) fn state_hash(&self, machine: Option<u64>) -> Option<u64> {
         let hash = machine?;
         Some(self.table.as_ref().map_or(hash, |table| hash.rotate_left(17) ^ table.hash()))

@@ -1,7 +1,6 @@
-//! State machines in memory whose lookups and saves work on point-in-time views, while applies go on.
+//! In-memory state machines whose lookups and saves use point-in-time views and do not block applies.
 //!
-//! Invariant: the view that lookups see is published after a batch was applied and before the batch's results are
-//! handed out, so that who was told of a command's result finds its effect.
+//! Invariant: a batch's view is published before its results are delivered, so clients read their own writes.
 
 use super::apply::{Applier, Applies, Commands};
 use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView};
@@ -15,25 +14,28 @@ use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
 
-/// A replicated state machine in memory that is looked up and saved while commands are applied.
+/// An in-memory replicated state machine that serves lookups and saves snapshots while commands are applied.
 ///
-/// Deterministic as a [`StateMachine`](super::StateMachine). Start it as `Concurrent(machine)`.
+/// After each batch, the engine takes an immutable [`View`](Self::View) for lookups and saves to read. The view is
+/// published before the batch's outputs are delivered, so a client that has an output can read its effect.
+///
+/// It must be deterministic, like a [`StateMachine`](super::StateMachine). Wrap it in [`Concurrent`] to start it.
 pub trait ConcurrentMachine: Send + 'static {
-    /// What is replicated.
+    /// A write operation, replicated through the log.
     type Command: Codec;
-    /// What applying a command returns to who proposed it.
+    /// The result of a command, returned to its proposer.
     type Output: Send + 'static;
-    /// What can be asked.
+    /// A read operation.
     type Query: Send + 'static;
-    /// What asking returns.
+    /// The result of a query.
     type Answer: Send + 'static;
-    /// The state at one moment: no later command changes what it shows.
+    /// A point-in-time view of the state. Later commands must not change what it shows.
     type View: Send + Sync + 'static;
 
-    /// Applies the command at `index`.
+    /// Applies the committed command at `index`.
     ///
     /// # Errors
-    /// An error stops this replica. A command that is merely not possible is an `Output`, the same on every replica.
+    /// An error stops this replica. Report a rejected command, such as a failed compare-and-swap, in the `Output`.
     fn apply(&mut self, index: Index, command: Self::Command) -> Result<Self::Output, MachineError>;
 
     /// Applies commands that were committed together. See [`StateMachine::apply_batch`](super::StateMachine::apply_batch).
@@ -51,35 +53,35 @@ pub trait ConcurrentMachine: Send + 'static {
         Ok(())
     }
 
-    /// The state as it is now. Called after every batch, so it must cost little: a handle on a persistent structure, or on
-    /// versions that are kept apart, and never a copy of the state.
+    /// Returns a view of the current state. Called after every batch, so it must be cheap: use a persistent or
+    /// multi-version data structure instead of copying the state.
     fn view(&self) -> Self::View;
 
-    /// Answers a query. Many run at once, and while commands are applied.
+    /// Answers a query. Runs concurrently with applies and other lookups.
     ///
     /// # Errors
-    /// An error fails this query and stops nothing.
+    /// An error fails only this query.
     fn lookup(view: &Self::View, query: Self::Query) -> Result<Self::Answer, MachineError>;
 
-    /// Writes the whole state, while commands are applied.
+    /// Writes the view's whole state to a snapshot. Runs concurrently with applies.
     ///
     /// # Errors
-    /// Pass on the writer's errors: a stop request is one.
+    /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save(view: &Self::View, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
-    /// Names files that belong to the view's state. They must not change while the view lives.
+    /// Lists external files to copy into the snapshot. They must not change while the view exists.
     ///
     /// # Errors
-    /// An error fails the save and stops nothing.
+    /// An error fails only this snapshot.
     fn save_files(_view: &Self::View, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
         Ok(())
     }
 
-    /// Replaces the whole state by one that [`ConcurrentMachine::save`] wrote, perhaps on another host. Lookups see the view
-    /// of before until this and [`ConcurrentMachine::recover_files`] have succeeded.
+    /// Replaces the whole state with one written by [`ConcurrentMachine::save`], possibly on another host. Lookups use
+    /// the previous view until both this and [`ConcurrentMachine::recover_files`] have succeeded.
     ///
     /// # Errors
-    /// An error stops this replica.
+    /// An error stops this replica, unless it is caused by a corrupt snapshot: then another snapshot is tried.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
     /// See [`StateMachine::recover_files`](super::StateMachine::recover_files).
@@ -90,7 +92,7 @@ pub trait ConcurrentMachine: Send + 'static {
         files.none_expected()
     }
 
-    /// A hash of the replicated state, for comparing replicas at equal index. `None` when there is none.
+    /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
     fn state_hash(&self) -> Option<u64> {
         None
     }
@@ -101,7 +103,7 @@ pub trait ConcurrentMachine: Send + 'static {
     }
 }
 
-/// Makes a [`ConcurrentMachine`] a [`Machine`].
+/// Wraps a [`ConcurrentMachine`] so that a host can run it as a [`Machine`].
 #[derive(Clone, Debug)]
 pub struct Concurrent<M>(pub M);
 
@@ -134,7 +136,7 @@ impl<M: ConcurrentMachine> Applies for Concurrent<M> {
     }
 }
 
-/// The newest view. Its lock is held for as long as taking or replacing an `Arc` lasts.
+/// The newest view. The lock is held only to clone or replace the `Arc`.
 struct ViewCell<M: ConcurrentMachine>(RwLock<Arc<M::View>>);
 
 impl<M: ConcurrentMachine> Lookups for ViewCell<M> {
@@ -161,7 +163,7 @@ impl<M: ConcurrentMachine> TypedConcurrent<M> {
     fn publish(&self) {
         let view = Arc::new(self.machine.0.view());
         let old = std::mem::replace(&mut *self.newest.0.write(), view);
-        // Outside of the lock: the last handle on an old view may free much.
+        // Dropped outside the lock, because the last handle to a view may free a lot of memory.
         drop(old);
     }
 }

@@ -1,7 +1,6 @@
-//! State machines with storage of their own.
+//! State machines that keep their state in their own storage.
 //!
-//! Invariants: such a machine is never given an entry twice, nor one before those that it lacks; what its storage would
-//! hold after a power loss is told apart from what it holds.
+//! Invariants: entries are applied without duplicates or gaps; applied and durable progress are tracked separately.
 
 use super::apply::{Applier, Applies, Commands};
 use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal, StorageState};
@@ -14,47 +13,52 @@ use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
 
-/// A replicated state machine whose state lies in storage of its own, such as a key-value store that many groups share.
+/// A replicated state machine that persists its own state, for example in a key-value store shared by many groups.
 ///
-/// Deterministic as a [`StateMachine`](super::StateMachine). It keeps the index of the last command that it applied
-/// together with the state, in one atomic write. It has no registered client sessions: their table would have to be part
-/// of that write. Start it as `OnDisk(machine)`.
+/// It must be deterministic, like a [`StateMachine`](super::StateMachine), and must **store the index of the last
+/// applied command in the same atomic write as the state**. After a restart, [`open`](Self::open) returns that index
+/// and only later commands are applied.
+///
+/// Its local snapshots hold only metadata. The full state is written for exports and for followers that need a
+/// snapshot. Client sessions are not supported, because the session table would have to be part of the atomic write.
+///
+/// Wrap it in [`OnDisk`] to start it.
 pub trait DiskMachine: Send + 'static {
-    /// What is replicated.
+    /// A write operation, replicated through the log.
     type Command: Codec;
-    /// What applying a command returns to who proposed it.
+    /// The result of a command, returned to its proposer.
     type Output: Send + 'static;
-    /// What can be asked.
+    /// A read operation.
     type Query: Send + 'static;
-    /// What asking returns.
+    /// The result of a query.
     type Answer: Send + 'static;
-    /// Reads the storage while commands are applied to it.
+    /// A handle that reads the storage concurrently with applies.
     type Reader: Send + Sync + 'static;
-    /// The state at one moment, and how much of it has been written.
+    /// A point-in-time view of the state, with a cursor that tracks how much of it has been saved.
     type View: Send + 'static;
 
-    /// Opens or makes the storage and returns the index of the last command in it, zero if there is none. Called once,
-    /// before anything else. `stop` is set when the host closes meanwhile: then nobody needs the storage any more.
+    /// Opens or creates the storage and returns the index of its last command, or zero if it has none. Called once,
+    /// before any other method. `stop` is set if the host closes in the meantime.
     ///
-    /// What a replica that was removed has left there is the user's to remove. A replica that joins over it, or is imported, has it
-    /// replaced by a snapshot's state; a new group must begin with storage that is empty.
+    /// The application must delete the storage of removed replicas. A joining or imported replica overwrites leftover
+    /// state from a snapshot, but a new group requires empty storage.
     ///
     /// # Errors
     /// An error stops this replica.
     fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError>;
 
-    /// A reader of the storage. Called after [`DiskMachine::open`] and after a [`DiskMachine::recover`] that has succeeded. Until
-    /// then lookups use the reader of before, which must not show a state that is half replaced.
+    /// Returns a reader for lookups. Called after [`DiskMachine::open`] and after each successful
+    /// [`DiskMachine::recover`]. Until then lookups use the previous reader, which must not expose partial state.
     fn reader(&self) -> Self::Reader;
 
-    /// Answers a query. Many run at once, and while commands are applied.
+    /// Answers a query. Runs concurrently with applies and other lookups.
     ///
     /// # Errors
-    /// An error fails this query and stops nothing.
+    /// An error fails only this query.
     fn lookup(reader: &Self::Reader, query: Self::Query) -> Result<Self::Answer, MachineError>;
 
-    /// Applies commands that were committed together, all of them, and pushes one output for each, in order. The last index
-    /// is to be written with them. Nothing needs to be durable when this returns.
+    /// Applies a batch of committed commands. Must consume every command, push one output for each in order, and store
+    /// the last index atomically with the changes. The write need not be durable on return.
     ///
     /// # Errors
     /// An error stops this replica.
@@ -64,46 +68,51 @@ pub trait DiskMachine: Send + 'static {
         outputs: &mut Vec<Self::Output>,
     ) -> Result<(), MachineError>;
 
-    /// Makes all that was applied durable.
+    /// Makes all applied commands durable.
     ///
     /// # Errors
     /// An error stops this replica.
     fn sync(&mut self) -> Result<(), MachineError>;
 
-    /// The last command that would be there after a power loss, for storage that knows. `None`: [`DiskMachine::sync`] is
-    /// called instead, before the log lets go of entries. For thousands of groups that share one store this saves a sync each.
+    /// Returns the index of the last command that would survive a power loss, if the storage tracks it.
+    ///
+    /// With the default, `None`, [`DiskMachine::sync`] is called before the log is compacted. Implement this to avoid
+    /// one sync per group when many groups share a store.
     fn durable_applied(&self) -> Option<Index> {
         None
     }
 
-    /// The state as it is now, to be written out while commands are applied.
+    /// Captures a view of the current state, which [`DiskMachine::save_part`] writes while applies continue.
     ///
     /// # Errors
-    /// An error fails what the state was wanted for and stops nothing.
+    /// An error fails only the export or snapshot transfer that needed the view.
     fn prepare(&mut self) -> Result<Self::View, MachineError>;
 
-    /// Writes the next part of the state, the index of its last command included: some hundred kilobytes, or all there is. A part is held in
-    /// memory while it is sent to a follower, and one of more than 32 MiB can't be.
+    /// Writes the next part of the view. Called repeatedly until it returns [`SavePart::Done`].
+    ///
+    /// The saved state must include the index of its last command. Aim for a few hundred kilobytes per part: a part is
+    /// buffered in memory while it is sent to a follower, and must not exceed 32 MiB.
     ///
     /// # Errors
-    /// Pass on the writer's errors: a stop request is one.
+    /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save_part(view: &mut Self::View, out: &mut dyn io::Write) -> Result<SavePart, MachineError>;
 
-    /// Replaces the whole state by one that [`DiskMachine::save_part`] wrote, perhaps on another host, and makes it durable.
-    /// When this is cut off, [`DiskMachine::open`] must find the state before it, or the one after it, or none at index zero.
-    /// When the snapshot turns out to be damaged, this is called again with another one before any command is applied.
+    /// Durably replaces the whole state with one written by [`DiskMachine::save_part`], possibly on another host.
+    ///
+    /// If this is interrupted, [`DiskMachine::open`] must find the old state, the new state, or an empty state at index
+    /// zero. If the snapshot proves corrupt, this is called again with another one before any command is applied.
     ///
     /// # Errors
-    /// An error stops this replica.
+    /// Any other error stops this replica.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
-    /// A hash of the replicated state, for comparing replicas at equal index. `None` when there is none.
+    /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
     fn state_hash(&self) -> Option<u64> {
         None
     }
 }
 
-/// Makes a [`DiskMachine`] a [`Machine`].
+/// Wraps a [`DiskMachine`] so that a host can run it as a [`Machine`].
 #[derive(Clone, Debug)]
 pub struct OnDisk<M>(pub M);
 
@@ -155,7 +164,7 @@ struct TypedDisk<M: DiskMachine> {
     reader: Arc<ReaderCell<M>>,
     state: StorageState,
     opened: bool,
-    /// A recovery has begun and not succeeded: the storage has the state of before, the new one, or none.
+    /// A recovery has started but not succeeded: the storage holds the old state, the new state, or none.
     half_recovered: bool,
 }
 
@@ -179,7 +188,7 @@ impl<M: DiskMachine> TypedDisk<M> {
     fn publish_reader(&self) {
         let reader = Arc::new(self.machine.0.reader());
         let old = self.reader.0.write().replace(reader);
-        // Outside of the lock: the last handle on former storage may close files.
+        // Dropped outside the lock, because the last handle to the old storage may close files.
         drop(old);
     }
 }
@@ -262,7 +271,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     fn storage(&self) -> Option<StorageState> {
         let mut state = self.state;
         if let Some(durable) = self.machine.0.durable_applied() {
-            // With the last command all is durable: the entries after it left nothing in the storage.
+            // Entries after the last command write nothing, so they are durable when it is.
             let through = if durable >= state.last_command { state.applied } else { durable };
             state.durable = state.durable.max(through);
         }
@@ -287,7 +296,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 }
 
 impl<M: DiskMachine> Drop for TypedDisk<M> {
-    /// Whoever still answers reads holds on to no storage: it may be opened again.
+    /// Drops the reader, so that remaining lookup handles do not prevent the storage from being reopened.
     fn drop(&mut self) {
         let reader = self.reader.0.write().take();
         drop(reader);

@@ -1,4 +1,4 @@
-//! State machines in memory with exclusive access: one call at a time.
+//! In-memory state machines with exclusive access: one call at a time.
 
 use super::apply::{Applier, Applies, Commands};
 use super::{DynMachine, Machine, MachineError, MachineKind};
@@ -10,31 +10,38 @@ use crate::reads::{AnyReads, Reads};
 use longboat_raft::{Index, Run, plant};
 use std::io;
 
-/// A replicated state machine in memory, with exclusive access: one call at a time.
+/// An in-memory replicated state machine. The engine calls one of its methods at a time.
 ///
-/// It must be deterministic: the same commands in the same order give the same state and the same outputs on every
-/// replica. No clocks, no randomness, no iteration order of hash maps.
+/// A replica starts from its latest snapshot, if any, with [`recover`](Self::recover), and then [applies](Self::apply)
+/// each later committed command in log order. Lookups and saves block applies; see [`Machine`] for the alternatives. An
+/// error or panic in `apply` stops this replica and no other group.
+///
+/// # Determinism
+/// The same commands in the same order must produce the same state and outputs on every replica. Do not depend on
+/// clocks, random numbers or hash map iteration order. Put timestamps and random values in the command instead.
 pub trait StateMachine: Send + 'static {
-    /// What is replicated.
+    /// A write operation, replicated through the log.
     type Command: Codec;
-    /// What applying a command returns to who proposed it. Made on every replica, seen on one; encoded only for sessions.
+    /// The result of a command. Computed on every replica and returned to the proposer. Serialized only for sessions.
     type Output: Send + 'static;
-    /// What can be asked.
+    /// A read operation. Queries run on the local replica and are never serialized.
     type Query: Send + 'static;
-    /// What asking returns.
+    /// The result of a query.
     type Answer: Send + 'static;
 
-    /// Applies the command at `index`.
+    /// Applies the committed command at `index`. Indexes increase but have gaps, as not every entry is a command.
     ///
     /// # Errors
-    /// An error stops this replica. A command that is merely not possible is an `Output`, the same on every replica.
+    /// An error stops this replica. Report a rejected command, such as a failed compare-and-swap, in the `Output`.
     fn apply(&mut self, index: Index, command: Self::Command) -> Result<Self::Output, MachineError>;
 
-    /// Applies commands that were committed together, for a machine that can do that at less cost than one by one. It must
-    /// take them all and push one output for each, in order. How commands fall into batches differs between replicas.
+    /// Applies a batch of committed commands. Override this if batching is cheaper than [`StateMachine::apply`].
+    ///
+    /// It must consume every command and push one output for each, in order. Batch boundaries differ between replicas,
+    /// so they must not affect the result.
     ///
     /// # Errors
-    /// As [`StateMachine::apply`]. What was pushed before counts as applied.
+    /// An error stops this replica. Commands whose outputs were already pushed count as applied.
     fn apply_batch(
         &mut self,
         commands: &mut Commands<'_, Self::Command>,
@@ -46,49 +53,55 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
-    /// Answers a query. Changes nothing that is replicated.
+    /// Answers a query. Must not modify the replicated state.
     ///
     /// # Errors
-    /// An error fails this query and stops nothing.
+    /// An error or panic fails only this query, with [`RequestError::LookupFailed`].
     fn lookup(&self, query: Self::Query) -> Result<Self::Answer, MachineError>;
 
-    /// Writes the whole state.
+    /// Writes the whole state to a snapshot. `out` buffers, checksums and, if configured, compresses the data.
     ///
     /// # Errors
-    /// Pass on the writer's errors: a stop request is one.
+    /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
-    /// Names files that belong to the state besides what [`StateMachine::save`] wrote. They become part of the snapshot, and
-    /// must not change until the next call of this method.
+    /// Lists external files to copy into the snapshot. Called after [`StateMachine::save`]. The files must not change
+    /// until the next call of this method.
     ///
     /// # Errors
-    /// An error fails the save and stops nothing.
+    /// An error fails only this snapshot.
     fn save_files(&self, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
         Ok(())
     }
 
-    /// Replaces the whole state by one that [`StateMachine::save`] wrote, perhaps on another host.
+    /// Replaces the whole state with one written by [`StateMachine::save`], possibly on another host.
+    ///
+    /// Also called on a running replica that has fallen behind, so it must discard the existing state. `input` yields
+    /// only bytes whose checksum has been verified.
     ///
     /// # Errors
-    /// An error stops this replica.
+    /// An error stops this replica, unless it is caused by a corrupt snapshot: then another snapshot is tried.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
-    /// Takes over the files of the snapshot, after [`StateMachine::recover`]. They are the machine's to rename; what it leaves
-    /// is removed when this returns.
+    /// Receives the snapshot's external files, after [`StateMachine::recover`]. Rename the files that you want to keep;
+    /// the rest are deleted when this returns.
     ///
     /// # Errors
-    /// An error stops this replica.
+    /// An error stops this replica. The default implementation fails if the snapshot has any files.
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         files.none_expected()
     }
 
-    /// A hash of the replicated state, for comparing replicas at equal index. `None` when there is none.
+    /// Returns a hash of the replicated state, which consistency checks compare across replicas at the same index.
+    /// Equal states must hash equally on every host. The default, `None`, opts out.
     fn state_hash(&self) -> Option<u64> {
         None
     }
 
-    /// How results are kept for client sessions, so that a retry is answered with the result of the first attempt:
-    /// `Some(OutputCodec::new())` where the output has a [`Codec`]. `None`: the machine has no sessions.
+    /// Enables client sessions, which answer a retried command from a cache instead of applying it again.
+    ///
+    /// Return `Some(OutputCodec::new())`, which requires `Output` to implement [`Codec`]. The default, `None`, disables
+    /// sessions.
     fn session_results() -> Option<OutputCodec<Self::Output>> {
         None
     }
@@ -123,12 +136,13 @@ impl<S: StateMachine> Applies for S {
     }
 }
 
-/// A [`StateMachine`] in its untyped form.
+/// Adapts a [`StateMachine`] to [`DynMachine`].
 #[derive(Debug)]
 pub struct Typed<S: StateMachine> {
     machine: S,
     applier: Applier<S::Output>,
-    /// A recovery has begun and not succeeded. A read that waited for it has its turn before the replica hears of the failure.
+    /// A recovery has started but not succeeded. A blocked read may get the lock before the replica learns of a
+    /// failure.
     half_recovered: bool,
 }
 

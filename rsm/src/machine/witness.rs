@@ -1,4 +1,4 @@
-//! What a witness has in place of a state machine.
+//! The placeholder state machine of a witness.
 
 use super::{DynMachine, MachineError};
 use crate::completion::AnyCompletion;
@@ -7,7 +7,7 @@ use crate::reads::AnyReads;
 use longboat_raft::Run;
 use std::io;
 
-/// What a witness has in place of a state machine: nothing is applied, nothing can be asked, nothing is saved.
+/// A state machine without state: it ignores commands and rejects lookups, saves and recoveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WitnessMachine;
 

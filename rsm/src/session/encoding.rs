@@ -1,6 +1,6 @@
-//! The table of sessions as bytes, in a snapshot. The format is in `docs/snapshot-format.md`.
+//! The session table's encoding in snapshots. See `docs/snapshot-format.md`.
 //!
-//! Invariant: equal tables have equal bytes, and only a valid table is read back.
+//! Invariants: equal tables have equal encodings, and only valid tables decode.
 
 use super::{SESSION_WINDOW, SESSIONS_LIMIT, Session, SessionTable};
 use crate::machine::MachineError;
@@ -30,10 +30,7 @@ impl SessionTable {
         out
     }
 
-    /// The table that these bytes stand for.
-    ///
-    /// # Errors
-    /// When they stand for none.
+    /// Decodes and validates a table.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, MachineError> {
         let mut input = Input(bytes);
         let version = input.u32()?;

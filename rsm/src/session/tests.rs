@@ -1,4 +1,4 @@
-//! The table of sessions under a state machine, against a naive model of it.
+//! Tests of the session table against a naive model.
 
 #![allow(clippy::unwrap_used)]
 

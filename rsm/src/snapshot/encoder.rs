@@ -7,7 +7,7 @@ use super::format::{
 use super::pack::Packer;
 use bytes::BytesMut;
 
-/// Where blocks go.
+/// A destination for encoded blocks.
 pub(crate) trait BlockSink {
     /// Takes the next bytes of the file.
     fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError>;
@@ -33,13 +33,13 @@ pub(crate) struct Encoder {
     layout: Layout,
     packer: Packer,
     section: Section,
-    /// The open block, its header's room first, so that header and payload leave in one piece.
+    /// The open block, with space reserved for its header so that both are written in one call.
     block: Vec<u8>,
     footer: Footer,
 }
 
 impl Encoder {
-    /// Puts the header.
+    /// Writes the file header.
     pub(crate) fn begin(header: &SnapshotHeader, sink: &mut dyn BlockSink) -> Result<Self, SnapshotError> {
         let (bytes, layout) = encode_header(header, BLOCK_BYTES)?;
         sink.put(&bytes)?;
@@ -48,14 +48,14 @@ impl Encoder {
         Ok(Self { layout, packer, section: Section::State, block: Vec::new(), footer })
     }
 
-    /// What is written from here on belongs to `section`.
+    /// Starts `section`.
     pub(crate) fn enter(&mut self, section: Section, sink: &mut dyn BlockSink) -> Result<(), SnapshotError> {
         self.flush(sink)?;
         self.section = section;
         Ok(())
     }
 
-    /// Takes bytes of the section. Whole blocks are made of them where they lie, without a copy.
+    /// Appends to the current section. Full blocks are encoded without copying.
     pub(crate) fn write(&mut self, mut bytes: &[u8], sink: &mut dyn BlockSink) -> Result<(), SnapshotError> {
         while !bytes.is_empty() {
             let open = self.open_bytes();
@@ -79,7 +79,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Ends the last block. The file's last bytes are returned, not put.
+    /// Flushes the last block and returns the footer without writing it.
     pub(crate) fn end(&mut self, sink: &mut dyn BlockSink) -> Result<[u8; FOOTER_BYTES], SnapshotError> {
         self.flush(sink)?;
         Ok(self.footer.encode(&self.layout))

@@ -1,56 +1,56 @@
-//! How making, reading and moving snapshots fails.
+//! Snapshot errors.
 
 use longboat_raft::{GroupId, Index, plant, sometimes};
 use std::io;
 use std::path::PathBuf;
 
-/// Why a snapshot was not made, read or taken over.
+/// An error while saving, reading, transferring or importing a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// Reading, writing or making files failed. What was unfinished is removed; a new snapshot can be tried.
+    /// A file operation failed. Partial files are removed, and the snapshot can be retried.
     #[error("snapshot file: {0}")]
     Io(#[from] io::Error),
-    /// The disk can't give the file back: to who needs it that is what damage is.
+    /// The disk has lost the file's data. This is handled like corruption.
     #[error("the disk can't read the snapshot: {0}")]
     Unreadable(#[source] io::Error),
-    /// The file is damaged, cut short, or not a snapshot.
+    /// The file is corrupt, truncated or not a snapshot.
     #[error("snapshot is corrupt: {0}")]
     Corrupt(String),
-    /// The file was written in a version or with an option that this build can't read.
+    /// The file uses a format version or option that this build does not support.
     #[error("snapshot has {what} {found}, this build reads up to {supported}")]
     Unsupported {
-        /// What is too new.
+        /// The name of the unsupported field.
         what: &'static str,
         /// The file's value.
         found: u64,
-        /// The highest value that is known.
+        /// The highest supported value.
         supported: u64,
     },
-    /// The directory for an export is not there. It is the user's to make: a mistyped path fills no disk.
+    /// The export directory does not exist. It is never created implicitly, so a mistyped path cannot fill a disk.
     #[error("export directory {0} does not exist")]
     ExportDirectory(PathBuf),
-    /// The file belongs to another group or another place in the log.
+    /// The file belongs to a different group or log index.
     #[error("snapshot is of group {found_group} at index {found_index}, not of group {group} at index {index}")]
     Mismatch {
-        /// The group that was asked for.
+        /// The expected group.
         group: GroupId,
-        /// The index that was asked for.
+        /// The expected index.
         index: Index,
         /// The group in the file.
         found_group: GroupId,
         /// The index in the file.
         found_index: Index,
     },
-    /// A received chunk starts after the first missing byte. Nothing changed: send again from `expected`.
+    /// A received chunk starts after the first missing byte. It was ignored; resend from `expected`.
     #[error("snapshot chunk at {found} leaves a gap, the next byte is {expected}")]
     Gap {
-        /// The first byte that is missing.
+        /// The offset of the first missing byte.
         expected: u64,
-        /// Where the chunk starts.
+        /// The offset of the chunk.
         found: u64,
     },
-    /// It holds no state, and the state machine's own storage lacks what it stands for.
+    /// The snapshot holds only metadata, and the state machine's storage lacks the corresponding state.
     #[error("the snapshot holds no state: {0}")]
     Behind(String),
     /// The user's state machine returned an error.
@@ -59,19 +59,20 @@ pub enum SnapshotError {
     /// The user's state machine panicked.
     #[error("state machine panicked: {0}")]
     Panicked(String),
-    /// The state is in the storage of an on-disk state machine, or there is none: such a snapshot stays where it is.
+    /// The snapshot cannot be exported or imported, because it holds only the metadata of a witness or an on-disk state
+    /// machine.
     #[error("the snapshot holds no state: it is of an on-disk state machine, or of a witness")]
     Stateless,
-    /// The disk is nearly full: what is left is for the log, without which the host does nothing.
+    /// The disk is nearly full. The remaining space is reserved for the log, which the host needs to make progress.
     #[error("the disk has no room for snapshots: what is left is for the log")]
     NoRoom,
-    /// A stop was asked for.
+    /// The operation was cancelled.
     #[error("stopped before the snapshot was finished")]
     Stopped,
 }
 
 impl SnapshotError {
-    /// Whether this snapshot is of no use and nothing else is at fault, so that another one may serve.
+    /// Returns whether the fault lies with this snapshot alone, so that recovery from another one may succeed.
     pub fn is_unusable(&self) -> bool {
         match self {
             Self::Corrupt(_) | Self::Mismatch { .. } | Self::Behind(_) => true,
@@ -81,8 +82,7 @@ impl SnapshotError {
         }
     }
 
-    /// An error of reading a snapshot's file: of the disk, or of the moment. One of the moment stops who reads, and leaves the file as it
-    /// is.
+    /// Classifies a read error as data loss or as transient. A transient error stops the reader and keeps the file.
     pub(crate) fn reading(error: io::Error) -> Self {
         let lost = longboat_io::is_lost_on_disk(&error);
         let lost = lost || (plant::is("passing-error-taken-for-damage") && error.kind() != io::ErrorKind::NotFound);

@@ -1,7 +1,7 @@
-//! Exported snapshots: a directory that can be carried away, looked at, verified and imported.
+//! Exported snapshots: self-contained directories that can be copied, inspected, verified and imported.
 //!
-//! It holds the snapshot file, and beside it a small file that says what the snapshot file must be: its header, length and
-//! checksum. Each vouches for the other, so that no byte of either can change unnoticed.
+//! An export holds the snapshot file and a metadata file with its header, length and checksum. The two are checked
+//! against each other, so a change to either is detected.
 
 use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
@@ -18,7 +18,7 @@ const MAGIC: [u8; 8] = *b"LBEXPORT";
 const VERSION: u16 = 1;
 /// Magic, version, zero, length of the header, length of the snapshot file, its checksum, zero.
 const FIXED_BYTES: usize = 32;
-/// Of metadata that is compared: more than a header may take.
+/// The most metadata bytes that are compared. Larger than any header.
 const METADATA_BYTES_MAX: u64 = 2 << 20;
 
 /// The directory of an exported snapshot, in the one that the user named.
@@ -26,20 +26,20 @@ pub(crate) fn dir_name(group: GroupId, index: Index) -> String {
     format!("snapshot-{group}-{index}")
 }
 
-/// Where the snapshot of this group and index comes to be when it is exported to `dir`.
+/// The directory that exporting this group and index to `dir` creates.
 pub fn export_path(dir: &Path, group: GroupId, index: Index) -> PathBuf {
     dir.join(dir_name(group, index))
 }
 
-/// What an exported snapshot holds.
+/// A summary of an exported snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// What it says about itself.
+    /// The file header.
     pub header: SnapshotHeader,
     /// The size of the file.
     pub file_bytes: u64,
-    /// The size of what is in it, decompressed.
+    /// The decompressed size of the contents.
     pub state_bytes: u64,
     /// Client sessions in it.
     pub sessions: usize,
@@ -47,20 +47,17 @@ pub struct Inspection {
     pub files: Vec<FileEntry>,
 }
 
-/// Reads an exported snapshot and checks every byte of it.
-///
-/// # Errors
-/// What is wrong with it.
+/// Verifies every byte of an exported snapshot and returns its header.
 pub fn verify_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, SnapshotError> {
     let mut reader = open_export(disk, dir)?;
     reader.drain()?;
     Ok(reader.header().clone())
 }
 
-/// Opens an exported snapshot for reading: its header and footer are checked, and that they are what the metadata says.
+/// Opens an exported snapshot and checks its header and footer against the metadata file.
 ///
 /// # Errors
-/// When one of its files is missing, damaged, or not the other's.
+/// Fails if a file is missing or corrupt, or the two do not match.
 pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, SnapshotError> {
     let reader = SnapshotReader::new(disk.open_read(&dir.join(FILE_NAME))?)?;
     let file = disk.open_read(&dir.join(METADATA_NAME))?;
@@ -77,7 +74,7 @@ pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, Snap
     Ok(reader)
 }
 
-/// Whether what was exported to one directory is in another one, whole: by its metadata, which has the length and the checksum of all.
+/// Whether `other` is an intact copy of the export in `one`, judged by the length and checksum in their metadata.
 pub(crate) fn is_same(disk: &SharedDisk, one: &Path, other: &Path) -> bool {
     let metadata = |dir: &Path| -> std::io::Result<Vec<u8>> {
         let file = disk.open_read(&dir.join(METADATA_NAME))?;
@@ -89,10 +86,7 @@ pub(crate) fn is_same(disk: &SharedDisk, one: &Path, other: &Path) -> bool {
     is_equal && verify_export(disk, other).is_ok()
 }
 
-/// Reads an exported snapshot, checks every byte of it, and tells what it holds.
-///
-/// # Errors
-/// What is wrong with it.
+/// Verifies every byte of an exported snapshot and summarizes its contents.
 pub fn inspect_export(disk: &SharedDisk, dir: &Path) -> Result<Inspection, SnapshotError> {
     let mut reader = open_export(disk, dir)?;
     let table = reader.sessions()?;
@@ -141,7 +135,7 @@ fn encode_metadata(reader: &SnapshotReader) -> Result<Vec<u8>, SnapshotError> {
     Ok(out)
 }
 
-/// A version that this build does not know is named as such, not as damage.
+/// Distinguishes an unsupported version from corruption.
 fn check_version(bytes: &[u8]) -> Result<(), SnapshotError> {
     if bytes.len() < FIXED_BYTES + CRC_BYTES || bytes[..8] != MAGIC {
         return Err(SnapshotError::corrupt("no export's magic"));

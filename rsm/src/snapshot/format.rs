@@ -1,8 +1,7 @@
-//! The layout of a snapshot file, see `docs/snapshot-format.md`.
+//! The layout of a snapshot file. See `docs/snapshot-format.md`.
 //!
-//! Every checksum after the header's has the header's mixed in, and a block's has its number: a block is good only in
-//! the file and at the place for which it was written. The footer's covers the header and the headers of all blocks, and
-//! with their checksums every byte before it.
+//! Every later checksum includes the header's, and a block's includes its number, so a block is valid only in its own
+//! file and position. The footer covers the header and all block headers, and through their checksums every byte.
 
 use super::error::SnapshotError;
 use crc32c::{crc32c, crc32c_append};
@@ -19,45 +18,47 @@ pub(crate) const CRC_BYTES: usize = 4;
 pub(crate) const BLOCK_HEADER_BYTES: usize = 16;
 pub(crate) const FOOTER_BYTES: usize = 40;
 
-/// Largest header: room for the membership of a group that has changed tens of thousands of times.
+/// The maximum header size: enough for a membership that has changed tens of thousands of times.
 pub const HEADER_BYTES_MAX: usize = 1 << 20;
-/// Payload bytes of a block as this build writes them: large enough that a checksum's and a write's overhead vanish,
-/// small enough that stopping at the next block is soon.
+/// The block size that this build writes: large enough to amortize checksums and writes, small enough to cancel
+/// promptly.
 pub const BLOCK_BYTES: usize = 256 << 10;
 /// Largest block that is read, compressed or not; bounds the memory of a reader.
 pub const BLOCK_BYTES_MAX: usize = 1 << 20;
-/// Largest table of sessions: all that a group may keep, and their results.
+/// The maximum size of a session table, including cached results.
 pub const SESSION_TABLE_BYTES_MAX: u64 = 256 << 20;
 
 pub use crate::machine::MachineKind;
 
-/// How the payload of blocks is compressed. A block that does not get smaller is stored as it is.
+/// A compression algorithm for snapshot blocks or entry payloads.
+///
+/// Each block or payload is compressed independently, and is stored uncompressed if it would not shrink.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None = 0,
-    /// LZ4, blocks on their own.
+    /// LZ4, in block format.
     Lz4 = 1,
-    /// Zstandard, blocks on their own.
+    /// Zstandard, at level 1.
     Zstd = 2,
 }
 
-/// How much of a replica a snapshot holds.
+/// The contents of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Content {
-    /// All of it.
+    /// Metadata and the whole state.
     #[default]
     Full = 0,
-    /// What it stands for. The state is in the storage of an on-disk state machine.
+    /// Metadata only. The state is in the storage of an on-disk state machine.
     Metadata = 1,
-    /// What it stands for. A witness has no state.
+    /// Metadata only. A witness has no state.
     Witness = 2,
 }
 
-/// What a block is a part of. Blocks come in this order; each file is one `FileHead` and then its `FileData`.
+/// The sections of a file, in order. Each external file is one `FileHead` followed by its `FileData`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Section {
@@ -88,14 +89,14 @@ impl Section {
     }
 }
 
-/// What a snapshot file says about itself.
+/// The header of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotHeader {
     /// The group.
     pub group: GroupId,
-    /// The incarnation of the group's history.
+    /// The group's epoch.
     pub epoch: GroupEpoch,
-    /// What the snapshot stands for. The config change id is the membership's.
+    /// The log position and the membership, which includes the config change ID.
     pub meta: SnapshotMeta,
     /// Bytes of the session table, which comes before the state machine's own bytes.
     pub session_bytes: u64,
@@ -103,21 +104,21 @@ pub struct SnapshotHeader {
     pub kind: MachineKind,
     /// How blocks are compressed.
     pub compression: Compression,
-    /// How much it holds.
+    /// Whether the file holds state.
     pub content: Content,
-    /// The last command that an on-disk state machine had applied: what its storage must have for a snapshot without state
-    /// to be of use. Zero for machines in memory.
+    /// The last command that an on-disk state machine had applied. Its storage must contain this command to resume from
+    /// a metadata-only snapshot. Zero for in-memory state machines.
     pub last_command: Index,
 }
 
-/// A header as read: its content, and what the rest of the file is checked with.
+/// A decoded header.
 #[derive(Clone, Debug)]
 pub(crate) struct ParsedHeader {
     pub(crate) header: SnapshotHeader,
     pub(crate) layout: Layout,
 }
 
-/// What readers and writers of one file need to know of its header.
+/// The header values needed to encode and verify blocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Layout {
     /// Bytes of the header with its checksum.
@@ -174,8 +175,8 @@ pub(crate) fn encode_header(header: &SnapshotHeader, block_bytes: usize) -> Resu
     Ok((out, Layout { header_bytes, header_crc, block_bytes, compression: header.compression }))
 }
 
-/// The length of the whole header, from its first [`PREFIX_BYTES`], whatever its version: where the length is and what it counts is the
-/// same in all versions, and so is the checksum at the end. What the prefix says otherwise is believed only once that was found good.
+/// Reads the header's length from its prefix. The length field and the trailing checksum are the same in every version.
+/// The other prefix fields are trusted only after the checksum has been verified.
 pub(crate) fn header_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, SnapshotError> {
     if prefix[..8] != MAGIC {
         return Err(SnapshotError::corrupt("no snapshot's magic"));
@@ -190,9 +191,8 @@ pub(crate) fn header_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, Snapsho
     Ok(bytes)
 }
 
-/// Refuses what a later version of this library wrote. Such a file is no damage: nothing takes its place, and it must be kept for the
-/// build that can read it. So it is asked only of a header whose checksum is right: to a flipped bit in these four bytes there are
-/// other answers, an older snapshot or the leader's.
+/// Rejects files from a newer format. They are not corrupt and must be kept for a build that can read them. Call this
+/// only after verifying the checksum, so that a flipped bit falls back to an older snapshot or the leader's.
 fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
     let (version, flags) = (u16_at(header, 8), u16_at(header, 10));
     if version != VERSION {
@@ -205,7 +205,7 @@ fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
     Ok(())
 }
 
-/// Reads a header that has the length that [`header_bytes`] told.
+/// Decodes a header of the length returned by [`header_bytes`].
 pub(crate) fn decode_header(bytes: &[u8]) -> Result<ParsedHeader, SnapshotError> {
     let crc_at = bytes.len() - CRC_BYTES;
     let header_crc = crc32c(&bytes[..crc_at]);
@@ -307,7 +307,7 @@ impl BlockHeader {
         bytes: &[u8; BLOCK_HEADER_BYTES],
     ) -> Result<Self, SnapshotError> {
         let (stored, raw) = (u32_at(bytes, 0), u32_at(bytes, 4));
-        // The cap on what a block decompresses to: checked before any memory is taken for it.
+        // Bound the decompressed size before allocating.
         let is_packed = stored != raw;
         if raw as usize > layout.block_bytes || stored > raw || stored == 0 {
             return Err(SnapshotError::corrupt(format!("length of block {number}")));
@@ -325,7 +325,7 @@ impl BlockHeader {
     }
 }
 
-/// What the checksum of a block's payload starts with: where the block belongs, and what its header says.
+/// The initial value of a block's checksum, derived from its file, position and header.
 pub(crate) fn block_seed(layout: &Layout, number: u64, header: &[u8; BLOCK_HEADER_BYTES]) -> u32 {
     let mut place = [0; 24];
     place[..4].copy_from_slice(&layout.header_crc.to_le_bytes());

@@ -1,12 +1,11 @@
-//! Storage that counts for nothing: what a state machine holds of a history that is not its group's any more.
+//! Markers for on-disk state machine storage that belongs to an abandoned history.
 //!
-//! A state machine with storage of its own says how far that has come, and a snapshot of which it has everything is not recovered.
-//! That is right where both are of one history. After an import the storage may hold what was committed in the history that has ended; so
-//! may that of a replica that joins where another one was.
+//! Recovery normally skips a snapshot that the storage already covers. That is wrong after an import, or when a replica
+//! joins over another's storage, because the storage may hold commands from a different history.
 //!
-//! Invariant: from before a replica can meet such storage until the whole state of a snapshot has taken its place, durably, there is a mark
-//! in the replica's directory: an empty file, named after the first epoch in which it holds. An import that was cut short leaves one of an epoch
-//! that has not come: it means nothing yet.
+//! Invariant: a marker exists from before the replica can see such storage until a full snapshot has durably replaced
+//! it. The marker is an empty file in the replica's directory, named after the first epoch to which it applies. An
+//! interrupted import leaves a marker for a future epoch, which has no effect yet.
 
 use super::error::SnapshotError;
 use super::store::{SnapshotStore, integer};
@@ -19,16 +18,12 @@ fn since(name: &str) -> Option<GroupEpoch> {
 }
 
 impl SnapshotStore {
-    /// Whatever the replica's storage holds counts for nothing from this epoch on, until a snapshot's whole state has taken its place.
-    /// Durable when this returns.
-    ///
-    /// # Errors
-    /// When the mark can't be written.
+    /// Durably marks the replica's storage as stale from epoch `since` on, until a full snapshot replaces it.
     pub fn distrust_storage(&self, group: GroupId, replica: ReplicaId, since: GroupEpoch) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         self.disk.create_dir_all(&dir)?;
         let mark = dir.join(format!("{MARK_START}{since}"));
-        // An import that was cut short is made again.
+        // The marker exists if an interrupted import is being repeated.
         if !self.disk.exists(&mark) {
             self.disk.create(&mark)?.sync_data()?;
         }
@@ -36,10 +31,7 @@ impl SnapshotStore {
         self.anchor(group, replica)
     }
 
-    /// Whether what the replica's storage holds counts for nothing in this epoch of its group.
-    ///
-    /// # Errors
-    /// When the replica's directory can't be read.
+    /// Whether the replica's storage is marked as stale in `epoch`.
     pub fn distrusts_storage(
         &self,
         group: GroupId,
@@ -51,10 +43,7 @@ impl SnapshotStore {
             && !plant::is("former-storage-trusted"))
     }
 
-    /// What is in the storage, durably, is of the replica's history.
-    ///
-    /// # Errors
-    /// When the mark can't be removed.
+    /// Removes the markers. Call this once the storage durably holds state from the replica's current history.
     pub fn trust_storage(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         let mut names = self.names(&dir)?;

@@ -1,7 +1,6 @@
-//! A snapshot file, and an exported snapshot, that anybody may have made: driven by a fuzzer, and by the tests with what it
-//! kept.
+//! Fuzz targets for snapshot files and exports. The tests replay their corpus.
 //!
-//! Checksums are made right where the input says so: else nothing behind them would ever be looked at.
+//! The input can ask for its checksums to be repaired, so that the code behind the checksums is reached.
 
 use super::export::{METADATA_NAME, inspect_export, verify_export};
 use super::format::{
@@ -18,7 +17,7 @@ use longboat_io::sim::{SimDisk, SimDiskConfig};
 use std::io::Read as _;
 use std::path::Path;
 
-/// Memory that reading a snapshot of a few kilobytes may take, in bytes: a block, packed and unpacked, and what unpacks it.
+/// The memory limit for reading a small snapshot: one block, compressed and decompressed, and the decompressor.
 pub const BYTES_MAX: usize = 16 << 20;
 
 const DIR: &str = "/snapshot";
@@ -34,7 +33,7 @@ fn on_disk(files: &[(&str, &[u8])]) -> SharedDisk {
     disk
 }
 
-/// The layout that the header says, its checksum made right.
+/// Repairs the header's checksum and returns its layout.
 fn layout(bytes: &mut [u8]) -> Option<Layout> {
     let prefix: &[u8; PREFIX_BYTES] = bytes.get(..PREFIX_BYTES)?.try_into().ok()?;
     let end = header_bytes(prefix).ok()?;
@@ -44,7 +43,7 @@ fn layout(bytes: &mut [u8]) -> Option<Layout> {
     Some(decode_header(header).ok()?.layout)
 }
 
-/// Makes the checksums of header and blocks right, and puts a footer that fits behind the last block that is whole.
+/// Repairs all checksums and appends a matching footer after the last complete block.
 fn with_sums(mut bytes: Vec<u8>) -> Vec<u8> {
     let Some(layout) = layout(&mut bytes) else { return bytes };
     let (mut footer, mut at) = (Footer::begin(&layout), layout.header_bytes);
@@ -72,7 +71,7 @@ fn file(mode: u8, bytes: &[u8]) -> Vec<u8> {
     if mode & 1 == 0 { with_sums(bytes.to_vec()) } else { bytes.to_vec() }
 }
 
-/// A snapshot file as it is received and as it is read back. The first byte says whether the checksums are to be right.
+/// Receives and reads a snapshot file. The first byte selects whether checksums are repaired.
 pub fn snapshot(data: &[u8]) {
     let Some((mode, bytes)) = data.split_first() else { return };
     let bytes = file(*mode, bytes);
@@ -84,7 +83,7 @@ pub fn snapshot(data: &[u8]) {
     assert!(received || read.is_err(), "what would not be received was read: {fed:?}");
 }
 
-/// Reads all of it, state by state machine and files by name.
+/// Reads every section.
 fn read(disk: &SharedDisk) -> Result<(), super::SnapshotError> {
     let open = || SnapshotReader::new(disk.open(&Path::new(DIR).join(FILE_NAME))?);
     let mut reader = open()?;
@@ -103,11 +102,11 @@ fn read(disk: &SharedDisk) -> Result<(), super::SnapshotError> {
         }
     }
     reader.drain()?;
-    // What one way of reading finds good, every other does.
+    // All ways of reading must agree that the file is valid.
     open()?.drain()
 }
 
-/// An exported snapshot: the first bytes are the file of what it is, the others the snapshot's.
+/// Verifies and inspects an export. The input is split into the metadata file and the snapshot file.
 pub fn export(data: &[u8]) {
     let [mode, cut, bytes @ ..] = data else { return };
     let (metadata, snapshot) = bytes.split_at(usize::from(*cut).min(bytes.len()));

@@ -1,10 +1,9 @@
-//! Snapshots that go from an export into a store, or from a store into an export, outside of a running replica.
+//! Copies snapshots between exports and a store, without a running replica.
 //!
-//! The header changes on the way (another membership, epoch or group), and every checksum has the header's mixed in: so the
-//! file is written anew, and each byte of the old one is checked as it is read.
+//! An import changes the header's membership, epoch or group. Every checksum depends on the header, so the file is
+//! rewritten, and the source is verified as it is read.
 //!
-//! Invariant: what is damaged never gets a final name. What an imported snapshot means to a state machine with storage of its own is in
-//! [`super::former`].
+//! Invariant: a corrupt snapshot never gets a final name. See [`super::former`] for the effect on on-disk storage.
 
 use super::error::SnapshotError;
 use super::export::{dir_name, open_export};
@@ -23,7 +22,7 @@ use std::sync::Arc;
 /// Bytes of state that are copied at once.
 const COPY_BYTES: usize = 256 << 10;
 
-/// An imported snapshot that is whole and durable, and has no name yet: nothing that was here has changed. Dropped, it leaves nothing.
+/// A complete, durable import that is not yet published. Dropping it removes its files and leaves the store unchanged.
 #[derive(Debug)]
 pub struct StagedImport {
     store: SnapshotStore,
@@ -32,11 +31,8 @@ pub struct StagedImport {
 }
 
 impl StagedImport {
-    /// What a state machine has in storage of its own will be of a history that has ended, once the replica goes on in the snapshot's epoch.
-    /// To be called before any record says that it does.
-    ///
-    /// # Errors
-    /// When that can't be noted.
+    /// Marks an on-disk state machine's storage as stale from the snapshot's epoch on. Call this before writing any log
+    /// store record of that epoch.
     pub fn distrust_storage(&self) -> Result<(), SnapshotError> {
         let header = self.publication.header();
         if header.kind == MachineKind::OnDisk {
@@ -45,10 +41,7 @@ impl StagedImport {
         Ok(())
     }
 
-    /// Gives it its name, durably. It counts when a record names it.
-    ///
-    /// # Errors
-    /// When names can't be changed.
+    /// Durably renames the snapshot to its final name. It takes effect once the log store records it.
     pub fn publish(mut self) -> Result<SavedSnapshot, SnapshotError> {
         self.publication.complete()?;
         Ok(SavedSnapshot { meta: self.publication.header().meta.clone(), bytes: self.publication.bytes() })
@@ -56,10 +49,10 @@ impl StagedImport {
 }
 
 impl SnapshotStore {
-    /// Copies the exported snapshot in `dir`, to be the snapshot of `replica`, with a header that `change` has changed.
+    /// Stages a copy of the export in `dir` for `replica`, with its header modified by `change`.
     ///
     /// # Errors
-    /// When the export is damaged or holds no state, or files can't be written. Nothing of it is left then.
+    /// Fails, leaving no files, if the export is corrupt or holds no state, or a write fails.
     pub fn import(
         &self,
         dir: &Path,
@@ -132,6 +125,6 @@ fn copy(reader: &mut SnapshotReader, writer: &mut SnapshotWriter) -> Result<(), 
             return Err(SnapshotError::corrupt(format!("file {} has not its length", file.id)));
         }
     }
-    // Through the footer: it vouches for all that came before.
+    // Verify the footer, which covers everything before it.
     reader.drain()
 }

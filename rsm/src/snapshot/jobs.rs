@@ -1,8 +1,7 @@
-//! Saving as a job for the snapshot pool, and what saving and recovering have in common.
+//! The snapshot pool's save job, and the helpers that it shares with recovery.
 //!
-//! The user's code runs inside: its panics and errors end the job and reach nothing else. A state machine with
-//! exclusive access is written in one step, whatever the budget, under its lock; one that is saved off a view is written
-//! part by part, while commands are applied to it.
+//! Errors and panics in user code end only the job. An exclusive state machine is written in one step under its lock,
+//! regardless of the budget. A view is written part by part while applies continue.
 
 use super::error::SnapshotError;
 use super::format::{Content, SnapshotHeader};
@@ -22,34 +21,34 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A state machine that applies and snapshots take turns with.
+/// A state machine shared by apply workers and snapshot jobs.
 pub type SharedMachine = Arc<Mutex<Box<dyn DynMachine>>>;
 
-/// Hands a job's outcome over, once.
+/// A callback that receives a job's outcome.
 pub(crate) type Report<T> = Box<dyn FnOnce(Result<T, SnapshotError>) + Send>;
 
 /// A snapshot that is durable under its final name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedSnapshot {
-    /// What it stands for.
+    /// Its log position and membership.
     pub meta: SnapshotMeta,
     /// The size of its file.
     pub bytes: u64,
 }
 
-/// What is saved.
+/// The source of a snapshot's state.
 enum Source {
-    /// The state machine itself, which stays where it is until the job is done.
+    /// The state machine itself, which must not advance until the job ends.
     Locked(SharedMachine),
-    /// The state at one place of the log.
+    /// A point-in-time view.
     View(Box<dyn SaveView>),
-    /// Nothing, once the state machine's own storage has been synced.
+    /// No state, but the state machine's storage must be synced first.
     Durable(SharedMachine),
-    /// Nothing: the state machine's own storage is durable.
+    /// No state; the state machine's storage is already durable.
     Nothing,
 }
 
-/// A state machine at one place of the log, ready to be saved.
+/// A state machine captured at one log position, ready to be saved.
 pub struct Prepared {
     source: Source,
     sessions: Vec<u8>,
@@ -57,10 +56,10 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Prepares `machine`, which is `shared` and locked by the caller, for a save of this content.
+    /// Prepares a save. `machine` is the content of `shared`, which the caller has locked.
     ///
     /// # Errors
-    /// The user's, or that its kind can't be saved like this.
+    /// Fails if the state machine does, or if its kind does not support `content`.
     pub fn new(shared: &SharedMachine, machine: &mut dyn DynMachine, content: Content) -> Result<Self, MachineError> {
         let storage = machine.storage();
         let source = match content {
@@ -79,15 +78,15 @@ impl Prepared {
         Ok(Self { source, sessions: machine.sessions(), last_command })
     }
 
-    /// Whether the state machine must stay where it is until the job is done.
+    /// Whether applies must wait until the job ends.
     pub fn holds_machine(&self) -> bool {
         matches!(self.source, Source::Locked(_) | Source::Durable(_))
     }
 
-    /// Completes a header with what was found.
+    /// Sets the header's session table size and last command.
     ///
-    /// Storage that is ahead of the snapshot's index has later commands, which may not be durable: were the snapshot to ask
-    /// for them, a power loss would leave a replica without what it begins from, though nothing that it stands for is lost.
+    /// The last command is capped at the snapshot's index. Later commands in the storage may not be durable, and
+    /// requiring them would make the snapshot unusable after a power loss that lost nothing it covers.
     pub fn fill_in(&self, header: &mut SnapshotHeader) {
         header.session_bytes = self.sessions.len() as u64;
         let through =
@@ -95,7 +94,7 @@ impl Prepared {
         header.last_command = self.last_command.min(through);
     }
 
-    /// The view, for a transfer that makes its file as it sends it. `None` for a kind that has no views.
+    /// Returns the view for a streamed transfer, or `None` if there is none.
     pub fn into_view(self) -> Option<Box<dyn SaveView>> {
         match self.source {
             Source::View(view) => Some(view),
@@ -110,21 +109,21 @@ impl fmt::Debug for Prepared {
     }
 }
 
-/// What a [`SaveJob`] is to do.
+/// The parameters of a [`SaveJob`].
 pub struct SaveTask {
     /// The state machine as it stands at `header.meta.pos`.
     pub prepared: Prepared,
-    /// What the snapshot stands for. What [`Prepared::fill_in`] fills in is filled in.
+    /// The header, which the job completes with [`Prepared::fill_in`].
     pub header: SnapshotHeader,
     /// The replica whose snapshot it is.
     pub replica: ReplicaId,
-    /// Where it goes.
+    /// The destination store.
     pub store: SnapshotStore,
     /// The user's directory, when it is exported.
     pub export_to: Option<PathBuf>,
     /// Once set, the job ends at the next block with [`SnapshotError::Stopped`].
     pub stop: Arc<AtomicBool>,
-    /// Called once, with the outcome, when all is durable or all is removed.
+    /// Called once, after the snapshot is durable or its files are removed.
     pub on_done: Report<SavedSnapshot>,
 }
 
@@ -145,12 +144,12 @@ pub struct SaveJob {
     stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
     stage: Stage,
-    /// Last, so that a dropped job has removed its files when it says so.
+    /// Declared last, so that a dropped job removes its files before it reports.
     outcome: Outcome<SavedSnapshot>,
 }
 
 impl SaveJob {
-    /// A job that has done nothing yet.
+    /// Creates the job.
     pub fn new(task: SaveTask) -> Self {
         let SaveTask { prepared, mut header, replica, store, export_to, stop, on_done } = task;
         prepared.fill_in(&mut header);
@@ -199,7 +198,7 @@ impl SaveJob {
         Ok(part)
     }
 
-    /// Whoever hears of the end may open the storage again at once: the view, which may have it open, goes before.
+    /// Drops the view before reporting, because the caller may immediately reopen storage that the view holds open.
     fn let_go_of_view(&mut self) {
         if plant::is("view-outlives-its-save") {
             return;
@@ -234,7 +233,7 @@ impl SaveJob {
     }
 }
 
-/// Sees to it that the storage has all through `index` after a power loss.
+/// Ensures that the storage is durable through `index`.
 fn make_durable(machine: &mut dyn DynMachine, index: Index) -> Result<(), MachineError> {
     if plant::is("storage-not-synced") {
         return Ok(());
@@ -264,7 +263,7 @@ impl Job for SaveJob {
             }
             Ok(state) => state,
             Err(error) => {
-                // Dropped first: whoever hears of the failure finds nothing left of it.
+                // Remove the partial files before reporting the failure.
                 self.stage = Stage::Begin;
                 self.let_go_of_view();
                 self.outcome.report(Err(error));
@@ -284,7 +283,7 @@ impl fmt::Debug for SaveJob {
     }
 }
 
-/// Sees to it that an outcome is reported exactly once, also for a job that a closing pool drops.
+/// Reports an outcome exactly once, even if a closing pool drops the job.
 pub(crate) struct Outcome<T>(Option<Report<T>>);
 
 impl<T> Outcome<T> {
@@ -305,8 +304,8 @@ impl<T> Drop for Outcome<T> {
     }
 }
 
-/// What a state machine is given to write to or to read from: what it calls there is not its own doing, however long that takes (a
-/// disk, a limit of bytes a second), and each of these calls shows that it moves on.
+/// Wraps a state machine's reader or writer for stall detection. Each call counts as progress, and time spent on the
+/// disk or in the rate limiter is not attributed to the state machine.
 pub(crate) struct Watched<'a, T> {
     pub(crate) inner: &'a mut T,
     pub(crate) progress: &'a Progress,
@@ -330,7 +329,7 @@ impl<T: io::Read> io::Read for Watched<'_, T> {
     }
 }
 
-/// Runs what is the user's: a panic is an error, and `progress` shows that this is where the thread is.
+/// Runs user code, converting panics to errors and recording the call in `progress`.
 pub(crate) fn run_user_code(
     progress: &Progress,
     code: impl FnOnce() -> Result<(), MachineError>,

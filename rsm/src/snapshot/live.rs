@@ -1,5 +1,4 @@
-//! A snapshot that is sent as it is made, without a file on the sender's disk: how an on-disk state machine brings a
-//! follower up to date.
+//! Streams an on-disk state machine's snapshot to a follower as it is produced, without a file on the sender.
 
 use super::encoder::Encoder;
 use super::error::SnapshotError;
@@ -16,14 +15,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Bytes that a state machine may write in one part: bounds the memory of a transfer.
 const PART_BYTES_MAX: usize = 32 << 20;
 
-/// A snapshot being made and sent. It holds a chunk and what the state machine wrote beyond it in one part.
+/// A snapshot being streamed. It buffers one chunk and the rest of the current part.
 ///
-/// It can't go back: a transfer that lost a chunk restarts with a new view.
+/// It cannot rewind: a transfer that lost a chunk restarts with a new view.
 pub struct LiveSnapshot {
     view: Box<dyn SaveView>,
     encoder: Encoder,
     header: SnapshotHeader,
-    /// Made and not sent.
+    /// Encoded bytes that have not been sent.
     made: BytesMut,
     offset: u64,
     whole: bool,
@@ -32,7 +31,7 @@ pub struct LiveSnapshot {
     progress: Arc<Progress>,
 }
 
-/// What a state machine writes to: blocks in memory, until `stop` is set.
+/// A writer that encodes blocks in memory until `stop` is set.
 struct Blocks<'a> {
     encoder: &'a mut Encoder,
     made: &'a mut BytesMut,
@@ -58,10 +57,7 @@ impl io::Write for Blocks<'_> {
 }
 
 impl LiveSnapshot {
-    /// Begins to send what `view` shows. Once `stop` is set, the next chunk fails.
-    ///
-    /// # Errors
-    /// When the header is too large.
+    /// Starts streaming `view`, until `stop` is set. Fails if the header is too large.
     pub fn new(view: Box<dyn SaveView>, header: SnapshotHeader, stop: Arc<AtomicBool>) -> Result<Self, SnapshotError> {
         let mut made = BytesMut::new();
         let encoder = Encoder::begin(&header, &mut made)?;
@@ -69,25 +65,25 @@ impl LiveSnapshot {
         Ok(Self { view, encoder, header, made, offset: 0, whole: false, sent: false, stop, progress })
     }
 
-    /// Shows whether the state machine's view moves on.
+    /// The view's progress, for stall detection.
     pub fn progress(&self) -> &Arc<Progress> {
         &self.progress
     }
 
-    /// What is being sent. Its length is not known before its end.
+    /// Identifies the transfer. Its length is unknown until it ends.
     pub fn key(&self) -> TransferKey {
         TransferKey { group: self.header.group, pos: self.header.meta.pos, total_bytes: 0 }
     }
 
-    /// What the file will say about itself.
+    /// The file header.
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }
 
-    /// The next chunk, of at most `bytes_max` bytes. `None` after the last.
+    /// Returns the next chunk of at most `bytes_max` bytes, or `None` after the last.
     ///
     /// # Errors
-    /// The state machine's, or [`SnapshotError::Stopped`]. It is over then.
+    /// Returns the state machine's error or [`SnapshotError::Stopped`]. Either ends the transfer.
     pub fn next_chunk(&mut self, bytes_max: usize) -> Result<Option<Chunk>, SnapshotError> {
         assert!(bytes_max > 0, "a chunk has at least one byte");
         if self.sent {

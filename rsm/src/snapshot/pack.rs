@@ -1,4 +1,4 @@
-//! Compression of blocks. Every block stands on its own, so that it can be checked and read on its own.
+//! Block compression. Blocks are compressed independently, so each can be verified and read alone.
 
 use super::error::SnapshotError;
 use super::format::{BLOCK_BYTES_MAX, Compression};
@@ -46,7 +46,7 @@ pub(crate) struct Unpacker {
 }
 
 impl Unpacker {
-    /// Replaces `out` by what `packed` stands for: exactly `raw` bytes, a length that was checked against the cap before.
+    /// Decompresses `packed` into `out`, expecting exactly `raw` bytes. The caller has checked `raw` against the limit.
     pub(crate) fn unpack(
         &mut self,
         compression: Compression,

@@ -1,6 +1,6 @@
-//! From a temporary directory to a snapshot that counts: sync of the file, rename, sync of the directories, in steps.
+//! Publishes a temporary directory as a snapshot, in steps: sync the file, rename, sync the directories.
 //!
-//! The footer is written by the same call that syncs the file, so a file without one was never published.
+//! The footer is written by the call that syncs the file, so a file without one was never published.
 
 use super::error::SnapshotError;
 use super::export;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Where a snapshot will be.
+/// The final location of a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) store: SnapshotStore,
@@ -37,7 +37,7 @@ impl Place {
     }
 }
 
-/// A temporary directory: removed when dropped, unless it got its final name. If that fails, by whoever makes the next one.
+/// A temporary directory, removed on drop unless it was renamed. A failed removal is retried when the next is created.
 #[derive(Debug)]
 pub(crate) struct TempDir {
     disk: SharedDisk,
@@ -80,12 +80,12 @@ enum Stage {
     Failed,
 }
 
-/// A file on its way to its final name. Dropping it before it is done removes what was written.
+/// A snapshot being published. Dropping it before it is done removes its files.
 #[derive(Debug)]
 pub struct Publication {
     place: Place,
     temp: TempDir,
-    /// Until it is synced.
+    /// `None` once synced.
     file: Option<Box<dyn DiskFile>>,
     header: SnapshotHeader,
     footer: [u8; FOOTER_BYTES],
@@ -110,15 +110,12 @@ impl Publication {
         self.footer_offset + FOOTER_BYTES as u64
     }
 
-    /// What the file says about itself.
+    /// The file header.
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }
 
-    /// Takes every step but those that give it its name: all of it is durable, and counts for nothing. Holds no file open then.
-    ///
-    /// # Errors
-    /// As [`Publication::step`].
+    /// Runs the steps before the rename, leaving the file durable, closed and unpublished.
     pub(super) fn write(&mut self) -> Result<(), SnapshotError> {
         while self.stage < Stage::Rename {
             if self.step()? == JobState::Blocked {
@@ -128,10 +125,7 @@ impl Publication {
         Ok(())
     }
 
-    /// Takes all steps that are left.
-    ///
-    /// # Errors
-    /// As [`Publication::step`].
+    /// Runs all remaining steps.
     pub(super) fn complete(&mut self) -> Result<(), SnapshotError> {
         while self.step()? != JobState::Done {
             std::thread::yield_now();
@@ -139,10 +133,10 @@ impl Publication {
         Ok(())
     }
 
-    /// Takes the next step: `Blocked` while a sync is under way, `Done` when the snapshot is durable under its final name.
+    /// Runs the next step. Returns `Blocked` during a sync, and `Done` once the final name is durable.
     ///
     /// # Errors
-    /// The first failure is final; nothing counts then.
+    /// Any failure is final and leaves the snapshot unpublished.
     pub fn step(&mut self) -> Result<JobState, SnapshotError> {
         match self.next() {
             Ok(state) => Ok(state),
@@ -192,13 +186,13 @@ impl Publication {
         Ok(if self.stage == Stage::Done { JobState::Done } else { JobState::Again })
     }
 
-    /// Gives the directory its name. A snapshot that is there already stays if it is whole and says the same: a record may name it.
+    /// Renames the directory. An intact snapshot with the same header is kept, because the log store may refer to it.
     fn rename(&mut self) -> Result<(), SnapshotError> {
         let Place { store, group, replica, index, export, .. } = &self.place;
         let target = self.place.target();
         if store.disk.exists(&target) {
             if export.is_some() {
-                // Asked for again, since its answer was lost or nothing has changed: what is there is what was to come there.
+                // A repeated export (its result was lost, or nothing changed) succeeds if the contents are identical.
                 if export::is_same(&store.disk, &self.temp.path, &target) {
                     return Ok(());
                 }
@@ -206,7 +200,7 @@ impl Publication {
                 let text = format!("{} is there already", target.display());
                 return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, text).into());
             }
-            // Whoever gave it that name may still be stopping, and must not take back what this replica goes on with.
+            // The job that created the target may still be stopping, and must not remove what this replica now uses.
             if !plant::is("name-taken-back-from-a-later-life") {
                 store.names.given.lock().remove(&target);
             }
@@ -229,7 +223,7 @@ impl Publication {
         if export.is_none() { store.anchor(*group, *replica) } else { Ok(()) }
     }
 
-    /// Whether the name is still this one's alone. It is settled then: nobody will take it back.
+    /// Releases this publication's claim on the final name. Returns whether it still held the claim.
     fn is_own_name(&self, given: &mut BTreeMap<PathBuf, PathBuf>) -> bool {
         let target = self.place.target();
         let own = given.get(&target) == Some(&self.temp.path);
@@ -239,11 +233,11 @@ impl Publication {
         own
     }
 
-    /// Takes back a name that may not be durable. `temp` removes itself.
+    /// Undoes a rename that may not be durable. `temp` removes itself.
     fn fail(&mut self) {
         self.stage = Stage::Failed;
         let Place { store, group, index, .. } = &self.place;
-        // Held until it is gone: who comes for the name meanwhile finds all of it or nothing.
+        // Hold the lock during removal, so that another publication sees the whole directory or none.
         let mut given = store.names.given.lock();
         if self.is_own_name(&mut given)
             && let Err(error) = store.disk.remove_dir_all(&self.place.target())

@@ -1,4 +1,4 @@
-//! Reads a snapshot's state back, block by block, each checked before any of its bytes are handed out.
+//! Reads a snapshot block by block, verifying each block before returning any of its bytes.
 
 use super::error::SnapshotError;
 use super::format::{
@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The state in a snapshot file. Holds one block in memory. As a [`io::Read`] it is what the state machine wrote.
+/// Reads a snapshot file, one block in memory at a time. Its [`io::Read`] implementation yields the state section.
 #[derive(Debug)]
 pub struct SnapshotReader {
     file: Box<dyn DiskFile>,
@@ -27,26 +27,26 @@ pub struct SnapshotReader {
     /// The current block's payload, and how much of it was handed out.
     block: Vec<u8>,
     taken: usize,
-    /// What the current block is a part of; `None` before the first.
+    /// The current block's section; `None` before the first block.
     section: Option<Section>,
     /// A compressed payload as it is in the file.
     packed: Vec<u8>,
     unpacker: Unpacker,
     ended: bool,
     failed: bool,
-    /// The first failure, until it is asked for: the state machine in between may hide it.
+    /// The first error, kept because the state machine may swallow it.
     failure: Option<SnapshotError>,
     stop: Option<Arc<AtomicBool>>,
 }
 
-/// A file of the user's in a snapshot.
+/// An external file in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileEntry {
     /// Its id.
     pub id: u64,
     /// Its length.
     pub bytes: u64,
-    /// What was said of it.
+    /// Its user-supplied metadata.
     pub metadata: Vec<u8>,
 }
 
@@ -91,7 +91,7 @@ impl SnapshotReader {
         })
     }
 
-    /// What the file says about itself.
+    /// The file header.
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }
@@ -101,12 +101,12 @@ impl SnapshotReader {
         self.file_bytes
     }
 
-    /// The size of all that is in it, decompressed: table of sessions, state, files.
+    /// The decompressed size of the session table, state and external files.
     pub fn state_bytes(&self) -> u64 {
         self.footer.raw_bytes
     }
 
-    /// The checksum by which the file can be told from any other.
+    /// The checksum of the whole file.
     pub(crate) fn whole_crc(&self) -> u32 {
         self.footer.whole_crc
     }
@@ -120,12 +120,9 @@ impl SnapshotReader {
         self.stop = Some(stop);
     }
 
-    /// The table of sessions. To be read before anything else; empty later.
-    ///
-    /// # Errors
-    /// When the file is damaged, or a stop was asked for.
+    /// Reads the session table. Call this first; later calls return an empty table.
     pub fn sessions(&mut self) -> Result<Vec<u8>, SnapshotError> {
-        // The length was checked against its bound; memory is taken as the bytes come.
+        // The length has been bounded. Memory is allocated only as data arrives.
         let mut table = Vec::new();
         if self.section.is_none() {
             while self.fill(Section::Sessions)? {
@@ -139,10 +136,7 @@ impl SnapshotReader {
         Ok(table)
     }
 
-    /// The next of the user's files, after all state was passed over. `None` after the last.
-    ///
-    /// # Errors
-    /// When the file is damaged, or a stop was asked for.
+    /// Skips to the next external file. Returns `None` after the last.
     pub fn next_file(&mut self) -> Result<Option<FileEntry>, SnapshotError> {
         for passed in [Section::Sessions, Section::State, Section::FileData] {
             while self.fill(passed)? {
@@ -160,10 +154,7 @@ impl SnapshotReader {
         Ok(Some(FileEntry { id, bytes, metadata: self.block[16..].to_vec() }))
     }
 
-    /// The next bytes of the file that [`SnapshotReader::next_file`] named. `None` after the last.
-    ///
-    /// # Errors
-    /// When the file is damaged, or a stop was asked for.
+    /// Reads the next part of the current external file. Returns `None` at its end.
     pub fn next_file_part(&mut self) -> Result<Option<&[u8]>, SnapshotError> {
         if !self.fill(Section::FileData)? {
             return Ok(None);
@@ -172,10 +163,7 @@ impl SnapshotReader {
         Ok(Some(&self.block[from..]))
     }
 
-    /// Reads and checks all that is left, through the footer.
-    ///
-    /// # Errors
-    /// When the file is damaged, now or before, or a stop was asked for.
+    /// Verifies the rest of the file, including the footer. Also fails if an earlier read did.
     pub fn drain(&mut self) -> Result<(), SnapshotError> {
         self.taken = self.block.len();
         while self.next_block()? {
@@ -184,17 +172,17 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// The failure that reading came to, once.
+    /// Takes the first read error.
     pub(crate) fn take_failure(&mut self) -> Option<SnapshotError> {
         self.failure.take()
     }
 
-    /// The open file, for reading it as it is.
+    /// Returns the underlying file.
     pub(crate) fn into_file(self) -> Box<dyn DiskFile> {
         self.file
     }
 
-    /// Whether there are bytes of `section` at hand, after reading a block if need be.
+    /// Returns whether data of `section` is available, reading a block if necessary.
     fn fill(&mut self, section: Section) -> Result<bool, SnapshotError> {
         if self.taken == self.block.len() && !self.next_block()? {
             return Ok(false);
@@ -202,7 +190,7 @@ impl SnapshotReader {
         Ok(self.section == Some(section))
     }
 
-    /// Reads the next block; false when there is none and the footer fits all that came before it.
+    /// Reads the next block. Returns `false` at the end, after verifying the footer.
     fn next_block(&mut self) -> Result<bool, SnapshotError> {
         if self.failed {
             return Err(SnapshotError::corrupt("an earlier block could not be read"));

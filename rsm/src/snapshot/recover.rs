@@ -1,7 +1,7 @@
-//! Recovering as a job for the snapshot pool: from the newest snapshot that is whole.
+//! The snapshot pool's recovery job, which restores the newest intact snapshot.
 //!
-//! Invariants: a damaged snapshot is set aside and never used; what a state machine was given of one is replaced as a whole
-//! by an older one's state, or the job fails.
+//! Invariants: a corrupt snapshot is set aside and not used again; state partly read from it is replaced by an older
+//! snapshot's, or the job fails.
 
 use super::error::SnapshotError;
 use super::format::Content;
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What a [`RecoverJob`] is to do.
+/// The parameters of a [`RecoverJob`].
 pub struct RecoverTask {
     /// The state machine whose state is replaced. After a failure its state is undefined: it must not be used.
     pub machine: SharedMachine,
@@ -30,11 +30,11 @@ pub struct RecoverTask {
     /// Older snapshots from which the log can still bring the state machine up to date, newest first: tried in turn when a
     /// newer one is damaged.
     pub older: Vec<Index>,
-    /// Where they are.
+    /// The store that holds the snapshots.
     pub store: SnapshotStore,
     /// Once set, the job ends at the next block with [`SnapshotError::Stopped`].
     pub stop: Arc<AtomicBool>,
-    /// Called once, with what the snapshot that was used stands for.
+    /// Called once, with the metadata of the snapshot that was used.
     pub on_done: Report<SnapshotMeta>,
 }
 
@@ -51,7 +51,7 @@ pub struct RecoverJob {
     progress: Arc<Progress>,
 }
 
-/// The files of a snapshot on their way to the state machine: removed when dropped.
+/// A directory of extracted external files, removed on drop.
 struct FilesDir<'a> {
     store: &'a SnapshotStore,
     path: PathBuf,
@@ -69,7 +69,7 @@ impl Drop for FilesDir<'_> {
 }
 
 impl FilesDir<'_> {
-    /// Writes all files that are left in `reader`, each byte checked before.
+    /// Verifies and extracts the remaining files in `reader`.
     fn extract(&mut self, reader: &mut SnapshotReader) -> Result<RecoveredFiles, SnapshotError> {
         let mut files = Vec::new();
         while let Some(entry) = reader.next_file()? {
@@ -94,14 +94,14 @@ impl FilesDir<'_> {
 }
 
 impl RecoverJob {
-    /// A job that has done nothing yet.
+    /// Creates the job.
     pub fn new(task: RecoverTask) -> Self {
         let RecoverTask { machine, group, replica, index, older, store, stop, on_done } = task;
         let (outcome, progress) = (Outcome::new(on_done), Arc::default());
         Self { outcome, machine, group, replica, index, older, store, stop, progress }
     }
 
-    /// Recovers from the newest snapshot that is whole.
+    /// Recovers from the newest intact snapshot.
     fn recover(&self) -> Result<SnapshotMeta, SnapshotError> {
         let mut older = self.older.iter().copied();
         let mut index = self.index;
@@ -112,7 +112,7 @@ impl RecoverJob {
                 return Err(error);
             }
             tracing::error!(group = %self.group, replica = %self.replica, %index, %error, "snapshot can't be used");
-            // One that is whole, and only of no use to this storage, is no evidence of damage.
+            // `Behind` means that the storage is lacking, not that the snapshot is corrupt.
             if !matches!(error, SnapshotError::Behind(_)) && !plant::is("broken-not-set-aside") {
                 self.store.set_aside(self.group, self.replica, index)?;
             }
@@ -125,12 +125,12 @@ impl RecoverJob {
         self.check_stop()?;
         let mut reader = self.store.open(self.group, self.replica, index)?;
         reader.stop_with(Arc::clone(&self.stop));
-        // Whoever holds it is in a call of the state machine, too.
+        // The lock's holder is in a state machine call, so waiting for it counts as a stall.
         let waits = self.progress.inside();
         let mut machine = self.machine.lock();
         drop(waits);
         let last_command = reader.header().last_command;
-        // Storage that has all of it already need not be replaced: what it has beyond is committed too, if it is of this history.
+        // Storage that covers the snapshot is kept: unless it is stale, its later commands are committed too.
         let former = machine.kind() == MachineKind::OnDisk
             && self.store.distrusts_storage(self.group, self.replica, reader.header().epoch)?;
         let has_it = machine.storage().is_some_and(|s| s.applied >= last_command && !last_command.is_zero());
@@ -175,7 +175,7 @@ impl RecoverJob {
             machine.recover(&mut watched)
         });
         self.check_stop()?;
-        // Damage is named as such, though the state machine could only pass it on as an error of reading.
+        // Report corruption as such; the state machine only saw an I/O error.
         if let Some(failure) = reader.take_failure() {
             return Err(failure);
         }

@@ -1,4 +1,4 @@
-//! Where snapshots live: `<root>/<group>/<replica>/snapshot-<index>/snapshot.bin`.
+//! The snapshot directory tree: `<root>/<group>/<replica>/snapshot-<index>/snapshot.bin`.
 //!
 //! Names are built from integers only. A group has no directory before its first snapshot.
 
@@ -21,7 +21,7 @@ pub(crate) const FILE_NAME: &str = "snapshot.bin";
 const NAME_START: &str = "snapshot-";
 const TEMP_END: &str = ".tmp";
 const BROKEN_END: &str = ".broken";
-/// Temporary directories that are remembered because they could not be removed.
+/// The maximum number of temporary directories queued for another removal attempt.
 const LEFT_MAX: usize = 64;
 
 /// The snapshots of a host. A cheap handle: clones are the same store.
@@ -29,34 +29,34 @@ const LEFT_MAX: usize = 64;
 pub struct SnapshotStore {
     pub(crate) disk: SharedDisk,
     pub(crate) root: PathBuf,
-    /// What this process has done to names.
+    /// This process's bookkeeping of directory names.
     pub(crate) names: Arc<Names>,
     /// How fast saves and exports may write.
     pub(crate) throttle: Option<Arc<Throttle>>,
-    /// Set while the disk has no room for what the store would write.
+    /// Set while the disk is too full for snapshots.
     pub(crate) no_room: Arc<AtomicBool>,
 }
 
-/// What a process has done to the names of its snapshots.
+/// This process's bookkeeping of directory names.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
     /// Numbers temporary directories, so that a job that is still stopping can't touch its successor's.
     attempts: AtomicU64,
-    /// Names that may not be durable yet, and the temporary directories that got them. Whoever made one takes it back if it ends here,
-    /// unless a later life of its replica goes on with it.
+    /// Maps final names that may not be durable yet to the temporary directories renamed to them. A failed publication
+    /// removes its name, unless a later incarnation of the replica has adopted it.
     pub(crate) given: Mutex<BTreeMap<PathBuf, PathBuf>>,
     /// Replicas whose directories were synced all the way up.
     anchored: Mutex<BTreeSet<(GroupId, ReplicaId)>>,
     /// The store's own name was synced.
     rooted: AtomicBool,
-    /// Temporary directories that could not be removed. No other has their names.
+    /// Temporary directories that could not be removed. Their names are not reused.
     left: Mutex<Vec<PathBuf>>,
     /// Temporary directories of earlier processes, by the directory that this one exports to.
     left_exports: Mutex<BTreeMap<PathBuf, Vec<String>>>,
 }
 
 impl Names {
-    /// This temporary directory could not be removed. Of too many the next start removes the rest.
+    /// Queues a directory for another removal attempt. Any beyond the limit are removed at the next start.
     pub(crate) fn leave(&self, path: PathBuf) {
         let mut left = self.left.lock();
         if left.len() < LEFT_MAX {
@@ -71,21 +71,21 @@ impl SnapshotStore {
         Self { disk, root, names: Arc::default(), throttle: None, no_room: Arc::default() }
     }
 
-    /// The same store, whose saves and exports together write so many bytes a second; 0 for no limit. The syncs of each count like a
-    /// quarter of a megabyte, so that many small ones don't keep the disk from everybody else.
+    /// Limits the combined write rate of saves and exports; 0 means unlimited. Each snapshot's syncs count as 256 KiB,
+    /// so that many small snapshots cannot monopolize the disk.
     #[must_use]
     pub fn with_write_limit(self, bytes_per_s: u64) -> Self {
         Self { throttle: (bytes_per_s > 0).then(|| Arc::new(Throttle::new(bytes_per_s))), ..self }
     }
 
-    /// The same store, which writes nothing more while `no_room` is set: whatever is being made or received then fails, and its files go.
-    /// Exports are the user's, and may well go to another disk.
+    /// Makes saves and incoming transfers fail and remove their files while `no_room` is set. Exports are exempt,
+    /// because they may be on another disk.
     #[must_use]
     pub fn with_room(self, no_room: Arc<AtomicBool>) -> Self {
         Self { no_room, ..self }
     }
 
-    /// What is left on the disk that snapshots are on, if that can be told.
+    /// The free space on the snapshot file system, if known.
     pub fn free_bytes(&self) -> Option<u64> {
         // Without a snapshot there is no directory yet.
         let places = [Some(self.root.as_path()), self.root.parent()];
@@ -112,11 +112,10 @@ impl SnapshotStore {
         SnapshotWriter::new(place, temp, file, header, stop)
     }
 
-    /// Begins a snapshot file that is exported: it comes to be in a directory of its own in `dir`, with its metadata, and is
-    /// none of this store's.
+    /// Starts an export, which is published with its metadata file in a subdirectory of `dir`, outside the store.
     ///
     /// # Errors
-    /// As [`SnapshotStore::begin`], and when `dir` does not exist.
+    /// As [`SnapshotStore::begin`], and if `dir` does not exist.
     pub fn begin_export(
         &self,
         dir: &Path,
@@ -136,13 +135,13 @@ impl SnapshotStore {
         SnapshotWriter::new(place, temp, file, header, stop)
     }
 
-    /// Removes what a process that died while it exported this replica has left in a directory. That is looked through once.
+    /// Removes this replica's partial exports left by a crashed process. Each directory is listed only once.
     fn remove_left_exports(&self, dir: &Path, group: GroupId, replica: ReplicaId) {
-        // Looked at and removed without the lock: it may be somebody's network drive.
+        // No I/O under the lock: the directory may be on a network drive.
         if !self.names.left_exports.lock().contains_key(dir) {
             let there =
                 self.names(dir).unwrap_or_default().into_iter().filter(|name| name.ends_with(TEMP_END)).collect();
-            // Had another one's look come first, this one could have seen what that has made since.
+            // Keep the first listing. A later one could include this process's own exports.
             self.names.left_exports.lock().entry(dir.to_owned()).or_insert(there);
         }
         let is_its = |name: &mut String| is_export_of(name, group, replica);
@@ -159,13 +158,13 @@ impl SnapshotStore {
         self.names.attempts.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Removes the temporary directories that could not be removed before, as far as that goes by now.
+    /// Retries the removal of leftover temporary directories.
     pub(super) fn remove_left(&self) {
         let left = std::mem::take(&mut *self.names.left.lock());
         left.into_iter().filter(|path| self.disk.remove_dir_all(path).is_err()).for_each(|path| self.names.leave(path));
     }
 
-    /// A directory for the files of a snapshot that is being recovered. The caller removes it; the next start does.
+    /// A directory for extracted external files. The caller removes it, or else the next start does.
     pub(crate) fn files_dir(&self, group: GroupId, replica: ReplicaId, index: Index) -> PathBuf {
         let name = format!("{NAME_START}{index}-{}.files{TEMP_END}", self.next_attempt());
         self.replica_dir(group, replica).join(name)
@@ -203,8 +202,8 @@ impl SnapshotStore {
         Ok(reader.header().clone())
     }
 
-    /// Makes the names of the directories above a replica's durable, unless this process has done that before. That they are there says
-    /// nothing: their maker may have died before the last sync.
+    /// Syncs the ancestors of a replica's directory, once per process. Existing directories need it too, because their
+    /// creator may have crashed before syncing them.
     pub(super) fn anchor(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         if self.names.anchored.lock().contains(&(group, replica)) {
             return Ok(());
@@ -262,11 +261,7 @@ impl SnapshotStore {
         Ok(self.disk.remove_dir_all(&self.snapshot_dir(group, replica, index))?)
     }
 
-    /// Gives a damaged snapshot a name that nothing reads, for whoever wants to know how it was damaged. One is kept: an
-    /// earlier one of the replica is removed.
-    ///
-    /// # Errors
-    /// When it can't be renamed.
+    /// Renames a corrupt snapshot to `.broken` for diagnosis, replacing the replica's previous one.
     pub fn set_aside(&self, group: GroupId, replica: ReplicaId, index: Index) -> Result<(), SnapshotError> {
         let dir = self.replica_dir(group, replica);
         for name in self.names(&dir)?.iter().filter(|name| name.starts_with(NAME_START) && name.ends_with(BROKEN_END)) {
@@ -280,11 +275,8 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Removes every snapshot of a replica whose index is not in `keep`, and every unfinished one. For the start of a
-    /// replica, when nothing of it is being made. Returns how many were removed.
-    ///
-    /// # Errors
-    /// When the directory can't be read or files can't be removed.
+    /// Removes a replica's unfinished snapshots and those not in `keep`, and returns their number. Call this when the
+    /// replica starts, while none of its snapshots is being written.
     pub fn remove_orphans(&self, group: GroupId, replica: ReplicaId, keep: &[Index]) -> Result<usize, SnapshotError> {
         let dir = self.replica_dir(group, replica);
         let mut removed = 0;
@@ -301,10 +293,7 @@ impl SnapshotStore {
         Ok(removed)
     }
 
-    /// Removes all that a replica has here. Nothing of its group may be made meanwhile.
-    ///
-    /// # Errors
-    /// When the files can't be removed.
+    /// Removes all of a replica's snapshots. No snapshot of its group may be written concurrently.
     pub fn remove_replica(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         self.names.anchored.lock().remove(&(group, replica));
         self.disk.remove_dir_all(&self.replica_dir(group, replica))?;
@@ -338,7 +327,7 @@ impl SnapshotStore {
     }
 }
 
-/// A file is only what its name says when its header agrees.
+/// Checks that a header has the expected group and index.
 pub(crate) fn check_place(header: &SnapshotHeader, group: GroupId, index: Index) -> Result<(), SnapshotError> {
     if header.group == group && header.meta.pos.index == index {
         return Ok(());

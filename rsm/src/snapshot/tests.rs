@@ -1,4 +1,4 @@
-//! Snapshots end to end: saved, read back, moved, damaged, cut off.
+//! End-to-end snapshot tests: saves, recoveries, transfers, corruption and truncation.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! A snapshot file on its way from host to host: read in chunks at the sender, checked and written at the receiver.
+//! Snapshot transfer: the sender reads a file in chunks, and the receiver verifies and writes them.
 
 use super::ahead::Ahead;
 use super::encoder::Encoder;
@@ -11,14 +11,14 @@ use bytes::Bytes;
 use longboat_io::{DiskFile, JobState};
 use longboat_raft::{GroupId, Index, LogPos, ReplicaId};
 
-/// What a transfer is of: told by the sender with every chunk.
+/// Identifies the snapshot being transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferKey {
     /// The group.
     pub group: GroupId,
-    /// The place in the log that the snapshot covers.
+    /// The snapshot's log position.
     pub pos: LogPos,
-    /// The size of the file; zero when the sender does not know it, because it makes the file as it sends it.
+    /// The size of the file, or zero if it is streamed and the size is unknown.
     pub total_bytes: u64,
 }
 
@@ -37,7 +37,7 @@ pub struct Chunk {
 #[derive(Debug)]
 enum Source {
     File(Box<dyn DiskFile>),
-    /// A file without blocks, made on the spot.
+    /// A file without blocks, built in memory.
     Bytes(Bytes),
 }
 
@@ -48,7 +48,7 @@ pub struct OutgoingSnapshot {
     key: TransferKey,
     header: SnapshotHeader,
     offset: u64,
-    /// Checks what is sent, so that damage is found here and not blamed on the way.
+    /// Verifies outgoing data, so that local corruption is not mistaken for a network fault.
     verifier: Verifier,
 }
 
@@ -69,10 +69,7 @@ impl OutgoingSnapshot {
         Ok(Self { file: Source::File(reader.into_file()), key, header, offset: 0, verifier: Verifier::new() })
     }
 
-    /// A snapshot for a witness: what `header` says, and no state.
-    ///
-    /// # Errors
-    /// When the header is too large.
+    /// Builds a metadata-only snapshot for a witness. Fails if the header is too large.
     pub fn witness(header: &SnapshotHeader) -> Result<Self, SnapshotError> {
         let header =
             SnapshotHeader { content: Content::Witness, session_bytes: 0, last_command: Index::ZERO, ..header.clone() };
@@ -83,12 +80,12 @@ impl OutgoingSnapshot {
         Ok(Self { file: Source::Bytes(Bytes::from(bytes)), key, header, offset: 0, verifier: Verifier::new() })
     }
 
-    /// What is being sent.
+    /// Identifies the transfer.
     pub fn key(&self) -> TransferKey {
         self.key
     }
 
-    /// What the file says about itself.
+    /// The file header.
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }
@@ -122,23 +119,22 @@ impl OutgoingSnapshot {
     }
 }
 
-/// What became of a chunk.
+/// The outcome of appending a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appended {
-    /// It was new, or in part.
+    /// At least part of the chunk was new.
     Taken,
-    /// All of it was here already.
+    /// The whole chunk had already been received.
     Duplicate,
 }
 
-/// A snapshot file being received. Dropping it before it is done removes what was written.
+/// A snapshot being received. Dropping it before it is done removes its files.
 ///
-/// Every byte is checked as it arrives. The last bytes, the footer, are written only by the call that makes the file
-/// durable, and that is made only after all of it was found good.
+/// Data is verified as it arrives. The footer is written only with the final sync, after the whole file is verified.
 #[derive(Debug)]
 pub struct IncomingSnapshot {
     key: TransferKey,
-    /// Keeps back the file's end until the file is made durable.
+    /// Also holds the footer until the final sync.
     verifier: Verifier,
     state: Incoming,
 }
@@ -164,7 +160,7 @@ impl IncomingSnapshot {
         Ok(Self { key, verifier: Verifier::new(), state })
     }
 
-    /// What is being received.
+    /// Identifies the transfer.
     pub fn key(&self) -> TransferKey {
         self.key
     }
@@ -174,21 +170,21 @@ impl IncomingSnapshot {
         self.verifier.bytes()
     }
 
-    /// Whether all bytes are here and found good.
+    /// Whether the whole file has been received and verified.
     pub fn is_complete(&self) -> bool {
         self.verifier.is_whole() && matches!(self.key.total_bytes, total if total == 0 || total == self.received())
     }
 
-    /// What the file says about itself, once its header is here.
+    /// The file header, once received.
     pub fn header(&self) -> Option<&SnapshotHeader> {
         self.verifier.header()
     }
 
-    /// Takes a chunk. What is here already is dropped.
+    /// Appends a chunk, ignoring bytes that were already received.
     ///
     /// # Errors
-    /// [`SnapshotError::Gap`] changes nothing. Any other error is final: the file is damaged, is not the one that was
-    /// announced, or can't be written; what was received is removed.
+    /// [`SnapshotError::Gap`] changes nothing. Any other error (corruption, a file other than the announced one, a
+    /// failed write) ends the transfer and removes its files.
     pub fn append(&mut self, offset: u64, data: &[u8]) -> Result<Appended, SnapshotError> {
         let received = self.received();
         if offset > received {
@@ -222,7 +218,7 @@ impl IncomingSnapshot {
                 return Err(SnapshotError::corrupt("term differs from the one that was announced"));
             }
         }
-        // What may yet turn out to be the footer's first bytes is written with the rest: a part of a footer is none.
+        // Bytes that later prove to start the footer may be written here. A partial footer is never valid.
         let body =
             self.verifier.footer_offset().map_or(data.len(), |at| data.len().min(at.saturating_sub(offset) as usize));
         if body > 0 {

@@ -1,7 +1,7 @@
-//! Checks the bytes of a snapshot file as they pass, in pieces of any size, without keeping them.
+//! Streaming verification of a snapshot file, fed in pieces of any size.
 //!
-//! Memory: the header until it is whole, and a few bytes after that. Blocks are not decompressed: their checksums are
-//! over the bytes in the file, and the length that they may have is checked with their headers.
+//! Only the header and a few more bytes are buffered. Blocks are not decompressed: checksums cover the stored bytes,
+//! and lengths are checked in the block headers.
 
 use super::error::SnapshotError;
 use super::format::{
@@ -14,10 +14,10 @@ use crc32c::crc32c_append;
 #[derive(Clone, Debug)]
 pub struct Verifier {
     part: Part,
-    /// The bytes so far of a part that is read whole.
+    /// The buffered bytes of the current header or footer.
     piece: Vec<u8>,
     header: Option<ParsedHeader>,
-    /// What the footer must say.
+    /// The expected footer.
     found: Option<Footer>,
     section: Option<Section>,
     bytes: u64,
@@ -35,7 +35,7 @@ enum Part {
 }
 
 impl Verifier {
-    /// Before the first byte.
+    /// Creates a verifier at the start of a file.
     pub fn new() -> Self {
         Self {
             part: Part::Prefix,
@@ -53,7 +53,7 @@ impl Verifier {
         self.header.as_ref().map(|h| &h.header)
     }
 
-    /// Bytes that were found good or can't be judged yet.
+    /// The number of bytes fed so far.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -77,10 +77,7 @@ impl Verifier {
         if self.is_whole() { self.piece[..].try_into().ok() } else { None }
     }
 
-    /// Takes the next bytes. A block is judged when its last byte is here.
-    ///
-    /// # Errors
-    /// What is wrong with the file. From then on it stays wrong.
+    /// Feeds the next bytes. A block is verified when its last byte arrives. After an error, every call fails.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         if self.failed {
             return Err(SnapshotError::corrupt("damage was found before"));
@@ -170,7 +167,7 @@ impl Verifier {
                     return Err(SnapshotError::corrupt("the footer does not fit what comes before it"));
                 }
                 self.part = Part::End;
-                // Kept: whoever writes the file writes its end last.
+                // Keep the footer: the receiver writes it last.
                 return Ok(());
             }
             Part::Block { .. } | Part::End => unreachable!("no piece is gathered there"),

@@ -13,19 +13,19 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What the syncs of one snapshot (file, directory, the one above) count for against the limit of bytes a second: a disk that syncs
-/// writes nothing else meanwhile, however little a small snapshot has to write.
+/// The rate limiter's charge for a snapshot's syncs (file, directory, parent), which occupy the disk however small the
+/// snapshot is.
 const SYNCS_BYTES: usize = 256 << 10;
 /// Bytes of a user's file that are read at once.
 const COPY_BYTES: usize = 256 << 10;
 
-/// So much of a snapshot is written whatever room there is: a small one lets go of more log than it takes, and where a disk is full
-/// of log nothing else would.
+/// This much of a snapshot is written even when the disk is nearly full. A small snapshot frees more log than it uses,
+/// and is the only way out when the log has filled the disk.
 const ALWAYS_BYTES: u64 = 1 << 20;
 
-/// A snapshot file in the making. Dropping it removes what was written.
+/// A snapshot being written. Dropping it removes its files.
 ///
-/// After an error every later write fails too, so that a state machine that ignores one can't publish a file with a hole.
+/// After an error every write fails, so a state machine that ignores the error cannot publish an incomplete file.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     place: Place,
@@ -34,11 +34,11 @@ pub struct SnapshotWriter {
     header: SnapshotHeader,
     encoder: Encoder,
     failed: bool,
-    /// The first failure, until it is asked for: the state machine in between may hide it.
+    /// The first error, kept because the state machine may swallow it.
     failure: Option<SnapshotError>,
 }
 
-/// The file's end. A stop request ends it at the next piece, which is a block or the header of one.
+/// Appends to the file, checking for cancellation before each block or block header.
 #[derive(Debug)]
 struct FileSink {
     file: Box<dyn DiskFile>,
@@ -46,7 +46,7 @@ struct FileSink {
     ahead: Ahead,
     stop: Arc<AtomicBool>,
     throttle: Option<Arc<Throttle>>,
-    /// Of what stays in it: an export is written whatever room there is.
+    /// The store whose free space is checked. `None` for exports, which are exempt.
     store: Option<SnapshotStore>,
 }
 
@@ -91,7 +91,7 @@ impl SnapshotWriter {
         self.encoder.enter(Section::State, &mut self.sink)
     }
 
-    /// Adds a user's file, as long as it is now. State can't follow.
+    /// Copies an external file at its current length. No state may be written afterwards.
     pub(crate) fn write_file(
         &mut self,
         disk: &SharedDisk,
@@ -127,10 +127,7 @@ impl SnapshotWriter {
         self.encoder.write(part, &mut self.sink)
     }
 
-    /// Ends the file. What it returns makes it durable and gives it its name, step by step.
-    ///
-    /// # Errors
-    /// When a write failed, now or before, or a stop was asked for.
+    /// Ends the file and returns its publication. Fails if any write failed or the save was cancelled.
     pub fn finish(mut self) -> Result<Publication, SnapshotError> {
         if self.failed {
             return Err(self.take_failure().unwrap_or_else(failed_before));
@@ -142,7 +139,7 @@ impl SnapshotWriter {
         Ok(Publication::new(self.place, self.temp, self.sink.file, self.header, self.sink.offset, footer))
     }
 
-    /// The failure that writing came to, once.
+    /// Takes the first write error.
     pub(crate) fn take_failure(&mut self) -> Option<SnapshotError> {
         self.failure.take()
     }

@@ -1,4 +1,4 @@
-//! Locks of the form that the crate uses, over those of the checker, which decides after each step which thread goes on.
+//! Shuttle's locks behind the `parking_lot` API, so that the checker controls thread scheduling.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Instant;

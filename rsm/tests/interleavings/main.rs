@@ -1,8 +1,6 @@
-//! The results of requests under every order of the threads that make them and wait for them: the crate's own source, over
-//! locks that let a checker decide who goes on after each step.
+//! Runs `completion.rs` under Shuttle, which explores the interleavings of completing and waiting threads.
 //!
-//! `LONGBOAT_INTERLEAVINGS=100000` tries so many orders of each case. With the feature `plant` each planted bug of the source must
-//! be found.
+//! `LONGBOAT_INTERLEAVINGS` sets the schedules per case. With the `plant` feature, every planted bug must be found.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 mod locks;

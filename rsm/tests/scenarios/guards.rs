@@ -1,4 +1,4 @@
-//! For each guard of this crate, a scenario that fails when the guard is gone.
+//! Regression tests for the safety checks of sessions, compression, on-disk storage and snapshots.
 
 use crate::support::*;
 use longboat_io::disk::SharedDisk;

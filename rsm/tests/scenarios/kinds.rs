@@ -1,4 +1,4 @@
-//! What sets the three kinds of state machine apart.
+//! The differences between the three kinds of state machine.
 
 use crate::support::*;
 use longboat_raft::Index;

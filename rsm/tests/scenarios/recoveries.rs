@@ -1,4 +1,4 @@
-//! Recoveries that are under way, or have failed in the middle: nobody sees what they have left, and nothing goes on from it.
+//! Partly recovered state is never visible to lookups and is never resumed from.
 
 use crate::support::*;
 use longboat_rsm::snapshot::{Content, SharedMachine, SnapshotError};

@@ -1,4 +1,4 @@
-//! Small state machines of each kind, and a log to feed them. Each lets go of its state before it reads a snapshot's.
+//! A small state machine of each kind, and a log to feed them. Each clears its state before reading a snapshot.
 
 use bytes::{BufMut, BytesMut};
 use longboat_io::{Job, JobState, RealDisk};

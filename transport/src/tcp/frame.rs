@@ -1,16 +1,6 @@
-//! The header of a frame on a stream.
+//! The frame header. See `docs/wire-format.md` for its layout.
 //!
-//! | offset | size | field |
-//! | --- | --- | --- |
-//! | 0 | 2 | magic, `LB` |
-//! | 2 | 1 | type, 1: a frame for the sink |
-//! | 3 | 1 | wire version, the one agreed on in the handshake |
-//! | 4 | 4 | length of the body |
-//! | 8 | 4 | how many of the body's first bytes are checksummed |
-//! | 12 | 4 | CRC-32 of those |
-//! | 16 | 4 | CRC-32 of bytes 0..16 |
-//!
-//! The header's own checksum means that a length is believed only after it has been checked, and that garbage is noticed at once.
+//! The header has its own checksum, so lengths are verified before use and invalid input is detected immediately.
 
 use crate::wire::FRAME_BYTES_LIMIT;
 use bytes::Bytes;
@@ -20,7 +10,7 @@ pub(super) const FRAME_HEADER_BYTES: usize = 20;
 const MAGIC: [u8; 2] = *b"LB";
 const TYPE_FRAME: u8 = 1;
 
-/// Why bytes are not a frame.
+/// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     #[error("frame header checksum mismatch")]
@@ -39,7 +29,7 @@ pub(super) enum FrameError {
     Checksum,
 }
 
-/// What the header says about the body.
+/// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     pub(super) len: usize,
@@ -65,7 +55,7 @@ impl FrameHeader {
     /// Reads the header at the front of `bytes`, which has at least [`FRAME_HEADER_BYTES`].
     pub(super) fn decode(bytes: &[u8], version: u8) -> Result<Self, FrameError> {
         let le32 = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        // The magic first: it tells a stranger from a damaged frame.
+        // Check the magic first, to distinguish another protocol from a corrupt frame.
         if bytes[0..2] != MAGIC {
             return Err(FrameError::Magic([bytes[0], bytes[1]]));
         }

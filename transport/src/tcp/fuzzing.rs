@@ -1,5 +1,4 @@
-//! What comes over a connection, from a stranger and from a host that has proved itself: driven by a fuzzer, and by the tests with what
-//! it kept.
+//! Fuzz targets for handshakes and frames. The tests replay their corpus.
 
 use super::TcpConfig;
 use super::frame::FrameHeader;
@@ -21,14 +20,14 @@ use std::time::Instant;
 
 /// Memory that a handshake may take, in bytes, besides what was received of it.
 pub const HANDSHAKE_MEMORY_MAX: usize = 64 << 10;
-/// Memory that a few frames may take, in bytes: room for the largest one, once its header is good, and what small ones say.
+/// The memory limit for a few frames: one of the maximum size, allocated after its header is verified, and small ones.
 pub const FRAMES_MEMORY_MAX: usize = FRAME_BYTES_LIMIT + (1 << 20);
 
 fn config() -> TcpConfig {
     TcpConfig { deployment_id: 77, incarnation: 5, ..TcpConfig::new(HostId(2), "127.0.0.1:1".parse().expect("one")) }
 }
 
-/// Makes the envelope around what is there right, so that what it guards is looked at.
+/// Wraps a message in a valid envelope, so that the decoder is reached.
 fn enveloped(message: &[u8]) -> Vec<u8> {
     let mut out = b"longboat".to_vec();
     out.extend_from_slice(&(message.len() as u32).to_le_bytes());
@@ -37,7 +36,7 @@ fn enveloped(message: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The first byte says whether the envelope is to be right, the second where the bytes are cut in two.
+/// Decodes a handshake. The first byte selects a valid envelope, and the second is where the input is split.
 pub fn handshake(data: &[u8]) {
     let [mode, cut, message @ ..] = data else { return };
     let bytes = if mode & 1 == 0 { enveloped(message) } else { message.to_vec() };
@@ -71,7 +70,7 @@ fn answered(hello: &Hello) {
     }
 }
 
-/// Takes frames apart as the engine does. What is understood can be said again, and is understood alike.
+/// Decodes frames as the engine does, and checks that they round-trip.
 #[derive(Default)]
 struct Reader(Vec<Incoming>);
 
@@ -119,8 +118,8 @@ fn read_by_group(frame: &Bytes, all: &[Incoming]) {
     assert_eq!(messages(&whole(&builder.finish())).as_deref(), Ok(all));
 }
 
-/// What a host sends that has proved itself. The first byte says which lane it is and whether what follows is a frame's body or a
-/// stream's bytes, the second where the stream is cut in two. Returns the messages to replicas.
+/// Feeds an established connection and returns the Raft messages. The first byte selects the lane and whether the input
+/// is a frame body or a raw stream. The second is where the stream is split.
 pub fn frames(data: &[u8]) -> Vec<Incoming> {
     let [mode, cut, bytes @ ..] = data else { return Vec::new() };
     let lane = Lane::ALL[usize::from(mode >> 1) % Lane::ALL.len()];
@@ -138,14 +137,14 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
             return reader.0;
         }
     }
-    // A closed end stays open for as long as another process looks at it, as those do that list open files.
+    // A closed socket stays open while another process inspects it, as tools that list open files do.
     far.shutdown(Shutdown::Write).expect("a connected socket");
     let ended = connection.read(&counters, &mut reader, &mut count);
     assert!(ended.is_err(), "the other side has closed");
     reader.0
 }
 
-/// Puts a header before a body, and makes the checksums in it right: those of a chunk, and of whatever looks like a run.
+/// Prepends a frame header and repairs the checksums of chunks and runs.
 fn framed(lane: Lane, mut body: Vec<u8>) -> Vec<u8> {
     if lane == Lane::Snapshot {
         wire::make_sum(&mut body);

@@ -1,14 +1,7 @@
-//! The handshake: each side says who it is before anything else. Its envelope never changes, so that any two versions can
-//! tell each other why they do not get on.
+//! The handshake. See `docs/wire-format.md` and `proto/handshake.proto`.
 //!
-//! | offset | size | field |
-//! | --- | --- | --- |
-//! | 0 | 8 | magic, `longboat` |
-//! | 8 | 4 | length of the message, at most [`HELLO_BYTES_MAX`] |
-//! | 12 | 4 | CRC-32 of the message |
-//! | 16 | | the message, see [`Hello`] |
-//!
-//! The side that connects speaks first and says which host it expects; the other answers, with a refusal where it has one.
+//! The dialling host identifies itself and names the host that it expects. The peer replies, with a reason if it
+//! rejects the connection. The envelope never changes, so any two versions can report an incompatibility.
 
 use crate::Lane;
 use crate::tcp::TcpConfig;
@@ -25,7 +18,7 @@ pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
 const MAGIC: [u8; 8] = *b"longboat";
 
-/// What a host says of itself, as sent.
+/// The handshake message.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Hello {
     #[prost(uint32, tag = "1")]
@@ -53,7 +46,7 @@ pub(super) struct Hello {
     refusal: String,
 }
 
-/// A handshake that was checked: who is at the other end.
+/// The peer's identity, from a validated handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Greeting {
     pub(super) host: HostId,
@@ -100,7 +93,7 @@ pub(super) enum HelloError {
 }
 
 impl Hello {
-    /// What the host with this configuration says on a connection with `other`.
+    /// The handshake that this host sends to `other`.
     pub(super) fn new(config: &TcpConfig, lane: Lane, other: HostId) -> Self {
         Self {
             lowest_version: u32::from(WIRE_VERSION_LOWEST),
@@ -135,9 +128,9 @@ impl Hello {
         out
     }
 
-    /// Takes a handshake off the front of what was received; `None` when more must come.
+    /// Consumes a handshake from the front of `received`. Returns `None` if it is incomplete.
     pub(super) fn take(received: &mut BytesMut) -> Result<Option<Self>, HelloError> {
-        // Garbage is noticed at its first bytes, so that a stranger who sends few and waits is not waited for.
+        // Check even a partial magic, so that a client of another protocol is rejected without waiting.
         let seen = received.len().min(MAGIC.len());
         if received[..seen] != MAGIC[..seen] {
             let mut magic = [0; 8];
@@ -189,7 +182,7 @@ impl Hello {
         })
     }
 
-    /// Checks the words of a side that connected to us.
+    /// Validates the handshake of an inbound connection.
     pub(super) fn check_asker(
         &self,
         config: &TcpConfig,
@@ -202,7 +195,7 @@ impl Hello {
         Ok(greeting)
     }
 
-    /// Checks the answer of the side that we connected to.
+    /// Validates the reply on an outbound connection.
     pub(super) fn check_answer(&self, config: &TcpConfig, host: HostId, lane: Lane) -> Result<Greeting, HelloError> {
         if !self.refusal.is_empty() {
             return Err(HelloError::Refused(self.refusal.clone()));

@@ -1,4 +1,4 @@
-//! The receiving half: connections that other hosts made to us. Belongs to the polling thread alone.
+//! Inbound connections, which only receive. Owned by the polling thread.
 
 use super::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use super::hello::{Greeting, Hello, HelloError};
@@ -39,7 +39,7 @@ pub(super) enum Closing {
 }
 
 impl Closing {
-    /// Whether the other side did what no good host does.
+    /// Whether the peer violated the protocol.
     pub(super) fn is_bad(&self) -> bool {
         match self {
             Self::Truncated | Self::Frame(_) | Self::Hello(_) | Self::Late | Self::Evicted => true,
@@ -48,12 +48,12 @@ impl Closing {
     }
 }
 
-/// How far a connection is.
+/// The state of an inbound connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Nobody knows who is there.
+    /// Waiting for the handshake.
     Ungreeted { deadline: Instant },
-    /// A host that proved itself; frames may come.
+    /// The handshake was accepted.
     Open(Greeting),
 }
 
@@ -62,17 +62,17 @@ pub(super) struct Inbound {
     pub(super) socket: Box<dyn Connection>,
     pub(super) address: Option<SocketAddr>,
     pub(super) phase: Phase,
-    /// When something last came.
+    /// The time of the last read.
     pub(super) heard: Option<Instant>,
     buffer: ReceiveBuffer,
 }
 
-/// What reading a connection came to, unless it is to be closed.
+/// The outcome of a successful read.
 #[derive(Debug)]
 pub(super) enum Read {
     /// Nothing more until the socket is readable again.
     Later,
-    /// The other side has said who it is. Read on once that has been judged.
+    /// A handshake arrived. Validate it before reading on.
     Greeted(Hello),
 }
 
@@ -89,7 +89,7 @@ impl Inbound {
         }
     }
 
-    /// Hands on what is there. `frames` counts the frames.
+    /// Delivers the available frames and adds their number to `frames`.
     pub(super) fn read(
         &mut self,
         counters: &Counters,
@@ -112,7 +112,7 @@ impl Inbound {
             match self.buffer.receive(&*self.socket, needed) {
                 Received::Some(n) => left = left.saturating_sub(n),
                 Received::Drained(_) => drained = true,
-                // However it ends, half a frame is half a frame.
+                // A partial frame is a protocol error however the connection ended.
                 Received::Closed | Received::Failed(_)
                     if !self.buffer.bytes.is_empty() && !plant::is("half-a-frame-forgiven") =>
                 {

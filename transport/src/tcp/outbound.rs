@@ -1,10 +1,10 @@
-//! The sending half: one connection per remote host and lane, made by us.
+//! Outbound connections, which only send: one per peer and lane.
 //!
-//! Any thread sends, under the lane's lock, straight to the socket. What the socket does not take waits in a bounded queue
-//! that the polling thread empties when the socket says so. Only the polling thread makes and ends connections; a sender that
-//! finds its connection broken leaves it [`Link::Broken`] and calls the polling thread.
+//! Any thread writes directly to the socket under the lane's lock. Unwritten bytes wait in a bounded queue, which the
+//! polling thread flushes. Only the polling thread opens and closes connections; a sender whose write fails sets
+//! [`Link::Broken`] and wakes it.
 //!
-//! Invariant: while the queue is not empty, nothing is written past it, so that frames stay in order.
+//! Invariant: no write bypasses a non-empty queue, so frames stay in order.
 
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError};
@@ -25,10 +25,10 @@ use std::time::{Duration, Instant};
 
 /// The most buffers that one system call takes (`UIO_MAXIOV` of Linux).
 const VECTORS_MAX: usize = 1024;
-/// A connection that lived for less counts as a failed attempt, so that one that is ended at once is not made in a busy loop.
+/// A shorter-lived connection counts as a failed attempt, which prevents a reconnect loop.
 const LIVED: Duration = Duration::from_secs(1);
 
-/// A remote host, as far as we send to it.
+/// The outbound connections to one host.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) host: HostId,
@@ -42,7 +42,7 @@ impl Peer {
         Self { host, lanes }
     }
 
-    /// Whether it has shown this store at its address, on a connection that is up.
+    /// Whether the host at the registered address has reported `store` on a live connection.
     pub(super) fn shows(&self, store: StoreId) -> bool {
         let shows = |link: &Link| matches!(link, Link::Up { greeting, .. } if greeting.store == store);
         self.lanes.iter().any(|lane| shows(&lane.lock().link))
@@ -57,24 +57,24 @@ enum Link {
     Waiting { until: Instant },
     /// The connect is under way.
     Connecting { socket: Box<dyn Connection>, deadline: Instant },
-    /// We said who we are and wait for the answer.
+    /// The handshake was sent; waiting for the reply.
     Greeting { socket: Box<dyn Connection>, deadline: Instant, received: BytesMut },
     /// Frames may be sent.
     Up { socket: Box<dyn Connection>, greeting: Greeting, since: Instant },
-    /// A sender found that the connection is no more; the polling thread has yet to notice.
+    /// A write failed, and the polling thread has not handled it yet.
     Broken { since: Instant },
 }
 
-/// What an event, or the passing of time, came to.
+/// The effect of an event or timer on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// Nothing.
     None,
-    /// There is another time at which something is due.
+    /// The next deadline changed.
     Rescheduled,
     /// The connection is up.
     Connected(Greeting),
-    /// A connection that was up is no more.
+    /// An established connection was lost.
     Lost,
 }
 
@@ -186,7 +186,7 @@ impl Outbound {
         self.queue.push_back(bytes);
     }
 
-    /// Says which events are to be told. On failure the connection is given up: its queue would never be emptied.
+    /// Sets the events to poll for. A failure breaks the connection, because its queue could never be flushed.
     fn interest(&mut self, shared: &Shared, flags: EventFlags) {
         let (socket, since) = match &self.link {
             Link::Up { socket, since, .. } => (socket, *since),
@@ -199,7 +199,7 @@ impl Outbound {
         }
     }
 
-    /// What events of the present socket are told by.
+    /// The event token of the current socket.
     fn name(&self) -> u64 {
         token::outbound(self.slot, self.generation)
     }
@@ -275,7 +275,7 @@ impl Outbound {
         }
     }
 
-    /// The socket takes more, or its other side has something to say, which can only be good-bye.
+    /// Handles readiness. The peer never sends here, so a readable socket means that the connection has ended.
     fn on_ready(&mut self, shared: &Shared, flags: EventFlags, now: Instant) -> Change {
         if flags.intersects(EventFlags::IN | EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR) {
             let Link::Up { socket, .. } = &self.link else { unreachable!("the caller has looked") };
@@ -365,13 +365,13 @@ impl Outbound {
         if was_up { Change::Lost } else { Change::Rescheduled }
     }
 
-    /// The host has restarted: a connection to an earlier life of it is dead, whether or not it shows.
+    /// Handles a peer's restart: a connection to its previous incarnation is dead even if it appears open.
     pub(super) fn superseded(&mut self, shared: &Shared, newest: &Greeting, now: Instant) -> Change {
         let is_former = |one: &Greeting| one.store != newest.store || one.incarnation < newest.incarnation;
         match &self.link {
             Link::Up { greeting, .. } if is_former(greeting) => self.lost(shared, now, "the host has restarted"),
             Link::Waiting { .. } => {
-                // It is there: no reason to wait for the rest of the delay.
+                // The peer is up, so skip the remaining backoff.
                 self.failed = 0;
                 self.link = Link::Waiting { until: now };
                 Change::Rescheduled
@@ -411,8 +411,7 @@ impl Outbound {
         Change::Rescheduled
     }
 
-    /// How long to wait after `failed` attempts: doubled each time, and between half and all of that at random, so that
-    /// many hosts that lost one do not come back to it all at once.
+    /// Exponential backoff, jittered to 50-100% so that hosts do not all reconnect to a peer at once.
     fn delay(&mut self, shared: &Shared) -> Duration {
         let config = &shared.config;
         let doubled = config.reconnect_ms_min.saturating_mul(1 << self.failed.saturating_sub(1).min(16));

@@ -1,4 +1,4 @@
-//! What the polling thread does: events, accepts, handshakes, and whatever is due.
+//! The polling thread's work: socket events, accepts, handshakes and timers.
 
 use super::Shared;
 use super::hello::{Greeting, Hello, HelloError};
@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 
 /// The most connections accepted per poll.
 const ACCEPTS_PER_POLL: usize = 64;
-/// The most connections whose other side has not said who it is. Over it the oldest is closed: strangers who are silent must not
-/// keep hosts out.
+/// The maximum number of connections awaiting a handshake. The oldest is evicted, so idle clients cannot lock peers
+/// out.
 pub(super) const UNGREETED_MAX: usize = 64;
-/// For how long after its last word a host is taken to be there, so that another process with its id is a mistake, and not that host
-/// with another store. Hosts that have anything to do with each other speak several times within it.
+/// A host counts as alive for this long after it was last heard. Meanwhile another process with its ID is a duplicate,
+/// not the same host with a new store. Hosts that share a group exchange several heartbeats in this time.
 const PRESENT: Duration = Duration::from_secs(3);
-/// For how long after that a process that was started by mistake stays known: the true host may be away for a restart.
+/// How long a duplicate is remembered after the real host was last heard, since that host may be restarting.
 const REMEMBERED: Duration = Duration::from_secs(600);
-/// The most such processes that are known.
+/// The maximum number of remembered duplicates.
 const SECONDS_MAX: usize = 64;
 /// How long to accept nothing after the process ran out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -35,14 +35,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 struct Second {
     host: HostId,
     store: StoreId,
-    /// When it first came.
+    /// When the duplicate first connected.
     since: Instant,
     /// When the host was last heard.
     heard: Instant,
 }
 
 impl Second {
-    /// Whether the host spoke long after this one had come: a host that has lost its store does not.
+    /// Whether the real host was heard well after the duplicate appeared, which rules out a replaced store.
     fn is_proven(&self) -> bool {
         self.heard.saturating_duration_since(self.since) > PRESENT
     }
@@ -58,7 +58,7 @@ pub(super) struct Poller {
     inbound: Inbounds,
     /// Connections to read: rank, slot, generation. Kept for its memory.
     readable: Vec<(u8, usize, u32)>,
-    /// Those who were refused, the longest known first.
+    /// Rejected duplicates, oldest first.
     seconds: Vec<Second>,
     /// Hosts to report as disconnected, at the end of the poll.
     lost: Vec<HostId>,
@@ -83,7 +83,7 @@ impl Poller {
         }
     }
 
-    /// Lets go of the buffers of connections on which nothing has begun to arrive.
+    /// Frees empty receive buffers.
     pub(super) fn shed(&mut self) {
         self.inbound.shed();
     }
@@ -98,7 +98,7 @@ impl Poller {
         shared.sockets.wait(timeout.min(until_due), &|| stale || shared.attention(), &mut self.events);
     }
 
-    /// When there is something to do though nothing happens to a connection.
+    /// The next timer deadline.
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }
@@ -154,7 +154,7 @@ impl Poller {
         }
     }
 
-    /// What came before is told before: of a host that is connected nobody hears later that its former connections broke.
+    /// Reports a new connection, after any pending disconnect of the same host so that events stay in order.
     fn connected(&mut self, greeting: Greeting, sink: &mut dyn FrameSink) {
         if let Some(at) = self.lost.iter().position(|host| *host == greeting.host)
             && !plant::is("lost-after-connected")
@@ -201,7 +201,7 @@ impl Poller {
         }
     }
 
-    /// Judges and answers a handshake.
+    /// Validates and answers a handshake.
     fn greeted(
         &mut self,
         shared: &Shared,
@@ -222,7 +222,7 @@ impl Poller {
         connection.phase = Phase::Open(greeting);
         let address = connection.address;
         self.replace_older(shared, sink, now, slot, greeting);
-        // Whoever speaks to us will want an answer: on the control lane, or on the one that it speaks on.
+        // Dial back for replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);
         bump(&shared.counters.connected);
         tracing::info!(host = greeting.host.0, lane = ?greeting.lane, ?address, "accepted");
@@ -230,10 +230,10 @@ impl Poller {
         Ok(())
     }
 
-    /// Refuses a second process with a host's id. Else one that is started with a wrong id, on a directory of its own, would be taken for
-    /// that host after it has lost its store, and nobody would believe the true one's replicas any more.
+    /// Rejects a second process with a live host's ID. Otherwise a misconfigured process would look like that host
+    /// after losing its store, and the real host's replicas would be fenced.
     fn refuse_second(&mut self, shared: &Shared, greeting: &Greeting, now: Instant) -> Result<(), HelloError> {
-        // On whichever lane: others may have nothing to say.
+        // Any lane counts, because some may be idle.
         let heard = self.inbound.iter().filter_map(|(_, connection)| match connection.phase {
             Phase::Open(there) if there.host == greeting.host && there.store != greeting.store => connection.heard,
             _ => None,
@@ -241,7 +241,7 @@ impl Poller {
         let present = heard.max().filter(|heard| now.saturating_duration_since(*heard) < PRESENT);
         let is_it = |second: &Second| (second.host, second.store) == (greeting.host, greeting.store);
         self.seconds.retain(|second| now.saturating_duration_since(second.heard) < REMEMBERED);
-        // It is the one that answers at the host's own address: then the other was the mistake, or the host was given a new directory.
+        // If it answers at the registered address, the other process was the duplicate or the host has a new directory.
         let vouched = || shared.peer(greeting.host).is_some_and(|peer| peer.shows(greeting.store));
         if present.is_none() && vouched() && !plant::is("address-vouches-for-nobody") {
             self.seconds.retain(|second| !is_it(second));
@@ -263,10 +263,11 @@ impl Poller {
         Err(HelloError::Second { host: greeting.host, store: greeting.store })
     }
 
-    /// Refuses what a former life of a host left in the backlog, as long as the host's present life is connected.
+    /// Rejects duplicates, and connections that an older incarnation left in the backlog while a newer one is
+    /// connected.
     fn admit(&mut self, shared: &Shared, greeting: Greeting, now: Instant) -> Result<Greeting, HelloError> {
         self.refuse_second(shared, &greeting, now)?;
-        // The lives of each store are counted for themselves.
+        // Incarnations are counted per store.
         let others = self.inbound.of_host(greeting.host);
         let of_this = others.iter().filter(|(_, other)| other.store == greeting.store);
         let newest = of_this.map(|(_, other)| other.incarnation).max().unwrap_or(0);
@@ -276,7 +277,7 @@ impl Poller {
         Ok(greeting)
     }
 
-    /// A host has one connection per lane, the latest, and none of its former lives.
+    /// Keeps only a host's newest connection per lane, and none from its older incarnations.
     fn replace_older(
         &mut self,
         shared: &Shared,
@@ -354,7 +355,7 @@ impl Poller {
         self.stale = true;
     }
 
-    /// Closes the oldest connections whose other side has not spoken, down to one below the bound.
+    /// Evicts the oldest connections awaiting a handshake, until one more fits.
     fn make_room(&mut self, shared: &Shared) {
         let mut ungreeted: Vec<(Instant, usize)> = self.ungreeted().collect();
         ungreeted.sort_unstable();
@@ -364,7 +365,7 @@ impl Poller {
         }
     }
 
-    /// Deadline and slot of each connection whose other side has not spoken.
+    /// The deadline and slot of each connection awaiting a handshake.
     fn ungreeted(&self) -> impl Iterator<Item = (Instant, usize)> {
         self.inbound.iter().filter_map(|(slot, connection)| match connection.phase {
             Phase::Ungreeted { deadline } => Some((deadline, slot)),

@@ -1,20 +1,20 @@
 //! The receive buffer of a connection.
 //!
-//! Frames are split off the front and share the buffer's memory. The buffer starts small and grows while reads fill it:
-//! a busy connection reads up to 1 MiB at a time, and what an idle group keeps of a frame holds on to little.
+//! Frames share the buffer's memory. It starts small and grows while reads fill it, so a busy connection reads up to 1
+//! MiB at a time and a frame retained by an idle group pins little memory.
 
 use super::sockets::Connection;
 use bytes::BytesMut;
 use rustix::io::Errno;
 
-/// The least room that a read is given, in bytes.
+/// The minimum read size.
 const ROOM_BYTES_MIN: usize = 16 << 10;
-/// The most, in bytes: what a socket holds under load.
+/// The maximum read size: about what a socket buffers under load.
 const ROOM_BYTES_MAX: usize = 1 << 20;
-/// Reads in a row that use less than an eighth of their room before the room shrinks.
+/// The read size shrinks after this many consecutive reads that use less than an eighth of it.
 const QUIET_READS: u32 = 64;
 
-/// What a read came to.
+/// The outcome of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Received {
     /// This many bytes, and there may be more.
@@ -40,7 +40,7 @@ impl ReceiveBuffer {
         Self { bytes: BytesMut::new(), room_bytes: ROOM_BYTES_MIN, quiet: 0 }
     }
 
-    /// Becomes as a new one, unless part of a frame is there.
+    /// Frees the buffer, unless it holds a partial frame.
     pub(super) fn shed(&mut self) {
         if self.bytes.is_empty() {
             *self = Self::new();

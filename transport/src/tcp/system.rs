@@ -1,4 +1,4 @@
-//! Sockets of the operating system. The only place of this crate with unsafe code.
+//! Operating system sockets. This is the crate's only module with unsafe code.
 
 use super::sockets::{Connection, Event, Listener, Sockets};
 use super::token;
@@ -18,7 +18,7 @@ use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The most events taken at a time; what is over them comes the next time.
+/// The maximum number of events per `epoll_wait`. The rest are returned by the next call.
 const EVENTS_MAX: usize = 256;
 /// How long sent bytes may go unacknowledged before the connection is given up: a host that lost its power sends no reset,
 /// and without this the kernel would try for a quarter of an hour.
@@ -45,10 +45,10 @@ impl System {
         Ok(Self { epoll: Arc::new(epoll), waker })
     }
 
-    /// Listens, and says where.
+    /// Listens on `address` and returns the bound address.
     pub(super) fn listen(&self, address: SocketAddr) -> io::Result<(Box<dyn Listener>, SocketAddr)> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        // A restarted host must be able to listen while connections of its former life fade away.
+        // A restarted host must be able to listen while its old connections are in TIME_WAIT.
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
@@ -126,8 +126,8 @@ impl SystemSocket {
 }
 
 impl Drop for SystemSocket {
-    /// Closing the descriptor is not enough: a child process that any thread starts has a copy from its `fork` to its `exec`. For so
-    /// long the port would stay taken, the other end would hear nothing, and epoll would report events that nobody can clear.
+    /// Closing the descriptor is not enough, because a child process holds a copy between `fork` and `exec`. Meanwhile
+    /// the port would stay bound, the peer would see no close, and epoll would report events that cannot be cleared.
     fn drop(&mut self) {
         if plant::is("socket-left-to-a-child") {
             return;
@@ -189,14 +189,14 @@ impl Listener for SystemSocket {
     fn accept(&self) -> io::Result<(Box<dyn Connection>, Option<SocketAddr>)> {
         let (socket, address) = self.socket.accept()?;
         let prepared = socket.set_nonblocking(true).and_then(|()| set_options(&socket));
-        // Gone already: as if it had been so before it was accepted.
+        // Treat a connection that has already failed as aborted before the accept.
         prepared.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
         let connection = SystemSocket { socket, epoll: Arc::clone(&self.epoll) };
         Ok((Box::new(connection), address.as_socket()))
     }
 }
 
-/// The options of a connection, whoever made it.
+/// Sets the options shared by inbound and outbound connections.
 fn set_options(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;

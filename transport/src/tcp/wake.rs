@@ -1,4 +1,4 @@
-//! Ends the polling thread's wait. Costs a system call only while that thread waits and was not told already.
+//! Wakes the polling thread. Makes a system call only if that thread is parked and has not been notified yet.
 
 use crate::sync::{AtomicBool, Bell, Ordering::SeqCst};
 use longboat_raft::plant;

@@ -1,4 +1,4 @@
-//! Builds frames of raft messages.
+//! Encodes frames of Raft messages.
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 /// The parts of one frame, for [`crate::Transport::send`].
 pub type Parts = SmallVec<[Bytes; 4]>;
 
-/// Room that a frame's head starts with.
+/// The initial capacity of a frame's head.
 const HEAD_BYTES_START: usize = 4 << 10;
 
 /// Gathers the messages of one round that go to one host on one lane.

@@ -1,4 +1,4 @@
-//! Snapshot chunks and the answers to them. They travel on [`crate::Lane::Snapshot`], one to a frame.
+//! Snapshot chunks and their acknowledgements, one per frame on [`crate::Lane::Snapshot`].
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,7 +27,7 @@ pub struct Chunk {
     pub to: ReplicaId,
     /// The sender's term.
     pub term: Term,
-    /// What the snapshot stands for: in the first chunk of a stream, and only there.
+    /// The snapshot's log position and membership. Present only in a stream's first chunk.
     pub meta: Option<Box<SnapshotMeta>>,
     /// The sender's number of this stream.
     pub stream_id: u64,
@@ -41,7 +41,7 @@ pub struct Chunk {
     pub last: bool,
 }
 
-/// What became of a stream of chunks, so far.
+/// The state of the stream at the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChunkOutcome {
@@ -51,7 +51,7 @@ pub enum ChunkOutcome {
     Refused = 1,
     /// The whole snapshot is durable at the receiver.
     Done = 2,
-    /// The receiver has no room for another stream now: what was sent is dropped, ask again.
+    /// The receiver is at its stream limit and dropped the chunk. Retry later.
     Busy = 3,
 }
 
@@ -72,11 +72,11 @@ pub struct ChunkStatus {
     pub stream_id: u64,
     /// Bytes that were taken so far.
     pub offset: u64,
-    /// What became of the stream.
+    /// The state of the stream at the receiver.
     pub outcome: ChunkOutcome,
 }
 
-/// What travels on the snapshot lane.
+/// A frame on the snapshot lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotFrame {
     /// A piece of a snapshot.
@@ -160,7 +160,7 @@ fn decode_chunk(frame: Bytes) -> Result<Chunk, WireError> {
     Ok(Chunk { group, epoch, from, to, term, meta, stream_id, offset, total, data, last })
 }
 
-/// Makes the checksum right of what the lengths of a chunk say is its data.
+/// Repairs the checksum of a chunk's data.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn make_sum(frame: &mut [u8]) {
     let Some(lengths) = frame.get(CHUNK_FIXED_BYTES - 8..) else { return };

@@ -1,33 +1,18 @@
-//! What hosts, not groups, say to each other: beats, and what follows when two hosts differ about who is silent.
+//! Host-level messages: heartbeats, reconciliation of quiesced groups, and store rollback checks.
 //!
-//! One message a frame, on the control lane. All integers are little-endian.
-//!
-//! | offset | size | field |
-//! | --- | --- | --- |
-//! | 0 | 4 | kind (4), version, kind of host message, side (silent lists: 0 led, 1 followed; else zero) |
-//! | 4 | 4 | count of list items, else zero |
-//! | 8 | 8 | zero |
-//! | 16 | | beat: incarnation, interval, writing, starts, place, then count and sum of led, count and sum of followed (8 each) |
-//! | | | digest: 64 sums of led, 64 sums of followed (8 each) |
-//! | | | silent list: items of group, epoch, member, term, leader, lagging (8 each) |
-//! | | | differing: items of group (8) |
-//! | | | gone: items of group, epoch, replica, incarnation and starts of the sender (8 each) |
-//! | | | asked: store (16), incarnation, place (8 each) |
-//! | | | answered: incarnation and place of the question, incarnation, follows (8 each) |
-//!
-//! Must not know: when beats are sent, what a difference leads to.
+//! Each is one frame on the control lane; see `docs/wire-format.md`. The engine decides when to send them.
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
 use longboat_raft::{GroupEpoch, GroupId, ReplicaId, StoreId, Term};
 
-/// Sums in a digest: silent groups are spread over this many, so that a difference narrows down.
+/// The number of buckets that quiesced groups are hashed into, to narrow down a mismatch.
 pub const DIGEST_BUCKETS: usize = 64;
 
 /// The most items of a list in one frame.
 pub const HOST_ITEMS_MAX: usize = 4 << 10;
 
-/// How many silent groups, and the sum of their hashes.
+/// The number of quiesced groups and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SilentSum {
     /// How many.
@@ -36,35 +21,35 @@ pub struct SilentSum {
     pub sum: u64,
 }
 
-/// A host's sign of life.
+/// A host heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Beat {
     /// Greater with every start of the sender.
     pub incarnation: u64,
-    /// Nanoseconds between the sender's beats.
+    /// The sender's heartbeat interval, in nanoseconds.
     pub interval_nanos: u64,
     /// How long the sender's log writer has had a write outstanding, in nanoseconds; 0 without one.
     pub writing_nanos: u64,
     /// Replicas that the sender has started since its own start.
     pub starts: u64,
-    /// How much the sender's store has ever made durable.
+    /// The durable position of the sender's store.
     pub place: u64,
-    /// The sender's silent replicas that lead, with a member at the receiver.
+    /// The sender's quiesced leaders that have a member on the receiver.
     pub led: SilentSum,
-    /// The sender's silent replicas that follow a leader at the receiver.
+    /// The sender's quiesced followers whose leader is on the receiver.
     pub followed: SilentSum,
 }
 
-/// The sums of a beat, by bucket.
+/// The sums of a heartbeat, by bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digest {
-    /// Of the sender's silent replicas that lead.
+    /// The sender's quiesced leaders that have a member on the receiver.
     pub led: [u64; DIGEST_BUCKETS],
-    /// Of the sender's silent replicas that follow.
+    /// The sender's quiesced followers whose leader is on the receiver.
     pub followed: [u64; DIGEST_BUCKETS],
 }
 
-/// Which of the sender's silent replicas.
+/// Selects the sender's quiesced leaders or followers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Side {
@@ -74,12 +59,12 @@ pub enum Side {
     Followed = 1,
 }
 
-/// One group of two hosts whose replica at one of them is silent, and what that one believes.
+/// The sender's view of a quiesced group that it shares with the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SilentGroup {
     /// The group.
     pub group: GroupId,
-    /// The incarnation of its history.
+    /// The group's epoch.
     pub epoch: GroupEpoch,
     /// The following replica.
     pub member: ReplicaId,
@@ -87,11 +72,11 @@ pub struct SilentGroup {
     pub term: Term,
     /// The leading replica.
     pub leader: ReplicaId,
-    /// The leader fell silent without this member.
+    /// The leader quiesced without this member.
     pub lagging: bool,
 }
 
-/// How many replicas a host has started, and in which of its lives: greater whenever it has started another.
+/// A host's replica start counter. It increases with every replica start, also across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Starts {
     /// Greater with every start of the host.
@@ -105,45 +90,45 @@ pub struct Starts {
 pub struct GoneReplica {
     /// The group.
     pub group: GroupId,
-    /// The incarnation of its history.
+    /// The group's epoch.
     pub epoch: GroupEpoch,
     /// The replica.
     pub replica: ReplicaId,
-    /// What the sender had started when it did not run there: it may be among what was started since.
+    /// The sender's start counter at the time. If it has advanced since, the replica may be running again.
     pub as_of: Starts,
 }
 
-/// What one host says to another.
+/// A message between hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostMessage {
-    /// The sender lives.
+    /// A heartbeat.
     Beat(Beat),
-    /// The sums by bucket, because those of beats differ.
+    /// Per-bucket sums, sent when heartbeat sums differ.
     Digest(Box<Digest>),
-    /// Silent replicas of buckets that differ, at most [`HOST_ITEMS_MAX`].
+    /// The quiesced replicas in the differing buckets, at most [`HOST_ITEMS_MAX`].
     Silent(Side, Vec<SilentGroup>),
-    /// Groups of such a list that are otherwise at the sender, at most [`HOST_ITEMS_MAX`].
+    /// The groups in such a list whose state differs on the sender, at most [`HOST_ITEMS_MAX`].
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host lives, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<GoneReplica>),
-    /// Was this the receiver's store, and once in this incarnation, and came this far in it?
+    /// A rollback check: does the history of the receiver's store include this incarnation and position?
     Asked {
         /// The store.
         store: StoreId,
         /// The incarnation.
         incarnation: u64,
-        /// How far.
+        /// The durable position.
         place: u64,
     },
-    /// What was asked, and the answer.
+    /// The reply to a rollback check.
     Answered {
         /// The incarnation that was asked about.
         asked: u64,
-        /// The place that was asked about.
+        /// The position that was asked about.
         place: u64,
-        /// That of the answering host.
+        /// The replying host's current incarnation.
         incarnation: u64,
-        /// It was, and did.
+        /// Whether the store's history includes them.
         follows: bool,
     },
 }
@@ -165,7 +150,7 @@ const ASKED_BYTES: usize = 32;
 const ANSWERED_BYTES: usize = 32;
 
 impl HostMessage {
-    /// Whether a frame's body is a host's message. Whether it is a good one, decoding tells.
+    /// Whether a frame body has the kind of a host message. Does not validate it.
     pub fn is_one(frame: &[u8]) -> bool {
         frame.first() == Some(&BODY_HOST)
     }
@@ -217,10 +202,7 @@ impl HostMessage {
         out.freeze()
     }
 
-    /// What a frame says.
-    ///
-    /// # Errors
-    /// When the bytes are not a host's message.
+    /// Decodes and validates a host message.
     pub fn decode(frame: &[u8]) -> Result<Self, WireError> {
         let mut fields = Fields(frame);
         let (body, version) = (fields.u8()?, fields.u8()?);
@@ -369,7 +351,7 @@ mod tests {
             prop_assert!(HostMessage::is_one(&frame));
             prop_assert_eq!(HostMessage::decode(&frame), Ok(message));
             prop_assert!(HostMessage::decode(&frame[..cut % frame.len()]).is_err());
-            // Nobody takes one for a frame of another kind.
+            // The other decoders reject it.
             prop_assert!(messages(frame.clone()).any(|m| m.is_err()));
             prop_assert!(for_each_group(&frame, |_| ()).is_err());
             prop_assert!(SnapshotFrame::decode(frame).is_err());

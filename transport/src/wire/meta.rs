@@ -1,4 +1,4 @@
-//! Snapshot metadata on the wire: the place in fixed fields, then the membership in its own encoding.
+//! Snapshot metadata on the wire: term, index and the encoded membership.
 
 use super::{Fields, META_BYTES_MAX, WireError};
 use longboat_raft::{Index, LogPos, Membership, SnapshotMeta, Term};

@@ -1,4 +1,4 @@
-//! Takes frames of raft messages apart.
+//! Decodes frames of Raft messages.
 
 use super::*;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use longboat_raft::{
 };
 use smallvec::SmallVec;
 
-/// A message that arrived, with what its carrier added.
+/// A received message with its group and epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incoming {
     /// The group that it belongs to.

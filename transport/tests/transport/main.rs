@@ -1,6 +1,6 @@
-//! Transports from the outside: hosts that speak to each other over loopback, and strangers that speak to them.
+//! Tests of the TCP transport over loopback, with well-behaved hosts and with raw clients.
 //!
-//! No test measures time. Waiting is polling, a bounded number of times, until something is seen.
+//! No test measures time. Tests wait by polling a bounded number of times.
 
 #![allow(clippy::unwrap_used)]
 

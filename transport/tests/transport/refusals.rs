@@ -1,4 +1,4 @@
-//! Those who are not let in, and those who are thrown out.
+//! Rejected handshakes and invalid frames.
 
 use crate::support::*;
 use longboat_raft::HostId;

@@ -1,4 +1,4 @@
-//! Connections that break, move and come back.
+//! Reconnection after failures, restarts and address changes.
 
 use crate::support::*;
 use longboat_raft::HostId;

@@ -1,4 +1,4 @@
-//! Hosts for tests, and a stranger that speaks the protocol byte by byte.
+//! Test hosts, and a raw client that writes the protocol byte by byte.
 
 use bytes::Bytes;
 use longboat_raft::{HostId, StoreId};

@@ -1,4 +1,4 @@
-//! What a snapshot may hold: sessions, compressed state, files, nothing at all; and older ones when the newest is damaged.
+//! Snapshot contents (sessions, compressed state, external files, metadata only) and fallback to older snapshots.
 
 use super::*;
 use crate::files::{RecoveredFiles, SnapshotFiles};

@@ -1,4 +1,4 @@
-//! Exported snapshots: made in the user's directory, looked at, and refused when any byte of them differs.
+//! Creating and inspecting exports, and detecting a change to any byte.
 
 use super::content::{Parts, recover_parts, rich, save_parts};
 use super::*;

@@ -1,4 +1,4 @@
-//! The real disk, with calls that fail on purpose. Only calls that change something are counted.
+//! A real disk with injected failures. Only mutating calls are counted.
 
 use longboat_io::{Disk, DiskFile, DiskLock, RealDisk};
 use std::io;

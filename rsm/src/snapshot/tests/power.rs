@@ -1,4 +1,4 @@
-//! The simulated disk under the same code: the process is killed, or the power is lost, at every step.
+//! Process crashes and power losses at every step, on the simulated disk.
 
 use super::*;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
