@@ -7,7 +7,7 @@ use crate::codec::CodecError;
 use crate::snapshot::Compression;
 use bytes::Bytes;
 use longboat_raft::run::RUN_PAYLOAD_BYTES_MAX;
-use longboat_raft::{EntryRef, PayloadCodec, plant};
+use longboat_raft::{EntryRef, PayloadCodec};
 use std::cell::RefCell;
 
 /// The maximum decompressed size of a payload, which is the capacity of a run.
@@ -74,7 +74,7 @@ fn pack(compression: Compression, raw: &[u8], out: &mut Vec<u8>) -> Option<Paylo
         })?,
     };
     out.truncate(from + packed);
-    (LENGTH_BYTES + packed < raw.len() || plant::is("packed-though-longer")).then_some(codec)
+    (LENGTH_BYTES + packed < raw.len()).then_some(codec)
 }
 
 /// Decompresses the entry's payload. Returns `None` if it is not compressed.
@@ -89,7 +89,7 @@ pub fn unpack(entry: &EntryRef<'_>) -> Result<Option<Bytes>, CodecError> {
         return Err(CodecError(format!("a packed payload of {} bytes", entry.payload.len())));
     };
     let length = u32::from_le_bytes(*length) as usize;
-    if length > UNPACKED_BYTES_MAX && !plant::is("unpacked-without-bound") {
+    if length > UNPACKED_BYTES_MAX {
         return Err(CodecError(format!("a packed payload of {length} bytes, at most {UNPACKED_BYTES_MAX} are taken")));
     }
     let mut raw = vec![0; length];

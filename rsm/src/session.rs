@@ -101,7 +101,6 @@ impl SessionTable {
     /// Registers a session at `index`, evicting the least recently used ones above `sessions_max`.
     pub(crate) fn register(table: &mut Option<Box<Self>>, index: Index, history: u64, sessions_max: u32) -> SessionId {
         let table = table.get_or_insert_default();
-        let history = if plant::is("session-ids-come-again") { 0 } else { history };
         let id = SessionId::registered(index, history);
         table.sessions.insert(id, Session { used: index, ..Session::default() });
         table.by_use.insert(index, id);
@@ -168,8 +167,7 @@ impl SessionTable {
         }
         // This session was just used, so it is evicted last. If its results alone exceed the limit it must go too, or
         // snapshots could hold a table too large to read back.
-        let stays = usize::from(plant::is("results-of-one-session-unbounded"));
-        while table.result_bytes > SESSION_RESULT_BYTES_MAX && table.sessions.len() > stays {
+        while table.result_bytes > SESSION_RESULT_BYTES_MAX && !table.is_empty() {
             table.evict_oldest();
         }
         if table.is_empty() {

@@ -9,7 +9,7 @@ use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
-use longboat_raft::{Index, Run, plant};
+use longboat_raft::{Index, Run};
 use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
@@ -175,13 +175,8 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
 
     fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
         let applied = self.applier.apply(&mut self.machine, run, Index::ZERO);
-        if !plant::is("view-published-late") {
-            self.publish();
-        }
+        self.publish();
         self.applier.complete(results);
-        if plant::is("view-published-late") {
-            self.publish();
-        }
         applied
     }
 
@@ -214,11 +209,7 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
-        let recovered = self.machine.0.recover(input);
-        if plant::is("view-of-half-a-recovery") {
-            self.publish();
-        }
-        recovered
+        self.machine.0.recover(input)
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {

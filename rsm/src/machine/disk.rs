@@ -8,7 +8,7 @@ use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::reads::{AnyReads, Reads};
-use longboat_raft::{EntryKind, Index, Run, plant};
+use longboat_raft::{EntryKind, Index, Run};
 use parking_lot::RwLock;
 use std::io;
 use std::sync::Arc;
@@ -204,8 +204,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         if run.first() > through.next() {
             return Err(MachineError::Behind { applied: through, needed: through.next() });
         }
-        let skip = if plant::is("disk-entry-applied-twice") { Index::ZERO } else { through };
-        let applied = self.applier.apply(&mut self.machine, run, skip);
+        let applied = self.applier.apply(&mut self.machine, run, through);
         if applied.is_ok() {
             self.state.applied = through.max(run.last());
             if let Some(command) = run.entries().filter(|e| e.kind == EntryKind::Command).last() {
@@ -235,15 +234,9 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
         self.check_open()?;
-        if !plant::is("half-recovered-storage-trusted") {
-            self.state = StorageState::default();
-            self.half_recovered = true;
-        }
-        let recovered = self.machine.0.recover(input);
-        if plant::is("reader-of-half-a-recovery") {
-            self.publish_reader();
-        }
-        recovered
+        self.state = StorageState::default();
+        self.half_recovered = true;
+        self.machine.0.recover(input)
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -281,7 +274,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
         self.check_open()?;
         let applied = self.state.applied;
-        if self.half_recovered || (applied < last_command && !plant::is("metadata-snapshot-trusted")) {
+        if self.half_recovered || applied < last_command {
             return Err(MachineError::Behind { applied, needed: last_command });
         }
         self.state.applied = applied.max(index);

@@ -7,7 +7,7 @@ use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
-use longboat_raft::{Index, Run, plant};
+use longboat_raft::{Index, Run};
 use std::io;
 
 /// An in-memory replicated state machine. The engine calls one of its methods at a time.
@@ -161,7 +161,7 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {
-        if self.half_recovered && !plant::is("lookup-in-half-a-recovery") {
+        if self.half_recovered {
             return reads.fail(&RequestError::StateLost);
         }
         Reads::<S>::answer(reads, |query| {

@@ -1,6 +1,6 @@
 //! Snapshot errors.
 
-use longboat_raft::{GroupId, Index, plant, sometimes};
+use longboat_raft::{GroupId, Index, sometimes};
 use std::io;
 use std::path::PathBuf;
 
@@ -75,8 +75,7 @@ impl SnapshotError {
     /// Returns whether the fault lies with this snapshot alone, so that recovery from another one may succeed.
     pub fn is_unusable(&self) -> bool {
         match self {
-            Self::Corrupt(_) | Self::Mismatch { .. } | Self::Behind(_) => true,
-            Self::Unreadable(_) => !plant::is("unreadable-stops-the-replica"),
+            Self::Corrupt(_) | Self::Mismatch { .. } | Self::Behind(_) | Self::Unreadable(_) => true,
             Self::Io(error) => error.kind() == io::ErrorKind::NotFound,
             _ => false,
         }
@@ -85,7 +84,6 @@ impl SnapshotError {
     /// Classifies a read error as data loss or as transient. A transient error stops the reader and keeps the file.
     pub(crate) fn reading(error: io::Error) -> Self {
         let lost = longboat_io::is_lost_on_disk(&error);
-        let lost = lost || (plant::is("passing-error-taken-for-damage") && error.kind() != io::ErrorKind::NotFound);
         sometimes!(lost, "snapshot-lost-on-the-disk");
         if lost { Self::Unreadable(error) } else { Self::Io(error) }
     }

@@ -10,7 +10,7 @@ use super::store::FILE_NAME;
 use crate::session::SessionTable;
 use crc32c::crc32c;
 use longboat_io::disk::SharedDisk;
-use longboat_raft::{GroupId, Index, plant};
+use longboat_raft::{GroupId, Index};
 use std::path::{Path, PathBuf};
 
 pub(crate) const METADATA_NAME: &str = "snapshot.meta";
@@ -68,7 +68,7 @@ pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, Snap
     let mut found = vec![0; expected.len()];
     file.read_exact_at(&mut found, 0)?;
     check_version(&found)?;
-    if found != expected && !plant::is("export-metadata-not-compared") {
+    if found != expected {
         return Err(SnapshotError::corrupt("the metadata is not that of the snapshot file"));
     }
     Ok(reader)

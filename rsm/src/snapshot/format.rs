@@ -5,7 +5,7 @@
 
 use super::error::SnapshotError;
 use crc32c::{crc32c, crc32c_append};
-use longboat_raft::{GroupEpoch, GroupId, Index, LogPos, Membership, SnapshotMeta, Term, plant};
+use longboat_raft::{GroupEpoch, GroupId, Index, LogPos, Membership, SnapshotMeta, Term};
 
 pub(crate) const MAGIC: [u8; 8] = *b"LBSNAPSH";
 pub(crate) const END_MAGIC: [u8; 4] = *b"LBSE";
@@ -180,9 +180,6 @@ pub(crate) fn encode_header(header: &SnapshotHeader, block_bytes: usize) -> Resu
 pub(crate) fn header_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, SnapshotError> {
     if prefix[..8] != MAGIC {
         return Err(SnapshotError::corrupt("no snapshot's magic"));
-    }
-    if plant::is("damage-taken-for-a-version") {
-        check_version(prefix)?;
     }
     let bytes = PREFIX_BYTES + u32_at(prefix, 12) as usize + CRC_BYTES;
     if !(PREFIX_BYTES + FIXED_BODY_BYTES + CRC_BYTES..=HEADER_BYTES_MAX).contains(&bytes) {

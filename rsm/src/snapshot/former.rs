@@ -9,7 +9,7 @@
 
 use super::error::SnapshotError;
 use super::store::{SnapshotStore, integer};
-use longboat_raft::{GroupEpoch, GroupId, ReplicaId, plant};
+use longboat_raft::{GroupEpoch, GroupId, ReplicaId};
 
 const MARK_START: &str = "former-storage-";
 
@@ -39,8 +39,7 @@ impl SnapshotStore {
         epoch: GroupEpoch,
     ) -> Result<bool, SnapshotError> {
         let names = self.names(&self.replica_dir(group, replica))?;
-        Ok(names.iter().filter_map(|name| since(name)).any(|since| since <= epoch)
-            && !plant::is("former-storage-trusted"))
+        Ok(names.iter().filter_map(|name| since(name)).any(|since| since <= epoch))
     }
 
     /// Removes the markers. Call this once the storage durably holds state from the replica's current history.

@@ -89,9 +89,7 @@ impl Prepared {
     /// requiring them would make the snapshot unusable after a power loss that lost nothing it covers.
     pub fn fill_in(&self, header: &mut SnapshotHeader) {
         header.session_bytes = self.sessions.len() as u64;
-        let through =
-            if plant::is("last-command-after-its-snapshot") { Index(u64::MAX) } else { header.meta.pos.index };
-        header.last_command = self.last_command.min(through);
+        header.last_command = self.last_command.min(header.meta.pos.index);
     }
 
     /// Returns the view for a streamed transfer, or `None` if there is none.
@@ -200,9 +198,6 @@ impl SaveJob {
 
     /// Drops the view before reporting, because the caller may immediately reopen storage that the view holds open.
     fn let_go_of_view(&mut self) {
-        if plant::is("view-outlives-its-save") {
-            return;
-        }
         let source = std::mem::replace(&mut self.prepared.source, Source::Nothing);
         if catch_unwind(AssertUnwindSafe(|| drop(source))).is_err() {
             tracing::error!(group = %self.header.group, "a view of a state machine panicked as it was dropped");

@@ -8,7 +8,7 @@ use super::format::{FOOTER_BYTES, SnapshotHeader};
 use super::store::{FILE_NAME, Names, SnapshotStore};
 use longboat_io::disk::SharedDisk;
 use longboat_io::{DiskFile, JobState};
-use longboat_raft::{GroupId, Index, ReplicaId, plant};
+use longboat_raft::{GroupId, Index, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -201,9 +201,7 @@ impl Publication {
                 return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, text).into());
             }
             // The job that created the target may still be stopping, and must not remove what this replica now uses.
-            if !plant::is("name-taken-back-from-a-later-life") {
-                store.names.given.lock().remove(&target);
-            }
+            store.names.given.lock().remove(&target);
             if store.verify(*group, *replica, *index).is_ok_and(|found| found == self.header) {
                 return Ok(());
             }

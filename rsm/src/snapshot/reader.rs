@@ -8,7 +8,6 @@ use super::format::{
 use super::pack::Unpacker;
 use crc32c::crc32c_append;
 use longboat_io::DiskFile;
-use longboat_raft::plant;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -232,7 +231,7 @@ impl SnapshotReader {
         stored.resize(block.stored as usize, 0);
         self.file.read_exact_at(stored, self.offset + BLOCK_HEADER_BYTES as u64).map_err(SnapshotError::reading)?;
         let crc = crc32c_append(block_seed(&self.layout, number, &head), stored);
-        if crc != block.crc && !plant::is("block-checksum-ignored") {
+        if crc != block.crc {
             return Err(SnapshotError::corrupt(format!("checksum of block {number}")));
         }
         if block.is_packed() {

@@ -11,7 +11,7 @@ use super::store::SnapshotStore;
 use crate::files::{RecoveredFile, RecoveredFiles};
 use crate::machine::{DynMachine, MachineError, MachineKind};
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{GroupId, Index, ReplicaId, SnapshotMeta, plant};
+use longboat_raft::{GroupId, Index, ReplicaId, SnapshotMeta};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -113,7 +113,7 @@ impl RecoverJob {
             }
             tracing::error!(group = %self.group, replica = %self.replica, %index, %error, "snapshot can't be used");
             // `Behind` means that the storage is lacking, not that the snapshot is corrupt.
-            if !matches!(error, SnapshotError::Behind(_)) && !plant::is("broken-not-set-aside") {
+            if !matches!(error, SnapshotError::Behind(_)) {
                 self.store.set_aside(self.group, self.replica, index)?;
             }
             let Some(next) = older.next() else { return Err(error) };
@@ -149,7 +149,7 @@ impl RecoverJob {
                 reader.drain()?;
                 let mut behind = None;
                 run_user_code(&self.progress, || match machine.resume_at(index, last_command) {
-                    Err(error @ MachineError::Behind { .. }) if !plant::is("behind-stops-the-replica") => {
+                    Err(error @ MachineError::Behind { .. }) => {
                         behind = Some(error.to_string());
                         Ok(())
                     }

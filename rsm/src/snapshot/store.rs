@@ -9,7 +9,7 @@ use super::reader::SnapshotReader;
 use super::writer::SnapshotWriter;
 use longboat_io::disk::SharedDisk;
 use longboat_io::{DiskFile, Throttle};
-use longboat_raft::{GroupId, Index, ReplicaId, plant};
+use longboat_raft::{GroupId, Index, ReplicaId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -94,8 +94,7 @@ impl SnapshotStore {
 
     /// Whether more may be written.
     pub(crate) fn check_room(&self) -> Result<(), SnapshotError> {
-        let full = self.no_room.load(Ordering::Relaxed) && !plant::is("snapshots-fill-the-disk");
-        if full { Err(SnapshotError::NoRoom) } else { Ok(()) }
+        if self.no_room.load(Ordering::Relaxed) { Err(SnapshotError::NoRoom) } else { Ok(()) }
     }
 
     /// Begins a snapshot file. Once `stop` is set, its writes fail from the next block on.
@@ -123,7 +122,7 @@ impl SnapshotStore {
         replica: ReplicaId,
         stop: Arc<AtomicBool>,
     ) -> Result<SnapshotWriter, SnapshotError> {
-        if !self.disk.exists(dir) && !plant::is("export-directory-made") {
+        if !self.disk.exists(dir) {
             return Err(SnapshotError::ExportDirectory(dir.to_owned()));
         }
         let (group, index) = (header.group, header.meta.pos.index);

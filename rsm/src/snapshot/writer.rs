@@ -8,7 +8,6 @@ use super::publish::{Place, Publication, TempDir};
 use super::store::SnapshotStore;
 use longboat_io::disk::SharedDisk;
 use longboat_io::{DiskFile, Throttle};
-use longboat_raft::plant;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,10 +51,10 @@ struct FileSink {
 
 impl BlockSink for FileSink {
     fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        if self.stop.load(Ordering::Relaxed) && !plant::is("save-not-stopped") {
+        if self.stop.load(Ordering::Relaxed) {
             return Err(SnapshotError::Stopped);
         }
-        if self.offset >= ALWAYS_BYTES || plant::is("small-snapshots-need-room") {
+        if self.offset >= ALWAYS_BYTES {
             self.store.as_ref().map_or(Ok(()), SnapshotStore::check_room)?;
         }
         if let Some(throttle) = &self.throttle {

@@ -22,35 +22,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("session-retry-applied", a_retry_in_a_session_is_not_applied_again),
-    ("evicted-session-applied", a_retry_in_an_evicted_session_is_refused),
-    ("sessions-unbounded", a_group_keeps_no_more_sessions_than_it_was_told),
-    ("session-ids-come-again", a_client_of_before_an_import_is_not_taken_for_a_new_one),
-    ("session-use-not-counted", the_session_that_was_used_stays),
-    ("results-of-one-session-unbounded", a_session_keeps_no_more_results_than_a_group_may),
-    ("sessions-not-saved", sessions_survive_a_snapshot),
-    ("view-published-late", who_was_told_of_a_result_finds_its_effect),
-    ("disk-entry-applied-twice", an_on_disk_machine_is_fed_no_entry_twice),
-    ("metadata-snapshot-trusted", storage_that_lost_entries_is_not_taken_for_a_snapshot),
-    ("behind-stops-the-replica", an_older_snapshot_without_state_is_of_no_use_to_storage_that_was_lost),
-    ("storage-not-synced", a_snapshot_without_state_waits_for_the_storage),
-    ("save-not-stopped", a_stop_ends_a_save_at_the_next_block),
-    ("small-snapshots-need-room", a_full_disk_takes_small_snapshots_and_no_large_ones),
-    ("name-taken-back-from-a-later-life", a_save_of_an_earlier_life_leaves_what_a_later_one_has_saved),
-    ("block-checksum-ignored", a_damaged_block_is_not_recovered),
-    ("damage-taken-for-a-version", a_damaged_header_is_damage_and_a_later_version_is_none),
-    ("broken-not-set-aside", a_damaged_snapshot_is_set_aside),
-    ("unreadable-stops-the-replica", a_snapshot_that_the_disk_can_not_read_gives_way_to_an_older_one),
-    ("passing-error-taken-for-damage", an_error_of_the_moment_costs_no_snapshot),
-    ("export-directory-made", an_export_does_not_make_the_users_directory),
-    ("export-metadata-not-compared", an_export_is_refused_with_the_metadata_of_another),
-    ("packed-though-longer", a_payload_that_does_not_shrink_stays_as_it_is),
-    ("unpacked-without-bound", a_packed_payload_takes_no_more_memory_than_a_proposal),
-    ("former-storage-trusted", an_import_rolls_storage_back_once),
-    ("view-outlives-its-save", who_hears_that_a_state_is_saved_finds_no_view_of_it),
-];
-
 const FIRST: Entry = Entry::Session { session: 1, series: 1, command: 50 };
 
 /// A run of one command that is written like this.
@@ -72,6 +43,7 @@ fn noise(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|_| next()).collect()
 }
 
+#[test]
 fn a_payload_that_does_not_shrink_stays_as_it_is() {
     for compression in [Compression::Lz4, Compression::Zstd] {
         let (noise, short, long) = (noise(5000), vec![7; 63], [b"again and ".repeat(1000), noise(100)].concat());
@@ -90,6 +62,7 @@ fn a_payload_that_does_not_shrink_stays_as_it_is() {
     }
 }
 
+#[test]
 fn a_packed_payload_takes_no_more_memory_than_a_proposal() {
     let unpacked = |codec, payload: &[u8]| {
         let run = coded(codec, payload);
@@ -114,6 +87,7 @@ fn a_packed_payload_takes_no_more_memory_than_a_proposal() {
     }
 }
 
+#[test]
 fn a_retry_in_a_session_is_not_applied_again() {
     let machine = shared(List::default());
     let mut machine = machine.lock();
@@ -122,6 +96,7 @@ fn a_retry_in_a_session_is_not_applied_again() {
     assert_eq!(listed::<List>(&**machine), Ok(vec![50, 51]));
 }
 
+#[test]
 fn a_retry_in_an_evicted_session_is_refused() {
     let machine = shared(List::default());
     let mut machine = machine.lock();
@@ -130,6 +105,7 @@ fn a_retry_in_an_evicted_session_is_refused() {
     assert_eq!(listed::<List>(&**machine), Ok(vec![50]));
 }
 
+#[test]
 fn a_group_keeps_no_more_sessions_than_it_was_told() {
     let machine = shared(List::default());
     let mut machine = machine.lock();
@@ -139,6 +115,7 @@ fn a_group_keeps_no_more_sessions_than_it_was_told() {
     assert_eq!(machine.sessions().len(), bytes);
 }
 
+#[test]
 fn the_session_that_was_used_stays() {
     let machine = shared(List::default());
     let mut machine = machine.lock();
@@ -176,6 +153,7 @@ impl StateMachine for Wordy {
     }
 }
 
+#[test]
 fn a_session_keeps_no_more_results_than_a_group_may() {
     let machine = shared(Wordy);
     let mut machine = machine.lock();
@@ -191,6 +169,7 @@ fn a_session_keeps_no_more_results_than_a_group_may() {
 }
 
 /// Session 1 was registered after the export, so that the imported group knows nothing of it, and another one is at its index.
+#[test]
 fn a_client_of_before_an_import_is_not_taken_for_a_new_one() {
     let machine = shared(List::default());
     let results = apply(&mut **machine.lock(), 1, &[Entry::RegisterAfterImport(9), FIRST]);
@@ -198,6 +177,7 @@ fn a_client_of_before_an_import_is_not_taken_for_a_new_one() {
     assert_eq!(listed::<List>(&**machine.lock()), Ok(vec![]));
 }
 
+#[test]
 fn sessions_survive_a_snapshot() {
     let dir = TempDir::new().unwrap();
     let (before, after) = (shared(List::default()), shared(List::default()));
@@ -223,6 +203,7 @@ impl Wake for LooksAtOnce {
     }
 }
 
+#[test]
 fn who_was_told_of_a_result_finds_its_effect() {
     let machine = shared(Concurrent(Versions::default()));
     let mut machine = machine.lock();
@@ -235,6 +216,7 @@ fn who_was_told_of_a_result_finds_its_effect() {
     assert_eq!(*client.seen.lock(), Some(vec![50]));
 }
 
+#[test]
 fn an_on_disk_machine_is_fed_no_entry_twice() {
     let disk = Arc::<Mutex<Stored>>::default();
     let machine = opened(&disk, false);
@@ -248,6 +230,7 @@ fn an_on_disk_machine_is_fed_no_entry_twice() {
     assert_eq!(listed::<OnDisk<Shelf>>(&**machine), Ok(vec![50, 51, 52, 53]));
 }
 
+#[test]
 fn storage_that_lost_entries_is_not_taken_for_a_snapshot() {
     let dir = TempDir::new().unwrap();
     let disk = Arc::<Mutex<Stored>>::default();
@@ -262,6 +245,7 @@ fn storage_that_lost_entries_is_not_taken_for_a_snapshot() {
 
 /// The newest snapshot is damaged, the older one says what the storage had, and the storage was lost: nobody's code has
 /// failed, and the leader is to be asked.
+#[test]
 fn an_older_snapshot_without_state_is_of_no_use_to_storage_that_was_lost() {
     let dir = TempDir::new().unwrap();
     let disk = Arc::<Mutex<Stored>>::default();
@@ -277,6 +261,7 @@ fn an_older_snapshot_without_state_is_of_no_use_to_storage_that_was_lost() {
     assert_eq!(store(&dir).list(GROUP, REPLICA).unwrap(), [Index(3)], "only what is damaged is set aside");
 }
 
+#[test]
 fn a_snapshot_without_state_waits_for_the_storage() {
     let dir = TempDir::new().unwrap();
     let disk = Arc::<Mutex<Stored>>::default();
@@ -291,6 +276,7 @@ fn a_snapshot_without_state_waits_for_the_storage() {
     assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()), Ok(vec![50, 51, 52]));
 }
 
+#[test]
 fn a_stop_ends_a_save_at_the_next_block() {
     let dir = TempDir::new().unwrap();
     let stop = Arc::default();
@@ -314,6 +300,7 @@ fn a_stop_ends_a_save_at_the_next_block() {
 }
 
 /// It may open the storage again that the view has open.
+#[test]
 fn who_hears_that_a_state_is_saved_finds_no_view_of_it() {
     let dir = TempDir::new().unwrap();
     let disk = Arc::<Mutex<Stored>>::default();
@@ -338,6 +325,7 @@ fn who_hears_that_a_state_is_saved_finds_no_view_of_it() {
 }
 
 /// A small one lets go of more log than it takes.
+#[test]
 fn a_full_disk_takes_small_snapshots_and_no_large_ones() {
     let dir = TempDir::new().unwrap();
     let full = store(&dir).with_room(Arc::new(AtomicBool::new(true)));
@@ -358,6 +346,7 @@ fn damaged(dir: &TempDir) {
     damage_last_block(dir, 3);
 }
 
+#[test]
 fn a_damaged_block_is_not_recovered() {
     let dir = TempDir::new().unwrap();
     damaged(&dir);
@@ -367,6 +356,7 @@ fn a_damaged_block_is_not_recovered() {
 
 /// Seed 2746 of the simulator: a flipped bit in the version of a snapshot stopped its replica, where any other would have made it ask
 /// its leader.
+#[test]
 fn a_damaged_header_is_damage_and_a_later_version_is_none() {
     let dir = TempDir::new().unwrap();
     save(&store(&dir), &shared(List(vec![9])), 3, Content::Full);
@@ -395,6 +385,7 @@ fn a_damaged_header_is_damage_and_a_later_version_is_none() {
     opened(&good).unwrap();
 }
 
+#[test]
 fn a_damaged_snapshot_is_set_aside() {
     let dir = TempDir::new().unwrap();
     save(&store(&dir), &shared(List(vec![9])), 2, Content::Full);
@@ -407,6 +398,7 @@ fn a_damaged_snapshot_is_set_aside() {
 }
 
 /// A replica is stopped while its snapshot gets its name, and is started and saves again before that save has noticed.
+#[test]
 fn a_save_of_an_earlier_life_leaves_what_a_later_one_has_saved() {
     let dir = TempDir::new().unwrap();
     let store = store(&dir);
@@ -464,6 +456,7 @@ const EINTR: i32 = 4;
 const ENOMEM: i32 = 12;
 
 /// Whichever of its reads fails.
+#[test]
 fn a_snapshot_that_the_disk_can_not_read_gives_way_to_an_older_one() {
     for skip in 0.. {
         let (disk, store) = two_simulated();
@@ -484,6 +477,7 @@ fn a_snapshot_that_the_disk_can_not_read_gives_way_to_an_older_one() {
     assert!(lost.is_unusable() && matches!(lost, SnapshotError::Unreadable(_)), "{lost}");
 }
 
+#[test]
 fn an_error_of_the_moment_costs_no_snapshot() {
     for code in [EMFILE, EINTR, ENOMEM] {
         for skip in 0..4 {
@@ -502,6 +496,7 @@ fn an_error_of_the_moment_costs_no_snapshot() {
     }
 }
 
+#[test]
 fn an_export_does_not_make_the_users_directory() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let machine = shared(List::default());
@@ -512,6 +507,7 @@ fn an_export_does_not_make_the_users_directory() {
     assert!(!path.exists());
 }
 
+#[test]
 fn an_export_is_refused_with_the_metadata_of_another() {
     let dir = TempDir::new().unwrap();
     let exported = [vec![1], vec![2]].map(|list| {
@@ -528,6 +524,7 @@ fn an_export_is_refused_with_the_metadata_of_another() {
     verify_export(&disk, &path(&exported[0])).unwrap_err();
 }
 
+#[test]
 fn an_import_rolls_storage_back_once() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let disk = Arc::<Mutex<Stored>>::default();

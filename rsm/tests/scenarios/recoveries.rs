@@ -6,13 +6,6 @@ use longboat_rsm::{Concurrent, OnDisk, RequestError};
 use std::sync::Arc;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("lookup-in-half-a-recovery", a_read_behind_a_failed_recovery_is_refused_until_one_succeeds),
-    ("view-of-half-a-recovery", lookups_see_the_view_of_before_until_a_recovery_is_whole),
-    ("reader-of-half-a-recovery", lookups_keep_their_reader_when_a_recovery_fails),
-    ("half-recovered-storage-trusted", storage_whose_recovery_failed_goes_on_only_from_a_full_snapshot),
-];
-
 /// The commands at the indexes 1 to 3.
 const BEFORE: [u64; 3] = [50, 51, 52];
 /// The index of a snapshot of several blocks.
@@ -39,6 +32,7 @@ fn on_disk() -> SharedMachine {
     opened(&Arc::default(), false)
 }
 
+#[test]
 fn a_read_behind_a_failed_recovery_is_refused_until_one_succeeds() {
     let dir = TempDir::new().unwrap();
     let machine = half_recovered(&dir, || shared(List::default()));
@@ -47,6 +41,7 @@ fn a_read_behind_a_failed_recovery_is_refused_until_one_succeeds() {
     assert_eq!(listed::<List>(&**machine.lock()).unwrap(), BEFORE);
 }
 
+#[test]
 fn lookups_see_the_view_of_before_until_a_recovery_is_whole() {
     let dir = TempDir::new().unwrap();
     let machine = half_recovered(&dir, || shared(Concurrent(Versions::default())));
@@ -59,11 +54,13 @@ fn lookups_see_the_view_of_before_until_a_recovery_is_whole() {
     assert_eq!(seen(), [7]);
 }
 
+#[test]
 fn lookups_keep_their_reader_when_a_recovery_fails() {
     let machine = half_recovered(&TempDir::new().unwrap(), on_disk);
     assert_eq!(listed::<OnDisk<Shelf>>(&**machine.lock()).unwrap(), BEFORE);
 }
 
+#[test]
 fn storage_whose_recovery_failed_goes_on_only_from_a_full_snapshot() {
     let dir = TempDir::new().unwrap();
     let machine = half_recovered(&dir, on_disk);

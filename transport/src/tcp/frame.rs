@@ -4,7 +4,6 @@
 
 use crate::wire::FRAME_BYTES_LIMIT;
 use bytes::Bytes;
-use longboat_raft::plant;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 20;
 const MAGIC: [u8; 2] = *b"LB";
@@ -80,8 +79,7 @@ impl FrameHeader {
 
     /// Checks a whole body.
     pub(super) fn check(&self, body: &Bytes) -> Result<(), FrameError> {
-        let is_good = crc32fast::hash(&body[..self.checked]) == self.crc || plant::is("wire-sums-ignored");
-        if is_good { Ok(()) } else { Err(FrameError::Checksum) }
+        if crc32fast::hash(&body[..self.checked]) == self.crc { Ok(()) } else { Err(FrameError::Checksum) }
     }
 }
 

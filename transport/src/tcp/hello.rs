@@ -7,7 +7,7 @@ use crate::Lane;
 use crate::tcp::TcpConfig;
 use crate::wire::WIRE_VERSION;
 use bytes::{Buf, BytesMut};
-use longboat_raft::{HostId, StoreId, plant};
+use longboat_raft::{HostId, StoreId};
 use prost::Message as _;
 
 /// The lowest wire version that this build speaks.
@@ -166,10 +166,10 @@ impl Hello {
                 theirs_highest: self.highest_version,
             });
         }
-        if self.deployment_id != config.deployment_id && !plant::is("another-deployment-spoken-to") {
+        if self.deployment_id != config.deployment_id {
             return Err(HelloError::Deployment { theirs: self.deployment_id, ours: config.deployment_id });
         }
-        if self.expected_host_id != config.host_id.0 && !plant::is("another-host-spoken-to") {
+        if self.expected_host_id != config.host_id.0 {
             return Err(HelloError::Host { expected: self.expected_host_id, found: config.host_id.0 });
         }
         let lane = *Lane::ALL.get(self.lane as usize).ok_or(HelloError::Lane(self.lane))?;
@@ -200,7 +200,7 @@ impl Hello {
         if !self.refusal.is_empty() {
             return Err(HelloError::Refused(self.refusal.clone()));
         }
-        if self.host_id != host.0 && !plant::is("another-host-spoken-to") {
+        if self.host_id != host.0 {
             return Err(HelloError::Host { expected: host.0, found: self.host_id });
         }
         let greeting = self.check(config)?;

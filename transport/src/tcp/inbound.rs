@@ -7,7 +7,7 @@ use super::sockets::Connection;
 use super::token;
 use crate::counters::Counters;
 use crate::{FrameSink, Lane};
-use longboat_raft::{HostId, plant};
+use longboat_raft::HostId;
 use rustix::io::Errno;
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -113,9 +113,7 @@ impl Inbound {
                 Received::Some(n) => left = left.saturating_sub(n),
                 Received::Drained(_) => drained = true,
                 // A partial frame is a protocol error however the connection ended.
-                Received::Closed | Received::Failed(_)
-                    if !self.buffer.bytes.is_empty() && !plant::is("half-a-frame-forgiven") =>
-                {
+                Received::Closed | Received::Failed(_) if !self.buffer.bytes.is_empty() => {
                     return Err(Closing::Truncated);
                 }
                 Received::Closed => return Err(Closing::Closed),

@@ -13,7 +13,7 @@ use super::{Shared, token};
 use crate::counters::bump;
 use crate::{Lane, Sent};
 use bytes::{Buf, Bytes, BytesMut};
-use longboat_raft::{HostId, StoreId, plant};
+use longboat_raft::{HostId, StoreId};
 use parking_lot::Mutex;
 use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
@@ -131,14 +131,13 @@ impl Outbound {
             return Sent::Unreachable;
         };
         let total = FRAME_HEADER_BYTES + len;
-        let full = !self.queue.is_empty() && self.queue_bytes + total > self.queue_bytes_max;
-        if full && !plant::is("queue-without-bound") {
+        if !self.queue.is_empty() && self.queue_bytes + total > self.queue_bytes_max {
             bump(&shared.counters.dropped_full);
             return Sent::Full;
         }
         let header = FrameHeader::encode(greeting.version, &parts[0], len);
         let mut written = 0;
-        if self.queue.is_empty() || plant::is("written-past-the-queue") {
+        if self.queue.is_empty() {
             let buffers = std::iter::once(&header[..]).chain(parts.iter().map(|part| &part[..]));
             written = match write(&**socket, buffers) {
                 Ok(written) => written,

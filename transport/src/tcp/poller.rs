@@ -8,7 +8,7 @@ use super::sockets::{Connection, Event, Listener};
 use super::token::{self, Token};
 use crate::counters::bump;
 use crate::{FrameSink, Lane};
-use longboat_raft::{HostId, StoreId, plant};
+use longboat_raft::{HostId, StoreId};
 use rustix::event::epoll::EventFlags;
 use std::io::IoSlice;
 use std::net::SocketAddr;
@@ -156,9 +156,7 @@ impl Poller {
 
     /// Reports a new connection, after any pending disconnect of the same host so that events stay in order.
     fn connected(&mut self, greeting: Greeting, sink: &mut dyn FrameSink) {
-        if let Some(at) = self.lost.iter().position(|host| *host == greeting.host)
-            && !plant::is("lost-after-connected")
-        {
+        if let Some(at) = self.lost.iter().position(|host| *host == greeting.host) {
             self.lost.swap_remove(at);
             sink.disconnected(greeting.host);
         }
@@ -243,7 +241,7 @@ impl Poller {
         self.seconds.retain(|second| now.saturating_duration_since(second.heard) < REMEMBERED);
         // If it answers at the registered address, the other process was the duplicate or the host has a new directory.
         let vouched = || shared.peer(greeting.host).is_some_and(|peer| peer.shows(greeting.store));
-        if present.is_none() && vouched() && !plant::is("address-vouches-for-nobody") {
+        if present.is_none() && vouched() {
             self.seconds.retain(|second| !is_it(second));
         }
         let known = self.seconds.iter_mut().find(|second| is_it(second));
@@ -257,9 +255,6 @@ impl Poller {
             (None, Some(known)) if known.is_proven() => {}
             (None, _) => return Ok(()),
         }
-        if plant::is("second-of-a-host-connects") {
-            return Ok(());
-        }
         Err(HelloError::Second { host: greeting.host, store: greeting.store })
     }
 
@@ -271,7 +266,7 @@ impl Poller {
         let others = self.inbound.of_host(greeting.host);
         let of_this = others.iter().filter(|(_, other)| other.store == greeting.store);
         let newest = of_this.map(|(_, other)| other.incarnation).max().unwrap_or(0);
-        if newest > greeting.incarnation && !plant::is("former-life-connects") {
+        if newest > greeting.incarnation {
             return Err(HelloError::Stale { host: greeting.host, theirs: greeting.incarnation, newest });
         }
         Ok(greeting)

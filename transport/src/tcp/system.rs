@@ -5,7 +5,6 @@ use super::token;
 use super::wake::Waker;
 use crate::sync::Bell;
 use bytes::BytesMut;
-use longboat_raft::plant;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -129,9 +128,6 @@ impl Drop for SystemSocket {
     /// Closing the descriptor is not enough, because a child process holds a copy between `fork` and `exec`. Meanwhile
     /// the port would stay bound, the peer would see no close, and epoll would report events that cannot be cleared.
     fn drop(&mut self) {
-        if plant::is("socket-left-to-a-child") {
-            return;
-        }
         // They fail where there is nothing to undo: the socket was never watched, or is not connected.
         let _ = epoll::delete(&self.epoll, &self.socket);
         let _ = self.socket.shutdown(Shutdown::Both);

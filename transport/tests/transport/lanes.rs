@@ -7,12 +7,6 @@ use longboat_transport::wire::{FRAME_BYTES_LIMIT, FRAME_BYTES_MAX};
 use longboat_transport::{Lane, Sent, TcpConfig, Transport};
 use std::time::Duration;
 
-/// A planted bug, and the scenario that catches it.
-pub(crate) const GUARDS: &[(&str, fn())] = &[
-    ("queue-without-bound", a_full_queue_drops_and_counts_and_what_was_taken_arrives),
-    ("written-past-the-queue", frames_of_a_full_lane_arrive_in_order),
-];
-
 fn numbered(number: u32, len: usize) -> Vec<u8> {
     let mut frame = vec![number as u8; len.max(4)];
     frame[..4].copy_from_slice(&number.to_le_bytes());
@@ -99,6 +93,7 @@ fn a_frame_of_very_many_parts_arrives() {
 }
 
 /// What a socket did not take waits, and nothing is written past it.
+#[test]
 fn frames_of_a_full_lane_arrive_in_order() {
     let (_registry, mut one, mut two) = pair();
     deliver(&mut one, &mut two, Lane::Bulk, b"first");
@@ -113,6 +108,7 @@ fn frames_of_a_full_lane_arrive_in_order() {
     assert_eq!(arrived, [taken, vec![64]].concat());
 }
 
+#[test]
 fn a_full_queue_drops_and_counts_and_what_was_taken_arrives() {
     let (_registry, mut one, mut two) = pair();
     deliver(&mut one, &mut two, Lane::Snapshot, b"first");

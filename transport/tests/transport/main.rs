@@ -10,11 +10,3 @@ mod allocations;
 mod lanes;
 mod refusals;
 mod restarts;
-
-#[test]
-fn every_guard_holds() {
-    for (name, scenario) in [refusals::GUARDS, restarts::GUARDS, lanes::GUARDS].concat() {
-        eprintln!("the scenario for {name}");
-        scenario();
-    }
-}

@@ -5,14 +5,6 @@ use longboat_raft::HostId;
 use longboat_transport::{Lane, Sent, StaticRegistry, TcpConfig, Transport};
 use std::sync::Arc;
 
-/// A planted bug, and the scenario that catches it.
-pub(crate) const GUARDS: &[(&str, fn())] = &[
-    ("another-host-spoken-to", another_host_at_a_known_address_is_not_spoken_to),
-    ("another-deployment-spoken-to", a_host_of_another_deployment_is_not_spoken_to),
-    ("wire-sums-ignored", a_bad_frame_closes_the_connection_after_a_good_handshake),
-    ("half-a-frame-forgiven", a_frame_that_ends_early_is_counted),
-];
-
 /// Says `bytes` to a host, and waits until that has closed the connection and counted it.
 fn is_thrown_out(host: &mut Host, what: &str, bytes: &[u8]) {
     let before = host.closed_bad();
@@ -80,6 +72,7 @@ fn a_good_handshake_is_answered_and_its_frames_are_taken() {
     assert_eq!((answer.store_id_low, answer.deployment_id, answer.lane), (1002, DEPLOYMENT, 1));
 }
 
+#[test]
 fn a_bad_frame_closes_the_connection_after_a_good_handshake() {
     let (_registry, _one, mut two) = pair();
     let hello = RawHello::good(1, 2).bytes();
@@ -108,6 +101,7 @@ fn a_bad_frame_closes_the_connection_after_a_good_handshake() {
     assert_eq!(two.transport.stats().frames_received, 0);
 }
 
+#[test]
 fn a_frame_that_ends_early_is_counted() {
     let (_registry, _one, mut two) = pair();
     let hello = RawHello::good(1, 2).bytes();
@@ -150,6 +144,7 @@ fn many_silent_strangers_do_not_keep_a_host_out() {
     assert!(two.closed_bad() >= 36, "{} of {} strangers were closed", two.closed_bad(), strangers.len());
 }
 
+#[test]
 fn a_host_of_another_deployment_is_not_spoken_to() {
     let registry = Arc::new(StaticRegistry::default());
     let mut one = Host::start(1, &registry);
@@ -160,6 +155,7 @@ fn a_host_of_another_deployment_is_not_spoken_to() {
     assert!(one.seen.connected.is_empty() && two.seen.connected.is_empty());
 }
 
+#[test]
 fn another_host_at_a_known_address_is_not_spoken_to() {
     let (registry, mut one, mut two) = pair();
     registry.set_peer_address(HostId(3), two.transport.local_address());

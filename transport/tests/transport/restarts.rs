@@ -6,14 +6,6 @@ use longboat_transport::{Lane, Sent, StaticRegistry, TcpConfig, Transport};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A planted bug, and the scenario that catches it.
-pub(crate) const GUARDS: &[(&str, fn())] = &[
-    ("former-life-connects", a_new_incarnation_replaces_the_connections_of_the_former),
-    ("second-of-a-host-connects", a_second_process_with_a_hosts_id_is_refused_while_that_one_is_there),
-    ("address-vouches-for-nobody", a_host_that_answers_at_its_address_takes_its_place_back),
-    ("lost-after-connected", a_new_incarnation_replaces_the_connections_of_the_former),
-];
-
 /// Host 2 at its former address, in its next life.
 fn restarted(two: Host, registry: &Arc<StaticRegistry>, incarnation: u64) -> Host {
     let address = two.transport.local_address();
@@ -52,6 +44,7 @@ fn a_lost_connection_is_made_again_without_a_frame_to_send() {
     assert_eq!(one.transport.stats().dropped_unreachable, dropped);
 }
 
+#[test]
 fn a_new_incarnation_replaces_the_connections_of_the_former() {
     let (_registry, _one, mut two) = pair();
     let address = two.transport.local_address();
@@ -73,6 +66,7 @@ fn a_new_incarnation_replaces_the_connections_of_the_former() {
     until("a frame", &mut [&mut two], |hosts| hosts[0].seen.frames.len() == 1);
 }
 
+#[test]
 fn a_second_process_with_a_hosts_id_is_refused_while_that_one_is_there() {
     let (_registry, _one, mut two) = pair();
     let address = two.transport.local_address();
@@ -99,6 +93,7 @@ fn a_second_process_with_a_hosts_id_is_refused_while_that_one_is_there() {
 }
 
 /// Somebody has started another process with its id while it was down, and that one was believed. It is gone now.
+#[test]
 fn a_host_that_answers_at_its_address_takes_its_place_back() {
     let (_registry, mut one, mut two) = pair();
     let mut mistaken = Stranger::connect(two.transport.local_address());

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 pub(crate) const DEPLOYMENT: u64 = 0xb0a7;
 /// How often to look before giving up; each look waits up to 10 ms when there is nothing to do.
-/// With a planted bug it never comes.
-const LOOKS_MAX: usize = if cfg!(feature = "plant") { 300 } else { 3_000 };
+const LOOKS_MAX: usize = 3_000;
 
 /// What a host has been handed.
 #[derive(Debug, Default)]
