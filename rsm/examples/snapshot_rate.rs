@@ -16,7 +16,6 @@ use std::error::Error;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 const PIECE: usize = 256 << 10;
@@ -113,7 +112,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         timed(&mut times[0], || plain_write(&plain, pieces))?;
         let machine: SharedMachine = Arc::new(Mutex::new(Box::new(Pieces { pieces })));
         let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(1)), ..SnapshotMeta::default() };
-        let (sender, outcome) = mpsc::channel();
+        let (sender, outcome) = crossbeam_channel::unbounded();
         let task = SaveTask {
             prepared: Prepared::new(&machine, &mut **machine.lock(), Content::Full)?,
             header: SnapshotHeader { group: GroupId(file), meta, ..SnapshotHeader::default() },
@@ -126,7 +125,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         timed(&mut times[1], || run(SaveJob::new(task)));
         outcome.recv()??;
         timed(&mut times[2], || plain_read(&plain, pieces))?;
-        let (sender, outcome) = mpsc::channel();
+        let (sender, outcome) = crossbeam_channel::unbounded();
         let task = RecoverTask {
             machine,
             group: GroupId(file),

@@ -2,6 +2,8 @@
 //!
 //! This crate knows nothing of Raft messages, journals, sockets or workers.
 
+#![forbid(unsafe_code)]
+
 pub mod codec;
 pub mod completion;
 pub mod error;

@@ -6,6 +6,8 @@
 //!
 //! This crate knows nothing of disks, workers or replicas.
 
+#![deny(unsafe_code)]
+
 use bytes::Bytes;
 use longboat_raft::{HostId, StoreId};
 use std::time::Duration;

@@ -23,6 +23,7 @@ mod outbound;
 mod poller;
 mod receive;
 pub mod sockets;
+#[allow(unsafe_code)]
 mod system;
 mod token;
 mod wake;

@@ -13,7 +13,6 @@ use crate::machine::{DynMachine, MachineError, SavePart, SaveView};
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, ReplicaId, SnapshotMeta, plant};
 use parking_lot::Mutex;
-use std::any::Any;
 use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -333,14 +332,6 @@ pub(crate) fn run_user_code(
     match catch_unwind(AssertUnwindSafe(code)) {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(SnapshotError::Machine(error.to_string())),
-        Err(panic) => Err(SnapshotError::Panicked(panic_message(panic.as_ref()))),
+        Err(panic) => Err(SnapshotError::Panicked(crate::panic_text(panic.as_ref()))),
     }
-}
-
-fn panic_message(panic: &(dyn Any + Send)) -> String {
-    panic
-        .downcast_ref::<&str>()
-        .map(|text| (*text).to_owned())
-        .or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "no message".to_owned())
 }

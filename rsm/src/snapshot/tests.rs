@@ -10,14 +10,13 @@ use faulty::FaultyDisk;
 use longboat_io::disk::SharedDisk;
 use longboat_io::{Job, JobState, RealDisk};
 use longboat_raft::{
-    GroupEpoch, GroupId, HostId, Index, LogPos, Member, Membership, ReplicaId, Run, SnapshotMeta, StoreId, Term,
+    GroupEpoch, GroupId, HostId, Index, LogPos, Member, Membership, ReplicaId, Rng, Run, SnapshotMeta, StoreId, Term,
 };
 use parking_lot::Mutex;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
 use tempfile::TempDir;
 
 mod content;
@@ -106,11 +105,10 @@ fn header(index: u64) -> SnapshotHeader {
 }
 
 fn state(bytes: usize) -> Vec<u8> {
-    let mut word = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut rng = Rng::new(1);
     let mut out = Vec::with_capacity(bytes + 8);
     while out.len() < bytes {
-        word = word.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        out.extend_from_slice(&word.to_be_bytes());
+        out.extend_from_slice(&rng.next().to_be_bytes());
     }
     out.truncate(bytes);
     out
@@ -139,7 +137,7 @@ fn save_with(
     trouble: Trouble,
 ) -> Result<SavedSnapshot, SnapshotError> {
     let stop = Arc::new(AtomicBool::new(false));
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     run(SaveJob::new(SaveTask {
         prepared: prepared(&machine(bytes, trouble, &stop)),
         export_to: None,
@@ -178,7 +176,7 @@ fn recover(store: &SnapshotStore, index: u64, trouble: Trouble) -> Result<(Snaps
             None
         }
     }
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     run(RecoverJob::new(RecoverTask {
         machine: Arc::new(Mutex::new(Box::new(Shared(Arc::clone(&machine))))),
         group: GROUP,
@@ -380,7 +378,7 @@ fn writing_ends_at_the_block_after_a_stop() {
 #[test]
 fn a_dropped_job_reports_that_it_was_stopped_after_it_has_cleaned_up() {
     let dir = TempDir::new().unwrap();
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     let stop = Arc::new(AtomicBool::new(false));
     let watched = replica_dir(&dir);
     let mut job = SaveJob::new(SaveTask {

@@ -4,7 +4,7 @@ use crate::support::*;
 use longboat_io::disk::SharedDisk;
 use longboat_io::sim::{SimDisk, SimDiskConfig, SimOp};
 use longboat_io::{JobState, RealDisk};
-use longboat_raft::{Index, Origin, PayloadCodec, Run, RunBuilder, Term};
+use longboat_raft::{Index, Origin, PayloadCodec, Rng, Run, RunBuilder, Term};
 use longboat_rsm::packed::{self, PackedBatch, UNPACKED_BYTES_MAX};
 use longboat_rsm::session::SESSION_RESULT_BYTES_MAX;
 use longboat_rsm::snapshot::{
@@ -33,14 +33,8 @@ fn coded(codec: PayloadCodec, payload: &[u8]) -> Run {
 
 /// Bytes that no compression makes shorter.
 fn noise(bytes: usize) -> Vec<u8> {
-    let mut state = 0x9E37_79B9_7F4A_7C15_u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state as u8
-    };
-    (0..bytes).map(|_| next()).collect()
+    let mut rng = Rng::new(1);
+    (0..bytes).map(|_| rng.next() as u8).collect()
 }
 
 #[test]
@@ -432,7 +426,7 @@ fn two_simulated() -> (SimDisk, SnapshotStore) {
     let store = SnapshotStore::new(disk.process(), "/data/snapshots".into());
     for index in [2, 3] {
         let prepared = prepared(&shared(List((0..1000 * index).collect())), Content::Full);
-        let (sender, saved) = std::sync::mpsc::channel();
+        let (sender, saved) = crossbeam_channel::unbounded();
         let mut job = SaveJob::new(SaveTask {
             prepared,
             header: header(index, Content::Full),

@@ -18,7 +18,6 @@ use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc;
 use tempfile::TempDir;
 
 pub const GROUP: GroupId = GroupId(7);
@@ -286,7 +285,7 @@ pub fn save_to(
     export_to: Option<PathBuf>,
     stop: &Arc<AtomicBool>,
 ) -> Result<SavedSnapshot, SnapshotError> {
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     run(SaveJob::new(SaveTask {
         prepared,
         header,
@@ -313,7 +312,7 @@ pub fn recover_from(
     index: u64,
     older: &[u64],
 ) -> Result<SnapshotMeta, SnapshotError> {
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     run(RecoverJob::new(RecoverTask {
         machine: Arc::clone(machine),
         group: GROUP,

@@ -13,7 +13,7 @@ use super::{Shared, token};
 use crate::counters::bump;
 use crate::{Lane, Sent};
 use bytes::{Buf, Bytes, BytesMut};
-use longboat_raft::{HostId, StoreId};
+use longboat_raft::{HostId, Rng, StoreId};
 use parking_lot::Mutex;
 use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
@@ -94,7 +94,7 @@ pub(super) struct Outbound {
     queue_bytes_max: usize,
     /// Attempts that failed in a row.
     failed: u32,
-    random: u64,
+    rng: Rng,
 }
 
 impl Outbound {
@@ -116,7 +116,9 @@ impl Outbound {
             queue_bytes: 0,
             queue_bytes_max,
             failed: 0,
-            random: config.seed ^ host.0.rotate_left(17) ^ (lane as u64) << 56 ^ config.host_id.0.rotate_left(40),
+            rng: Rng::new(
+                config.seed ^ host.0.rotate_left(17) ^ (lane as u64) << 56 ^ config.host_id.0.rotate_left(40),
+            ),
         }
     }
 
@@ -416,7 +418,7 @@ impl Outbound {
         let doubled = config.reconnect_ms_min.saturating_mul(1 << self.failed.saturating_sub(1).min(16));
         let most = doubled.clamp(config.reconnect_ms_min, config.reconnect_ms_max.max(config.reconnect_ms_min));
         let micros = most * 1000;
-        Duration::from_micros(micros / 2 + splitmix(&mut self.random) % (micros / 2 + 1))
+        Duration::from_micros(micros / 2 + self.rng.next() % (micros / 2 + 1))
     }
 
     fn dial(&mut self, shared: &Shared, now: Instant) {
@@ -446,13 +448,4 @@ impl Outbound {
 fn write<'a>(socket: &dyn Connection, buffers: impl IntoIterator<Item = &'a [u8]>) -> Result<usize, Errno> {
     let vectors: SmallVec<[IoSlice<'a>; 16]> = buffers.into_iter().take(VECTORS_MAX).map(IoSlice::new).collect();
     socket.write(&vectors)
-}
-
-/// The next number of a seeded sequence (Steele, Lea and Flood's SplitMix64).
-fn splitmix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *state;
-    z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ z >> 31
 }

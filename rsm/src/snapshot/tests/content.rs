@@ -182,7 +182,7 @@ pub(super) fn save_parts(
     let shared: SharedMachine = Arc::new(Mutex::new(Box::new(Held(Arc::clone(parts)))));
     let prepared = Prepared::new(&shared, &mut **shared.lock(), header.content)
         .map_err(|e| SnapshotError::Machine(e.to_string()))?;
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     run(SaveJob::new(SaveTask {
         prepared,
         header,
@@ -201,7 +201,7 @@ pub(super) fn recover_parts(
     index: u64,
     older: &[u64],
 ) -> Result<SnapshotMeta, SnapshotError> {
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     run(RecoverJob::new(RecoverTask {
         machine: Arc::new(Mutex::new(Box::new(Held(Arc::clone(parts))))),
         group: GROUP,

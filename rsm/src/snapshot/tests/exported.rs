@@ -75,12 +75,9 @@ fn an_export_with_any_one_byte_flipped_is_refused() {
     let files =
         ["snapshot.bin", "snapshot.meta"].map(|name| (path.join(name), std::fs::read(path.join(name)).unwrap()));
     let total = files.iter().map(|f| f.1.len()).sum::<usize>();
-    let mut word = 0x2545_f491_4f6c_dd1d_u64;
+    let mut rng = Rng::new(1);
     for n in 0..5000 {
-        word ^= word << 13;
-        word ^= word >> 7;
-        word ^= word << 17;
-        let (at, flip) = ((word >> 8) as usize % total, (word as u8).max(1));
+        let (at, flip) = (rng.below(total as u64) as usize, rng.between(1, 255) as u8);
         let (file, at) = if at < files[0].1.len() { (&files[0], at) } else { (&files[1], at - files[0].1.len()) };
         let mut bad = file.1.clone();
         bad[at] ^= flip;

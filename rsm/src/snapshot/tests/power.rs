@@ -27,7 +27,7 @@ fn pass_time(disk: &SimDisk) {
 /// Saves on a simulated disk; whether it was reported durable.
 fn save_on(disk: &SimDisk, index: u64, bytes: &[u8]) -> bool {
     let stop = Arc::new(AtomicBool::new(false));
-    let (sender, outcome) = mpsc::channel();
+    let (sender, outcome) = crossbeam_channel::unbounded();
     let mut job = SaveJob::new(SaveTask {
         prepared: prepared(&machine(bytes.to_vec(), Trouble::None, &stop)),
         export_to: None,
