@@ -7,24 +7,25 @@
 //! A snapshot takes effect only once the log store records it. The caller writes that record after publication, and
 //! only then compacts the log or acknowledges an install.
 
-mod ahead;
+mod compression;
 mod encoder;
 mod error;
 mod export;
 mod format;
-mod former;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzzing;
 mod import;
 mod jobs;
 mod live;
-mod pack;
 mod publish;
 mod reader;
 mod recover;
+mod save;
+mod stale_storage;
 mod store;
 mod transfer;
 mod verify;
+mod writeback;
 mod writer;
 
 pub use error::SnapshotError;
@@ -34,11 +35,12 @@ pub use format::{
     SnapshotHeader,
 };
 pub use import::StagedImport;
-pub use jobs::{Prepared, SaveJob, SaveTask, SavedSnapshot, SharedMachine};
+pub use jobs::SharedMachine;
 pub use live::LiveSnapshot;
 pub use publish::Publication;
 pub use reader::{FileEntry, SnapshotReader};
 pub use recover::{RecoverJob, RecoverTask};
+pub use save::{Prepared, SaveJob, SaveTask, SavedSnapshot};
 pub use store::SnapshotStore;
 pub use transfer::{Appended, Chunk, IncomingSnapshot, OutgoingSnapshot, TransferKey};
 pub use verify::Verifier;

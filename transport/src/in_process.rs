@@ -54,7 +54,7 @@ struct Inbox {
 struct Arrived {
     /// Keyed in delivery order: by lane priority, then sender.
     queues: BTreeMap<(u8, HostId), Queue>,
-    news: Vec<News>,
+    news: Vec<Event>,
     woken: bool,
     closed: bool,
 }
@@ -66,7 +66,7 @@ struct Queue {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum News {
+enum Event {
     Connected(HostId, StoreId, u64),
     Disconnected(HostId),
 }
@@ -86,10 +86,10 @@ impl InProcessHub {
         }
         for (&other, there) in &net.hosts {
             if !net.cut.contains(&(host, other)) {
-                inbox.tell(News::Connected(other, there.store, there.incarnation));
+                inbox.tell(Event::Connected(other, there.store, there.incarnation));
             }
             if !net.cut.contains(&(other, host)) {
-                there.tell(News::Connected(host, store, incarnation));
+                there.tell(Event::Connected(host, store, incarnation));
             }
         }
         net.hosts.insert(host, Arc::clone(&inbox));
@@ -102,8 +102,8 @@ impl InProcessHub {
         let changed = if cut { net.cut.insert((from, to)) } else { net.cut.remove(&(from, to)) };
         let (Some(sender), Some(receiver)) = (net.hosts.get(&from), net.hosts.get(&to)) else { return };
         if changed {
-            let connected = News::Connected(to, receiver.store, receiver.incarnation);
-            sender.tell(if cut { News::Disconnected(to) } else { connected });
+            let connected = Event::Connected(to, receiver.store, receiver.incarnation);
+            sender.tell(if cut { Event::Disconnected(to) } else { connected });
         }
     }
 }
@@ -116,13 +116,13 @@ impl Net {
         drop(arrived);
         inbox.wake.notify_all();
         for there in self.hosts.values() {
-            there.tell(News::Disconnected(host));
+            there.tell(Event::Disconnected(host));
         }
     }
 }
 
 impl Inbox {
-    fn tell(&self, news: News) {
+    fn tell(&self, news: Event) {
         self.arrived.lock().news.push(news);
         self.wake.notify_one();
     }
@@ -203,11 +203,11 @@ impl Transport for InProcessTransport {
         }
         for news in news {
             match news {
-                News::Connected(host, store, incarnation) => {
+                Event::Connected(host, store, incarnation) => {
                     bump(&self.counters.connected);
                     sink.connected(host, store, incarnation);
                 }
-                News::Disconnected(host) => sink.disconnected(host),
+                Event::Disconnected(host) => sink.disconnected(host),
             }
         }
         frames

@@ -131,14 +131,14 @@ struct Results<O> {
 thread_local! {
     /// The result buffers of this thread's previous run, reused so that the steady state does not allocate. A thread
     /// applies one run at a time; per-replica buffers would hold cache-cold memory for thousands of replicas.
-    static ROOM: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
+    static BUFFERS: Cell<Option<Box<dyn Any>>> = const { Cell::new(None) };
 }
 
 impl<O: Send + 'static> Results<O> {
     /// Returns empty buffers, reusing this thread's if they have the same type.
     fn empty() -> Box<Self> {
-        let room = ROOM.take().and_then(|room| room.downcast().ok());
-        room.unwrap_or_else(|| Box::new(Self { outputs: Vec::new(), mixed: Vec::new(), answers: Vec::new() }))
+        let buffers = BUFFERS.take().and_then(|buffers| buffers.downcast().ok());
+        buffers.unwrap_or_else(|| Box::new(Self { outputs: Vec::new(), mixed: Vec::new(), answers: Vec::new() }))
     }
 
     fn complete(&mut self, completion: &dyn AnyCompletion, first: u32) {
@@ -163,7 +163,7 @@ impl<O: Send + 'static> Results<O> {
         self.outputs.clear();
         self.mixed.clear();
         self.answers.clear();
-        ROOM.set(Some(self));
+        BUFFERS.set(Some(self));
     }
 }
 

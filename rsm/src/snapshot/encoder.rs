@@ -1,10 +1,10 @@
 //! Turns sections of bytes into blocks, for a file or for a stream.
 
+use super::compression::Compressor;
 use super::error::SnapshotError;
 use super::format::{
     BLOCK_BYTES, BLOCK_HEADER_BYTES, BlockHeader, FOOTER_BYTES, Footer, Layout, Section, SnapshotHeader, encode_header,
 };
-use super::pack::Packer;
 use bytes::BytesMut;
 
 /// A destination for encoded blocks.
@@ -31,7 +31,7 @@ impl BlockSink for BytesMut {
 #[derive(Debug)]
 pub(crate) struct Encoder {
     layout: Layout,
-    packer: Packer,
+    compressor: Compressor,
     section: Section,
     /// The open block, with space reserved for its header so that both are written in one call.
     block: Vec<u8>,
@@ -43,9 +43,9 @@ impl Encoder {
     pub(crate) fn begin(header: &SnapshotHeader, sink: &mut dyn BlockSink) -> Result<Self, SnapshotError> {
         let (bytes, layout) = encode_header(header, BLOCK_BYTES)?;
         sink.put(&bytes)?;
-        let packer = Packer::new(header.compression)?;
+        let compressor = Compressor::new(header.compression)?;
         let footer = Footer::begin(&layout);
-        Ok(Self { layout, packer, section: Section::State, block: Vec::new(), footer })
+        Ok(Self { layout, compressor, section: Section::State, block: Vec::new(), footer })
     }
 
     /// Starts `section`.
@@ -95,7 +95,7 @@ impl Encoder {
         }
         let mut block = std::mem::take(&mut self.block);
         let (head, payload) = block.split_at_mut(BLOCK_HEADER_BYTES);
-        let put = match self.packer.pack(payload) {
+        let put = match self.compressor.pack(payload) {
             Some(packed) => {
                 let header = BlockHeader::of(&self.layout, self.footer.blocks, self.section, payload.len(), packed);
                 self.footer.add(&header);
@@ -114,7 +114,7 @@ impl Encoder {
     }
 
     fn put_block(&mut self, raw: &[u8], sink: &mut dyn BlockSink) -> Result<(), SnapshotError> {
-        let stored = self.packer.pack(raw).unwrap_or(raw);
+        let stored = self.compressor.pack(raw).unwrap_or(raw);
         let header = BlockHeader::of(&self.layout, self.footer.blocks, self.section, raw.len(), stored);
         self.footer.add(&header);
         sink.put(&header)?;

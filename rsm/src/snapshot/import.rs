@@ -3,14 +3,14 @@
 //! An import changes the header's membership, epoch or group. Every checksum depends on the header, so the file is
 //! rewritten, and the source is verified as it is read.
 //!
-//! Invariant: a corrupt snapshot never gets a final name. See [`super::former`] for the effect on on-disk storage.
+//! Invariant: a corrupt snapshot never gets a final name. See [`super::stale_storage`] for the effect on on-disk storage.
 
 use super::error::SnapshotError;
 use super::export::{dir_name, open_export};
 use super::format::{Content, SnapshotHeader};
-use super::jobs::SavedSnapshot;
 use super::publish::Publication;
 use super::reader::SnapshotReader;
+use super::save::SavedSnapshot;
 use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
 use crate::machine::MachineKind;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The final location of a snapshot.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Destination {
     pub(crate) store: SnapshotStore,
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
@@ -24,7 +24,7 @@ pub(crate) struct Place {
     pub(crate) export: Option<PathBuf>,
 }
 
-impl Place {
+impl Destination {
     fn parent(&self) -> PathBuf {
         self.export.clone().unwrap_or_else(|| self.store.replica_dir(self.group, self.replica))
     }
@@ -49,7 +49,7 @@ pub(crate) struct TempDir {
 impl TempDir {
     /// Makes the directory and an empty file in it.
     pub(crate) fn make(store: &SnapshotStore, path: PathBuf) -> Result<(Self, Box<dyn DiskFile>), SnapshotError> {
-        store.remove_left();
+        store.remove_leftovers();
         store.disk.remove_dir_all(&path)?;
         let temp = Self { disk: Arc::clone(&store.disk), names: Arc::clone(&store.names), path, armed: true };
         temp.disk.create_dir_all(&temp.path)?;
@@ -83,7 +83,7 @@ enum Stage {
 /// A snapshot being published. Dropping it before it is done removes its files.
 #[derive(Debug)]
 pub struct Publication {
-    place: Place,
+    dest: Destination,
     temp: TempDir,
     /// `None` once synced.
     file: Option<Box<dyn DiskFile>>,
@@ -95,14 +95,14 @@ pub struct Publication {
 
 impl Publication {
     pub(crate) fn new(
-        place: Place,
+        dest: Destination,
         temp: TempDir,
         file: Box<dyn DiskFile>,
         header: SnapshotHeader,
         footer_offset: u64,
         footer: [u8; FOOTER_BYTES],
     ) -> Self {
-        Self { place, temp, file: Some(file), header, footer, footer_offset, stage: Stage::WriteFooter }
+        Self { dest, temp, file: Some(file), header, footer, footer_offset, stage: Stage::WriteFooter }
     }
 
     /// The size of the file.
@@ -148,7 +148,7 @@ impl Publication {
     }
 
     fn next(&mut self) -> Result<JobState, SnapshotError> {
-        let disk = &self.place.store.disk;
+        let disk = &self.dest.store.disk;
         match (self.stage, &mut self.file) {
             (Stage::WriteFooter, Some(file)) => {
                 file.submit_write_sync(self.footer_offset, &[&self.footer]);
@@ -163,7 +163,7 @@ impl Publication {
                 }
             },
             (Stage::SyncTempDir, _) => {
-                if self.place.export.is_some() {
+                if self.dest.export.is_some() {
                     export::write_metadata(disk, &self.temp.path)?;
                 }
                 disk.sync_dir(&self.temp.path)?;
@@ -175,7 +175,7 @@ impl Publication {
             }
             (Stage::SyncDirs, _) => {
                 self.sync_dirs()?;
-                self.is_own_name(&mut self.place.store.names.given.lock());
+                self.release_claim(&mut self.dest.store.names.given.lock());
                 self.stage = Stage::Done;
             }
             (Stage::Done, _) => {}
@@ -188,8 +188,8 @@ impl Publication {
 
     /// Renames the directory. An intact snapshot with the same header is kept, because the log store may refer to it.
     fn rename(&mut self) -> Result<(), SnapshotError> {
-        let Place { store, group, replica, index, export, .. } = &self.place;
-        let target = self.place.target();
+        let Destination { store, group, replica, index, export, .. } = &self.dest;
+        let target = self.dest.target();
         if store.disk.exists(&target) {
             if export.is_some() {
                 // A repeated export (its result was lost, or nothing changed) succeeds if the contents are identical.
@@ -216,14 +216,14 @@ impl Publication {
 
     /// Makes the name durable, and those of the directories above it.
     fn sync_dirs(&self) -> Result<(), SnapshotError> {
-        let Place { store, group, replica, export, .. } = &self.place;
-        store.disk.sync_dir(&self.place.parent())?;
-        if export.is_none() { store.anchor(*group, *replica) } else { Ok(()) }
+        let Destination { store, group, replica, export, .. } = &self.dest;
+        store.disk.sync_dir(&self.dest.parent())?;
+        if export.is_none() { store.sync_ancestors(*group, *replica) } else { Ok(()) }
     }
 
     /// Releases this publication's claim on the final name. Returns whether it still held the claim.
-    fn is_own_name(&self, given: &mut BTreeMap<PathBuf, PathBuf>) -> bool {
-        let target = self.place.target();
+    fn release_claim(&self, given: &mut BTreeMap<PathBuf, PathBuf>) -> bool {
+        let target = self.dest.target();
         let own = given.get(&target) == Some(&self.temp.path);
         if own {
             given.remove(&target);
@@ -234,11 +234,11 @@ impl Publication {
     /// Undoes a rename that may not be durable. `temp` removes itself.
     fn fail(&mut self) {
         self.stage = Stage::Failed;
-        let Place { store, group, index, .. } = &self.place;
+        let Destination { store, group, index, .. } = &self.dest;
         // Hold the lock during removal, so that another publication sees the whole directory or none.
         let mut given = store.names.given.lock();
-        if self.is_own_name(&mut given)
-            && let Err(error) = store.disk.remove_dir_all(&self.place.target())
+        if self.release_claim(&mut given)
+            && let Err(error) = store.disk.remove_dir_all(&self.dest.target())
         {
             tracing::warn!(group = group.0, index = index.0, %error, "unpublished snapshot stays until the replica starts again");
         }

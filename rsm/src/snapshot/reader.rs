@@ -1,11 +1,11 @@
 //! Reads a snapshot block by block, verifying each block before returning any of its bytes.
 
+use super::compression::Decompressor;
 use super::error::SnapshotError;
 use super::format::{
     BLOCK_HEADER_BYTES, BlockHeader, FOOTER_BYTES, Footer, Layout, PREFIX_BYTES, Section, SnapshotHeader, block_seed,
     decode_header, header_bytes, u64_at,
 };
-use super::pack::Unpacker;
 use crc32c::crc32c_append;
 use longboat_io::DiskFile;
 use std::io;
@@ -30,7 +30,7 @@ pub struct SnapshotReader {
     section: Option<Section>,
     /// A compressed payload as it is in the file.
     packed: Vec<u8>,
-    unpacker: Unpacker,
+    decompressor: Decompressor,
     ended: bool,
     failed: bool,
     /// The first error, kept because the state machine may swallow it.
@@ -82,7 +82,7 @@ impl SnapshotReader {
             taken: 0,
             section: None,
             packed: Vec::new(),
-            unpacker: Unpacker::default(),
+            decompressor: Decompressor::default(),
             ended: false,
             failed: false,
             failure: None,
@@ -236,7 +236,7 @@ impl SnapshotReader {
         }
         if block.is_packed() {
             let raw = block.raw as usize;
-            self.unpacker.unpack(self.layout.compression, &self.packed, raw, &mut self.block)?;
+            self.decompressor.unpack(self.layout.compression, &self.packed, raw, &mut self.block)?;
         }
         self.found.add(&head);
         self.section = Some(block.section);

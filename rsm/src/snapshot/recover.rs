@@ -131,18 +131,18 @@ impl RecoverJob {
         drop(waits);
         let last_command = reader.header().last_command;
         // Storage that covers the snapshot is kept: unless it is stale, its later commands are committed too.
-        let former = machine.kind() == MachineKind::OnDisk
+        let stale = machine.kind() == MachineKind::OnDisk
             && self.store.distrusts_storage(self.group, self.replica, reader.header().epoch)?;
-        let has_it = machine.storage().is_some_and(|s| s.applied >= last_command && !last_command.is_zero());
+        let covered = machine.storage().is_some_and(|s| s.applied >= last_command && !last_command.is_zero());
         match reader.header().content {
-            Content::Full if !has_it || former => {
+            Content::Full if !covered || stale => {
                 self.recover_full(&mut **machine, &mut reader, index)?;
-                if former {
+                if stale {
                     run_user_code(&self.progress, || machine.sync())?;
                     self.store.trust_storage(self.group, self.replica)?;
                 }
             }
-            Content::Metadata if former => {
+            Content::Metadata if stale => {
                 return Err(SnapshotError::Behind("what the storage has is of another history".to_owned()));
             }
             Content::Full | Content::Metadata => {

@@ -4,7 +4,7 @@
 
 use super::error::SnapshotError;
 use super::format::SnapshotHeader;
-use super::publish::{Place, TempDir};
+use super::publish::{Destination, TempDir};
 use super::reader::SnapshotReader;
 use super::writer::SnapshotWriter;
 use longboat_io::disk::SharedDisk;
@@ -93,7 +93,7 @@ impl SnapshotStore {
     }
 
     /// Whether more may be written.
-    pub(crate) fn check_room(&self) -> Result<(), SnapshotError> {
+    pub(crate) fn check_space(&self) -> Result<(), SnapshotError> {
         if self.no_room.load(Ordering::Relaxed) { Err(SnapshotError::NoRoom) } else { Ok(()) }
     }
 
@@ -130,7 +130,7 @@ impl SnapshotStore {
         // The directory may be one that several hosts export to.
         let name = format!("{}-{replica}-{}{TEMP_END}", super::export::dir_name(group, index), self.next_attempt());
         let (temp, file) = TempDir::make(self, dir.join(name))?;
-        let place = Place { store: self.clone(), group, replica, index, export: Some(dir.to_owned()) };
+        let place = Destination { store: self.clone(), group, replica, index, export: Some(dir.to_owned()) };
         SnapshotWriter::new(place, temp, file, header, stop)
     }
 
@@ -158,7 +158,7 @@ impl SnapshotStore {
     }
 
     /// Retries the removal of leftover temporary directories.
-    pub(super) fn remove_left(&self) {
+    pub(super) fn remove_leftovers(&self) {
         let left = std::mem::take(&mut *self.names.left.lock());
         left.into_iter().filter(|path| self.disk.remove_dir_all(path).is_err()).for_each(|path| self.names.leave(path));
     }
@@ -174,10 +174,10 @@ impl SnapshotStore {
         group: GroupId,
         replica: ReplicaId,
         index: Index,
-    ) -> Result<(Place, TempDir, Box<dyn DiskFile>), SnapshotError> {
+    ) -> Result<(Destination, TempDir, Box<dyn DiskFile>), SnapshotError> {
         let name = format!("{NAME_START}{index}-{}{TEMP_END}", self.next_attempt());
         let (temp, file) = TempDir::make(self, self.replica_dir(group, replica).join(name))?;
-        Ok((Place { store: self.clone(), group, replica, index, export: None }, temp, file))
+        Ok((Destination { store: self.clone(), group, replica, index, export: None }, temp, file))
     }
 
     /// Opens a snapshot for reading and checks its header and footer.
@@ -187,7 +187,7 @@ impl SnapshotStore {
     pub fn open(&self, group: GroupId, replica: ReplicaId, index: Index) -> Result<SnapshotReader, SnapshotError> {
         let reader = SnapshotReader::new(self.open_file(group, replica, index)?)?;
         let header = reader.header();
-        check_place(header, group, index)?;
+        check_identity(header, group, index)?;
         Ok(reader)
     }
 
@@ -203,7 +203,7 @@ impl SnapshotStore {
 
     /// Syncs the ancestors of a replica's directory, once per process. Existing directories need it too, because their
     /// creator may have crashed before syncing them.
-    pub(super) fn anchor(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
+    pub(super) fn sync_ancestors(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         if self.names.anchored.lock().contains(&(group, replica)) {
             return Ok(());
         }
@@ -327,7 +327,7 @@ impl SnapshotStore {
 }
 
 /// Checks that a header has the expected group and index.
-pub(crate) fn check_place(header: &SnapshotHeader, group: GroupId, index: Index) -> Result<(), SnapshotError> {
+pub(crate) fn check_identity(header: &SnapshotHeader, group: GroupId, index: Index) -> Result<(), SnapshotError> {
     if header.group == group && header.meta.pos.index == index {
         return Ok(());
     }

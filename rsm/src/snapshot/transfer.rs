@@ -1,12 +1,12 @@
 //! Snapshot transfer: the sender reads a file in chunks, and the receiver verifies and writes them.
 
-use super::ahead::Ahead;
 use super::encoder::Encoder;
 use super::error::SnapshotError;
 use super::format::{Content, FOOTER_BYTES, SnapshotHeader};
-use super::publish::{Place, Publication, TempDir};
-use super::store::{SnapshotStore, check_place};
+use super::publish::{Destination, Publication, TempDir};
+use super::store::{SnapshotStore, check_identity};
 use super::verify::Verifier;
+use super::writeback::Writeback;
 use bytes::Bytes;
 use longboat_io::{DiskFile, JobState};
 use longboat_raft::{GroupId, Index, LogPos, ReplicaId};
@@ -141,7 +141,7 @@ pub struct IncomingSnapshot {
 
 #[derive(Debug)]
 enum Incoming {
-    Receiving { place: Place, temp: TempDir, file: Box<dyn DiskFile>, ahead: Ahead },
+    Receiving { dest: Destination, temp: TempDir, file: Box<dyn DiskFile>, writeback: Writeback },
     Publishing(Box<Publication>),
     Failed,
 }
@@ -155,8 +155,8 @@ impl IncomingSnapshot {
         if (1..=FOOTER_BYTES as u64).contains(&key.total_bytes) {
             return Err(SnapshotError::corrupt(format!("file of {} bytes", key.total_bytes)));
         }
-        let (place, temp, file) = store.begin_file(key.group, replica, key.pos.index)?;
-        let state = Incoming::Receiving { place, temp, file, ahead: Ahead::default() };
+        let (dest, temp, file) = store.begin_file(key.group, replica, key.pos.index)?;
+        let state = Incoming::Receiving { dest, temp, file, writeback: Writeback::default() };
         Ok(Self { key, verifier: Verifier::new(), state })
     }
 
@@ -202,10 +202,10 @@ impl IncomingSnapshot {
     }
 
     fn take(&mut self, offset: u64, data: &[u8]) -> Result<(), SnapshotError> {
-        let Incoming::Receiving { place, file, ahead, .. } = &mut self.state else {
+        let Incoming::Receiving { dest, file, writeback, .. } = &mut self.state else {
             return Err(SnapshotError::corrupt("bytes for a transfer that has ended"));
         };
-        place.store.check_room()?;
+        dest.store.check_space()?;
         let (bytes, total) = (data.len() as u64, self.key.total_bytes);
         if total > 0 && bytes > total - offset {
             return Err(SnapshotError::corrupt("more bytes than were announced"));
@@ -213,7 +213,7 @@ impl IncomingSnapshot {
         let header_known = self.verifier.header().is_some();
         self.verifier.feed(data)?;
         if !header_known && let Some(header) = self.verifier.header() {
-            check_place(header, self.key.group, self.key.pos.index)?;
+            check_identity(header, self.key.group, self.key.pos.index)?;
             if header.meta.pos.term != self.key.pos.term {
                 return Err(SnapshotError::corrupt("term differs from the one that was announced"));
             }
@@ -223,7 +223,7 @@ impl IncomingSnapshot {
             self.verifier.footer_offset().map_or(data.len(), |at| data.len().min(at.saturating_sub(offset) as usize));
         if body > 0 {
             file.write_all_at(&data[..body], offset)?;
-            ahead.wrote(&**file, offset + body as u64);
+            writeback.wrote(&**file, offset + body as u64);
         }
         if total > 0 && offset + bytes == total && !self.verifier.is_whole() {
             return Err(SnapshotError::corrupt("file ends before its footer"));
@@ -254,11 +254,11 @@ impl IncomingSnapshot {
         if !matches!(self.state, Incoming::Receiving { .. }) {
             return;
         }
-        if let Incoming::Receiving { place, temp, file, .. } = std::mem::replace(&mut self.state, Incoming::Failed) {
+        if let Incoming::Receiving { dest, temp, file, .. } = std::mem::replace(&mut self.state, Incoming::Failed) {
             let header = self.verifier.header().expect("a whole file has a header").clone();
             let footer = self.verifier.footer().expect("the end of a whole file is its footer");
             let footer_offset = self.received() - FOOTER_BYTES as u64;
-            let publication = Publication::new(place, temp, file, header, footer_offset, footer);
+            let publication = Publication::new(dest, temp, file, header, footer_offset, footer);
             self.state = Incoming::Publishing(Box::new(publication));
         }
     }

@@ -1,11 +1,11 @@
 //! Writes a snapshot file block by block into a temporary directory.
 
-use super::ahead::Ahead;
 use super::encoder::{BlockSink, Encoder};
 use super::error::SnapshotError;
 use super::format::{Section, SnapshotHeader};
-use super::publish::{Place, Publication, TempDir};
+use super::publish::{Destination, Publication, TempDir};
 use super::store::SnapshotStore;
+use super::writeback::Writeback;
 use longboat_io::disk::SharedDisk;
 use longboat_io::{DiskFile, Throttle};
 use std::io;
@@ -20,14 +20,14 @@ const COPY_BYTES: usize = 256 << 10;
 
 /// This much of a snapshot is written even when the disk is nearly full. A small snapshot frees more log than it uses,
 /// and is the only way out when the log has filled the disk.
-const ALWAYS_BYTES: u64 = 1 << 20;
+const SPACE_EXEMPT_BYTES: u64 = 1 << 20;
 
 /// A snapshot being written. Dropping it removes its files.
 ///
 /// After an error every write fails, so a state machine that ignores the error cannot publish an incomplete file.
 #[derive(Debug)]
 pub struct SnapshotWriter {
-    place: Place,
+    dest: Destination,
     temp: TempDir,
     sink: FileSink,
     header: SnapshotHeader,
@@ -42,7 +42,7 @@ pub struct SnapshotWriter {
 struct FileSink {
     file: Box<dyn DiskFile>,
     offset: u64,
-    ahead: Ahead,
+    writeback: Writeback,
     stop: Arc<AtomicBool>,
     throttle: Option<Arc<Throttle>>,
     /// The store whose free space is checked. `None` for exports, which are exempt.
@@ -54,32 +54,32 @@ impl BlockSink for FileSink {
         if self.stop.load(Ordering::Relaxed) {
             return Err(SnapshotError::Stopped);
         }
-        if self.offset >= ALWAYS_BYTES {
-            self.store.as_ref().map_or(Ok(()), SnapshotStore::check_room)?;
+        if self.offset >= SPACE_EXEMPT_BYTES {
+            self.store.as_ref().map_or(Ok(()), SnapshotStore::check_space)?;
         }
         if let Some(throttle) = &self.throttle {
             throttle.pay(bytes.len());
         }
         self.file.write_all_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;
-        self.ahead.wrote(&*self.file, self.offset);
+        self.writeback.wrote(&*self.file, self.offset);
         Ok(())
     }
 }
 
 impl SnapshotWriter {
     pub(crate) fn new(
-        place: Place,
+        dest: Destination,
         temp: TempDir,
         file: Box<dyn DiskFile>,
         header: SnapshotHeader,
         stop: Arc<AtomicBool>,
     ) -> Result<Self, SnapshotError> {
-        let store = place.export.is_none().then(|| place.store.clone());
-        let throttle = place.store.throttle.clone();
-        let mut sink = FileSink { file, offset: 0, ahead: Ahead::default(), stop, throttle, store };
+        let store = dest.export.is_none().then(|| dest.store.clone());
+        let throttle = dest.store.throttle.clone();
+        let mut sink = FileSink { file, offset: 0, writeback: Writeback::default(), stop, throttle, store };
         let encoder = Encoder::begin(&header, &mut sink)?;
-        Ok(Self { place, temp, sink, header, encoder, failed: false, failure: None })
+        Ok(Self { dest, temp, sink, header, encoder, failed: false, failure: None })
     }
 
     /// Writes the table of sessions, which comes before anything else. Its length is that in the header.
@@ -135,7 +135,7 @@ impl SnapshotWriter {
         if let Some(throttle) = &self.sink.throttle {
             throttle.pay(SYNCS_BYTES);
         }
-        Ok(Publication::new(self.place, self.temp, self.sink.file, self.header, self.sink.offset, footer))
+        Ok(Publication::new(self.dest, self.temp, self.sink.file, self.header, self.sink.offset, footer))
     }
 
     /// Takes the first write error.

@@ -61,7 +61,7 @@ fn answered(hello: &Hello) {
     for lane in Lane::ALL {
         let _ = hello.check_answer(&config, HostId(1), lane);
     }
-    let asked = hello.check_asker(&config, |host| host == HostId(1));
+    let asked = hello.check_request(&config, |host| host == HostId(1));
     let answer = Hello::answer(&config, hello, asked.as_ref().err());
     let mut wire = BytesMut::from(&answer.encode_enveloped()[..]);
     assert_eq!(Hello::take(&mut wire), Ok(Some(answer)), "what is answered can be read");

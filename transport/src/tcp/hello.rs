@@ -87,7 +87,7 @@ pub(super) enum HelloError {
     #[error(
         "two processes are host {host}: another one is connected, this one has store {store}; each host needs an id of its own"
     )]
-    Second { host: HostId, store: StoreId },
+    Duplicate { host: HostId, store: StoreId },
     #[error("refused by the other side: {0}")]
     Refused(String),
 }
@@ -183,7 +183,7 @@ impl Hello {
     }
 
     /// Validates the handshake of an inbound connection.
-    pub(super) fn check_asker(
+    pub(super) fn check_request(
         &self,
         config: &TcpConfig,
         known: impl Fn(HostId) -> bool,
@@ -235,7 +235,7 @@ mod tests {
         let (one, two) = (config(1), config(2));
         let mut wire = sent(&Hello::new(&one, Lane::Bulk, HostId(2)));
         let asked = Hello::take(&mut wire).expect("valid").expect("whole");
-        let asker = asked.check_asker(&two, |host| host == HostId(1)).expect("welcome");
+        let asker = asked.check_request(&two, |host| host == HostId(1)).expect("welcome");
         let store = StoreId(u128::MAX - 3);
         let expected = Greeting { host: HostId(1), store, incarnation: 5, lane: Lane::Bulk, version: WIRE_VERSION };
         assert_eq!(asker, expected);
@@ -251,7 +251,7 @@ mod tests {
         let refused = |change: fn(&mut Hello)| {
             let mut hello = good.clone();
             change(&mut hello);
-            hello.check_asker(&two, |host| host.0 < 10).expect_err("a mismatch")
+            hello.check_request(&two, |host| host.0 < 10).expect_err("a mismatch")
         };
         assert_eq!(refused(|h| h.deployment_id = 78), HelloError::Deployment { theirs: 78, ours: 77 });
         assert_eq!(refused(|h| h.expected_host_id = 3), HelloError::Host { expected: 3, found: 2 });
@@ -269,7 +269,7 @@ mod tests {
     fn the_highest_common_version_is_taken() {
         let mut hello = Hello::new(&config(1), Lane::Control, HostId(2));
         hello.highest_version = 200;
-        let greeting = hello.check_asker(&config(2), |_| true).expect("version 1 is common");
+        let greeting = hello.check_request(&config(2), |_| true).expect("version 1 is common");
         assert_eq!(greeting.version, WIRE_VERSION);
     }
 
@@ -294,7 +294,7 @@ mod tests {
             enveloped.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
             enveloped.extend_from_slice(&bytes);
             if let Ok(Some(hello)) = Hello::take(&mut BytesMut::from(&enveloped[..])) {
-                let _ = hello.check_asker(&config(2), |_| true);
+                let _ = hello.check_request(&config(2), |_| true);
                 let _ = hello.check_answer(&config(2), HostId(1), Lane::Control);
             }
         }

@@ -17,7 +17,7 @@ const READ_BYTES_PER_POLL: usize = 1 << 20;
 
 /// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Closing {
+pub(super) enum CloseReason {
     #[error("closed by the other side")]
     Closed,
     #[error("broken: {0}")]
@@ -38,7 +38,7 @@ pub(super) enum Closing {
     Forgotten,
 }
 
-impl Closing {
+impl CloseReason {
     /// Whether the peer violated the protocol.
     pub(super) fn is_bad(&self) -> bool {
         match self {
@@ -52,7 +52,7 @@ impl Closing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Waiting for the handshake.
-    Ungreeted { deadline: Instant },
+    Handshaking { deadline: Instant },
     /// The handshake was accepted.
     Open(Greeting),
 }
@@ -78,14 +78,14 @@ pub(super) enum Read {
 
 impl Inbound {
     pub(super) fn new(socket: Box<dyn Connection>, address: Option<SocketAddr>, deadline: Instant) -> Self {
-        Self { socket, address, phase: Phase::Ungreeted { deadline }, heard: None, buffer: ReceiveBuffer::new() }
+        Self { socket, address, phase: Phase::Handshaking { deadline }, heard: None, buffer: ReceiveBuffer::new() }
     }
 
     /// Where this connection comes in the order of reading: control never waits for bulk.
     pub(super) fn rank(&self) -> u8 {
         match self.phase {
             Phase::Open(greeting) => greeting.lane as u8,
-            Phase::Ungreeted { .. } => Lane::ALL.len() as u8,
+            Phase::Handshaking { .. } => Lane::ALL.len() as u8,
         }
     }
 
@@ -95,16 +95,16 @@ impl Inbound {
         counters: &Counters,
         sink: &mut dyn FrameSink,
         frames: &mut usize,
-    ) -> Result<Read, Closing> {
+    ) -> Result<Read, CloseReason> {
         let mut left = READ_BYTES_PER_POLL;
         let mut drained = false;
         loop {
             let needed = match self.phase {
-                Phase::Ungreeted { .. } => match Hello::take(&mut self.buffer.bytes)? {
+                Phase::Handshaking { .. } => match Hello::take(&mut self.buffer.bytes)? {
                     Some(hello) => return Ok(Read::Greeted(hello)),
                     None => 0,
                 },
-                Phase::Open(greeting) => self.hand_on(greeting, counters, sink, frames)?,
+                Phase::Open(greeting) => self.deliver(greeting, counters, sink, frames)?,
             };
             if drained || left == 0 {
                 return Ok(Read::Later);
@@ -114,16 +114,16 @@ impl Inbound {
                 Received::Drained(_) => drained = true,
                 // A partial frame is a protocol error however the connection ended.
                 Received::Closed | Received::Failed(_) if !self.buffer.bytes.is_empty() => {
-                    return Err(Closing::Truncated);
+                    return Err(CloseReason::Truncated);
                 }
-                Received::Closed => return Err(Closing::Closed),
-                Received::Failed(errno) => return Err(Closing::Broken(errno)),
+                Received::Closed => return Err(CloseReason::Closed),
+                Received::Failed(errno) => return Err(CloseReason::Broken(errno)),
             }
         }
     }
 
     /// Hands the whole frames of the buffer to the sink. Returns how many bytes the frame at its front needs, 0 while unknown.
-    fn hand_on(
+    fn deliver(
         &mut self,
         from: Greeting,
         counters: &Counters,

@@ -2,7 +2,7 @@
 
 use super::Shared;
 use super::hello::{Greeting, Hello, HelloError};
-use super::inbound::{Closing, Inbound, Inbounds, Phase, Read};
+use super::inbound::{CloseReason, Inbound, Inbounds, Phase, Read};
 use super::outbound::{Change, Peer};
 use super::sockets::{Connection, Event, Listener};
 use super::token::{self, Token};
@@ -19,20 +19,20 @@ use std::time::{Duration, Instant};
 const ACCEPTS_PER_POLL: usize = 64;
 /// The maximum number of connections awaiting a handshake. The oldest is evicted, so idle clients cannot lock peers
 /// out.
-pub(super) const UNGREETED_MAX: usize = 64;
+pub(super) const HANDSHAKING_MAX: usize = 64;
 /// A host counts as alive for this long after it was last heard. Meanwhile another process with its ID is a duplicate,
 /// not the same host with a new store. Hosts that share a group exchange several heartbeats in this time.
 const PRESENT: Duration = Duration::from_secs(3);
 /// How long a duplicate is remembered after the real host was last heard, since that host may be restarting.
 const REMEMBERED: Duration = Duration::from_secs(600);
 /// The maximum number of remembered duplicates.
-const SECONDS_MAX: usize = 64;
+const DUPLICATES_MAX: usize = 64;
 /// How long to accept nothing after the process ran out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A process with the id of a host that is connected with another store.
 #[derive(Debug)]
-struct Second {
+struct Duplicate {
     host: HostId,
     store: StoreId,
     /// When the duplicate first connected.
@@ -41,7 +41,7 @@ struct Second {
     heard: Instant,
 }
 
-impl Second {
+impl Duplicate {
     /// Whether the real host was heard well after the duplicate appeared, which rules out a replaced store.
     fn is_proven(&self) -> bool {
         self.heard.saturating_duration_since(self.since) > PRESENT
@@ -59,7 +59,7 @@ pub(super) struct Poller {
     /// Connections to read: rank, slot, generation. Kept for its memory.
     readable: Vec<(u8, usize, u32)>,
     /// Rejected duplicates, oldest first.
-    seconds: Vec<Second>,
+    duplicates: Vec<Duplicate>,
     /// Hosts to report as disconnected, at the end of the poll.
     lost: Vec<HostId>,
     /// When something is due; `None`: never.
@@ -76,7 +76,7 @@ impl Poller {
             accept_again: None,
             inbound: Inbounds::default(),
             readable: Vec::new(),
-            seconds: Vec::new(),
+            duplicates: Vec::new(),
             lost: Vec::new(),
             due: None,
             stale: false,
@@ -209,7 +209,7 @@ impl Poller {
         hello: &Hello,
     ) -> Result<(), HelloError> {
         let known = |host| shared.registry.resolve(host).is_some();
-        let judged = hello.check_asker(&shared.config, known).and_then(|greeting| self.admit(shared, greeting, now));
+        let judged = hello.check_request(&shared.config, known).and_then(|greeting| self.admit(shared, greeting, now));
         let answer = Hello::answer(&shared.config, hello, judged.as_ref().err()).encode_enveloped();
         let generation = self.inbound.generation(slot);
         let connection = self.inbound.at(slot, generation).expect("the caller has just read from it");
@@ -230,38 +230,38 @@ impl Poller {
 
     /// Rejects a second process with a live host's ID. Otherwise a misconfigured process would look like that host
     /// after losing its store, and the real host's replicas would be fenced.
-    fn refuse_second(&mut self, shared: &Shared, greeting: &Greeting, now: Instant) -> Result<(), HelloError> {
+    fn reject_duplicate(&mut self, shared: &Shared, greeting: &Greeting, now: Instant) -> Result<(), HelloError> {
         // Any lane counts, because some may be idle.
         let heard = self.inbound.iter().filter_map(|(_, connection)| match connection.phase {
             Phase::Open(there) if there.host == greeting.host && there.store != greeting.store => connection.heard,
             _ => None,
         });
         let present = heard.max().filter(|heard| now.saturating_duration_since(*heard) < PRESENT);
-        let is_it = |second: &Second| (second.host, second.store) == (greeting.host, greeting.store);
-        self.seconds.retain(|second| now.saturating_duration_since(second.heard) < REMEMBERED);
+        let is_it = |duplicate: &Duplicate| (duplicate.host, duplicate.store) == (greeting.host, greeting.store);
+        self.duplicates.retain(|duplicate| now.saturating_duration_since(duplicate.heard) < REMEMBERED);
         // If it answers at the registered address, the other process was the duplicate or the host has a new directory.
         let vouched = || shared.peer(greeting.host).is_some_and(|peer| peer.shows(greeting.store));
         if present.is_none() && vouched() {
-            self.seconds.retain(|second| !is_it(second));
+            self.duplicates.retain(|duplicate| !is_it(duplicate));
         }
-        let known = self.seconds.iter_mut().find(|second| is_it(second));
+        let known = self.duplicates.iter_mut().find(|duplicate| is_it(duplicate));
         match (present, known) {
             (Some(heard), Some(known)) => known.heard = heard,
             (Some(heard), None) => {
-                self.seconds.truncate(SECONDS_MAX - 1);
-                self.seconds.push(Second { host: greeting.host, store: greeting.store, since: now, heard });
+                self.duplicates.truncate(DUPLICATES_MAX - 1);
+                self.duplicates.push(Duplicate { host: greeting.host, store: greeting.store, since: now, heard });
             }
             // The host is away, and may be back soon.
             (None, Some(known)) if known.is_proven() => {}
             (None, _) => return Ok(()),
         }
-        Err(HelloError::Second { host: greeting.host, store: greeting.store })
+        Err(HelloError::Duplicate { host: greeting.host, store: greeting.store })
     }
 
     /// Rejects duplicates, and connections that an older incarnation left in the backlog while a newer one is
     /// connected.
     fn admit(&mut self, shared: &Shared, greeting: Greeting, now: Instant) -> Result<Greeting, HelloError> {
-        self.refuse_second(shared, &greeting, now)?;
+        self.reject_duplicate(shared, &greeting, now)?;
         // Incarnations are counted per store.
         let others = self.inbound.of_host(greeting.host);
         let of_this = others.iter().filter(|(_, other)| other.store == greeting.store);
@@ -283,10 +283,10 @@ impl Poller {
     ) {
         let mut restarted = false;
         for (other_slot, other) in self.inbound.of_host(greeting.host) {
-            let former_life = other.incarnation < greeting.incarnation || other.store != greeting.store;
-            restarted |= former_life;
-            if other_slot != slot && (former_life || other.lane == greeting.lane) {
-                self.close(shared, other_slot, &Closing::Replaced);
+            let old_incarnation = other.incarnation < greeting.incarnation || other.store != greeting.store;
+            restarted |= old_incarnation;
+            if other_slot != slot && (old_incarnation || other.lane == greeting.lane) {
+                self.close(shared, other_slot, &CloseReason::Replaced);
             }
         }
         if restarted {
@@ -300,14 +300,14 @@ impl Poller {
         }
     }
 
-    fn close(&mut self, shared: &Shared, slot: usize, why: &Closing) {
+    fn close(&mut self, shared: &Shared, slot: usize, why: &CloseReason) {
         let Some(connection) = self.inbound.remove(slot) else { return };
         self.stale = true;
         let (address, host) = (
             connection.address,
             match connection.phase {
                 Phase::Open(greeting) => Some(greeting.host.0),
-                Phase::Ungreeted { .. } => None,
+                Phase::Handshaking { .. } => None,
             },
         );
         if why.is_bad() {
@@ -352,18 +352,18 @@ impl Poller {
 
     /// Evicts the oldest connections awaiting a handshake, until one more fits.
     fn make_room(&mut self, shared: &Shared) {
-        let mut ungreeted: Vec<(Instant, usize)> = self.ungreeted().collect();
-        ungreeted.sort_unstable();
-        let excess = (ungreeted.len() + 1).saturating_sub(UNGREETED_MAX);
-        for (_, slot) in ungreeted.into_iter().take(excess) {
-            self.close(shared, slot, &Closing::Evicted);
+        let mut handshaking: Vec<(Instant, usize)> = self.handshaking().collect();
+        handshaking.sort_unstable();
+        let excess = (handshaking.len() + 1).saturating_sub(HANDSHAKING_MAX);
+        for (_, slot) in handshaking.into_iter().take(excess) {
+            self.close(shared, slot, &CloseReason::Evicted);
         }
     }
 
     /// The deadline and slot of each connection awaiting a handshake.
-    fn ungreeted(&self) -> impl Iterator<Item = (Instant, usize)> {
+    fn handshaking(&self) -> impl Iterator<Item = (Instant, usize)> {
         self.inbound.iter().filter_map(|(slot, connection)| match connection.phase {
-            Phase::Ungreeted { deadline } => Some((deadline, slot)),
+            Phase::Handshaking { deadline } => Some((deadline, slot)),
             Phase::Open(_) => None,
         })
     }
@@ -380,11 +380,11 @@ impl Poller {
             self.forget_if_unknown(shared, host);
         }
         let late: Vec<usize> =
-            self.ungreeted().filter(|(deadline, _)| *deadline <= now).map(|(_, slot)| slot).collect();
+            self.handshaking().filter(|(deadline, _)| *deadline <= now).map(|(_, slot)| slot).collect();
         for slot in late {
-            self.close(shared, slot, &Closing::Late);
+            self.close(shared, slot, &CloseReason::Late);
         }
-        due = earliest(due, self.ungreeted().map(|(deadline, _)| deadline).min());
+        due = earliest(due, self.handshaking().map(|(deadline, _)| deadline).min());
         if self.accept_again.is_some_and(|at| at <= now) {
             self.accept_again = None;
             if let Some(listener) = &self.listener {
@@ -424,7 +424,7 @@ impl Poller {
             return;
         }
         for (slot, _) in self.inbound.of_host(host) {
-            self.close(shared, slot, &Closing::Forgotten);
+            self.close(shared, slot, &CloseReason::Forgotten);
         }
     }
 

@@ -28,7 +28,7 @@ impl SnapshotStore {
             self.disk.create(&mark)?.sync_data()?;
         }
         self.disk.sync_dir(&dir)?;
-        self.anchor(group, replica)
+        self.sync_ancestors(group, replica)
     }
 
     /// Whether the replica's storage is marked as stale in `epoch`.

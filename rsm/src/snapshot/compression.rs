@@ -8,13 +8,13 @@ use std::io;
 const ZSTD_LEVEL: i32 = 1;
 
 /// Compresses blocks of one file.
-pub(crate) struct Packer {
+pub(crate) struct Compressor {
     zstd: Option<zstd::bulk::Compressor<'static>>,
     compression: Compression,
     out: Vec<u8>,
 }
 
-impl Packer {
+impl Compressor {
     pub(crate) fn new(compression: Compression) -> Result<Self, SnapshotError> {
         let zstd = match compression {
             Compression::Zstd => Some(zstd::bulk::Compressor::new(ZSTD_LEVEL)?),
@@ -41,11 +41,11 @@ impl Packer {
 
 /// Decompresses blocks of one file.
 #[derive(Default)]
-pub(crate) struct Unpacker {
+pub(crate) struct Decompressor {
     zstd: Option<zstd::bulk::Decompressor<'static>>,
 }
 
-impl Unpacker {
+impl Decompressor {
     /// Decompresses `packed` into `out`, expecting exactly `raw` bytes. The caller has checked `raw` against the limit.
     pub(crate) fn unpack(
         &mut self,
@@ -78,14 +78,14 @@ impl Unpacker {
     }
 }
 
-impl std::fmt::Debug for Packer {
+impl std::fmt::Debug for Compressor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Packer").field("compression", &self.compression).finish_non_exhaustive()
+        f.debug_struct("Compressor").field("compression", &self.compression).finish_non_exhaustive()
     }
 }
 
-impl std::fmt::Debug for Unpacker {
+impl std::fmt::Debug for Decompressor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Unpacker").finish_non_exhaustive()
+        f.debug_struct("Decompressor").finish_non_exhaustive()
     }
 }

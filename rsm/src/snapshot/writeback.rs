@@ -4,20 +4,20 @@
 use longboat_io::DiskFile;
 
 /// The writeback interval: enough for an efficient sequential write, and small relative to a snapshot.
-const AHEAD_BYTES: u64 = 2 << 20;
+const WRITEBACK_BYTES: u64 = 2 << 20;
 
 /// The offset up to which writeback has been started.
 #[derive(Debug, Default)]
-pub(crate) struct Ahead {
-    told: u64,
+pub(crate) struct Writeback {
+    started: u64,
 }
 
-impl Ahead {
+impl Writeback {
     /// Records that the file has been written up to `end`.
     pub(crate) fn wrote(&mut self, file: &dyn DiskFile, end: u64) {
-        if end >= self.told + AHEAD_BYTES {
-            file.will_sync(self.told, end - self.told);
-            self.told = end;
+        if end >= self.started + WRITEBACK_BYTES {
+            file.will_sync(self.started, end - self.started);
+            self.started = end;
         }
     }
 }

@@ -1,0 +1,271 @@
+//! The snapshot pool's save job.
+//!
+//! Errors and panics in user code end only the job. An exclusive state machine is written in one step under its lock,
+//! regardless of the budget. A view is written part by part while applies continue.
+
+use super::error::SnapshotError;
+use super::format::{Content, SnapshotHeader};
+use super::jobs::{Outcome, Report, SharedMachine, Watched, run_user_code};
+use super::publish::Publication;
+use super::store::SnapshotStore;
+use super::writer::SnapshotWriter;
+use crate::files::SnapshotFiles;
+use crate::machine::{DynMachine, MachineError, SavePart, SaveView};
+use longboat_io::{Job, JobState, Progress};
+use longboat_raft::{Index, ReplicaId, SnapshotMeta, plant};
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A snapshot that is durable under its final name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedSnapshot {
+    /// Its log position and membership.
+    pub meta: SnapshotMeta,
+    /// The size of its file.
+    pub bytes: u64,
+}
+
+/// The source of a snapshot's state.
+enum Source {
+    /// The state machine itself, which must not advance until the job ends.
+    Locked(SharedMachine),
+    /// A point-in-time view.
+    View(Box<dyn SaveView>),
+    /// No state, but the state machine's storage must be synced first.
+    Durable(SharedMachine),
+    /// No state; the state machine's storage is already durable.
+    Nothing,
+}
+
+/// A state machine captured at one log position, ready to be saved.
+pub struct Prepared {
+    source: Source,
+    sessions: Vec<u8>,
+    last_command: Index,
+}
+
+impl Prepared {
+    /// Prepares a save. `machine` is the content of `shared`, which the caller has locked.
+    ///
+    /// # Errors
+    /// Fails if the state machine does, or if its kind does not support `content`.
+    pub fn new(shared: &SharedMachine, machine: &mut dyn DynMachine, content: Content) -> Result<Self, MachineError> {
+        let storage = machine.storage();
+        let source = match content {
+            Content::Full => match machine.prepare()? {
+                Some(view) => Source::View(view),
+                None => Source::Locked(Arc::clone(shared)),
+            },
+            Content::Metadata => match storage {
+                Some(storage) if storage.durable >= storage.applied => Source::Nothing,
+                Some(_) => Source::Durable(Arc::clone(shared)),
+                None => return Err(MachineError::user("a state machine in memory is saved whole")),
+            },
+            Content::Witness => return Err(MachineError::user("a witness has no state to save")),
+        };
+        let last_command = storage.map_or(Index::ZERO, |s| s.last_command);
+        Ok(Self { source, sessions: machine.sessions(), last_command })
+    }
+
+    /// Whether applies must wait until the job ends.
+    pub fn holds_machine(&self) -> bool {
+        matches!(self.source, Source::Locked(_) | Source::Durable(_))
+    }
+
+    /// Sets the header's session table size and last command.
+    ///
+    /// The last command is capped at the snapshot's index. Later commands in the storage may not be durable, and
+    /// requiring them would make the snapshot unusable after a power loss that lost nothing it covers.
+    pub fn fill_in(&self, header: &mut SnapshotHeader) {
+        header.session_bytes = self.sessions.len() as u64;
+        header.last_command = self.last_command.min(header.meta.pos.index);
+    }
+
+    /// Returns the view for a streamed transfer, or `None` if there is none.
+    pub fn into_view(self) -> Option<Box<dyn SaveView>> {
+        match self.source {
+            Source::View(view) => Some(view),
+            Source::Locked(_) | Source::Durable(_) | Source::Nothing => None,
+        }
+    }
+}
+
+impl fmt::Debug for Prepared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Prepared").field("holds_machine", &self.holds_machine()).finish_non_exhaustive()
+    }
+}
+
+/// The parameters of a [`SaveJob`].
+pub struct SaveTask {
+    /// The state machine as it stands at `header.meta.pos`.
+    pub prepared: Prepared,
+    /// The header, which the job completes with [`Prepared::fill_in`].
+    pub header: SnapshotHeader,
+    /// The replica whose snapshot it is.
+    pub replica: ReplicaId,
+    /// The destination store.
+    pub store: SnapshotStore,
+    /// The user's directory, when it is exported.
+    pub export_to: Option<PathBuf>,
+    /// Once set, the job ends at the next block with [`SnapshotError::Stopped`].
+    pub stop: Arc<AtomicBool>,
+    /// Called once, after the snapshot is durable or its files are removed.
+    pub on_done: Report<SavedSnapshot>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Begin,
+    Write(Box<SnapshotWriter>),
+    Publish(Box<Publication>),
+}
+
+/// Saves a state machine: write, sync, rename, sync of the directories.
+pub struct SaveJob {
+    prepared: Prepared,
+    replica: ReplicaId,
+    header: SnapshotHeader,
+    store: SnapshotStore,
+    export_to: Option<PathBuf>,
+    stop: Arc<AtomicBool>,
+    progress: Arc<Progress>,
+    stage: Stage,
+    /// Declared last, so that a dropped job removes its files before it reports.
+    outcome: Outcome<SavedSnapshot>,
+}
+
+impl SaveJob {
+    /// Creates the job.
+    pub fn new(task: SaveTask) -> Self {
+        let SaveTask { prepared, mut header, replica, store, export_to, stop, on_done } = task;
+        prepared.fill_in(&mut header);
+        let outcome = Outcome::new(on_done);
+        let progress = Arc::default();
+        Self { prepared, replica, header, store, export_to, stop, progress, stage: Stage::Begin, outcome }
+    }
+
+    fn begin(&self) -> Result<SnapshotWriter, SnapshotError> {
+        let (header, stop) = (self.header.clone(), Arc::clone(&self.stop));
+        let mut writer = match &self.export_to {
+            Some(dir) => self.store.begin_export(dir, header, self.replica, stop)?,
+            None => self.store.begin(header, self.replica, stop)?,
+        };
+        writer.write_sessions(&self.prepared.sessions)?;
+        Ok(writer)
+    }
+
+    /// Lets the state machine write its next part. Returns whether that was the last.
+    fn write(&mut self, writer: &mut SnapshotWriter) -> Result<SavePart, SnapshotError> {
+        let (mut part, mut files) = (SavePart::Done, SnapshotFiles::default());
+        let index = self.header.meta.pos.index;
+        let progress = &*self.progress;
+        let mut watched = Watched { inner: &mut *writer, progress };
+        let saved = run_user_code(progress, || match &mut self.prepared.source {
+            Source::Locked(machine) => {
+                let machine = machine.lock();
+                machine.save(&mut watched)?;
+                machine.save_files(&mut files)
+            }
+            Source::View(view) => {
+                part = view.write_part(&mut watched)?;
+                if part == SavePart::Done { view.files(&mut files) } else { Ok(()) }
+            }
+            Source::Durable(machine) => make_durable(&mut **machine.lock(), index),
+            Source::Nothing => Ok(()),
+        });
+        self.check_stop()?;
+        if let Some(failure) = writer.take_failure() {
+            return Err(failure);
+        }
+        saved?;
+        for file in files.into_files() {
+            writer.write_file(&self.store.disk, &file)?;
+        }
+        Ok(part)
+    }
+
+    /// Drops the view before reporting, because the caller may immediately reopen storage that the view holds open.
+    fn drop_view(&mut self) {
+        let source = std::mem::replace(&mut self.prepared.source, Source::Nothing);
+        if catch_unwind(AssertUnwindSafe(|| drop(source))).is_err() {
+            tracing::error!(group = %self.header.group, "a view of a state machine panicked as it was dropped");
+        }
+    }
+
+    fn check_stop(&self) -> Result<(), SnapshotError> {
+        if self.stop.load(Ordering::Relaxed) { Err(SnapshotError::Stopped) } else { Ok(()) }
+    }
+
+    fn next(&mut self) -> Result<JobState, SnapshotError> {
+        self.check_stop()?;
+        match std::mem::replace(&mut self.stage, Stage::Begin) {
+            Stage::Begin => self.stage = Stage::Write(Box::new(self.begin()?)),
+            Stage::Write(mut writer) => {
+                self.stage = match self.write(&mut writer)? {
+                    SavePart::More => Stage::Write(writer),
+                    SavePart::Done => Stage::Publish(Box::new(writer.finish()?)),
+                };
+            }
+            Stage::Publish(mut publication) => {
+                let state = publication.step();
+                self.stage = Stage::Publish(publication);
+                return state;
+            }
+        }
+        Ok(JobState::Again)
+    }
+}
+
+/// Ensures that the storage is durable through `index`.
+fn make_durable(machine: &mut dyn DynMachine, index: Index) -> Result<(), MachineError> {
+    if plant::is("storage-not-synced") {
+        return Ok(());
+    }
+    if machine.storage().is_some_and(|s| s.durable < index) {
+        machine.sync()?;
+    }
+    match machine.storage() {
+        Some(storage) if storage.durable < index => {
+            Err(MachineError::Behind { applied: storage.durable, needed: index })
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Job for SaveJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        match self.next() {
+            Ok(JobState::Done) => {
+                let Stage::Publish(publication) = &self.stage else {
+                    unreachable!("a snapshot is published only after it was written");
+                };
+                let bytes = publication.bytes();
+                self.drop_view();
+                self.outcome.report(Ok(SavedSnapshot { meta: self.header.meta.clone(), bytes }));
+                JobState::Done
+            }
+            Ok(state) => state,
+            Err(error) => {
+                // Remove the partial files before reporting the failure.
+                self.stage = Stage::Begin;
+                self.drop_view();
+                self.outcome.report(Err(error));
+                JobState::Done
+            }
+        }
+    }
+
+    fn progress(&self) -> Option<&Arc<Progress>> {
+        Some(&self.progress)
+    }
+}
+
+impl fmt::Debug for SaveJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SaveJob").field("header", &self.header).field("stage", &self.stage).finish_non_exhaustive()
+    }
+}
