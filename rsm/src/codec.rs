@@ -50,7 +50,7 @@ impl Deref for Payload<'_> {
 
 /// The error returned by [`Codec::decode`], with a description of the problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("command can't be decoded: {0}")]
+#[error("cannot decode command: {0}")]
 pub struct CodecError(pub String);
 
 /// Serializes the outputs that client sessions cache. See [`crate::StateMachine::session_results`].
@@ -147,7 +147,11 @@ impl Codec for () {
     fn encode(&self, _out: &mut BytesMut) {}
 
     fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
-        if payload.is_empty() { Ok(()) } else { Err(CodecError(format!("{} bytes, not none", payload.len()))) }
+        if payload.is_empty() {
+            Ok(())
+        } else {
+            Err(CodecError(format!("expected an empty payload, found {} bytes", payload.len())))
+        }
     }
 }
 
@@ -157,7 +161,10 @@ impl Codec for u64 {
     }
 
     fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
-        let bytes = payload.as_slice().try_into().map_err(|_| CodecError(format!("{} bytes, not 8", payload.len())))?;
+        let bytes = payload
+            .as_slice()
+            .try_into()
+            .map_err(|_| CodecError(format!("expected 8 bytes for a u64, found {}", payload.len())))?;
         Ok(Self::from_le_bytes(bytes))
     }
 }

@@ -28,7 +28,9 @@ impl<T> Slot<T> {
     fn take(&mut self) -> Result<T, RequestError> {
         match std::mem::replace(self, Self::Taken) {
             Self::Ready(result) => result,
-            Self::Waiting(_) | Self::Taken => unreachable!("taken only after it was resolved, and once"),
+            Self::Waiting(_) | Self::Taken => {
+                unreachable!("a result is taken once, after it is resolved; was a completed future polled again?")
+            }
         }
     }
 }
@@ -169,7 +171,7 @@ impl<T: Send + 'static> AnyCompletion for Completion<T> {
 ///
 /// The request is already submitted: it runs without being polled, and dropping this handle does not cancel it. It
 /// always resolves, at the latest with an error at its deadline.
-#[must_use = "a request's outcome is known only to who waits for it"]
+#[must_use = "the request may fail; use `.await` or `.wait()` to get its result"]
 pub struct Pending<T> {
     completion: Arc<Completion<T>>,
     slot: u32,
@@ -227,7 +229,7 @@ impl<T> fmt::Debug for Pending<T> {
 }
 
 /// The future results of a batch of requests, in submission order. Behaves like [`Pending`].
-#[must_use = "a request's outcome is known only to who waits for it"]
+#[must_use = "the request may fail; use `.await` or `.wait()` to get its result"]
 pub struct PendingBatch<T> {
     /// A batch may have filled more than one chunk.
     parts: Vec<(Arc<Completion<T>>, Range<u32>)>,

@@ -39,7 +39,7 @@ pub enum TransferError {
     #[error("the target did not take over within an election timeout")]
     TimedOut,
     /// The target did not catch up within an election timeout. The current leader keeps leading.
-    #[error("the target is too far behind: it has {matched} of {last}")]
+    #[error("the target is too far behind (at index {matched} of {last}); retry when it has caught up")]
     TooFarBehind {
         /// The last index known to be replicated to the target.
         matched: Index,
@@ -47,19 +47,19 @@ pub enum TransferError {
         last: Index,
     },
     /// The target was removed or demoted during the transfer.
-    #[error("the target was removed or demoted meanwhile")]
+    #[error("the target was removed or demoted during the transfer")]
     TargetGone,
     /// The leader stepped down. A replica other than the target leads now, or there is no leader.
-    #[error("the leader lost its leadership to another replica than the target")]
+    #[error("the leader stepped down before the target took over")]
     LostLeadership,
     /// The target is not a voter.
     #[error("replica {0} is not a voter")]
     NotAVoter(ReplicaId),
     /// The target is a witness.
-    #[error("replica {0} is a witness and can't lead")]
+    #[error("replica {0} is a witness and cannot become leader")]
     Witness(ReplicaId),
     /// A transfer to the given replica is already in progress.
-    #[error("a transfer to replica {0} is under way")]
+    #[error("a leader transfer to replica {0} is already in progress")]
     Busy(ReplicaId),
 }
 
@@ -91,13 +91,13 @@ impl From<TransferOutcome> for TransferError {
 #[non_exhaustive]
 pub enum SnapshotRefusal {
     /// The request sets both a compaction overhead and a compaction index.
-    #[error("a compaction overhead and a compaction index are given: give one of them")]
+    #[error("both a compaction overhead and a compaction index are set; set only one")]
     TwoOverrides,
     /// The request is an export with a compaction option. Exports never compact the log.
-    #[error("an export truncates no log: request a snapshot or a compaction for that")]
+    #[error("an export cannot compact the log; request a snapshot or a compaction separately")]
     ExportKeepsLog,
     /// The export directory does not exist.
-    #[error("export directory {0} does not exist")]
+    #[error("export directory {0} does not exist; create it first")]
     ExportDirectory(PathBuf),
     /// The replica is a witness.
     #[error("a witness has no state to save")]
@@ -107,10 +107,10 @@ pub enum SnapshotRefusal {
     NothingApplied,
     /// All snapshot threads, including the spares, are blocked in stalled state machines. The host's statistics list
     /// them. Restart the host if they do not resume.
-    #[error("all threads for snapshots are held by state machines that hang")]
+    #[error("all snapshot threads are blocked by stalled state machines; restart the host if they do not resume")]
     PoolStalled,
     /// The requested compaction index is beyond the snapshot.
-    #[error("the log can't go through index {asked}: the snapshot is of index {index}")]
+    #[error("cannot compact the log to index {asked}: the snapshot ends at {index}")]
     CompactionIndex {
         /// The requested compaction index.
         asked: Index,
@@ -131,7 +131,7 @@ pub enum RequestError {
     #[error("the group's queue is full, try again later")]
     Busy,
     /// The batch is larger than the group's queue. Split it.
-    #[error("{asked} requests at once are above the limit of {limit}: split them")]
+    #[error("batch of {asked} requests exceeds the limit of {limit}; split it")]
     TooMany {
         /// The number of requests in the batch.
         asked: usize,
@@ -140,9 +140,7 @@ pub enum RequestError {
     },
     /// The host's disk is nearly full, so the proposal was not accepted. Reads, snapshots and membership changes still
     /// work, and proposals resume as soon as space is freed.
-    #[error(
-        "the disk of this host has {free_bytes} bytes left, proposals need a reserve of {reserve_bytes}: make room"
-    )]
+    #[error("disk full: {free_bytes} bytes are free and disk_reserve_bytes is {reserve_bytes}; free some space")]
     DiskFull {
         /// Free space on the log's file system.
         free_bytes: u64,
@@ -150,7 +148,7 @@ pub enum RequestError {
         reserve_bytes: u64,
     },
     /// The encoded command exceeds the size limit.
-    #[error("payload of {bytes} bytes is above the limit of {limit}")]
+    #[error("payload of {bytes} bytes exceeds the limit of {limit}; split it or raise payload_bytes_max")]
     PayloadTooLarge {
         /// The payload's size.
         bytes: usize,
@@ -161,7 +159,7 @@ pub enum RequestError {
     #[error("group {0} has no replica on this host")]
     NotHere(GroupId),
     /// The replica was started with a different state machine type than the one requested.
-    #[error("group {group} runs another state machine than {asked}")]
+    #[error("state machine type mismatch: group {group} was not started with {asked}")]
     OtherMachine {
         /// The group.
         group: GroupId,
@@ -175,7 +173,7 @@ pub enum RequestError {
     #[error("the request was dropped and not applied, try again")]
     Dropped,
     /// The request's deadline passed.
-    #[error("deadline passed while {stage}")]
+    #[error("the request timed out while {stage}")]
     Timeout {
         /// The stage that the request had reached.
         stage: Stage,
@@ -184,7 +182,7 @@ pub enum RequestError {
     },
     /// The replica lost track of the request because it restarted, stopped, or installed a snapshot that covers the
     /// entry. A proposal may have been applied.
-    #[error("the outcome is unknown")]
+    #[error("the outcome is unknown: the request may have been applied")]
     OutcomeUnknown,
     /// The replica stopped or the host closed before the request was processed. It was not applied.
     #[error("the replica was stopped")]
@@ -201,13 +199,13 @@ pub enum RequestError {
         reason: String,
     },
     /// This replica is not the leader, and the request does not allow forwarding. It was not applied.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader; send the request to the leader")]
     NotLeader {
         /// The current leader, if this replica knows it.
         leader: Option<ReplicaId>,
     },
     /// The request was restricted to a term other than the current one. It was not applied.
-    #[error("the group is in term {current} now")]
+    #[error("the request was not applied: the group's term has changed to {current}")]
     TermChanged {
         /// The current term.
         current: Term,
@@ -219,25 +217,25 @@ pub enum RequestError {
     #[error("leadership was not transferred: {0}")]
     TransferFailed(#[source] TransferError),
     /// The replica was removed from its group; use another one. A pending request may have been applied.
-    #[error("the replica was removed from its group")]
+    #[error("the replica was removed from its group; use another replica")]
     Removed,
     /// The group was imported from a snapshot elsewhere and continues in a later epoch without this replica; use one of
     /// its new members. A pending request may have been applied in the abandoned epoch.
-    #[error("the group goes on without this replica: it was imported from a snapshot")]
+    #[error("the replica was superseded by a snapshot import; use one of the group's new members")]
     Superseded,
     /// The group is quarantined on this host and its replica ID is lost. The group cannot return to this host until the
     /// data directory is deleted. The other members can replace the replica with one on another host.
-    #[error("group {0} is quarantined, and which of its replicas was on this host is not known any more")]
+    #[error("group {0} is quarantined and its replica ID on this host is lost; replace the replica on another host")]
     ReplicaNotKnown(GroupId),
     /// The replica has stopped, but a stalled state machine call still holds its storage. Retry once the host's
     /// statistics or events show that the call has returned, or restart the process.
-    #[error("the replica of group {0} has stopped, but its state machine hangs and holds its storage")]
+    #[error("the stopped replica of group {0} has a stalled state machine call holding its storage; retry later")]
     MachineHangs(GroupId),
     /// The operation requires the group's replica to be stopped first.
     #[error("group {0} has a running replica on this host: stop it first")]
     StillRunning(GroupId),
     /// The replica has not yet applied the index that a local read requires.
-    #[error("index {asked} is not applied here yet, {applied} is")]
+    #[error("the read needs index {asked}, but this replica has only applied {applied}; retry later")]
     NotApplied {
         /// The required index.
         asked: Index,
@@ -251,22 +249,22 @@ pub enum RequestError {
     ///
     /// Register a new session, but do not use it to resend a command whose earlier attempt has an unknown outcome: the
     /// new session cannot detect the duplicate.
-    #[error("the session is not known to the group: it was closed or evicted")]
+    #[error("the session is unknown, closed or evicted; register a new one")]
     SessionExpired,
     /// The client already acknowledged this command, so its result is no longer cached. It was not applied again.
-    #[error("the result of this command was acknowledged before and is not kept")]
+    #[error("the command was already acknowledged, so its result is no longer cached")]
     SessionAnswered,
     /// The session has too many unacknowledged results, or the sequence number is invalid. The command was not applied.
-    #[error("the session's window of unacknowledged results is full, or the number is not valid in it")]
+    #[error("the session has too many unacknowledged results, or the sequence number is invalid")]
     SessionWindow,
     /// The state machine is on disk, or does not implement [`crate::StateMachine::session_results`].
-    #[error("this state machine has no client sessions")]
+    #[error("client sessions require an in-memory state machine that implements session_results")]
     SessionsUnsupported,
     /// An earlier attempt applied the command, but its cached result cannot be decoded.
-    #[error("the command was applied before, its kept result can't be read: {0}")]
+    #[error("the command was already applied, but its cached result cannot be decoded: {0}")]
     ResultUnreadable(String),
     /// The requested entries are outside the range that this replica's log holds.
-    #[error("the log has entries from {first} through {last} here")]
+    #[error("log index out of range: this replica has entries {first} to {last}")]
     LogRange {
         /// The first available index.
         first: Index,
@@ -274,7 +272,7 @@ pub enum RequestError {
         last: Index,
     },
     /// Log entries could not be read, or their disk space could not be reclaimed.
-    #[error("log of group {group}: {reason}")]
+    #[error("cannot access the log of group {group}: {reason}")]
     LogUnreadable {
         /// The group.
         group: GroupId,
@@ -282,11 +280,11 @@ pub enum RequestError {
         reason: String,
     },
     /// The lease of a log pin expired. The pinned entries may have been compacted.
-    #[error("the lease of the log pin has ended")]
+    #[error("the log pin expired; its entries may have been compacted")]
     PinExpired,
     /// The replica could not recover from its snapshot and is waiting for an older one or the leader's; use another
     /// replica. A proposal may have been applied.
-    #[error("this replica lost its state and waits for a snapshot")]
+    #[error("this replica lost its state and is waiting for a snapshot; use another replica")]
     StateLost,
     /// A snapshot request failed.
     #[error("snapshot failed: {0}")]

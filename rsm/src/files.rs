@@ -29,13 +29,14 @@ impl SnapshotFiles {
     /// Fails if `id` is already used, the snapshot already has 4,096 files, or `metadata` exceeds 64 KiB.
     pub fn add(&mut self, id: u64, path: impl Into<PathBuf>, metadata: &[u8]) -> Result<(), MachineError> {
         if self.files.iter().any(|f| f.id == id) {
-            return Err(MachineError::user(format!("two files of a snapshot have the id {id}")));
+            return Err(MachineError::user(format!("duplicate snapshot file ID {id}")));
         }
         if self.files.len() == FILES_MAX {
-            return Err(MachineError::user(format!("a snapshot has at most {FILES_MAX} files")));
+            return Err(MachineError::user(format!("a snapshot can include at most {FILES_MAX} files")));
         }
         if metadata.len() > FILE_METADATA_BYTES_MAX {
-            let text = format!("metadata of {} bytes, the limit is {FILE_METADATA_BYTES_MAX}", metadata.len());
+            let text =
+                format!("file {id} has {} bytes of metadata, the limit is {FILE_METADATA_BYTES_MAX}", metadata.len());
             return Err(MachineError::user(text));
         }
         self.files.push(NamedFile { id, path: path.into(), metadata: metadata.to_vec() });
@@ -117,7 +118,7 @@ impl RecoveredFiles {
     pub fn none_expected(&self) -> Result<(), MachineError> {
         match self.files.len() {
             0 => Ok(()),
-            n => Err(MachineError::user(format!("the snapshot has {n} files, this state machine recovers none"))),
+            n => Err(MachineError::user(format!("the snapshot has {n} external files; implement recover_files"))),
         }
     }
 }

@@ -37,7 +37,7 @@ pub enum MachineError {
         source: crate::codec::CodecError,
     },
     /// `apply_batch` did not consume every command and push exactly one output for each.
-    #[error("{results} results for {commands} commands, the last of them at {last}")]
+    #[error("apply_batch returned {results} outputs for {commands} commands (through index {last}); return one each")]
     Results {
         /// The number of outputs pushed.
         results: usize,
@@ -47,9 +47,7 @@ pub enum MachineError {
         last: Index,
     },
     /// The storage of an on-disk state machine lacks entries that have been compacted from the log.
-    #[error(
-        "storage has applied through {applied}, entries from {needed} on are gone: the replica needs a full snapshot"
-    )]
+    #[error("storage is at index {applied} and lacks compacted entry {needed}; the replica needs a full snapshot")]
     Behind {
         /// The storage's applied index.
         applied: Index,
@@ -60,7 +58,7 @@ pub enum MachineError {
     #[error("session table: {0}")]
     Sessions(String),
     /// Reading or writing a snapshot failed.
-    #[error("snapshot: {0}")]
+    #[error("state machine I/O failed: {0}")]
     Io(#[from] io::Error),
     /// An application error.
     #[error("{0}")]
@@ -185,7 +183,7 @@ pub trait DynMachine: Send {
 
     /// Replaces the session table with one from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        if bytes.is_empty() { Ok(()) } else { Err(MachineError::Sessions("this state machine has none".to_owned())) }
+        if bytes.is_empty() { Ok(()) } else { Err(MachineError::Sessions("sessions are not enabled".to_owned())) }
     }
 
     /// Captures a view to save concurrently with applies. Returns `None` if this kind needs [`DynMachine::save`].
@@ -232,7 +230,7 @@ pub trait DynMachine: Send {
     /// # Errors
     /// Returns [`MachineError::Behind`] if the storage lacks `last_command`, the snapshot's last command.
     fn resume_at(&mut self, _index: Index, _last_command: Index) -> Result<(), MachineError> {
-        Err(MachineError::user("a snapshot without state can't restore a state machine in memory"))
+        Err(MachineError::user("cannot restore an in-memory state machine from a metadata-only snapshot"))
     }
 
     /// Completes a recovery from the snapshot at `index`, whose last command is `last_command`.

@@ -86,15 +86,15 @@ pub fn unpack(entry: &EntryRef<'_>) -> Result<Option<Bytes>, CodecError> {
         return Ok(None);
     }
     let Some((length, packed)) = entry.payload.split_first_chunk::<LENGTH_BYTES>() else {
-        return Err(CodecError(format!("a packed payload of {} bytes", entry.payload.len())));
+        return Err(CodecError(format!("compressed payload is truncated at {} bytes", entry.payload.len())));
     };
     let length = u32::from_le_bytes(*length) as usize;
     if length > UNPACKED_BYTES_MAX {
-        return Err(CodecError(format!("a packed payload of {length} bytes, at most {UNPACKED_BYTES_MAX} are taken")));
+        return Err(CodecError(format!("payload expands to {length} bytes, at most {UNPACKED_BYTES_MAX} are allowed")));
     }
     let mut raw = vec![0; length];
     let unpacked = match entry.codec {
-        PayloadCodec::Plain => unreachable!("it was looked at above"),
+        PayloadCodec::Plain => unreachable!("plain payloads returned above"),
         PayloadCodec::Lz4 => lz4_flex::block::decompress_into(packed, &mut raw).map_err(|e| e.to_string()),
         PayloadCodec::Zstd => ZSTD.with_borrow_mut(|(_, zstd)| {
             let zstd = match zstd {
@@ -106,7 +106,7 @@ pub fn unpack(entry: &EntryRef<'_>) -> Result<Option<Bytes>, CodecError> {
     };
     match unpacked {
         Ok(bytes) if bytes == length => Ok(Some(raw.into())),
-        Ok(bytes) => Err(CodecError(format!("a packed payload of {bytes} bytes that should have {length}"))),
-        Err(error) => Err(CodecError(format!("a payload can't be unpacked: {error}"))),
+        Ok(bytes) => Err(CodecError(format!("payload decompressed to {bytes} bytes, expected {length}"))),
+        Err(error) => Err(CodecError(format!("cannot decompress payload: {error}"))),
     }
 }

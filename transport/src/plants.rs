@@ -2,4 +2,4 @@
 
 /// The name of each planted bug, and the rule that it breaks.
 pub const PLANTS: &[(&str, &str)] =
-    &[("looked-before-it-sleeps", "a worker that was notified while it fell asleep sleeps on")];
+    &[("looked-before-it-sleeps", "a worker misses a notification that arrives while it parks")];

@@ -136,7 +136,7 @@ impl TcpConfig {
 #[non_exhaustive]
 pub enum BindError {
     /// A configuration value is out of range.
-    #[error("{field} is {value}, it must be {limit}")]
+    #[error("invalid transport configuration: {field} is {value} but must be {limit}")]
     Config {
         /// The field.
         field: &'static str,
@@ -146,7 +146,7 @@ pub enum BindError {
         limit: &'static str,
     },
     /// The listen address is in use, does not belong to this machine, or is not permitted.
-    #[error("can't listen on {address}")]
+    #[error("cannot listen on {address}; check listen_address")]
     Address {
         /// The address.
         address: SocketAddr,
@@ -154,7 +154,7 @@ pub enum BindError {
         source: io::Error,
     },
     /// Setting up epoll failed, usually because the process has run out of file descriptors.
-    #[error("can't set up polling")]
+    #[error("cannot set up socket polling; check the open file limit")]
     Polling(#[source] io::Error),
 }
 
@@ -306,7 +306,7 @@ impl Transport for TcpTransport {
             return Sent::Queued;
         }
         if len > FRAME_BYTES_LIMIT {
-            tracing::error!(host = to.0, ?lane, len, "frame above the limit of {FRAME_BYTES_LIMIT} bytes dropped");
+            tracing::error!(host = to.0, ?lane, len, "dropped a frame larger than {FRAME_BYTES_LIMIT} bytes");
             bump(&shared.counters.dropped_full);
             return Sent::Full;
         }

@@ -70,7 +70,7 @@ pub enum WireError {
         found: u8,
     },
     /// A body or record of a kind that this build does not know, or that does not belong here.
-    #[error("{what} of kind {kind} is not known here")]
+    #[error("unknown {what} kind {kind}")]
     Kind {
         /// The item whose kind is unknown.
         what: &'static str,
@@ -190,7 +190,7 @@ impl<'a> Fields<'a> {
     }
 
     fn end(&self) -> Result<(), WireError> {
-        if self.0.is_empty() { Ok(()) } else { Err(WireError::Malformed("bytes after a record's fields")) }
+        if self.0.is_empty() { Ok(()) } else { Err(WireError::Malformed("trailing bytes in a record")) }
     }
 }
 

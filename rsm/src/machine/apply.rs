@@ -98,7 +98,7 @@ impl<C: Codec> Iterator for Commands<'_, C> {
 
 /// Decodes a command that its proposer compressed.
 fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
-    let unpacked = packed::unpack(entry)?.expect("its codec is another than plain");
+    let unpacked = packed::unpack(entry)?.expect("the payload is compressed");
     sometimes!("payload-unpacked");
     C::decode(Payload::new(&unpacked, 0..unpacked.len()))
 }
@@ -265,7 +265,7 @@ impl<O: Send + 'static> Applier<O> {
         let Some(codec) = self.codec else {
             // The proposer runs a version of this state machine that applies the entry, so skipping it would diverge.
             return Err(MachineError::Sessions(format!(
-                "entry {} is of one, and this state machine has none",
+                "entry {} uses a session; implement session_results on every replica",
                 entry.index
             )));
         };

@@ -182,7 +182,7 @@ impl<M: DiskMachine> TypedDisk<M> {
     }
 
     fn check_open(&self) -> Result<(), MachineError> {
-        if self.opened { Ok(()) } else { Err(MachineError::user("storage is used before it was opened")) }
+        if self.opened { Ok(()) } else { Err(MachineError::user("storage was used before it was opened")) }
     }
 
     fn publish_reader(&self) {
@@ -229,7 +229,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     }
 
     fn save(&self, _out: &mut dyn io::Write) -> Result<(), MachineError> {
-        Err(MachineError::user("an on-disk state machine is saved off a view"))
+        Err(MachineError::user("an on-disk state machine can only be saved from a view"))
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
@@ -245,7 +245,7 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError> {
         if self.opened {
-            return Err(MachineError::user("storage is opened twice"));
+            return Err(MachineError::user("storage is already open"));
         }
         let applied = self.machine.0.open(stop)?;
         self.opened = true;

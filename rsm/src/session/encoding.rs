@@ -46,15 +46,15 @@ impl SessionTable {
             let (id, used) = (SessionId(input.u64()?), Index(input.u64()?));
             let session = Session { used, ..input.session()? };
             if table.by_use.last_key_value().is_some_and(|(last, _)| *last >= used) {
-                return Err(wrong("sessions are not in the order of their use"));
+                return Err(wrong("sessions are not in LRU order"));
             }
             table.result_bytes += session.result_bytes();
             table.by_use.insert(used, id);
             if table.sessions.insert(id, session).is_some() {
-                return Err(wrong("a session is there twice"));
+                return Err(wrong("duplicate session ID"));
             }
         }
-        if input.0.is_empty() { Ok(table) } else { Err(wrong("bytes after the last session")) }
+        if input.0.is_empty() { Ok(table) } else { Err(wrong("trailing bytes after the last session")) }
     }
 
     /// A hash of the table, the same for equal tables.
@@ -75,7 +75,7 @@ struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
     fn take(&mut self, bytes: usize) -> Result<&'a [u8], MachineError> {
-        let (taken, rest) = self.0.split_at_checked(bytes).ok_or_else(|| wrong("cut short"))?;
+        let (taken, rest) = self.0.split_at_checked(bytes).ok_or_else(|| wrong("truncated"))?;
         self.0 = rest;
         Ok(taken)
     }

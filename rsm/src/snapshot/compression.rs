@@ -72,8 +72,8 @@ impl Decompressor {
         };
         match bytes {
             Ok(bytes) if bytes == raw => Ok(()),
-            Ok(bytes) => Err(SnapshotError::corrupt(format!("a block of {bytes} bytes that should have {raw}"))),
-            Err(error) => Err(SnapshotError::corrupt(format!("a block can't be decompressed: {error}"))),
+            Ok(bytes) => Err(SnapshotError::corrupt(format!("block decompressed to {bytes} bytes, expected {raw}"))),
+            Err(error) => Err(SnapshotError::corrupt(format!("cannot decompress block: {error}"))),
         }
     }
 }

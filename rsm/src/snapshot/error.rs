@@ -9,16 +9,16 @@ use std::path::PathBuf;
 #[non_exhaustive]
 pub enum SnapshotError {
     /// A file operation failed. Partial files are removed, and the snapshot can be retried.
-    #[error("snapshot file: {0}")]
+    #[error("snapshot I/O failed: {0}")]
     Io(#[from] io::Error),
     /// The disk has lost the file's data. This is handled like corruption.
-    #[error("the disk can't read the snapshot: {0}")]
+    #[error("cannot read the snapshot from disk: {0}")]
     Unreadable(#[source] io::Error),
     /// The file is corrupt, truncated or not a snapshot.
     #[error("snapshot is corrupt: {0}")]
     Corrupt(String),
     /// The file uses a format version or option that this build does not support.
-    #[error("snapshot has {what} {found}, this build reads up to {supported}")]
+    #[error("snapshot has unsupported {what} {found} (this build reads up to {supported}); use a compatible release")]
     Unsupported {
         /// The name of the unsupported field.
         what: &'static str,
@@ -28,10 +28,10 @@ pub enum SnapshotError {
         supported: u64,
     },
     /// The export directory does not exist. It is never created implicitly, so a mistyped path cannot fill a disk.
-    #[error("export directory {0} does not exist")]
+    #[error("export directory {0} does not exist; create it first")]
     ExportDirectory(PathBuf),
     /// The file belongs to a different group or log index.
-    #[error("snapshot is of group {found_group} at index {found_index}, not of group {group} at index {index}")]
+    #[error("snapshot mismatch: expected group {group} at index {index}, found group {found_group} at {found_index}")]
     Mismatch {
         /// The expected group.
         group: GroupId,
@@ -43,7 +43,7 @@ pub enum SnapshotError {
         found_index: Index,
     },
     /// A received chunk starts after the first missing byte. It was ignored; resend from `expected`.
-    #[error("snapshot chunk at {found} leaves a gap, the next byte is {expected}")]
+    #[error("snapshot chunk starts at offset {found}, expected {expected}")]
     Gap {
         /// The offset of the first missing byte.
         expected: u64,
@@ -51,7 +51,7 @@ pub enum SnapshotError {
         found: u64,
     },
     /// The snapshot holds only metadata, and the state machine's storage lacks the corresponding state.
-    #[error("the snapshot holds no state: {0}")]
+    #[error("cannot recover from a metadata-only snapshot: {0}")]
     Behind(String),
     /// The user's state machine returned an error.
     #[error("state machine failed: {0}")]
@@ -61,13 +61,13 @@ pub enum SnapshotError {
     Panicked(String),
     /// The snapshot cannot be exported or imported, because it holds only the metadata of a witness or an on-disk state
     /// machine.
-    #[error("the snapshot holds no state: it is of an on-disk state machine, or of a witness")]
+    #[error("the snapshot holds no state (witness or on-disk state machine); export from a running full replica")]
     Stateless,
     /// The disk is nearly full. The remaining space is reserved for the log, which the host needs to make progress.
-    #[error("the disk has no room for snapshots: what is left is for the log")]
+    #[error("not enough disk space for a snapshot (the rest is reserved for the log); free some space")]
     NoRoom,
     /// The operation was cancelled.
-    #[error("stopped before the snapshot was finished")]
+    #[error("the snapshot operation was cancelled")]
     Stopped,
 }
 

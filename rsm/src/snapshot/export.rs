@@ -63,13 +63,13 @@ pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, Snap
     let file = disk.open_read(&dir.join(METADATA_NAME))?;
     let expected = encode_metadata(&reader)?;
     if file.len()? != expected.len() as u64 {
-        return Err(SnapshotError::corrupt("length of the metadata"));
+        return Err(SnapshotError::corrupt("snapshot.meta has the wrong length"));
     }
     let mut found = vec![0; expected.len()];
     file.read_exact_at(&mut found, 0)?;
     check_version(&found)?;
     if found != expected {
-        return Err(SnapshotError::corrupt("the metadata is not that of the snapshot file"));
+        return Err(SnapshotError::corrupt("snapshot.meta does not match snapshot.bin"));
     }
     Ok(reader)
 }
@@ -78,7 +78,7 @@ pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, Snap
 pub(crate) fn is_same(disk: &SharedDisk, one: &Path, other: &Path) -> bool {
     let metadata = |dir: &Path| -> std::io::Result<Vec<u8>> {
         let file = disk.open_read(&dir.join(METADATA_NAME))?;
-        let mut bytes = vec![0; usize::try_from(file.len()?.min(METADATA_BYTES_MAX)).expect("it is small")];
+        let mut bytes = vec![0; usize::try_from(file.len()?.min(METADATA_BYTES_MAX)).expect("bounded above")];
         file.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
     };
@@ -138,11 +138,11 @@ fn encode_metadata(reader: &SnapshotReader) -> Result<Vec<u8>, SnapshotError> {
 /// Distinguishes an unsupported version from corruption.
 fn check_version(bytes: &[u8]) -> Result<(), SnapshotError> {
     if bytes.len() < FIXED_BYTES + CRC_BYTES || bytes[..8] != MAGIC {
-        return Err(SnapshotError::corrupt("no export's magic"));
+        return Err(SnapshotError::corrupt("bad magic number in snapshot.meta"));
     }
     let crc_at = bytes.len() - CRC_BYTES;
     if u32_at(bytes, crc_at) != crc32c(&bytes[..crc_at]) {
-        return Err(SnapshotError::corrupt("checksum of the metadata"));
+        return Err(SnapshotError::corrupt("checksum mismatch in snapshot.meta"));
     }
     match u16_at(bytes, 8) {
         VERSION => Ok(()),

@@ -179,7 +179,7 @@ pub(crate) fn encode_header(header: &SnapshotHeader, block_bytes: usize) -> Resu
 /// The other prefix fields are trusted only after the checksum has been verified.
 pub(crate) fn header_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, SnapshotError> {
     if prefix[..8] != MAGIC {
-        return Err(SnapshotError::corrupt("no snapshot's magic"));
+        return Err(SnapshotError::corrupt("bad magic number"));
     }
     let bytes = PREFIX_BYTES + u32_at(prefix, 12) as usize + CRC_BYTES;
     if !(PREFIX_BYTES + FIXED_BODY_BYTES + CRC_BYTES..=HEADER_BYTES_MAX).contains(&bytes) {
@@ -207,7 +207,7 @@ pub(crate) fn decode_header(bytes: &[u8]) -> Result<ParsedHeader, SnapshotError>
     let crc_at = bytes.len() - CRC_BYTES;
     let header_crc = crc32c(&bytes[..crc_at]);
     if header_crc != u32_at(bytes, crc_at) {
-        return Err(SnapshotError::corrupt("checksum of the header"));
+        return Err(SnapshotError::corrupt("checksum mismatch in the header"));
     }
     check_version(bytes)?;
     let body = &bytes[PREFIX_BYTES..crc_at];
@@ -217,10 +217,10 @@ pub(crate) fn decode_header(bytes: &[u8]) -> Result<ParsedHeader, SnapshotError>
         return Err(SnapshotError::corrupt(format!("blocks of {block_bytes} bytes, the limit is {BLOCK_BYTES_MAX}")));
     }
     if u64_at(body, 40) > SESSION_TABLE_BYTES_MAX {
-        return Err(SnapshotError::corrupt("length of the session table"));
+        return Err(SnapshotError::corrupt("the session table exceeds its size limit"));
     }
     if u32_at(body, 64) as usize != body.len() - FIXED_BODY_BYTES {
-        return Err(SnapshotError::corrupt("length of the membership"));
+        return Err(SnapshotError::corrupt("invalid membership length"));
     }
     let membership = Membership::decode(&body[FIXED_BODY_BYTES..])
         .map_err(|error| SnapshotError::corrupt(format!("membership: {error}")))?;
@@ -307,13 +307,13 @@ impl BlockHeader {
         // Bound the decompressed size before allocating.
         let is_packed = stored != raw;
         if raw as usize > layout.block_bytes || stored > raw || stored == 0 {
-            return Err(SnapshotError::corrupt(format!("length of block {number}")));
+            return Err(SnapshotError::corrupt(format!("invalid length of block {number}")));
         }
         if is_packed && layout.compression == Compression::None {
-            return Err(SnapshotError::corrupt(format!("block {number} is compressed")));
+            return Err(SnapshotError::corrupt(format!("block {number} is compressed in an uncompressed file")));
         }
         let section = Section::from_u8(bytes[8]).filter(|s| s.may_follow(before) && bytes[9..12] == [0; 3]);
-        let section = section.ok_or_else(|| SnapshotError::corrupt(format!("section of block {number}")))?;
+        let section = section.ok_or_else(|| SnapshotError::corrupt(format!("invalid section in block {number}")))?;
         Ok(Self { stored, raw, section, crc: u32_at(bytes, 12) })
     }
 
@@ -359,7 +359,7 @@ impl Footer {
 
     pub(crate) fn decode(layout: &Layout, bytes: &[u8; FOOTER_BYTES]) -> Result<Self, SnapshotError> {
         if u32_at(bytes, 0) != 0 || bytes[36..] != END_MAGIC || u32_at(bytes, 4) != footer_crc(layout, bytes) {
-            return Err(SnapshotError::corrupt("no footer at the end: the file is cut short or damaged"));
+            return Err(SnapshotError::corrupt("missing or invalid footer; the file may be truncated"));
         }
         Ok(Self {
             blocks: u64_at(bytes, 8),

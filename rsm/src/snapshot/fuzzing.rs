@@ -80,7 +80,7 @@ pub fn snapshot(data: &[u8]) {
     let disk = on_disk(&[(FILE_NAME, &bytes)]);
     let read = read(&disk);
     let received = fed.is_ok() && verifier.is_whole();
-    assert!(received || read.is_err(), "what would not be received was read: {fed:?}");
+    assert!(received || read.is_err(), "the reader accepted a file that the verifier rejected: {fed:?}");
 }
 
 /// Reads every section.
@@ -120,7 +120,7 @@ pub fn export(data: &[u8]) {
     let disk = on_disk(&[(FILE_NAME, &snapshot), (METADATA_NAME, &metadata)]);
     let (verified, looked_at) = (verify_export(&disk, Path::new(DIR)), inspect_export(&disk, Path::new(DIR)));
     if let Ok(inspection) = looked_at {
-        let header = verified.expect("what was looked at to its end is good");
+        let header = verified.expect("an export that passes inspection also verifies");
         assert_eq!((inspection.header, inspection.file_bytes), (header, snapshot.len() as u64));
     }
 }

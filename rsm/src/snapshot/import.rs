@@ -122,7 +122,7 @@ fn copy(reader: &mut SnapshotReader, writer: &mut SnapshotWriter) -> Result<(), 
             writer.write_file_part(part)?;
         }
         if bytes != file.bytes {
-            return Err(SnapshotError::corrupt(format!("file {} has not its length", file.id)));
+            return Err(SnapshotError::corrupt(format!("length mismatch in external file {}", file.id)));
         }
     }
     // Verify the footer, which covers everything before it.

@@ -44,7 +44,7 @@ impl io::Write for Blocks<'_> {
             return Err(io::Error::other(SnapshotError::Stopped));
         }
         if self.made.len() > PART_BYTES_MAX {
-            let text = format!("a part of a live snapshot has more than {PART_BYTES_MAX} bytes");
+            let text = format!("save_part wrote more than {PART_BYTES_MAX} bytes in one call; write smaller parts");
             return Err(io::Error::new(io::ErrorKind::QuotaExceeded, text));
         }
         self.encoder.write(bytes, self.made).map_err(io::Error::other)?;

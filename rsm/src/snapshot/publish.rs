@@ -63,7 +63,7 @@ impl Drop for TempDir {
         if self.armed
             && let Err(error) = self.disk.remove_dir_all(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "temporary snapshot stays until the next one is made");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove temporary snapshot; will retry at the next snapshot");
             self.names.leave(std::mem::take(&mut self.path));
         }
     }
@@ -180,7 +180,7 @@ impl Publication {
             }
             (Stage::Done, _) => {}
             (Stage::WriteFooter | Stage::SyncFile | Stage::Failed, _) => {
-                return Err(SnapshotError::Io(std::io::Error::other("publication failed before")));
+                return Err(SnapshotError::Io(std::io::Error::other("an earlier publication step failed")));
             }
         }
         Ok(if self.stage == Stage::Done { JobState::Done } else { JobState::Again })
@@ -197,7 +197,7 @@ impl Publication {
                     return Ok(());
                 }
                 // The user's directory: nothing in it is removed or replaced.
-                let text = format!("{} is there already", target.display());
+                let text = format!("{} is there already with different contents; move or remove it", target.display());
                 return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, text).into());
             }
             // The job that created the target may still be stopping, and must not remove what this replica now uses.
@@ -240,7 +240,7 @@ impl Publication {
         if self.release_claim(&mut given)
             && let Err(error) = store.disk.remove_dir_all(&self.dest.target())
         {
-            tracing::warn!(group = group.0, index = index.0, %error, "unpublished snapshot stays until the replica starts again");
+            tracing::warn!(group = group.0, index = index.0, %error, "cannot remove unpublished snapshot; will retry when the replica restarts");
         }
     }
 }

@@ -53,7 +53,7 @@ impl SnapshotReader {
     pub(crate) fn new(file: Box<dyn DiskFile>) -> Result<Self, SnapshotError> {
         let file_bytes = file.len().map_err(SnapshotError::reading)?;
         if file_bytes < (PREFIX_BYTES + FOOTER_BYTES) as u64 {
-            return Err(SnapshotError::corrupt(format!("file of {file_bytes} bytes")));
+            return Err(SnapshotError::corrupt(format!("file is too short ({file_bytes} bytes)")));
         }
         let mut prefix = [0; PREFIX_BYTES];
         file.read_exact_at(&mut prefix, 0).map_err(SnapshotError::reading)?;
@@ -68,7 +68,7 @@ impl SnapshotReader {
         file.read_exact_at(&mut end, file_bytes - FOOTER_BYTES as u64).map_err(SnapshotError::reading)?;
         let footer = Footer::decode(&parsed.layout, &end)?;
         if footer.file_bytes(&parsed.layout) != Some(file_bytes) {
-            return Err(SnapshotError::corrupt("the footer does not fit the length of the file"));
+            return Err(SnapshotError::corrupt("the footer does not match the file length"));
         }
         Ok(Self {
             file,
@@ -129,7 +129,7 @@ impl SnapshotReader {
                 self.taken = self.block.len();
             }
             if table.len() as u64 != self.header.session_bytes {
-                return Err(SnapshotError::corrupt("the session table has not the length that the header says"));
+                return Err(SnapshotError::corrupt("the session table length does not match the header"));
             }
         }
         Ok(table)
@@ -146,7 +146,7 @@ impl SnapshotReader {
             return Ok(None);
         }
         if self.block.len() < 16 || self.taken > 0 {
-            return Err(SnapshotError::corrupt("description of a file"));
+            return Err(SnapshotError::corrupt("invalid external file header"));
         }
         let (id, bytes) = (u64_at(&self.block, 0), u64_at(&self.block, 8));
         self.taken = self.block.len();
@@ -214,25 +214,25 @@ impl SnapshotReader {
         let footer_offset = self.file_bytes - FOOTER_BYTES as u64;
         if self.offset == footer_offset {
             if self.found != self.footer {
-                return Err(SnapshotError::corrupt("the footer does not fit what comes before it"));
+                return Err(SnapshotError::corrupt("the footer does not match the blocks"));
             }
             self.ended = true;
             return Ok(false);
         }
         let room = (footer_offset - self.offset).checked_sub(BLOCK_HEADER_BYTES as u64);
-        let room = room.ok_or_else(|| SnapshotError::corrupt(format!("length of block {number}")))?;
+        let room = room.ok_or_else(|| SnapshotError::corrupt(format!("invalid length of block {number}")))?;
         let mut head = [0; BLOCK_HEADER_BYTES];
         self.file.read_exact_at(&mut head, self.offset).map_err(SnapshotError::reading)?;
         let block = BlockHeader::decode(&self.layout, number, self.section, &head)?;
         if u64::from(block.stored) > room {
-            return Err(SnapshotError::corrupt(format!("length of block {number}")));
+            return Err(SnapshotError::corrupt(format!("invalid length of block {number}")));
         }
         let stored = if block.is_packed() { &mut self.packed } else { &mut self.block };
         stored.resize(block.stored as usize, 0);
         self.file.read_exact_at(stored, self.offset + BLOCK_HEADER_BYTES as u64).map_err(SnapshotError::reading)?;
         let crc = crc32c_append(block_seed(&self.layout, number, &head), stored);
         if crc != block.crc {
-            return Err(SnapshotError::corrupt(format!("checksum of block {number}")));
+            return Err(SnapshotError::corrupt(format!("checksum mismatch in block {number}")));
         }
         if block.is_packed() {
             let raw = block.raw as usize;

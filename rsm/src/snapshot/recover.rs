@@ -63,7 +63,7 @@ impl Drop for FilesDir<'_> {
         if self.made
             && let Err(error) = self.store.disk.remove_dir_all(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "recovered files stay until the replica starts again");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove extracted snapshot files; will retry when the replica restarts");
         }
     }
 }
@@ -85,7 +85,7 @@ impl FilesDir<'_> {
                 bytes += part.len() as u64;
             }
             if bytes != entry.bytes {
-                return Err(SnapshotError::corrupt(format!("file {} has not its length", entry.id)));
+                return Err(SnapshotError::corrupt(format!("length mismatch in external file {}", entry.id)));
             }
             files.push(RecoveredFile { id: entry.id, path, metadata: entry.metadata, bytes });
         }
@@ -111,7 +111,7 @@ impl RecoverJob {
             if !error.is_unusable() {
                 return Err(error);
             }
-            tracing::error!(group = %self.group, replica = %self.replica, %index, %error, "snapshot can't be used");
+            tracing::error!(group = %self.group, replica = %self.replica, %index, %error, "cannot recover from snapshot");
             // `Behind` means that the storage is lacking, not that the snapshot is corrupt.
             if !matches!(error, SnapshotError::Behind(_)) {
                 self.store.set_aside(self.group, self.replica, index)?;
@@ -143,7 +143,7 @@ impl RecoverJob {
                 }
             }
             Content::Metadata if stale => {
-                return Err(SnapshotError::Behind("what the storage has is of another history".to_owned()));
+                return Err(SnapshotError::Behind("the storage predates an import or a join".to_owned()));
             }
             Content::Full | Content::Metadata => {
                 reader.drain()?;

@@ -62,7 +62,7 @@ impl Prepared {
             Content::Metadata => match storage {
                 Some(storage) if storage.durable >= storage.applied => Source::Nothing,
                 Some(_) => Source::Durable(Arc::clone(shared)),
-                None => return Err(MachineError::user("a state machine in memory is saved whole")),
+                None => return Err(MachineError::user("an in-memory state machine needs a full snapshot")),
             },
             Content::Witness => return Err(MachineError::user("a witness has no state to save")),
         };
@@ -192,7 +192,7 @@ impl SaveJob {
     fn drop_view(&mut self) {
         let source = std::mem::replace(&mut self.prepared.source, Source::Nothing);
         if catch_unwind(AssertUnwindSafe(|| drop(source))).is_err() {
-            tracing::error!(group = %self.header.group, "a view of a state machine panicked as it was dropped");
+            tracing::error!(group = %self.header.group, "state machine view panicked on drop");
         }
     }
 

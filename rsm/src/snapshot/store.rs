@@ -148,7 +148,7 @@ impl SnapshotStore {
         let left = self.names.left_exports.lock().get_mut(dir).map(its).unwrap_or_default();
         for name in left {
             if let Err(error) = self.disk.remove_dir_all(&dir.join(&name)) {
-                tracing::warn!(name, %error, "what is left of an export that was broken off stays");
+                tracing::warn!(name, %error, "cannot remove an interrupted export; delete it manually");
             }
         }
     }

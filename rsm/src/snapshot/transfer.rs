@@ -153,7 +153,7 @@ impl IncomingSnapshot {
     /// When files can't be made, or the file is said to be too small to be a snapshot.
     pub fn begin(store: &SnapshotStore, replica: ReplicaId, key: TransferKey) -> Result<Self, SnapshotError> {
         if (1..=FOOTER_BYTES as u64).contains(&key.total_bytes) {
-            return Err(SnapshotError::corrupt(format!("file of {} bytes", key.total_bytes)));
+            return Err(SnapshotError::corrupt(format!("announced file is too short ({} bytes)", key.total_bytes)));
         }
         let (dest, temp, file) = store.begin_file(key.group, replica, key.pos.index)?;
         let state = Incoming::Receiving { dest, temp, file, writeback: Writeback::default() };
@@ -203,12 +203,12 @@ impl IncomingSnapshot {
 
     fn take(&mut self, offset: u64, data: &[u8]) -> Result<(), SnapshotError> {
         let Incoming::Receiving { dest, file, writeback, .. } = &mut self.state else {
-            return Err(SnapshotError::corrupt("bytes for a transfer that has ended"));
+            return Err(SnapshotError::corrupt("the transfer has already ended"));
         };
         dest.store.check_space()?;
         let (bytes, total) = (data.len() as u64, self.key.total_bytes);
         if total > 0 && bytes > total - offset {
-            return Err(SnapshotError::corrupt("more bytes than were announced"));
+            return Err(SnapshotError::corrupt("received more bytes than announced"));
         }
         let header_known = self.verifier.header().is_some();
         self.verifier.feed(data)?;
@@ -245,7 +245,7 @@ impl IncomingSnapshot {
         }
         self.start_publication();
         let Incoming::Publishing(publication) = &mut self.state else {
-            return Err(SnapshotError::corrupt("bytes for a transfer that has ended"));
+            return Err(SnapshotError::corrupt("the transfer has already ended"));
         };
         publication.step()
     }

@@ -80,7 +80,7 @@ impl Verifier {
     /// Feeds the next bytes. A block is verified when its last byte arrives. After an error, every call fails.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         if self.failed {
-            return Err(SnapshotError::corrupt("damage was found before"));
+            return Err(SnapshotError::corrupt("an earlier part failed verification"));
         }
         let fed = self.feed_parts(bytes);
         self.failed = fed.is_err();
@@ -91,7 +91,7 @@ impl Verifier {
         self.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
             let wanted = match &mut self.part {
-                Part::End => return Err(SnapshotError::corrupt("bytes after the footer")),
+                Part::End => return Err(SnapshotError::corrupt("trailing bytes after the footer")),
                 Part::Block { remaining, crc, .. } => {
                     let (now, later) = bytes.split_at(bytes.len().min(*remaining));
                     *crc = crc32c_append(*crc, now);
@@ -130,7 +130,7 @@ impl Verifier {
             unreachable!("called at the end of a block");
         };
         if expected != crc {
-            return Err(SnapshotError::corrupt(format!("checksum of block {}", self.found().blocks - 1)));
+            return Err(SnapshotError::corrupt(format!("checksum mismatch in block {}", self.found().blocks - 1)));
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Verifier {
             Part::Footer => {
                 let bytes = self.piece[..].try_into().expect("the piece is a whole footer");
                 if Footer::decode(self.layout(), bytes)? != *self.found() {
-                    return Err(SnapshotError::corrupt("the footer does not fit what comes before it"));
+                    return Err(SnapshotError::corrupt("the footer does not match the blocks"));
                 }
                 self.part = Part::End;
                 // Keep the footer: the receiver writes it last.

@@ -84,7 +84,7 @@ impl SnapshotWriter {
 
     /// Writes the table of sessions, which comes before anything else. Its length is that in the header.
     pub(crate) fn write_sessions(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        assert_eq!(bytes.len() as u64, self.header.session_bytes, "the header was made with the table at hand");
+        assert_eq!(bytes.len() as u64, self.header.session_bytes, "session table length differs from the header");
         self.encoder.enter(Section::Sessions, &mut self.sink)?;
         self.encoder.write(bytes, &mut self.sink)?;
         self.encoder.enter(Section::State, &mut self.sink)

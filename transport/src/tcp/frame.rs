@@ -14,15 +14,15 @@ const TYPE_FRAME: u8 = 1;
 pub(super) enum FrameError {
     #[error("frame header checksum mismatch")]
     HeaderChecksum,
-    #[error("frame magic {0:?}")]
+    #[error("bad frame magic {0:?}")]
     Magic([u8; 2]),
-    #[error("frame type {0} is not known")]
+    #[error("unknown frame type {0}")]
     Type(u8),
     #[error("frame of wire version {found} on a connection of version {agreed}")]
     Version { found: u8, agreed: u8 },
     #[error("frame of {0} bytes, the limit is {FRAME_BYTES_LIMIT}")]
     Oversized(usize),
-    #[error("frame checksum over {checked} of {len} bytes")]
+    #[error("invalid frame lengths: checksum covers {checked} of {len} bytes")]
     Lengths { checked: usize, len: usize },
     #[error("frame checksum mismatch")]
     Checksum,

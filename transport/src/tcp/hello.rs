@@ -68,7 +68,7 @@ pub(super) enum HelloError {
     Checksum,
     #[error("handshake is malformed")]
     Malformed,
-    #[error("handshake says more than it should: {0} bytes follow it")]
+    #[error("{0} unexpected bytes after the handshake")]
     Trailing(usize),
     #[error(
         "no common wire version: theirs are {theirs_lowest} to {theirs_highest}, ours {WIRE_VERSION_LOWEST} to {WIRE_VERSION}"
@@ -88,7 +88,7 @@ pub(super) enum HelloError {
         "two processes are host {host}: another one is connected, this one has store {store}; each host needs an id of its own"
     )]
     Duplicate { host: HostId, store: StoreId },
-    #[error("refused by the other side: {0}")]
+    #[error("rejected by peer: {0}")]
     Refused(String),
 }
 

@@ -18,9 +18,9 @@ const READ_BYTES_PER_POLL: usize = 1 << 20;
 /// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
-    #[error("closed by the other side")]
+    #[error("closed by peer")]
     Closed,
-    #[error("broken: {0}")]
+    #[error("read failed: {0}")]
     Broken(Errno),
     #[error("ended in the middle of a frame")]
     Truncated,
@@ -28,9 +28,9 @@ pub(super) enum CloseReason {
     Frame(#[from] FrameError),
     #[error(transparent)]
     Hello(#[from] HelloError),
-    #[error("no handshake in time")]
+    #[error("handshake timed out")]
     Late,
-    #[error("made way for a newer connection without a handshake")]
+    #[error("evicted: too many connections are awaiting a handshake")]
     Evicted,
     #[error("replaced by a newer connection of the same host")]
     Replaced,

@@ -194,7 +194,7 @@ impl Outbound {
             _ => return,
         };
         if let Err(errno) = socket.watch(self.name(), flags) {
-            tracing::warn!(host = self.host.0, lane = ?self.lane, %errno, "a connection can't be watched");
+            tracing::warn!(host = self.host.0, lane = ?self.lane, %errno, "cannot poll connection; reconnecting");
             self.link = Link::Broken { since };
             shared.call_poller();
         }
@@ -227,7 +227,7 @@ impl Outbound {
 
     fn on_connected(&mut self, shared: &Shared, now: Instant) -> Change {
         let Link::Connecting { socket, deadline } = std::mem::replace(&mut self.link, Link::Idle) else {
-            unreachable!("the caller has looked");
+            unreachable!("state checked by caller");
         };
         if let Err(error) = socket.established() {
             return self.attempt_failed(shared, now, &error.to_string());
@@ -245,7 +245,7 @@ impl Outbound {
     }
 
     fn on_answer(&mut self, shared: &Shared, now: Instant) -> Change {
-        let Link::Greeting { socket, received, .. } = &mut self.link else { unreachable!("the caller has looked") };
+        let Link::Greeting { socket, received, .. } = &mut self.link else { unreachable!("state checked by caller") };
         match socket.read(received, HELLO_ENVELOPE_BYTES + HELLO_BYTES_MAX) {
             Ok(0) => return self.attempt_failed(shared, now, "closed during the handshake"),
             Ok(_) => {}
@@ -261,11 +261,11 @@ impl Outbound {
         match greeting {
             Ok(greeting) => {
                 let Link::Greeting { socket, .. } = std::mem::replace(&mut self.link, Link::Idle) else {
-                    unreachable!("the caller has looked");
+                    unreachable!("state checked by caller");
                 };
                 self.link = Link::Up { socket, greeting, since: now };
                 bump(&shared.counters.connected);
-                tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, "connected");
+                tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, "connected to peer");
                 Change::Connected(greeting)
             }
             Err(error) => {
@@ -279,14 +279,14 @@ impl Outbound {
     /// Handles readiness. The peer never sends here, so a readable socket means that the connection has ended.
     fn on_ready(&mut self, shared: &Shared, flags: EventFlags, now: Instant) -> Change {
         if flags.intersects(EventFlags::IN | EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR) {
-            let Link::Up { socket, .. } = &self.link else { unreachable!("the caller has looked") };
+            let Link::Up { socket, .. } = &self.link else { unreachable!("state checked by caller") };
             match socket.read(&mut BytesMut::with_capacity(1), 1) {
                 Err(Errno::AGAIN) => {}
-                Ok(0) => return self.lost(shared, now, "closed by the other side"),
+                Ok(0) => return self.lost(shared, now, "closed by peer"),
                 Err(errno) => return self.lost(shared, now, &errno.to_string()),
                 Ok(_) => {
                     bump(&shared.counters.closed_bad);
-                    return self.lost(shared, now, "the other side sent bytes where it only receives");
+                    return self.lost(shared, now, "peer sent data on a receive-only connection");
                 }
             }
         }
@@ -331,7 +331,7 @@ impl Outbound {
         match &self.link {
             Link::Broken { .. } => change = self.lost(shared, now, "broke while sending"),
             Link::Connecting { deadline, .. } | Link::Greeting { deadline, .. } if *deadline <= now => {
-                change = self.attempt_failed(shared, now, "took too long");
+                change = self.attempt_failed(shared, now, "timed out");
             }
             _ => {}
         }
@@ -424,7 +424,7 @@ impl Outbound {
     fn dial(&mut self, shared: &Shared, now: Instant) {
         self.address = shared.registry.resolve(self.host);
         let Some(address) = self.address else {
-            self.attempt_failed(shared, now, "the registry knows no address");
+            self.attempt_failed(shared, now, "the host has no address in the registry");
             return;
         };
         self.generation = self.generation.wrapping_add(1) & token::GENERATION_MASK;

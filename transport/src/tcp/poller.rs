@@ -223,7 +223,7 @@ impl Poller {
         // Dial back for replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);
         bump(&shared.counters.connected);
-        tracing::info!(host = greeting.host.0, lane = ?greeting.lane, ?address, "accepted");
+        tracing::info!(host = greeting.host.0, lane = ?greeting.lane, ?address, "accepted connection from peer");
         self.connected(greeting, sink);
         Ok(())
     }
@@ -326,7 +326,7 @@ impl Poller {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    tracing::warn!(%error, "accepting nothing for a moment");
+                    tracing::warn!(%error, "accept failed; pausing the listener briefly (check the open file limit)");
                     let _ = listener.watch(token::LISTENER, EventFlags::empty());
                     self.accept_again = Some(now + ACCEPT_PAUSE);
                     self.stale = true;
@@ -341,7 +341,7 @@ impl Poller {
         let (slot, generation) = self.inbound.reserve();
         let watched = socket.watch(token::inbound(slot, generation), EventFlags::IN | EventFlags::RDHUP);
         if let Err(errno) = watched {
-            tracing::warn!(?address, %errno, "an accepted connection can't be watched");
+            tracing::warn!(?address, %errno, "cannot poll accepted connection; closing it");
             self.inbound.remove(slot);
             return;
         }

@@ -147,7 +147,7 @@ impl Connection for SystemSocket {
         // would also keep the listener that should be there from coming back.
         match (self.socket.local_addr(), self.socket.peer_addr()) {
             (Ok(local), Ok(peer)) if local.as_socket() == peer.as_socket() => {
-                Err(io::Error::new(io::ErrorKind::ConnectionRefused, "connected to itself: nobody listens there"))
+                Err(io::Error::new(io::ErrorKind::ConnectionRefused, "TCP self-connect: the peer is not listening"))
             }
             _ => Ok(()),
         }

@@ -139,7 +139,7 @@ fn decode_chunk(frame: Bytes) -> Result<Chunk, WireError> {
     let (stream_id, offset, total) = (fields.u64()?, fields.u64()?, fields.u64()?);
     let (meta_len, data_len) = (fields.u32()? as usize, fields.u32()? as usize);
     if data_len > CHUNK_DATA_BYTES_MAX {
-        return Err(WireError::Malformed("chunk data above its bound"));
+        return Err(WireError::Malformed("chunk data exceeds the size limit"));
     }
     if (flags & CHUNK_META == 0) != (meta_len == 0) {
         return Err(WireError::Malformed("chunk metadata and its flag disagree"));
@@ -191,7 +191,7 @@ fn decode_status(frame: &[u8]) -> Result<ChunkStatus, WireError> {
         1 => ChunkOutcome::Refused,
         2 => ChunkOutcome::Done,
         3 => ChunkOutcome::Busy,
-        _ => return Err(WireError::Malformed("outcome of a chunk stream")),
+        _ => return Err(WireError::Malformed("unknown chunk status")),
     };
     fields.take(5)?;
     let status = ChunkStatus {

@@ -227,7 +227,7 @@ impl HostMessage {
         let items = if matches!(kind, BEAT | DIGEST | ASKED | ANSWERED) { 1 } else { count };
         // Before anything is allocated: the count is bounded, and the bytes are there.
         if items > HOST_ITEMS_MAX {
-            return Err(WireError::Malformed("list above its bound"));
+            return Err(WireError::Malformed("too many list items"));
         }
         if fields.0.len() != items * item_bytes {
             return Err(WireError::Truncated { needed: items * item_bytes, available: fields.0.len() });
@@ -252,7 +252,7 @@ impl HostMessage {
                 let side = match side {
                     0 => Side::Led,
                     1 => Side::Followed,
-                    _ => return Err(WireError::Malformed("side of a silent list")),
+                    _ => return Err(WireError::Malformed("unknown side in a list of quiesced groups")),
                 };
                 let item = |_| SilentGroup {
                     group: GroupId(word()),
@@ -372,7 +372,7 @@ mod tests {
     fn a_count_beyond_the_bound_is_refused_before_anything_is_taken() {
         let mut frame = HostMessage::Differing(vec![GroupId(1)]).encode().to_vec();
         frame[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(HostMessage::decode(&frame), Err(WireError::Malformed("list above its bound")));
+        assert_eq!(HostMessage::decode(&frame), Err(WireError::Malformed("too many list items")));
         frame[4..8].copy_from_slice(&2u32.to_le_bytes());
         assert_eq!(HostMessage::decode(&frame), Err(WireError::Truncated { needed: 16, available: 8 }));
     }

@@ -15,7 +15,7 @@ pub(super) fn encode(meta: &SnapshotMeta) -> Vec<u8> {
 
 pub(super) fn decode(bytes: &[u8]) -> Result<SnapshotMeta, WireError> {
     if bytes.len() > META_BYTES_MAX {
-        return Err(WireError::Malformed("snapshot metadata above its bound"));
+        return Err(WireError::Malformed("snapshot metadata exceeds the size limit"));
     }
     let mut fields = Fields(bytes);
     let pos = LogPos::new(Term(fields.u64()?), Index(fields.u64()?));

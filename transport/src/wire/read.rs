@@ -225,7 +225,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
             }
             kind::FORWARD => {
                 if header.count != 1 {
-                    return Err(WireError::Malformed("a forward carries one run"));
+                    return Err(WireError::Malformed("a forward must carry exactly one run"));
                 }
                 let mut runs = self.runs(header, start)?;
                 return Ok(Body::Forward(runs.pop().expect("runs returned as many as the header counts, one")));
@@ -263,7 +263,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
                     (0, _) => RefusedReason::NotLeader,
                     (1, _) => RefusedReason::Busy,
                     (2, Some(error)) => RefusedReason::ConfigChange(error),
-                    _ => return Err(WireError::Malformed("reason of a refused forward")),
+                    _ => return Err(WireError::Malformed("unknown reason for a rejected forward")),
                 };
                 Body::ForwardRefused { first_sequence, count, reason }
             }
@@ -279,7 +279,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
                 let (to, question) = (ReplicaId(fields.u64()?), fields.u64()?);
                 let number = u8::try_from(fields.u64()?).unwrap_or(0);
                 let answer = TransferAnswer::from_parts(number, fields.u64()?, fields.u64()?);
-                let answer = answer.ok_or(WireError::Malformed("answer to a request for a transfer"))?;
+                let answer = answer.ok_or(WireError::Malformed("unknown leader transfer result"))?;
                 Body::TransferAnswer { to, question, answer }
             }
             kind::CHECK => Body::Check { index: Index(fields.u64()?) },
@@ -287,7 +287,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
                 let index = Index(fields.u64()?);
                 let number = u8::try_from(fields.u64()?).unwrap_or(0);
                 let answer = CheckAnswer::from_parts(number, fields.u64()?);
-                let answer = answer.ok_or(WireError::Malformed("answer to a question about a check"))?;
+                let answer = answer.ok_or(WireError::Malformed("unknown consistency check result"))?;
                 Body::CheckAnswer { index, answer }
             }
             kind::QUIESCE => Body::Quiesce {
@@ -355,7 +355,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
     fn run_lengths(&self, header: &Header, table: usize) -> Result<std::ops::Range<usize>, WireError> {
         let count = usize::from(header.count);
         if count > APPEND_RUNS_MAX {
-            return Err(WireError::Malformed("count of runs above its bound"));
+            return Err(WireError::Malformed("too many runs in a record"));
         }
         let end = table + count * 4;
         if end > self.at {
