@@ -231,6 +231,25 @@ mod tests {
     }
 
     #[test]
+    fn hello_agrees_with_the_proto_file() {
+        /// The words between `opening` and the next closing brace, without comments.
+        fn body<'a>(text: &'a str, opening: &str) -> Vec<&'a str> {
+            let lines = text.lines().skip_while(|line| !line.ends_with(opening)).skip(1);
+            let code = lines.take_while(|line| *line != "}").filter(|line| !line.trim().starts_with("//"));
+            let words = code.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '_'));
+            words.filter(|word| !word.is_empty()).collect()
+        }
+        let rust = body(include_str!("hello.rs"), "struct Hello {");
+        let fields = rust.chunks(6).flat_map(|field| match *field {
+            ["prost", scalar, "tag", tag, name, _] => [scalar, name, tag],
+            _ => panic!("not a scalar field: {field:?}"),
+        });
+        let schema = body(include_str!("../../proto/handshake.proto"), "message Hello {");
+        assert!(!schema.is_empty(), "handshake.proto has no Hello message");
+        assert_eq!(fields.collect::<Vec<_>>(), schema);
+    }
+
+    #[test]
     fn both_sides_learn_who_the_other_is() {
         let (one, two) = (config(1), config(2));
         let mut wire = sent(&Hello::new(&one, Lane::Bulk, HostId(2)));
