@@ -50,7 +50,7 @@ impl Deref for Payload<'_> {
 
 /// The error returned by [`Codec::decode`], with a description of the problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot decode command: {0}")]
+#[error("command can't be decoded: {0}")]
 pub struct CodecError(pub String);
 
 /// Serializes the outputs that client sessions cache. See [`crate::StateMachine::session_results`].

@@ -3,7 +3,7 @@
 //! An import changes the header's membership, epoch or group. Every checksum depends on the header, so the file is
 //! rewritten, and the source is verified as it is read.
 //!
-//! Invariant: a corrupt snapshot never gets a final name. See [`super::stale_storage`] for the effect on on-disk storage.
+//! Invariant: a corrupt snapshot never gets a final name. See [`super::stale_storage`] for on-disk storage.
 
 use super::error::SnapshotError;
 use super::export::{dir_name, open_export};

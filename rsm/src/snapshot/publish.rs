@@ -63,7 +63,10 @@ impl Drop for TempDir {
         if self.armed
             && let Err(error) = self.disk.remove_dir_all(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove temporary snapshot; will retry at the next snapshot");
+            tracing::warn!(
+                path = %self.path.display(), %error,
+                "cannot remove temporary snapshot; will retry at the next snapshot"
+            );
             self.names.leave(std::mem::take(&mut self.path));
         }
     }
@@ -240,7 +243,10 @@ impl Publication {
         if self.release_claim(&mut given)
             && let Err(error) = store.disk.remove_dir_all(&self.dest.target())
         {
-            tracing::warn!(group = group.0, index = index.0, %error, "cannot remove unpublished snapshot; will retry when the replica restarts");
+            tracing::warn!(
+                group = group.0, index = index.0, %error,
+                "cannot remove unpublished snapshot; will retry when the replica restarts"
+            );
         }
     }
 }

@@ -63,7 +63,10 @@ impl Drop for FilesDir<'_> {
         if self.made
             && let Err(error) = self.store.disk.remove_dir_all(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove extracted snapshot files; will retry when the replica restarts");
+            tracing::warn!(
+                path = %self.path.display(), %error,
+                "cannot remove extracted snapshot files; will retry when the replica restarts"
+            );
         }
     }
 }
@@ -111,7 +114,10 @@ impl RecoverJob {
             if !error.is_unusable() {
                 return Err(error);
             }
-            tracing::error!(group = %self.group, replica = %self.replica, %index, %error, "cannot recover from snapshot");
+            tracing::error!(
+                group = %self.group, replica = %self.replica, %index, %error,
+                "cannot recover from snapshot"
+            );
             // `Behind` means that the storage is lacking, not that the snapshot is corrupt.
             if !matches!(error, SnapshotError::Behind(_)) {
                 self.store.set_aside(self.group, self.replica, index)?;

@@ -381,7 +381,7 @@ impl Outbound {
         }
     }
 
-    /// Ends the connection for good.
+    /// Closes the connection without reconnecting.
     pub(super) fn close(&mut self) {
         self.drop_link(Link::Idle);
     }

@@ -17,7 +17,7 @@ impl Waker {
         Self { bell, parked: AtomicBool::new(false), notified: AtomicBool::new(false) }
     }
 
-    /// What the polling thread waits for, among other things.
+    /// The descriptor that the polling thread waits on, beside its sockets.
     pub(super) fn bell(&self) -> &Bell {
         &self.bell
     }
