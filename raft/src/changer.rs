@@ -10,7 +10,6 @@ use crate::ids::{Index, ReplicaId, StoreId};
 use crate::membership::{DecodeError, Membership, member_of, member_record};
 use crate::message::Member;
 use crate::pb;
-use crate::plant;
 use prost::Message as _;
 
 /// A membership change. With no steps and automatic transition it leaves a joint configuration.
@@ -377,7 +376,7 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
                 next.promotions.remove(&id);
                 next.voters.insert(id);
                 // What the change does not say stays as it is recorded: whoever asked may know less of the member.
-                let known = next.hosts.get(&id).copied().filter(|_| !plant::is("promotion-forgets-the-store"));
+                let known = next.hosts.get(&id).copied();
                 next.hosts.insert(id, completed(change.member, known));
             }
             ChangeKind::AddLearner => {
@@ -408,7 +407,7 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
     }
     // What a majority of witnesses has, with a leader that is gone or was never counted, nobody has the payloads of. So
     // every majority needs a full voter.
-    if witnesses > next.voters.len() / 2 && !plant::is("majority-of-witnesses") {
+    if witnesses > next.voters.len() / 2 {
         return Err(ChangeError::ManyWitnesses);
     }
     forget_hosts_of_the_gone(next);

@@ -247,8 +247,7 @@ impl Core {
         }
         // The saved commit index may be older than what a state machine was given. If that is past the log's end, this log is not
         // the one that it was given: what it has after the saved commit index may be what a later leader has overwritten.
-        let given =
-            if machine <= last.index || plant::is("lost-log-taken-for-committed") { machine } else { Index::ZERO };
+        let given = if machine <= last.index { machine } else { Index::ZERO };
         let commit = hard_state.commit.max(start.index).max(applied).max(given).min(last.index);
         let applied = applied.max(start.index).min(last.index);
         let handout = Handout { handed: applied, applied, ..Handout::default() };
@@ -326,12 +325,7 @@ impl Core {
                 return Ok(());
             }
             if term < self.term {
-                match body {
-                    Body::AppendAccepted { matched } if plant::is("ack-of-an-earlier-term") => {
-                        self.on_accepted(from, matched);
-                    }
-                    _ => self.answer_lower_term(from, &body),
-                }
+                self.answer_lower_term(from, &body);
                 return Ok(());
             }
         }
@@ -463,8 +457,7 @@ impl Core {
     /// back by tickets. A replica that does not lead keeps none of them: nobody needs them, and each may keep all of what came with it
     /// in memory, other groups' entries included.
     pub fn trim(&mut self) {
-        let leads = self.role == Role::Leader || plant::is("follower-keeps-its-log");
-        self.trim_to(if leads { self.config.log_cache_bytes_max } else { 0 });
+        self.trim_to(if self.role == Role::Leader { self.config.log_cache_bytes_max } else { 0 });
     }
 
     /// As [`Core::trim`], with another bound than the configured one.
@@ -475,8 +468,7 @@ impl Core {
     /// What comes after this is needed in memory: it is not durable, or is to be applied. A replica without state applies nothing before it
     /// has some, and reads its log then.
     pub(crate) fn needed_after(&self) -> Index {
-        let waits_for_state = self.guard != Guard::None && !plant::is("log-waits-for-a-lost-state");
-        let applied = if waits_for_state { self.commit } else { self.handout.applied };
+        let applied = if self.guard == Guard::None { self.handout.applied } else { self.commit };
         applied.min(self.durability.durable())
     }
 
@@ -528,20 +520,10 @@ impl Core {
         self.durability.in_flight() && (self.commit > self.durability.durable() || self.is_falling_quiet() || acts())
     }
 
-    /// Takes its role from the membership in effect, but for what it is from the start.
-    pub(crate) fn learn_own_role(&mut self) {
-        self.is_voter = self.membership.is_voter(self.id);
-        // Whether it is a witness is settled for its life: its log has payloads or it has none. One that was removed keeps what
-        // it is, and what a membership says of a replica that has a state machine makes it no witness.
-        if plant::is("witness-for-a-while") {
-            self.is_witness = self.config.witness || self.membership.is_witness(self.id);
-        }
-    }
-
     /// Whether this replica can't lead whatever the configuration says: a witness, or one that lost part of what it had.
     pub(crate) fn is_barred(&self) -> bool {
         let witness = self.is_witness && !plant::is("witness-campaigns");
-        witness || (self.guard != Guard::None && !plant::is("campaign-without-snapshot"))
+        witness || self.guard != Guard::None
     }
 
     pub(crate) fn bounds(&self) -> InflightBounds {

@@ -42,9 +42,7 @@ impl Core {
                 // Who leads was not heard of for an election timeout. One that can't campaign, or only asks whether it may go,
                 // stays a follower and begins another timeout: without forgetting it would hear that leader for ever, and refuse
                 // its vote to those who can.
-                if !plant::is("silent-leader-is-heard") {
-                    self.forget_leader();
-                }
+                self.forget_leader();
                 self.election_base = self.now;
                 self.wait_longer();
                 self.hup(false);
@@ -56,7 +54,7 @@ impl Core {
     /// thousands of groups would else ask again and again within milliseconds.
     fn wait_longer(&mut self) {
         let base = self.config.election_timeout_nanos;
-        if self.election_timeout_nanos < base && !plant::is("short-timeout-kept") {
+        if self.election_timeout_nanos < base {
             self.election_timeout_nanos = 2 * self.election_timeout_nanos.max(base / 8);
         }
     }
@@ -155,7 +153,7 @@ impl Core {
     /// proposals. It can't hand over: to ask somebody to campaign must wait for the disk, too. It stays if the others, as far
     /// as they answer, could elect nobody without its vote.
     fn yields(&self) -> bool {
-        if !self.disk_hangs() || plant::is("leader-with-a-hung-disk-stays") {
+        if !self.disk_hangs() {
             return false;
         }
         let id = self.id;
@@ -197,7 +195,7 @@ impl Core {
             return;
         }
         // A replica that helps out does not ask first: it was asked.
-        if self.config.pre_vote && (!transfer || plant::is("transfer-asks-first")) && self.is_voter {
+        if self.config.pre_vote && !transfer && self.is_voter {
             self.become_pre_candidate();
         } else {
             self.become_candidate(transfer);
@@ -216,7 +214,7 @@ impl Core {
     pub(crate) fn could_campaign(&self) -> bool {
         let waiting = self.waits_for_a_change();
         // A state machine that is ahead of the log was given committed entries that the log lacks.
-        let behind = self.log.last().index < self.catch_up_to && !plant::is("campaign-behind-the-machine");
+        let behind = self.log.last().index < self.catch_up_to;
         // Its own vote would not become durable, and meanwhile others would wait for it.
         let ready = !waiting && !behind && !self.disk_hangs();
         sometimes!(waiting, "campaign-waits-for-a-change");
@@ -226,7 +224,6 @@ impl Core {
     /// Whether a membership change may be committed that is not in effect here.
     fn waits_for_a_change(&self) -> bool {
         self.log.may_have_config(self.handout.handed.next(), self.commit)
-            && !plant::is("campaign-before-change-in-effect")
     }
 
     /// Whether silence concerns this replica.
@@ -239,9 +236,7 @@ impl Core {
         self.transfer_is_decided(None);
         // Neither term nor vote change: only the answer is of interest. One that had agreed to fall silent takes that back: else
         // it would fall silent once its answer is durable, as a candidate that nobody hears.
-        if !plant::is("pre-candidate-falls-silent") {
-            self.quiet.phase = Phase::Awake;
-        }
+        self.quiet.phase = Phase::Awake;
         self.role = Role::PreCandidate;
         self.leader = None;
         self.fail_reads();
@@ -257,9 +252,6 @@ impl Core {
         self.vote = self.id;
         // The own vote is counted when it is durable, in `persisted`.
         self.ask_for_votes(false, transfer);
-        if plant::is("own-vote-before-durable") {
-            self.count_vote(self.id, true);
-        }
     }
 
     pub(crate) fn ask_for_votes(&mut self, pre: bool, transfer: bool) {
@@ -313,7 +305,7 @@ impl Core {
         self.rebuild_peers(last.next(), false);
         // Which of its entries are membership changes a new leader may not know: it counts the whole tail as pending
         // ones, and proposes none before all of it is in effect.
-        self.pending_change = if plant::is("new-leader-ignores-tail") { crate::Index::ZERO } else { last };
+        self.pending_change = last;
         // An entry of its own term, because only through one can it commit those of earlier terms (paper section 5.4.2).
         self.append_empty();
     }
@@ -398,9 +390,6 @@ impl Core {
             // Granted for the term that was asked about, which this replica has not entered yet. Refused, the answer
             // carries the other's own term.
             Body::VoteResponse { pre: true, granted: true } => {}
-            Body::VoteResponse { .. } if plant::is("later-vote-counts") && self.role == Role::Candidate => {
-                self.count_vote(from, true);
-            }
             Body::Append { .. }
             | Body::Heartbeat { .. }
             | Body::Commit { .. }
@@ -418,14 +407,12 @@ impl Core {
         // A leader with no change pending has every committed configuration in effect: who is no voter there can't be
         // elected by anyone who is, and could only unseat it.
         if self.role == Role::Leader && self.pending_change <= self.handout.handed && !self.membership.is_voter(from) {
-            return !plant::is("non-voter-unseats");
+            return true;
         }
         // Whoever hears its leader helps nobody to disturb it, unless the leader itself asked for that. And a replica that
         // was removed without learning of it may disturb it least of all. But without a leader it must be heard: it may be
         // the only one with a log new enough, and others may need it to be elected and commit what removed it.
-        self.hears_leader()
-            && ((self.config.check_quorum && !transfer && !plant::is("disruptor-is-helped"))
-                || (self.membership.removed.contains(&from) && !plant::is("removed-is-heard")))
+        self.hears_leader() && ((self.config.check_quorum && !transfer) || self.membership.removed.contains(&from))
     }
 
     /// Whether a leader was heard within the election timeout.
@@ -444,7 +431,7 @@ impl Core {
                 self.send_held(from, Body::AppendAccepted { matched: crate::Index::ZERO });
             }
             // Else a pre-candidate of an earlier term, with a newer log, would never learn the term to campaign in.
-            Body::RequestVote { pre: true, .. } if !plant::is("pre-candidate-not-told") => {
+            Body::RequestVote { pre: true, .. } => {
                 self.send_held(from, Body::VoteResponse { pre: true, granted: false });
             }
             _ => self.dropped += 1,
@@ -453,13 +440,12 @@ impl Core {
 
     /// Whether no election of this replica's would tell others its term.
     fn tells_its_term(&self) -> bool {
-        let asks_first = self.config.check_quorum || self.config.pre_vote;
-        asks_first || (!self.may_campaign() && !plant::is("term-of-the-barred-not-told"))
+        self.config.check_quorum || self.config.pre_vote || !self.may_campaign()
     }
 
     pub(crate) fn on_request_vote(&mut self, from: ReplicaId, term: Term, pre: bool, last: LogPos) {
         // A log that lost acknowledged entries must not help to elect somebody who does not have them.
-        if matches!(self.guard, Guard::LostLog { .. }) && !plant::is("vote-after-losing-log") {
+        if matches!(self.guard, Guard::LostLog { .. }) {
             self.dropped += 1;
             return;
         }
@@ -516,7 +502,7 @@ impl Core {
         // Only its leader, or one of a later term, can ask it to.
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_hangs {
             sometimes!("transfer-target-campaigns");
-            if self.waits_for_a_change() && !plant::is("hand-over-forgotten") {
+            if self.waits_for_a_change() {
                 // No longer than its leader waits for it.
                 self.handover.called_until = self.now.plus_nanos(self.config.election_timeout_nanos);
             } else {

@@ -24,7 +24,6 @@ use crate::core::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term};
 use crate::message::Body;
 use crate::output::Event;
-use crate::plant;
 use crate::run::{EntryKind, Origin, Run, RunBuilder};
 use crate::sometimes;
 use crate::spare::Emptied;
@@ -101,7 +100,7 @@ impl Core {
     /// Whether all who were removed so far may go, logs, votes and all: whoever stays knows of it for good. Before that, members who
     /// have the last change and do not know that it is committed may need a majority of those before it.
     pub fn removed_may_go(&self) -> bool {
-        self.farewell.settled >= self.membership.change_id || plant::is("removed-told-too-early")
+        self.farewell.settled >= self.membership.change_id
     }
 
     /// Leader: tells those who leave, after 0, 1, 2, 4 .. heartbeats: messages get lost, and answers there are none.

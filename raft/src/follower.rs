@@ -9,7 +9,6 @@ use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::log::configs_decode;
 use crate::membership::ReplicaKind;
 use crate::message::{Body, SnapshotMeta};
-use crate::plant;
 use crate::run::Run;
 use crate::sometimes;
 use crate::spare::Spare;
@@ -42,7 +41,7 @@ impl Core {
         runs: &[Run],
     ) -> Result<(), Violation> {
         // A witness takes no payloads, and nobody else takes a run whose payloads are gone: it could not apply it.
-        let of_its_kind = runs.iter().all(|r| r.is_stripped() == self.is_witness) || plant::is("stripped-run-taken");
+        let of_its_kind = runs.iter().all(|r| r.is_stripped() == self.is_witness);
         if !of_its_kind || !is_well_formed(prev, runs, self.term) {
             self.dropped += 1;
             return Ok(());
@@ -51,7 +50,7 @@ impl Core {
             return Err(Violation::ConfigEntry { index: run.first() });
         }
         self.hear_leader(from)?;
-        if self.guard != Guard::None && (self.has_lost_log() || !plant::is("state-asked-for-by-heartbeats-alone")) {
+        if self.guard != Guard::None {
             // As long as entries flow no heartbeat may come.
             self.ask_for_snapshot(from);
         }
@@ -68,8 +67,7 @@ impl Core {
         // it: it would count whoever is added later as everybody. It needs a snapshot, and says so by refusing even the
         // start of the log.
         let knows_members = !self.membership.voters.is_empty();
-        let planted = plant::is("term-zero-matches") && prev.term.is_zero() && prev.index <= self.log.last().index;
-        if !knows_members || (self.log.term_at(prev.index) != Some(prev.term) && !planted) {
+        if !knows_members || self.log.term_at(prev.index) != Some(prev.term) {
             sometimes!(!knows_members, "append-before-the-first-snapshot");
             sometimes!(prev.index > self.log.last().index, "append-beyond-the-log");
             sometimes!(prev.index <= self.log.last().index, "append-after-a-conflict");
@@ -145,8 +143,7 @@ impl Core {
     fn learn_commit(&mut self, commit: Index) {
         self.leader_commit = self.leader_commit.max(commit);
         sometimes!(self.leader_commit > self.verified, "commit-beyond-the-verified");
-        let known = if plant::is("commit-past-the-known") { self.log.last().index } else { self.verified };
-        self.commit_to(self.leader_commit.min(known));
+        self.commit_to(self.leader_commit.min(self.verified));
     }
 
     pub(crate) fn on_commit(&mut self, from: ReplicaId, commit: Index) -> Result<(), Violation> {
@@ -175,7 +172,7 @@ impl Core {
 
     /// Whether entries that this replica acknowledged may be gone.
     fn has_lost_log(&self) -> bool {
-        matches!(self.guard, Guard::LostLog { .. }) && !plant::is("ack-after-losing-log")
+        matches!(self.guard, Guard::LostLog { .. })
     }
 
     /// What is lost only a snapshot brings back: one that covers all that was acknowledged, or from which this log goes on.
@@ -193,9 +190,8 @@ impl Core {
 
     /// `bare`: of a place and a membership alone, as witnesses get it.
     pub(crate) fn on_snapshot(&mut self, from: ReplicaId, meta: SnapshotMeta, bare: bool) -> Result<(), Violation> {
-        let senseless = meta.pos.term > self.term || meta.pos.term.is_zero() || meta.pos.index.is_zero();
-        let senseless = senseless || (!meta.membership.is_consistent() && !plant::is("snapshot-without-voters"));
-        if senseless || bare != self.is_witness || self.is_of_other_kind(&meta) {
+        let bad_pos = meta.pos.term > self.term || meta.pos.term.is_zero() || meta.pos.index.is_zero();
+        if bad_pos || !meta.membership.is_consistent() || bare != self.is_witness || self.is_of_other_kind(&meta) {
             self.dropped += 1;
             return Ok(());
         }
@@ -203,11 +199,7 @@ impl Core {
         let pos = meta.pos;
         let here = self.log.term_at(pos.index);
         match self.guard {
-            Guard::LostLog { through } if pos.index < through && !plant::is("lost-log-takes-old-snapshot") => {
-                self.dropped += 1;
-                return Ok(());
-            }
-            Guard::NeedsSnapshot { through } if pos.index < through && !plant::is("damaged-log-takes-old-snapshot") => {
+            Guard::LostLog { through } | Guard::NeedsSnapshot { through } if pos.index < through => {
                 self.dropped += 1;
                 return Ok(());
             }
@@ -237,8 +229,7 @@ impl Core {
             self.accept(from, self.commit);
             return Ok(());
         }
-        let same = if plant::is("snapshot-ends-at-a-conflict") { here.is_some() } else { here == Some(pos.term) };
-        if same && !plant::is("snapshot-cuts-suffix") {
+        if here == Some(pos.term) {
             sometimes!("snapshot-of-what-the-log-has");
             // The log has all that the snapshot stands for, and maybe more that this replica has acknowledged.
             self.verified = self.verified.max(pos.index);
@@ -249,16 +240,11 @@ impl Core {
         // A snapshot without this replica in it is meant for somebody else. One in which a voter is non-voting is taken: the change is
         // committed, and what the replica voted stays in its hard state. Refused, it would be sent again for ever, as the log that would
         // tell of the change is gone.
-        let (id, members) = (self.id, &meta.membership);
-        let refused = self.is_voter && !members.is_voter(id) && plant::is("demoted-voter-takes-no-snapshot");
-        if refused || !members.contains(id) {
+        if !meta.membership.contains(self.id) {
             self.accept(from, self.commit);
             return Ok(());
         }
         self.restore(meta);
-        if plant::is("install-acked-before-its-record") {
-            self.send_early(from, self.term, Body::AppendAccepted { matched: pos.index });
-        }
         self.accept(from, pos.index);
         Ok(())
     }
@@ -284,22 +270,16 @@ impl Core {
         self.handout.handed = index;
         self.handout.cold = Spare::default();
         self.membership = Arc::new(meta.membership.clone());
-        self.learn_own_role();
+        self.is_voter = self.membership.is_voter(self.id);
         self.outbox.rare.events.push(crate::Event::MembershipChanged(self.membership.change_id));
     }
 
     /// Replaces the log by a snapshot. The membership comes from it, never from entries that are gone.
-    fn restore(&mut self, mut meta: SnapshotMeta) {
+    fn restore(&mut self, meta: SnapshotMeta) {
         let pos = meta.pos;
         sometimes!(meta.membership.is_joint(), "install-of-a-joint-configuration");
         sometimes!(self.durability.in_flight(), "install-while-writes-are-under-way");
         sometimes!(self.log.last().index > self.log.start().index, "install-over-a-log");
-        if plant::is("restore-drops-joint") {
-            meta.membership.outgoing.clear();
-        }
-        if plant::is("change-id-of-snapshot") {
-            meta.membership.change_id = pos.index;
-        }
         self.log.reset(pos);
         self.durability.reset(pos.index);
         self.commit = pos.index;

@@ -119,8 +119,7 @@ impl Core {
     pub fn reads_on_when_applied(&self) -> Option<Index> {
         let Handout { handed, applied, cold_from, .. } = self.handout;
         let is_cold = handed < self.may_hand_out() && handed.next() < self.log.cached_from();
-        let waits = is_cold && applied < cold_from && cold_from <= handed;
-        (waits && !plant::is("cold-reads-without-bound")).then_some(cold_from)
+        (is_cold && applied < cold_from && cold_from <= handed).then_some(cold_from)
     }
 
     fn hand_out(&mut self, committed: &mut Vec<Run>) {
@@ -185,7 +184,7 @@ impl Core {
         let next = self.membership.after(change, index);
         let gone: SmallVec<[ReplicaId; 4]> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
         self.membership = Arc::new(next);
-        self.learn_own_role();
+        self.is_voter = self.membership.is_voter(self.id);
         self.note_leaving(&gone);
         self.outbox.rare.events.push(Event::MembershipChanged(index));
         if self.role != Role::Leader {
@@ -202,9 +201,7 @@ impl Core {
         self.maybe_commit();
         // Whoever follows may be a majority of the new members, and there may be nobody left whose answer would show it. Answers
         // count as in a round that began now: who gave one after a read had arrived elects nobody else without this leader's knowing.
-        if !plant::is("reads-wait-for-the-removed") {
-            self.confirm_reads();
-        }
+        self.confirm_reads();
         self.dirty = true;
         self.end_round();
     }
@@ -241,10 +238,7 @@ impl Core {
         let (unsealed, token) = self.durability.seal(self.now, last, ballot);
         if dirty {
             let runs = self.log.tail_from(unsealed.append_from).expect("what is not durable stays in memory");
-            let mut hard_state = self.hard_state();
-            if plant::is("commit-not-saved") {
-                hard_state.commit = Index::ZERO;
-            }
+            let hard_state = self.hard_state();
             self.quiet.sealed(hard_state.commit);
             out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install });
         }

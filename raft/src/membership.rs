@@ -4,7 +4,6 @@ use crate::changer::{self, Change, ChangeError, ChangeKind, ConfigChange, Promot
 use crate::ids::{HostId, Index, ReplicaId, StoreId};
 use crate::message::Member;
 use crate::pb;
-use crate::plant;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -163,9 +162,7 @@ impl Membership {
     #[must_use]
     pub fn after(&self, change: &ConfigChange, index: Index) -> Self {
         let mut allowed = change.clone();
-        allowed.changes.retain(|c| {
-            c.kind == ChangeKind::Remove || !self.removed.contains(&c.replica) || plant::is("removed-id-returns")
-        });
+        allowed.changes.retain(|c| c.kind == ChangeKind::Remove || !self.removed.contains(&c.replica));
         // A change of which nothing is left is not one that leaves a joint configuration.
         let changed = if allowed.leaves_joint() && !change.leaves_joint() {
             Err(ChangeError::Malformed)

@@ -8,7 +8,6 @@
 //! Must not know: the log, the membership, messages.
 
 use crate::ids::{Index, ReplicaId, Time};
-use crate::plant;
 use crate::sometimes;
 use smallvec::SmallVec;
 
@@ -280,7 +279,7 @@ impl Progress {
         if self.state == ProgressState::Replicate {
             // Something at or below what it acknowledged can't be refused by an answer that is not stale.
             sometimes!(rejected <= self.matched, "stale-rejection");
-            if rejected <= self.matched && !plant::is("stale-rejection-moves-back") {
+            if rejected <= self.matched {
                 return false;
             }
             self.become_probe();

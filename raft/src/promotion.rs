@@ -10,7 +10,6 @@
 use crate::changer::{Change, ChangeKind, ConfigChange, Promotion};
 use crate::core::Core;
 use crate::ids::{Index, ReplicaId, Time};
-use crate::plant;
 use crate::progress::ProgressState;
 use crate::run::{EntryKind, Origin, RunBuilder};
 use crate::sometimes;
@@ -66,10 +65,10 @@ impl Core {
         let here = here && !peer.lacks_state();
         let Some(round) = self.rounds.0.iter_mut().find(|r| r.learner == learner) else {
             self.rounds.0.push(Round { learner, target: last, since: now });
-            return plant::is("promoted-before-caught-up");
+            return false;
         };
         if peer.matched < round.target || !here {
-            return plant::is("promoted-before-caught-up");
+            return false;
         }
         let took = now.nanos_since(round.since);
         (round.target, round.since) = (last, now);

@@ -103,7 +103,7 @@ impl Core {
             return Some(RefusedWhy::NotLeader);
         }
         // Forwarded it carries this replica's term, and is appended in that one or not at all.
-        let other = options.expected_term.is_some_and(|term| term != self.term) && !plant::is("expected-term-ignored");
+        let other = options.expected_term.is_some_and(|term| term != self.term);
         other.then_some(RefusedWhy::TermChanged { current: self.term })
     }
 
@@ -212,9 +212,6 @@ impl Core {
         if due {
             let mut chunk = RunBuilder::new();
             chunk.push(EntryKind::Config, 0, &ConfigChange::leave_joint().encode());
-            if plant::is("leave-joint-twice") {
-                chunk.push(EntryKind::Config, 0, &ConfigChange::leave_joint().encode());
-            }
             let origin = Origin { replica: self.id, start: 0 };
             self.pending_change = self.append_own(chunk, origin);
         }

@@ -395,7 +395,7 @@ impl Core {
             && !self.asked_to_help
             && self.membership.contains(self.id)
             // Who has lost something asks for it until it has it.
-            && (self.guard == Guard::None || plant::is("silent-without-its-state"));
+&& self.guard == Guard::None;
         let agreed = matches && settled && self.config.quiesce_after_nanos > 0;
         if !agreed {
             self.stir();

@@ -103,9 +103,6 @@ impl Core {
 
     /// Nobody waits for the answer to this question any more: its owner has asked again, or lost patience.
     pub fn give_up_read(&mut self, context: u64) {
-        if plant::is("given-up-reads-kept") {
-            return;
-        }
         let Some(Reads { gathered, rounds, sent, .. }) = self.reads.get_mut() else { return };
         sent.retain(|c| *c != context);
         let others = |read: &Asked| read.by.is_some() || read.context != context;
@@ -131,7 +128,7 @@ impl Core {
 
     pub(crate) fn on_read_index_response(&mut self, context: u64, index: Option<Index>) {
         // An answer that nothing here waits for was given up when the leader changed.
-        if let Some(at) = self.reads.sent.iter().position(|c| *c == context || plant::is("any-answer-answers-a-read")) {
+        if let Some(at) = self.reads.sent.iter().position(|c| *c == context) {
             self.reads.sent.swap_remove(at);
             self.outbox.rare.reads.push(ReadReady { context, index });
         } else {

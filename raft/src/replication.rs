@@ -95,7 +95,7 @@ impl Core {
         let runs = runs.ok().filter(|runs| self.is_of_this_log(runs));
         if self.handout.cold.ticket == Some(ticket) {
             self.handout.cold = ColdHandout { ticket: None, fetched: runs.unwrap_or_default() }.into();
-            if damaged && !plant::is("damaged-entry-asked-for-again") {
+            if damaged {
                 self.need_snapshot(self.handout.handed.next());
             }
             return;
@@ -111,9 +111,7 @@ impl Core {
             None => {
                 sometimes!("fetched-what-was-compacted");
                 // With an older one it would come to the same entry again.
-                if !plant::is("snapshot-before-what-is-damaged") {
-                    self.peers[at].snapshot_floor = self.peers[at].snapshot_floor.max(self.peers[at].next);
-                }
+                self.peers[at].snapshot_floor = self.peers[at].snapshot_floor.max(self.peers[at].next);
                 self.want_snapshot(at);
             }
         }
@@ -151,7 +149,7 @@ impl Core {
     /// The durable part of the own log counts like a member's acknowledgement.
     pub(crate) fn count_own_log(&mut self) {
         let last = self.log.last().index;
-        let durable = if plant::is("own-entry-before-durable") { last } else { self.durability.durable().min(last) };
+        let durable = self.durability.durable().min(last);
         if let Some(at) = self.peer(self.id)
             && self.peers[at].acknowledged(durable)
         {
@@ -169,7 +167,7 @@ impl Core {
             self.peers.iter().filter(|p| p.incoming).map(reached),
             self.peers.iter().filter(|p| p.outgoing).map(reached),
         );
-        (index > self.commit || !self.membership.witnesses.is_empty()) && !plant::is("own-log-never-decides")
+        index > self.commit || !self.membership.witnesses.is_empty()
     }
 
     /// Commits what majorities have.
@@ -242,17 +240,13 @@ impl Core {
     /// without its vote maybe nobody could be elected any more.
     fn last_for(&self, at: usize) -> Index {
         let last = self.log.last().index;
-        if self.peers[at].witness && !plant::is("witness-ahead-of-leader") {
-            last.min(self.durability.durable())
-        } else {
-            last
-        }
+        if self.peers[at].witness { last.min(self.durability.durable()) } else { last }
     }
 
     /// Sends one append, with entries or without. False when it could not be made now.
     fn append_to(&mut self, at: usize, with_entries: bool) -> bool {
         let next = self.peers[at].next;
-        if self.predecessor_term(next.prev()).is_none() {
+        if self.log.term_at(next.prev()).is_none() {
             self.want_snapshot(at);
             return false;
         }
@@ -260,10 +254,6 @@ impl Core {
         if with_entries {
             match self.log.entries(next, self.last_for(at), self.config.append_bytes_max) {
                 Slice::Runs(found) => runs = found,
-                Slice::Compacted if plant::is("append-without-predecessor") => {
-                    self.append_runs(at, runs);
-                    return false;
-                }
                 Slice::Compacted => {
                     self.want_snapshot(at);
                     return false;
@@ -282,22 +272,14 @@ impl Core {
         true
     }
 
-    /// The term of the entry before the first one of an append.
-    fn predecessor_term(&self, index: Index) -> Option<Term> {
-        self.log.term_at(index).or(plant::is("append-without-predecessor").then_some(Term::ZERO))
-    }
-
-    fn append_runs(&mut self, at: usize, runs: SmallVec<[Run; 1]>) {
+    fn append_runs(&mut self, at: usize, mut runs: SmallVec<[Run; 1]>) {
         let (commit, bounds) = (self.commit, self.bounds());
         let index = self.peers[at].next.prev();
         // An append without its predecessor's term could never be checked against the follower's log.
-        let Some(term) = self.predecessor_term(index) else {
+        let Some(term) = self.log.term_at(index) else {
             return self.want_snapshot(at);
         };
-        let mut runs = runs;
-        if !plant::is("append-of-any-number-of-runs") {
-            runs.truncate(self.config.append_runs_max);
-        }
+        runs.truncate(self.config.append_runs_max);
         let entries = runs.iter().map(|r| r.count() as u64).sum();
         if self.peers[at].witness && !plant::is("payload-to-witness") {
             runs.iter_mut().for_each(|run| *run = run.strip());
@@ -359,14 +341,13 @@ impl Core {
         peer.active = true;
         peer.snapshot_floor = at_least;
         let is_served = peer.is_sent_snapshot || peer.snapshot_wanted;
-        let is_served = is_served && !plant::is("snapshot-begun-again-and-again");
         if handed < at_least || is_served || matches!(peer.state, ProgressState::Snapshot { .. }) {
             return;
         }
         self.want_snapshot(at);
         // Mostly it lacks nothing but its state. One that lost a part of its log takes no entries before it has the snapshot.
         let peer = &mut self.peers[at];
-        peer.keeps_log = peer.snapshot_wanted && !plant::is("no-entries-beside-a-snapshot");
+        peer.keeps_log = peer.snapshot_wanted;
     }
 
     /// The timer's heartbeats. A member to which entries flow and whose acknowledgements flow back needs none: those tell
@@ -388,7 +369,7 @@ impl Core {
             return;
         }
         // Not more than it has acknowledged: its log may differ after that.
-        let commit = if plant::is("heartbeat-commits-too-much") { self.commit } else { self.commit.min(peer.matched) };
+        let commit = self.commit.min(peer.matched);
         let body = Body::Heartbeat { commit, read_round: self.open_read_round() };
         self.send_early(peer.id, self.term, body);
     }
@@ -409,7 +390,7 @@ impl Core {
         peer.overloaded = overloaded;
         // Once per heartbeat of the timer, not for those that confirm reads, take it that whatever was sent before it may
         // be lost, and ask again: with an empty append if there is nothing new. Its answer tells.
-        if peer.nudge && !plant::is("lost-appends-forgotten") {
+        if peer.nudge {
             peer.nudge = false;
             peer.paused = false;
             if peer.matched < last || peer.state == ProgressState::Probe {
@@ -434,7 +415,7 @@ impl Core {
         peer.active = true;
         // Only an answer to the append right after what is known brings no news. Others are to appends of an earlier term of this leader's,
         // and say nothing of what is asked for now.
-        let answers = peer.next == matched.next() || plant::is("any-answer-answers-a-probe");
+        let answers = peer.next == matched.next();
         let probe_answered = peer.matched == matched && peer.state == ProgressState::Probe && answers;
         if !peer.acknowledged(matched) && !probe_answered {
             return;

@@ -40,7 +40,6 @@ mod memory;
 use crate::crc::crc32c;
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::payload::PayloadCodec;
-use crate::plant;
 use crate::session::{self, FLAG_SESSION, SESSION_BYTES, SessionCall};
 use builder::finish;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -408,8 +407,7 @@ impl Run {
         };
         let mut head = BytesMut::from(self.head());
         place(&mut head);
-        let shares = self.payload().len() >= SHARED_BYTES_MIN || plant::is("forwarded-run-keeps-its-buffer");
-        let apart = match shares {
+        let apart = match self.payload().len() >= SHARED_BYTES_MIN {
             true => payload.slice(at..at + self.payload().len()),
             false => Bytes::copy_from_slice(self.payload()),
         };

@@ -183,14 +183,14 @@ impl Core {
         let is_able = |p: &Progress| {
             let here = p.is_here(self.config.check_quorum);
             let near = here && p.state == ProgressState::Replicate && last - p.matched.0 <= LAG_ENTRIES_MAX;
-            (near || plant::is("preferred-before-caught-up")) && !p.overloaded && !p.witness && !p.lacks_state()
+            near && !p.overloaded && !p.witness && !p.lacks_state()
         };
         self.membership.voters.contains(&to) && self.peers.iter().any(|p| p.id == to && is_able(p))
     }
 
     /// Who is to lead while the own state machine hangs: whoever can, each in turn, since others' may hang as well.
     fn heir(&self) -> Option<ReplicaId> {
-        let last = if plant::is("heir-is-always-the-same") { ReplicaId::ZERO } else { self.handover.last_heir };
+        let last = self.handover.last_heir;
         let able = self.peers.iter().map(|p| p.id).filter(|id| *id != self.id && self.can_take_over(*id));
         able.min_by_key(|id| (*id <= last, *id))
     }
@@ -198,8 +198,7 @@ impl Core {
     /// Hands leadership to the preferred replica, or to any if the own state machine hangs, if that one can take it and nothing is under
     /// way that this would hurt. Looked at once per heartbeat.
     pub(crate) fn heed_preference(&mut self) {
-        let hangs = self.machine_hangs && !plant::is("leader-with-a-hung-machine-stays");
-        let to = if hangs { self.heir() } else { self.config.preferred.filter(|to| *to != self.id) };
+        let to = if self.machine_hangs { self.heir() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
         let quiet = self.transferee.is_none()
             && self.now >= self.handover.not_before
@@ -218,12 +217,10 @@ impl Core {
         }
         handover.attempts = (handover.attempts + 1).min(BACKOFF_DOUBLINGS_MAX);
         handover.last_attempt = self.now;
-        if hangs {
+        if self.machine_hangs {
             handover.last_heir = to;
         }
-        if !plant::is("preferred-without-back-off") {
-            handover.not_before = self.now.plus_nanos(timeout.saturating_mul(1 << handover.attempts));
-        }
+        handover.not_before = self.now.plus_nanos(timeout.saturating_mul(1 << handover.attempts));
         sometimes!(!self.machine_hangs, "preferred-replica-takes-over");
         self.begin_transfer(to, true);
     }

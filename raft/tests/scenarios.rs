@@ -53,10 +53,3 @@ mod silence;
 mod snapshots;
 #[path = "scenarios/storm.rs"]
 mod storm;
-
-#[test]
-fn the_rules_that_planted_bugs_break_hold() {
-    for (_, scenario) in guards::GUARDS {
-        scenario();
-    }
-}

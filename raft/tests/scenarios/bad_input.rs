@@ -277,8 +277,8 @@ fn who_has_a_state_machine_takes_no_run_without_its_payloads() {
 }
 
 /// Found by the fuzzer: a leader without voters takes everything for committed.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_snapshot_whose_membership_contradicts_itself_is_dropped() {
+#[test]
+fn a_snapshot_whose_membership_contradicts_itself_is_dropped() {
     let fine = voters(&[1, 2, 3]);
     let set = |list: &[u64]| list.iter().map(|n| id(*n)).collect::<std::collections::BTreeSet<_>>();
     let nonsense = [

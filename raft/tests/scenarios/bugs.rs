@@ -1,52 +1,8 @@
-//! The bugs that others had, one scenario for each. [`BUGS`] is the list; each stands under its scenario's name among
-//! the tests, and `plants` runs them with bugs planted.
+//! Regression tests for bugs that other Raft implementations have had. Each names its bug after "Known bug:"; two more
+//! are in `persistence` and `quiesce`.
 
 use crate::cluster::*;
-use crate::{guards, quiesce};
 use longboat_raft::*;
-
-macro_rules! bugs {
-    ($($what:literal: $($scenario:ident)::+;)*) => {
-        /// What went wrong elsewhere, the scenario that shows it does not here, and its name.
-        pub const BUGS: &[(&str, &str, fn())] = &[$(($what, stringify!($($scenario)::+), $($scenario)::+)),*];
-    };
-}
-
-bugs! {
-    "import or restore with a config change id taken from the snapshot's index":
-        a_snapshots_change_id_is_that_of_its_last_change;
-    "an uncommitted config covered by a later snapshot stays effective":
-        a_change_that_a_snapshot_covers_is_not_in_effect_beside_it;
-    "election with a committed but unapplied config": nobody_campaigns_before_a_committed_change_is_in_effect;
-    "leave-joint proposed twice": a_joint_configuration_is_left_by_one_entry;
-    "restore drops the joint part": a_restored_joint_configuration_needs_both_majorities;
-    "joint config left before it commits": a_joint_configuration_is_not_left_before_that_is_committed;
-    "the commit forgotten at power loss makes an old configuration elect": power_loss_brings_no_old_configuration_back;
-    "a delayed ack after remove and re-add in one term sets a false match": a_removed_replica_is_never_counted_again;
-    "removing the leader of two strands the other": the_other_of_two_is_not_stranded_when_its_leader_goes;
-    "an optimised quorum scan commits with 2 of 5": two_acknowledgements_of_five_commit_nothing;
-    "seeing a higher vote counted as granting it": a_vote_of_another_term_elects_nobody;
-    "a stale ack after the log was reverted": an_acknowledgement_of_a_reverted_log_counts_for_nothing;
-    "the leader's own unflushed entry counted": a_leader_counts_only_what_it_has_written;
-    "a read error at the leader yields an append without its predecessor": no_append_goes_without_its_predecessor;
-    "a higher-term non-voter unseats the leader": a_non_voter_of_a_later_term_unseats_nobody;
-    "pre-vote blocks a transfer": pre_vote_does_not_block_a_transfer;
-    "ReadIndex before the first commit of the term": a_new_leader_serves_no_read_before_it_has_committed;
-    "a retried ReadIndex reuses its context": an_answer_to_a_read_given_up_answers_no_other;
-    "ABA: the ack of overwritten entries marks newer ones stable":
-        guards::a_write_of_overwritten_entries_makes_nothing_durable;
-    "an empty append with term 0 falsely matches": an_empty_append_after_term_zero_matches_nothing;
-    "a conflicting entry exactly at a snapshot's index loops the install":
-        a_snapshot_that_ends_at_a_conflict_is_installed_once;
-    "an old snapshot truncates a newer suffix": an_old_snapshot_leaves_a_newer_suffix_alone;
-    "a follower's conflicting tail is never offered again": a_conflicting_tail_is_replaced_though_messages_were_lost;
-    "endless vote loop": the_only_one_who_can_win_learns_the_term_to_win_in;
-    "one of two sides wakes from quiesce and the other does not":
-        quiesce::one_of_two_sides_wakes_from_quiesce_and_the_other_does_not;
-    "a removed node returns with a higher term": a_removed_replica_that_returns_with_a_later_term_disturbs_nobody;
-    "a laggard and an up-to-date witness elect somebody": a_laggard_and_an_up_to_date_witness_elect_nobody;
-    "the single-server change bug of 2015": a_new_leader_makes_no_change_on_top_of_one_that_it_may_have;
-}
 
 fn accepted(from: u64, to: u64, term: u64, matched: u64) -> Message {
     message(from, to, term, Body::AppendAccepted { matched: Index(matched) })
@@ -85,8 +41,9 @@ fn win(c: &mut Cluster, n: u64, by: &[u64]) {
     c.net.clear();
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_snapshots_change_id_is_that_of_its_last_change() {
+/// Known bug: import or restore with a config change id taken from the snapshot's index.
+#[test]
+fn a_snapshots_change_id_is_that_of_its_last_change() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let membership = Membership { change_id: Index(7), ..voters(&[1, 2, 3]) };
     c.give(snapshot(1, 2, 1, pos(1, 20), membership));
@@ -98,8 +55,9 @@ pub fn a_snapshots_change_id_is_that_of_its_last_change() {
     c.change(2, after(7)).unwrap();
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_change_that_a_snapshot_covers_is_not_in_effect_beside_it() {
+/// Known bug: an uncommitted config covered by a later snapshot stays effective.
+#[test]
+fn a_change_that_a_snapshot_covers_is_not_in_effect_beside_it() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 0, &[change_run(1, 1, &add(9))]));
     assert!(!c.core(2).membership().contains(id(9)), "in effect before it is committed");
@@ -110,8 +68,9 @@ pub fn a_change_that_a_snapshot_covers_is_not_in_effect_beside_it() {
     assert_eq!(c.core(2).membership(), &voters(&[1, 2, 3]));
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn nobody_campaigns_before_a_committed_change_is_in_effect() {
+/// Known bug: election with a committed but unapplied config.
+#[test]
+fn nobody_campaigns_before_a_committed_change_is_in_effect() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.node(2).slow_disk = true;
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[change_run(1, 1, &add(4))]));
@@ -123,8 +82,9 @@ pub fn nobody_campaigns_before_a_committed_change_is_in_effect() {
     assert_eq!(c.core(2).role(), Role::Candidate);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_joint_configuration_is_left_by_one_entry() {
+/// Known bug: leave-joint proposed twice.
+#[test]
+fn a_joint_configuration_is_left_by_one_entry() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let change = ConfigChange { transition: Transition::JointImplicit, ..ConfigChange::remove(id(3)) };
@@ -136,8 +96,9 @@ pub fn a_joint_configuration_is_left_by_one_entry() {
     assert_eq!(c.node(1).applied.iter().filter(leaves).count(), 1);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_restored_joint_configuration_needs_both_majorities() {
+/// Known bug: restore drops the joint part.
+#[test]
+fn a_restored_joint_configuration_needs_both_majorities() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let joint = Membership {
         outgoing: [id(1), id(4), id(5)].into(),
@@ -158,8 +119,9 @@ pub fn a_restored_joint_configuration_needs_both_majorities() {
     assert_eq!(c.core(1).role(), Role::Leader);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_joint_configuration_is_not_left_before_that_is_committed() {
+/// Known bug: joint config left before it commits.
+#[test]
+fn a_joint_configuration_is_not_left_before_that_is_committed() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let mut swap = add(4);
@@ -185,9 +147,11 @@ pub fn a_joint_configuration_is_not_left_before_that_is_committed() {
     assert!(c.core(1).commit() == last && !c.core(1).membership().is_joint());
 }
 
+/// Known bug: the commit forgotten at power loss makes an old configuration elect.
+///
 /// {1,2,3} grows by 4 and 5. 1 and 2 lose power: if they forgot what is committed, they would elect each other.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn power_loss_brings_no_old_configuration_back() {
+#[test]
+fn power_loss_brings_no_old_configuration_back() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.auto_snapshots = true;
     c.elect(3);
@@ -209,8 +173,9 @@ pub fn power_loss_brings_no_old_configuration_back() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_removed_replica_is_never_counted_again() {
+/// Known bug: a delayed ack after remove and re-add in one term sets a false match.
+#[test]
+fn a_removed_replica_is_never_counted_again() {
     // Also by a leader whose owner checks changes by itself, and lets this one through.
     for checks in [ChangeChecks::Full, ChangeChecks::Nothing] {
         let mut c = Cluster::with(&[1, 2, 3], |config| config.change_checks = checks);
@@ -228,8 +193,9 @@ pub fn a_removed_replica_is_never_counted_again() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn the_other_of_two_is_not_stranded_when_its_leader_goes() {
+/// Known bug: removing the leader of two strands the other.
+#[test]
+fn the_other_of_two_is_not_stranded_when_its_leader_goes() {
     let mut c = Cluster::with(&[1, 2], |config| config.step_down_on_removal = true);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
@@ -246,8 +212,9 @@ pub fn the_other_of_two_is_not_stranded_when_its_leader_goes() {
     assert_eq!(c.node(2).payloads(), ["alone"]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn two_acknowledgements_of_five_commit_nothing() {
+/// Known bug: an optimised quorum scan commits with 2 of 5.
+#[test]
+fn two_acknowledgements_of_five_commit_nothing() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
     win(&mut c, 1, &[2, 3]);
     c.give(accepted(2, 1, 1, 1));
@@ -256,8 +223,9 @@ pub fn two_acknowledgements_of_five_commit_nothing() {
     assert_eq!(c.core(1).commit(), Index(1));
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_vote_of_another_term_elects_nobody() {
+/// Known bug: seeing a higher vote counted as granting it.
+#[test]
+fn a_vote_of_another_term_elects_nobody() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
     let now = c.now;
     c.core(1).campaign(now);
@@ -279,8 +247,9 @@ pub fn a_vote_of_another_term_elects_nobody() {
     assert_eq!(c.core(1).role(), Role::Follower);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
+/// Known bug: a stale ack after the log was reverted.
+#[test]
+fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(1);
@@ -302,8 +271,9 @@ pub fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
     assert_eq!(c.core(1).commit(), Index(2));
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_leader_counts_only_what_it_has_written() {
+/// Known bug: the leader's own unflushed entry counted.
+#[test]
+fn a_leader_counts_only_what_it_has_written() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.node(1).slow_disk = true;
@@ -319,8 +289,9 @@ pub fn a_leader_counts_only_what_it_has_written() {
     assert_eq!(c.core(1).commit(), Index(3));
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn no_append_goes_without_its_predecessor() {
+/// Known bug: a read error at the leader yields an append without its predecessor.
+#[test]
+fn no_append_goes_without_its_predecessor() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
     c.elect(1);
     c.isolate(3);
@@ -351,8 +322,9 @@ pub fn no_append_goes_without_its_predecessor() {
     assert_eq!(c.core(3).last().index, Index(1));
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_non_voter_of_a_later_term_unseats_nobody() {
+/// Known bug: a higher-term non-voter unseats the leader.
+#[test]
+fn a_non_voter_of_a_later_term_unseats_nobody() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.auto_snapshots = true;
     c.elect(1);
@@ -368,8 +340,9 @@ pub fn a_non_voter_of_a_later_term_unseats_nobody() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn pre_vote_does_not_block_a_transfer() {
+/// Known bug: pre-vote blocks a transfer.
+#[test]
+fn pre_vote_does_not_block_a_transfer() {
     for check_quorum in [false, true] {
         let mut c = Cluster::with(&[1, 2, 3], |config| (config.pre_vote, config.check_quorum) = (true, check_quorum));
         c.elect(1);
@@ -386,8 +359,9 @@ pub fn pre_vote_does_not_block_a_transfer() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_new_leader_serves_no_read_before_it_has_committed() {
+/// Known bug: ReadIndex before the first commit of the term.
+#[test]
+fn a_new_leader_serves_no_read_before_it_has_committed() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -402,8 +376,9 @@ pub fn a_new_leader_serves_no_read_before_it_has_committed() {
     assert_eq!(c.node(2).reads, [ReadReady { context: 1, index: None }]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn an_answer_to_a_read_given_up_answers_no_other() {
+/// Known bug: a retried ReadIndex reuses its context.
+#[test]
+fn an_answer_to_a_read_given_up_answers_no_other() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -424,8 +399,9 @@ pub fn an_answer_to_a_read_given_up_answers_no_other() {
     assert_eq!(c.node(2).reads, [ReadReady { context: 8, index: Some(Index(4)) }]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn an_empty_append_after_term_zero_matches_nothing() {
+/// Known bug: an empty append with term 0 falsely matches.
+#[test]
+fn an_empty_append_after_term_zero_matches_nothing() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a", "b"])]));
     c.net.clear();
@@ -436,8 +412,9 @@ pub fn an_empty_append_after_term_zero_matches_nothing() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_snapshot_that_ends_at_a_conflict_is_installed_once() {
+/// Known bug: a conflicting entry exactly at a snapshot's index loops the install.
+#[test]
+fn a_snapshot_that_ends_at_a_conflict_is_installed_once() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a", "b", "c"])]));
     c.net.clear();
@@ -451,8 +428,9 @@ pub fn a_snapshot_that_ends_at_a_conflict_is_installed_once() {
     assert_eq!(c.node(2).payloads(), ["a", "d"]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn an_old_snapshot_leaves_a_newer_suffix_alone() {
+/// Known bug: an old snapshot truncates a newer suffix.
+#[test]
+fn an_old_snapshot_leaves_a_newer_suffix_alone() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 2, &[run(1, 1, &["a", "b", "c", "d"])]));
     for (index, commit) in [(1, 2), (2, 2), (3, 3)] {
@@ -462,8 +440,9 @@ pub fn an_old_snapshot_leaves_a_newer_suffix_alone() {
     assert_eq!(c.node(2).payloads(), ["a", "b", "c"]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
+/// Known bug: a follower's conflicting tail is never offered again.
+#[test]
+fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
     let members = [1, 2, 3];
     let mut c = Cluster::new(&[]);
     let common = run(1, 1, &["a"]);
@@ -484,9 +463,11 @@ pub fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
     assert_eq!(c.node(3).payloads(), ["a", "b", "c"]);
 }
 
+/// Known bug: endless vote loop.
+///
 /// 1 has the newer log, 2 the later term. Nobody else is there: 2 can't win, and 1 only in a term that it has to learn.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn the_only_one_who_can_win_learns_the_term_to_win_in() {
+#[test]
+fn the_only_one_who_can_win_learns_the_term_to_win_in() {
     for check_quorum in [false, true] {
         let members = [1, 2, 3];
         let mut c = Cluster::new(&[]);
@@ -504,7 +485,8 @@ pub fn the_only_one_who_can_win_learns_the_term_to_win_in() {
 }
 
 /// Seed 8076. 2 has no state, so that it does not campaign, and has heard of a candidate of term 5 that is no more.
-pub fn who_may_not_campaign_tells_its_leader_of_a_later_term() {
+#[test]
+fn who_may_not_campaign_tells_its_leader_of_a_later_term() {
     let mut c = Cluster::with(&[1, 2, 3], |c| (c.pre_vote, c.check_quorum) = (false, false));
     c.elect(1);
     c.write(1, &["a"]);
@@ -518,8 +500,9 @@ pub fn who_may_not_campaign_tells_its_leader_of_a_later_term() {
     assert_eq!(c.core(2).leader(), Some(id(leader)), "2 hears nobody");
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_removed_replica_that_returns_with_a_later_term_disturbs_nobody() {
+/// Known bug: a removed node returns with a higher term.
+#[test]
+fn a_removed_replica_that_returns_with_a_later_term_disturbs_nobody() {
     let mut c = Cluster::new(&[1, 2, 3, 4]);
     c.elect(1);
     c.isolate(4);
@@ -534,8 +517,9 @@ pub fn a_removed_replica_that_returns_with_a_later_term_disturbs_nobody() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_laggard_and_an_up_to_date_witness_elect_nobody() {
+/// Known bug: a laggard and an up-to-date witness elect somebody.
+#[test]
+fn a_laggard_and_an_up_to_date_witness_elect_nobody() {
     let mut c = Cluster::new(&[]);
     let membership = Membership { witnesses: [id(3)].into(), ..voters(&[1, 2, 3]) };
     for n in [1, 2, 3] {
@@ -560,10 +544,12 @@ pub fn a_laggard_and_an_up_to_date_witness_elect_nobody() {
     assert_eq!(c.node(2).payloads(), ["both have it", "2 lacks it", "all are back"]);
 }
 
+/// Known bug: the single-server change bug of 2015.
+///
 /// Two leaders that each change the configuration they began from, one voter at a time, end with majorities that do not
 /// meet, if a change counts before it is committed, or if one is made on top of an unknown one.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_new_leader_makes_no_change_on_top_of_one_that_it_may_have() {
+#[test]
+fn a_new_leader_makes_no_change_on_top_of_one_that_it_may_have() {
     let mut c = Cluster::new(&[1, 2, 3, 4]);
     c.elect(1);
     // 1 adds 5, and only it and 2 have that.
@@ -588,17 +574,4 @@ pub fn a_new_leader_makes_no_change_on_top_of_one_that_it_may_have() {
     assert_eq!(c.core(2).commit(), Index(3));
     c.give(accepted(4, 2, 2, 4));
     assert_eq!((c.core(2).commit(), c.core(2).membership().voters.len()), (Index(4), 4));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The list has all that the project set out with.
-    #[test]
-    fn each_bug_has_a_scenario_of_its_own() {
-        let names: std::collections::BTreeSet<&str> = BUGS.iter().map(|(_, name, _)| *name).collect();
-        assert_eq!(names.len(), BUGS.len());
-        assert_eq!(BUGS.len(), 28);
-    }
 }

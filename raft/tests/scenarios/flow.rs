@@ -176,8 +176,8 @@ fn an_unreachable_member_is_probed() {
     assert_eq!(state(&mut c, 3), ProgressState::Replicate);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_stale_rejection_moves_nothing_back() {
+#[test]
+fn a_stale_rejection_moves_nothing_back() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -250,7 +250,8 @@ fn each_of_two_members_is_sent_what_was_fetched_for_it() {
     assert!(c.node(1).fetches.is_empty(), "read again");
 }
 
-pub fn a_member_is_sent_no_snapshot_that_ends_before_what_is_damaged() {
+#[test]
+fn a_member_is_sent_no_snapshot_that_ends_before_what_is_damaged() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
@@ -368,7 +369,8 @@ fn what_is_under_way_to_a_member_is_counted_until_it_answers() {
 }
 
 /// Runs of one small command each: a message has room for so many of them, however small they are.
-pub fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
+#[test]
+fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.append_runs_max = 3);
     c.elect(1);
     c.isolate(3);
@@ -384,7 +386,8 @@ pub fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
     assert_eq!(c.node(3).payloads().len(), 10);
 }
 
-pub fn a_follower_keeps_nothing_in_memory_that_it_has_applied() {
+#[test]
+fn a_follower_keeps_nothing_in_memory_that_it_has_applied() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a", "b"]);
@@ -397,7 +400,8 @@ pub fn a_follower_keeps_nothing_in_memory_that_it_has_applied() {
 }
 
 /// It came in a buffer with much else, which would stay in memory for as long as the run does.
-pub fn a_forwarded_run_is_taken_out_of_the_buffer_that_it_came_in() {
+#[test]
+fn a_forwarded_run_is_taken_out_of_the_buffer_that_it_came_in() {
     let mut buffer = BytesMut::new();
     commands(&["x".repeat(200).as_str()]).seal(Term::ZERO, Index::ZERO, Origin::default()).encode(&mut buffer);
     let buffer = buffer.freeze();
@@ -409,7 +413,8 @@ pub fn a_forwarded_run_is_taken_out_of_the_buffer_that_it_came_in() {
 }
 
 /// It starts with a log that is not in memory, and its state machine takes its time.
-pub fn more_is_read_for_a_state_machine_when_it_has_applied_some() {
+#[test]
+fn more_is_read_for_a_state_machine_when_it_has_applied_some() {
     let restored = Restored {
         hard_state: HardState { term: Term(1), vote: id(2), commit: Index(4) },
         membership: voters(&[1, 2, 3]).into(),
@@ -437,7 +442,8 @@ pub fn more_is_read_for_a_state_machine_when_it_has_applied_some() {
 }
 
 /// It led before, and the member still answers what it was sent then: with the new term, and of no entry.
-pub fn an_answer_to_an_earlier_terms_append_answers_no_probe() {
+#[test]
+fn an_answer_to_an_earlier_terms_append_answers_no_probe() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a", "b"]);
@@ -453,7 +459,8 @@ pub fn an_answer_to_an_earlier_terms_append_answers_no_probe() {
 }
 
 /// Another voter is gone: without its acknowledgements nothing would be committed for as long as the snapshot takes.
-pub fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
+#[test]
+fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -475,7 +482,8 @@ pub fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
 }
 
 /// It is read again once there is a state machine to apply it.
-pub fn a_member_without_state_keeps_no_log_in_memory_for_it() {
+#[test]
+fn a_member_without_state_keeps_no_log_in_memory_for_it() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);

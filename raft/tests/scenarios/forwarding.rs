@@ -40,7 +40,8 @@ fn led() -> Cluster {
     c
 }
 
-pub fn what_was_lost_is_said_to_be_closed_and_never_appended_later() {
+#[test]
+fn what_was_lost_is_said_to_be_closed_and_never_appended_later() {
     let mut c = led();
     c.propose(3, &["a", "b"]).unwrap();
     c.end_round(3);
@@ -61,7 +62,8 @@ pub fn what_was_lost_is_said_to_be_closed_and_never_appended_later() {
     assert_eq!(c.node(3).payloads(), ["c2"], "what was not asked about is taken");
 }
 
-pub fn what_is_in_the_log_lies_before_the_end_that_is_named() {
+#[test]
+fn what_is_in_the_log_lies_before_the_end_that_is_named() {
     let mut c = led();
     // The leader's entries are not committed yet: its followers hear nothing.
     c.propose(3, &["a"]).unwrap();
@@ -78,7 +80,8 @@ pub fn what_is_in_the_log_lies_before_the_end_that_is_named() {
     assert_eq!(c.node(3).payloads(), ["a"]);
 }
 
-pub fn no_leader_speaks_for_another_term() {
+#[test]
+fn no_leader_speaks_for_another_term() {
     let mut c = led();
     c.elect(2);
     c.elect(1);
@@ -91,21 +94,6 @@ pub fn no_leader_speaks_for_another_term() {
     c.give(forward(3, 0..1, START));
     c.settle();
     assert_eq!(c.node(3).payloads(), ["c0"], "nothing was barred");
-}
-
-#[test]
-fn a_lost_forward_is_closed() {
-    what_was_lost_is_said_to_be_closed_and_never_appended_later();
-}
-
-#[test]
-fn a_forward_in_the_log_is_not_behind_the_end() {
-    what_is_in_the_log_lies_before_the_end_that_is_named();
-}
-
-#[test]
-fn a_leader_closes_in_its_own_term_alone() {
-    no_leader_speaks_for_another_term();
 }
 
 #[test]
@@ -303,16 +291,12 @@ fn play(seed: u64) -> (usize, usize) {
     (found, o.seen)
 }
 
-pub fn nothing_that_counts_as_lost_is_ever_applied() {
+#[test]
+fn nothing_that_counts_as_lost_is_ever_applied() {
     let (mut lost, mut applied) = (0, 0);
     for seed in 1..=300 {
         let (l, a) = play(seed);
         (lost, applied) = (lost + l, applied + a);
     }
     assert!(lost > 300 && applied > 3000, "{lost} lost, {applied} applied: this does not look");
-}
-
-#[test]
-fn in_any_order_what_counts_as_lost_is_never_applied() {
-    nothing_that_counts_as_lost_is_ever_applied();
 }

@@ -23,8 +23,8 @@ fn with_a_witness() -> Cluster {
 
 /// The leader was cut off long enough to step down. The witness, which can't campaign, has asked meanwhile whether it may
 /// go, and each time its election timeout began anew.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_leader_that_is_not_heard_is_not_waited_for_by_one_that_cannot_campaign() {
+#[test]
+fn a_leader_that_is_not_heard_is_not_waited_for_by_one_that_cannot_campaign() {
     let mut c = with_a_witness();
     c.elect(1);
     c.write(1, &["a"]);
@@ -47,8 +47,8 @@ fn three() -> Cluster {
     c
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_leader_whose_disk_hangs_makes_way() {
+#[test]
+fn a_leader_whose_disk_hangs_makes_way() {
     let mut c = three();
     c.node(1).slow_disk = true;
     c.write(1, &["b"]);
@@ -66,8 +66,8 @@ pub fn a_leader_whose_disk_hangs_makes_way() {
     assert_eq!(c.leaders(), leaders);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_leader_whose_state_machine_hangs_hands_over() {
+#[test]
+fn a_leader_whose_state_machine_hangs_hands_over() {
     let mut c = three();
     let now = c.now;
     c.core(1).set_machine_hangs(now, true);
@@ -87,8 +87,8 @@ pub fn a_leader_whose_state_machine_hangs_hands_over() {
     assert_eq!(c.leaders(), [1]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn leadership_goes_past_those_whose_state_machines_hang_as_well() {
+#[test]
+fn leadership_goes_past_those_whose_state_machines_hang_as_well() {
     let mut c = Cluster::with(&[1, 2, 3, 4, 5], careful);
     c.elect(1);
     c.write(1, &["a"]);
@@ -169,8 +169,8 @@ fn a_replica_whose_disk_hangs_does_not_campaign() {
     assert_eq!(c.core(2).role(), Role::PreCandidate, "it asks when its disk is back");
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_question_for_an_index_that_was_given_up_takes_no_room() {
+#[test]
+fn a_question_for_an_index_that_was_given_up_takes_no_room() {
     let mut c = three();
     let (now, asked) = (c.now, 1..=1000);
     for n in [1, 2] {
@@ -211,8 +211,8 @@ fn at(host: u64, store: u128) -> Member {
     Member { host: HostId(host), store: StoreId(store) }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_promotion_leaves_what_is_recorded_of_the_member() {
+#[test]
+fn a_promotion_leaves_what_is_recorded_of_the_member() {
     let learner = id(4);
     let with = voters(&[1, 2, 3]).after(&ConfigChange::add_learner(learner, at(4, 44)), Index(1));
     // Who asks may know the host and not the store, or nothing at all, as the leader that promotes by itself.
@@ -228,8 +228,8 @@ pub fn a_promotion_leaves_what_is_recorded_of_the_member() {
 }
 
 /// Of a disk that is done with a write only those are told who do something then.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn only_who_does_something_with_it_awaits_its_disk() {
+#[test]
+fn only_who_does_something_with_it_awaits_its_disk() {
     let mut c = three();
     c.pass(ELECTION / 2);
     for n in [1, 2, 3] {
@@ -250,8 +250,8 @@ pub fn only_who_does_something_with_it_awaits_its_disk() {
 }
 
 /// One that has just started asks early, since others may start as well.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn who_asks_early_asks_less_and_less_often() {
+#[test]
+fn who_asks_early_asks_less_and_less_often() {
     let mut c = Cluster::with(&[1, 2, 3], careful);
     c.core(1).set_election_timeout(MS);
     c.lost = |_| true;
@@ -268,8 +268,8 @@ pub fn who_asks_early_asks_less_and_less_often() {
 }
 
 /// A host steps all that came at once before it looks at what came of it.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn who_is_left_alone_by_its_leader_leads_without_it() {
+#[test]
+fn who_is_left_alone_by_its_leader_leads_without_it() {
     let mut c = Cluster::with(&[1, 2], |config| {
         careful(config);
         config.step_down_on_removal = true;

@@ -67,11 +67,7 @@ fn a_stranger_forwards_nothing() {
 }
 
 #[test]
-fn a_leader_refuses_what_was_forwarded_in_an_earlier_term_also_to_itself() {
-    what_was_forwarded_in_an_earlier_term_is_refused();
-}
-
-pub fn what_was_forwarded_in_an_earlier_term_is_refused() {
+fn what_was_forwarded_in_an_earlier_term_is_refused() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let run = commands(&["late"]).seal(c.core(1).term(), Index(0), Origin::default());

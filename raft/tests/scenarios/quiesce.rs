@@ -93,8 +93,9 @@ fn a_read_wakes_the_group_and_is_answered() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
+/// Known bug: one of two sides wakes from quiesce and the other does not.
+#[test]
+fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
     // The leader wakes, and its first heartbeats are lost.
     let mut c = silent_group(&[1, 2, 3]);
     let now = c.now;
@@ -214,11 +215,6 @@ fn a_repeated_question_and_a_repeated_answer_wake_nobody() {
     c.give(asked);
     c.settle();
     assert_eq!(silent(&mut c), [1, 2, 3]);
-}
-
-#[test]
-fn a_follower_that_campaigns_while_its_disk_hangs_does_not_fall_silent() {
-    a_follower_that_campaigns_takes_its_agreement_back();
 }
 
 #[test]

@@ -24,8 +24,8 @@ fn a_read_is_answered_when_a_majority_still_follows() {
     assert_eq!(answers(&mut c, 1), [(7, Some(2))]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_leader_that_was_replaced_answers_no_read() {
+#[test]
+fn a_leader_that_was_replaced_answers_no_read() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(1);
@@ -75,8 +75,8 @@ fn all_reads_of_a_round_share_one_round_of_heartbeats() {
 }
 
 /// Seed 5448 of the simulator: the read waited for ever, and the group never fell silent.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_read_does_not_wait_for_a_member_that_is_gone() {
+#[test]
+fn a_read_does_not_wait_for_a_member_that_is_gone() {
     let mut c = Cluster::new(&[1, 2]);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(2))).unwrap();
@@ -89,8 +89,8 @@ pub fn a_read_does_not_wait_for_a_member_that_is_gone() {
     assert_eq!(answers(&mut c, 1), [(7, Some(1))]);
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_read_is_not_confirmed_by_a_round_that_began_before_it() {
+#[test]
+fn a_read_is_not_confirmed_by_a_round_that_began_before_it() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     read(&mut c, 1, 1);

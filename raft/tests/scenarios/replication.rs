@@ -117,8 +117,8 @@ fn an_append_with_predecessor_of_term_zero_matches_nothing_but_the_start() {
     }
 }
 
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_commit_index_counts_only_as_far_as_the_log_is_known_to_be_the_leaders() {
+#[test]
+fn a_commit_index_counts_only_as_far_as_the_log_is_known_to_be_the_leaders() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(2, &[1, 2, 3], 2, 0, &log(&[(1, 2), (2, 3)]));
     // The leader's log differs after index 2, but this append does not reach so far.

@@ -35,7 +35,8 @@ pub fn transfers(c: &mut Cluster, n: u64) -> Vec<TransferOutcome> {
     c.node(n).events.iter().filter_map(ended).collect()
 }
 
-pub fn a_witness_keeps_places_and_no_payloads() {
+#[test]
+fn a_witness_keeps_places_and_no_payloads() {
     let mut c = with_witness(|_| {});
     c.elect(1);
     c.write(1, &["secret", "more"]);
@@ -48,7 +49,8 @@ pub fn a_witness_keeps_places_and_no_payloads() {
 
 /// The leader's disk is slow: it crashes before its newest entry is on it, while the other full replica is away. Then it and the
 /// witness are a majority that must be able to go on.
-pub fn a_witness_is_never_ahead_of_its_leaders_disk() {
+#[test]
+fn a_witness_is_never_ahead_of_its_leaders_disk() {
     let mut c = with_witness(|_| {});
     c.elect(1);
     c.write(1, &["a"]);
@@ -63,7 +65,8 @@ pub fn a_witness_is_never_ahead_of_its_leaders_disk() {
     assert_eq!(c.node(1).payloads(), ["a", "c"]);
 }
 
-pub fn witnesses_are_never_a_majority() {
+#[test]
+fn witnesses_are_never_a_majority() {
     let mut c = with_witness(|_| {});
     c.elect(1);
     let refused = |c: &mut Cluster, change| c.change(1, change).expect_err("refused").reason;
@@ -75,14 +78,16 @@ pub fn witnesses_are_never_a_majority() {
     c.change(1, ConfigChange::add_voter(id(5), Member::default())).unwrap();
 }
 
-pub fn a_replica_with_a_state_machine_takes_no_stripped_run() {
+#[test]
+fn a_replica_with_a_state_machine_takes_no_stripped_run() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a"]).strip()]));
     assert_eq!((c.core(2).last(), c.core(2).dropped(), c.net.len()), (LogPos::ZERO, 1, 0));
 }
 
 /// Found by the fuzzer: a log with a witness's runs, at a replica that was none when it began again.
-pub fn a_replica_is_a_witness_or_none_for_its_life() {
+#[test]
+fn a_replica_is_a_witness_or_none_for_its_life() {
     let mut c = with_witness(|config| config.witness = config.replica == id(3));
     c.elect(1);
     c.write(1, &["a"]);
@@ -104,7 +109,8 @@ pub fn a_replica_is_a_witness_or_none_for_its_life() {
     assert_eq!(c.core(4).last(), pos(2, 1), "it can't apply what has no payload");
 }
 
-pub fn a_witness_never_campaigns() {
+#[test]
+fn a_witness_never_campaigns() {
     let mut c = with_witness(|_| {});
     c.elect(1);
     c.isolate(3);
@@ -114,7 +120,8 @@ pub fn a_witness_never_campaigns() {
     assert_eq!((c.core(3).role(), c.core(3).term()), (Role::Follower, Term(1)));
 }
 
-pub fn a_change_waits_for_the_one_before() {
+#[test]
+fn a_change_waits_for_the_one_before() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(1);
@@ -123,7 +130,8 @@ pub fn a_change_waits_for_the_one_before() {
     assert_eq!(refused, RefusedWhy::ConfigChange(ChangeError::InFlight));
 }
 
-pub fn a_learner_that_lags_is_not_promoted() {
+#[test]
+fn a_learner_that_lags_is_not_promoted() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.join(4, |_| {});
@@ -141,7 +149,8 @@ pub fn a_learner_that_lags_is_not_promoted() {
     }
 }
 
-pub fn a_proposal_for_another_term_is_refused() {
+#[test]
+fn a_proposal_for_another_term_is_refused() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let (now, origin) = (c.now, Origin { replica: id(1), start: 7 });
@@ -156,7 +165,8 @@ pub fn a_proposal_for_another_term_is_refused() {
     assert_eq!(refused.reason, RefusedWhy::NotLeader);
 }
 
-pub fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
+#[test]
+fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(3);
@@ -171,7 +181,8 @@ pub fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
     assert_eq!((c.leaders(), transfers(&mut c, 1)), (vec![3], vec![TransferOutcome::Done]));
 }
 
-pub fn a_preferred_replica_that_lags_is_not_handed_leadership() {
+#[test]
+fn a_preferred_replica_that_lags_is_not_handed_leadership() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));
     c.elect(1);
     c.isolate(3);
@@ -187,7 +198,8 @@ pub fn a_preferred_replica_that_lags_is_not_handed_leadership() {
     assert_eq!(c.leaders(), [3], "leadership did not stay");
 }
 
-pub fn handing_over_to_the_preferred_backs_off() {
+#[test]
+fn handing_over_to_the_preferred_backs_off() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));
     c.lost = |m| m.body == Body::TimeoutNow;
     c.elect(1);
@@ -209,7 +221,8 @@ pub fn told_to_go(c: &mut Cluster, n: u64) -> bool {
 
 /// 4 is removed, which 1 and 4 learn, and 2 and 3 don't. Then 1 dies. 2 and 3 are a majority of those who stay, but they need
 /// the vote of 4: it must still be there.
-pub fn a_removed_replica_may_go_when_a_majority_knows() {
+#[test]
+fn a_removed_replica_may_go_when_a_majority_knows() {
     let mut c = Cluster::with(&[1, 2, 3, 4], sees_off);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(4))).unwrap();
@@ -238,7 +251,8 @@ pub fn a_removed_replica_may_go_when_a_majority_knows() {
     c.write(leader, &["on"]);
 }
 
-pub fn a_replica_without_a_snapshot_does_not_campaign() {
+#[test]
+fn a_replica_without_a_snapshot_does_not_campaign() {
     let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
     c.isolate(1);
     c.isolate(3);
@@ -255,7 +269,8 @@ pub fn a_replica_without_a_snapshot_does_not_campaign() {
 }
 
 /// A leader whose entries flow to a member sends it no heartbeats.
-pub fn who_lost_its_state_asks_for_it_though_only_entries_come() {
+#[test]
+fn who_lost_its_state_asks_for_it_though_only_entries_come() {
     let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
     for (index, text) in [(4, "c"), (5, "d")] {
         c.give(append(1, 2, 1, pos(1, index - 1), 3, &[run(1, index, &[text])]));
@@ -265,7 +280,8 @@ pub fn who_lost_its_state_asks_for_it_though_only_entries_come() {
     }
 }
 
-pub fn a_replica_behind_its_machine_does_not_campaign() {
+#[test]
+fn a_replica_behind_its_machine_does_not_campaign() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a", "b"]);
@@ -285,7 +301,8 @@ pub fn a_replica_behind_its_machine_does_not_campaign() {
     c.elect(2);
 }
 
-pub fn a_replica_that_lost_entries_acknowledges_nothing() {
+#[test]
+fn a_replica_that_lost_entries_acknowledges_nothing() {
     let mut c = guarded(2, Guard::LostLog { through: Index(3) });
     c.give(append(1, 2, 1, pos(1, 3), 3, &[run(1, 4, &["c"])]));
     c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0 }));
@@ -294,7 +311,8 @@ pub fn a_replica_that_lost_entries_acknowledges_nothing() {
     assert_eq!((c.net.len(), c.core(2).last()), (2, pos(1, 3)));
 }
 
-pub fn a_replica_that_lost_entries_does_not_vote() {
+#[test]
+fn a_replica_that_lost_entries_does_not_vote() {
     let mut c = guarded(2, Guard::LostLog { through: Index(3) });
     for pre in [true, false] {
         c.give(message(3, 2, 2, Body::RequestVote { pre, transfer: true, last: pos(1, 9) }));
@@ -302,7 +320,8 @@ pub fn a_replica_that_lost_entries_does_not_vote() {
     assert!(c.net.is_empty(), "{:?}", c.net);
 }
 
-pub fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
+#[test]
+fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
     let mut c = guarded(2, Guard::LostLog { through: Index(5) });
     let snapshot =
         |index| Body::Snapshot(Box::new(SnapshotMeta { pos: pos(1, index), membership: voters(&[1, 2, 3]) }));
@@ -317,7 +336,8 @@ pub fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
 }
 
 /// The disk of node 2, which begins anew with nothing in memory, has the first entry and then one that is damaged.
-pub fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
+#[test]
+fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);

@@ -49,7 +49,8 @@ pub fn until_asked(c: &mut Cluster) {
     panic!("leader 1 never asks");
 }
 
-pub fn followers_of_a_suspected_leader_elect_another_at_once() {
+#[test]
+fn followers_of_a_suspected_leader_elect_another_at_once() {
     let mut c = silent_group(&[1, 2, 3]);
     c.isolate(1);
     let now = c.now;
@@ -66,7 +67,8 @@ pub fn followers_of_a_suspected_leader_elect_another_at_once() {
     assert_eq!(c.core(other).leader(), Some(id(first)));
 }
 
-pub fn nobody_is_silent_before_its_commit_index_is_durable() {
+#[test]
+fn nobody_is_silent_before_its_commit_index_is_durable() {
     let mut c = idle_group(&[1, 2, 3]);
     (1..=3).for_each(|n| c.node(n).slow_disk = true);
     for _ in 0..20 {
@@ -86,7 +88,8 @@ pub fn nobody_is_silent_before_its_commit_index_is_durable() {
     assert_eq!(silent(&mut c), [1, 2, 3]);
 }
 
-pub fn a_follower_that_campaigns_takes_its_agreement_back() {
+#[test]
+fn a_follower_that_campaigns_takes_its_agreement_back() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     // It agrees, but its disk hangs until it has missed its leader for too long.
@@ -104,7 +107,8 @@ pub fn a_follower_that_campaigns_takes_its_agreement_back() {
     assert_ne!(c.core(2).deadline(), Time(u64::MAX), "it asks again");
 }
 
-pub fn nobody_is_silent_with_another_log_than_the_leaders() {
+#[test]
+fn nobody_is_silent_with_another_log_than_the_leaders() {
     let mut c = idle_group(&[1, 2, 3]);
     c.isolate(3);
     c.write(1, &["b"]);
@@ -123,7 +127,8 @@ pub fn nobody_is_silent_with_another_log_than_the_leaders() {
 }
 
 /// Its leader may not know that it lacks anything, and a silent one would tell nobody.
-pub fn who_waits_for_its_state_does_not_fall_silent() {
+#[test]
+fn who_waits_for_its_state_does_not_fall_silent() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     let question = question(&c, 2);

@@ -49,13 +49,9 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
     assert_eq!(c.node(3).payloads(), ["after"]);
 }
 
-#[test]
-fn an_acknowledged_install_is_durable() {
-    an_install_is_acknowledged_when_its_record_is_durable();
-}
-
 /// A crash before the record would leave neither the log nor the snapshot of what the leader counts.
-pub fn an_install_is_acknowledged_when_its_record_is_durable() {
+#[test]
+fn an_install_is_acknowledged_when_its_record_is_durable() {
     let mut c = behind();
     c.node(3).slow_disk = true;
     c.give(snapshot(1, 3, 1, meta(1, 12, &[1, 2, 3])));
@@ -181,8 +177,8 @@ fn a_conflicting_entry_exactly_at_the_snapshot_is_replaced() {
 }
 
 /// The log with the change is gone: only a snapshot can tell it.
-#[cfg_attr(not(feature = "plant"), test)]
-pub fn a_voter_that_was_made_non_voting_while_it_was_away_catches_up() {
+#[test]
+fn a_voter_that_was_made_non_voting_while_it_was_away_catches_up() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.auto_snapshots = true;
     c.elect(1);
