@@ -494,3 +494,77 @@ fn a_member_without_state_keeps_no_log_in_memory_for_it() {
     c.core(2).trim_to(0);
     assert_eq!((c.core(2).cached_bytes(), c.core(2).needed_bytes()), (0, 0));
 }
+
+#[test]
+fn a_full_host_is_sent_no_entries_until_it_has_room() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    let now = c.now;
+    c.core(3).set_overloaded(now, true);
+    c.write(1, &["a"]);
+    assert_eq!((c.core(3).last().index, c.node(1).payloads().len()), (Index(1), 1));
+    assert!(c.core(1).progress(id(3)).unwrap().is_paused());
+    c.pass(3 * HEARTBEAT);
+    c.propose(1, &["b"]).unwrap();
+    c.end_round(1);
+    assert_eq!(c.flying(|m| m.to == id(3) && matches!(m.body, Body::Append { .. })), 0);
+    c.settle();
+    // It still votes, and answers heartbeats.
+    let now = c.now;
+    c.core(3).set_overloaded(now, false);
+    c.pass(2 * HEARTBEAT);
+    assert_eq!(c.node(3).payloads(), ["a", "b"]);
+}
+
+#[test]
+fn a_leader_on_a_full_host_takes_changes_and_no_proposals() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    let now = c.now;
+    c.core(1).set_overloaded(now, true);
+    assert_eq!(c.propose(1, &["x"]).expect_err("refused").reason, RefusedWhy::Busy);
+    c.change_through(1, ConfigChange::remove(id(3)));
+    assert_eq!(c.core(1).membership().voters.len(), 2);
+}
+
+#[test]
+fn one_round_sends_no_more_than_its_bounds_and_starves_nobody() {
+    let mut c = Cluster::with(&[1, 2, 3], |config| {
+        config.append_bytes_max = 500;
+        (config.peer_round_bytes_max, config.round_bytes_max) = (1000, 1500);
+    });
+    c.elect(1);
+    let text = "x".repeat(400);
+    for _ in 0..10 {
+        c.propose(1, &[&text]).unwrap();
+    }
+    let (mut out, now) = (Output::default(), c.now);
+    let bytes = |out: &Output, to: u64| -> usize {
+        let runs = out.early.iter().filter(|m| m.to == id(to)).filter_map(|m| match &m.body {
+            Body::Append { runs, .. } => Some(runs),
+            _ => None,
+        });
+        runs.flatten().map(Run::encoded_len).sum()
+    };
+    c.core(1).take_output(now, &mut out);
+    let (second, third) = (bytes(&out, 2), bytes(&out, 3));
+    assert!(second > 0 && second <= 1500 && third > 0 && second + third <= 2000, "{second} and {third}");
+    assert!(c.core(1).has_more_to_send());
+    c.net.extend(out.early);
+    c.node(1).batches.push_back(Batch { persist: out.persist, token: out.token.unwrap(), held: out.held });
+    c.complete_all(1);
+    c.settle();
+    assert_eq!((c.node(2).payloads().len(), c.node(3).payloads().len()), (10, 10));
+}
+
+#[test]
+fn the_bound_of_what_is_not_applied_is_a_setting() {
+    let mut c =
+        Cluster::with(&[1, 2, 3], |config| (config.unapplied_bytes_max, config.log_cache_bytes_max) = (1000, 0));
+    c.elect(1);
+    c.isolate(1);
+    let text = "x".repeat(600);
+    c.propose(1, &[&text]).unwrap();
+    c.propose(1, &[&text]).unwrap();
+    assert_eq!(c.propose(1, &[&text]).expect_err("refused").reason, RefusedWhy::Busy);
+}

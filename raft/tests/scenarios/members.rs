@@ -413,3 +413,38 @@ fn a_change_at_a_follower_goes_to_the_leader() {
     let refused = RefusedForward { first_sequence: 1, count: 1, reason };
     assert_eq!(c.node(2).refused, [refused]);
 }
+
+#[test]
+fn a_change_waits_for_the_one_before() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.isolate(1);
+    c.change(1, ConfigChange::add_voter(id(4), Member::default())).unwrap();
+    let refused = c.change(1, ConfigChange::add_voter(id(5), Member::default())).expect_err("refused").reason;
+    assert_eq!(refused, RefusedWhy::ConfigChange(ChangeError::InFlight));
+}
+
+#[test]
+fn a_follower_learns_why_its_change_was_refused() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.change_through(1, ConfigChange::remove(id(3)));
+    let add = |n| ConfigChange::add_voter(id(n), Member::default());
+    let late = ConfigChange { after: Some(Index(0)), ..add(4) };
+    let change_id = ChangeError::ChangeId { asked: Index(0), current: Index(2) };
+    for (change, error) in [
+        (add(3), ChangeError::Removed(id(3))),
+        (add(1), ChangeError::Exists(id(1))),
+        (ConfigChange::remove(id(9)), ChangeError::Unknown(id(9))),
+        (ConfigChange::leave_joint(), ChangeError::NotJoint),
+        (ConfigChange::replace(id(9), id(5), Member::default()), ChangeError::NotAVoter(id(9))),
+        (late, change_id),
+    ] {
+        c.change(2, change.clone()).unwrap();
+        c.settle();
+        let told = c.node(2).refused.pop().expect("an answer").reason;
+        assert_eq!(told, RefusedReason::ConfigChange(error));
+        let here = c.change(1, change).expect_err("refused at the leader too").reason;
+        assert_eq!(here, RefusedWhy::ConfigChange(error));
+    }
+}

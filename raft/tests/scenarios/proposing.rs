@@ -114,3 +114,19 @@ fn a_leader_that_cannot_commit_is_busy_in_the_end() {
     assert_eq!(c.node(2).payloads().len(), taken);
     c.propose(1, &[&text]).unwrap();
 }
+
+#[test]
+fn a_proposal_for_another_term_is_refused() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    let (now, origin) = (c.now, Origin { replica: id(1), start: 7 });
+    for n in [1, 2] {
+        let options = ProposeOptions { expected_term: Some(Term(7)), ..ProposeOptions::default() };
+        let refused = c.core(n).propose(now, commands(&["x"]), origin, options).expect_err("another term");
+        assert_eq!((refused.reason, refused.chunk.count()), (RefusedWhy::TermChanged { current: Term(1) }, 1));
+    }
+    let options = ProposeOptions { expected_term: Some(Term(1)), forward: false };
+    c.core(1).propose(now, commands(&["y"]), origin, options).unwrap();
+    let refused = c.core(2).propose(now, commands(&["y"]), origin, options).expect_err("not to be forwarded");
+    assert_eq!(refused.reason, RefusedWhy::NotLeader);
+}

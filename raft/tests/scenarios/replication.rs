@@ -221,3 +221,27 @@ fn two_of_five_commit_nothing() {
     c.pass(3 * HEARTBEAT);
     assert_eq!(c.core(1).commit(), Index(2));
 }
+
+/// Paper figure 8: an entry of term 2 on a majority may still be overwritten by the leader of term 3.
+#[test]
+fn an_entry_of_an_earlier_term_is_not_committed_by_counting() {
+    let members = [1, 2, 3, 4, 5];
+    let mut c = Cluster::new(&[]);
+    c.add_with_log(1, &members, 3, 0, &[run(1, 1, &["one"]), run(2, 2, &["two"])]);
+    c.campaign(1);
+    c.net.clear();
+    for voter in [2, 3] {
+        c.give(message(voter, 1, 4, Body::VoteResponse { pre: false, granted: true }));
+    }
+    assert_eq!(c.core(1).role(), Role::Leader);
+    // Figure 8 (c): term 2's entry is on a majority, nothing of the leader's own term is.
+    for follower in [2, 3] {
+        c.give(message(follower, 1, 4, Body::AppendAccepted { matched: Index(2) }));
+    }
+    assert_eq!(c.core(1).commit(), Index(0), "committed an entry of an earlier term by counting");
+    // (e): once an entry of its own term is on a majority, all before it is committed with it.
+    for follower in [2, 3] {
+        c.give(message(follower, 1, 4, Body::AppendAccepted { matched: Index(3) }));
+    }
+    assert_eq!(c.core(1).commit(), Index(3));
+}

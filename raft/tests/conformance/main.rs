@@ -6,17 +6,11 @@
 //! is checked, by a script of our own.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
-#[path = "conformance/compare.rs"]
 mod compare;
-#[path = "conformance/datadriven.rs"]
 mod datadriven;
-#[path = "conformance/env.rs"]
 mod env;
-#[path = "conformance/expect.rs"]
 mod expect;
-#[path = "conformance/node.rs"]
 mod node;
-#[path = "conformance/pure.rs"]
 mod pure;
 
 use std::path::{Path, PathBuf};
@@ -100,7 +94,7 @@ fn etcd_scripts_pass() {
 }
 
 /// A script of our own, in the same form: two of three nodes replicate an entry.
-const OWN: &str = include_str!("conformance/own_script.txt");
+const OWN: &str = include_str!("own_script.txt");
 
 #[test]
 fn the_harness_passes_a_true_script() {

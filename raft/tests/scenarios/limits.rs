@@ -1,7 +1,7 @@
 //! How far rules reach: what is just beyond one is left alone, and bounds are where they are said to be.
 
 use crate::cluster::*;
-use crate::silence::*;
+use crate::quiesce::*;
 use longboat_raft::*;
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ fn a_replica_that_does_not_vote_helps_out_only_without_a_leader_and_waits_only_o
 
 #[test]
 fn a_witness_does_not_help_out() {
-    let mut c = crate::rules::with_witness(|_| {});
+    let mut c = crate::witnesses::with_witness(|_| {});
     c.elect(1);
     c.write(1, &["a"]);
     c.change_through(1, ConfigChange::remove(id(3)));
@@ -124,7 +124,7 @@ fn only_another_member_can_be_gone() {
 fn a_group_that_prefers_who_can_never_lead_falls_silent() {
     // A witness is a voter all the same, and 9 is nobody.
     for preferred in [3, 9] {
-        let mut c = crate::rules::with_witness(|config| {
+        let mut c = crate::witnesses::with_witness(|config| {
             (config.preferred, config.quiesce_after_nanos) = (Some(id(preferred)), IDLE);
             (config.pre_vote, config.check_quorum) = (true, true);
         });

@@ -2,8 +2,9 @@
 //! that is not meant.
 
 use crate::cluster::*;
-use crate::rules::{told_to_go, transfers};
-use crate::silence::silent_group;
+use crate::quiesce::silent_group;
+use crate::removal::told_to_go;
+use crate::transfers::transfers;
 use longboat_raft::*;
 
 fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {

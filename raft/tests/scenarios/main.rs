@@ -1,0 +1,29 @@
+//! Scenarios over the core alone: several cores, a network of messages in a queue and disks that complete when told.
+#![allow(clippy::unwrap_used, unreachable_pub)]
+
+mod anything;
+mod bad_input;
+mod bugs;
+mod cluster;
+mod decoding;
+mod edge_cases;
+mod elections;
+mod flow;
+mod forwarding;
+mod fuzzing;
+mod limits;
+mod members;
+mod oracle;
+mod persistence;
+mod proposing;
+mod quiesce;
+mod random;
+mod reading;
+mod recovery;
+mod removal;
+mod replication;
+mod snapshots;
+mod storm;
+mod timeouts;
+mod transfers;
+mod witnesses;

@@ -1,0 +1,194 @@
+//! Replicas that lost their state machine or part of their log.
+
+use crate::cluster::*;
+use longboat_raft::*;
+
+/// Replicas 1 to 3, led by 1, of which `n` begins again without part of what it had.
+fn guarded(n: u64, guard: Guard) -> Cluster {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.write(1, &["a", "b"]);
+    let disk = Disk { guard, ..c.node(n).disk.clone() };
+    c.add(config(n), disk);
+    c.net.clear();
+    c
+}
+
+#[test]
+fn a_replica_without_a_snapshot_does_not_campaign() {
+    let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
+    c.isolate(1);
+    c.isolate(3);
+    c.pass(10 * ELECTION);
+    assert_eq!((c.core(2).role(), c.core(2).term()), (Role::Follower, Term(1)));
+    // It votes, and acknowledges.
+    c.heal();
+    let ask = Body::RequestVote { pre: false, transfer: true, last: pos(1, 9) };
+    c.give(message(3, 2, 2, ask));
+    assert_eq!(c.net.pop_front(), Some(message(2, 3, 2, Body::VoteResponse { pre: false, granted: true })));
+    c.give(append(3, 2, 2, pos(1, 3), 2, &[run(2, 4, &["c"])]));
+    assert!(c.net.contains(&message(2, 3, 2, Body::AppendAccepted { matched: Index(4) })), "{:?}", c.net);
+    assert!(c.node(2).payloads().is_empty(), "applied to a state machine that is not there");
+}
+
+/// A leader whose entries flow to a member sends it no heartbeats.
+#[test]
+fn who_lost_its_state_asks_for_it_though_only_entries_come() {
+    let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
+    for (index, text) in [(4, "c"), (5, "d")] {
+        c.give(append(1, 2, 1, pos(1, index - 1), 3, &[run(1, index, &[text])]));
+        let asked = c.flying(|m| matches!(m.body, Body::SnapshotNeeded { .. }) && m.to == id(1));
+        assert_eq!(asked, 1, "{:?}", c.net);
+        c.net.clear();
+    }
+}
+
+#[test]
+fn a_replica_behind_its_machine_does_not_campaign() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.write(1, &["a", "b"]);
+    let restored = Restored { machine: Index(3), ..c.node(2).disk.restored() };
+    let (saved, last) = (restored.hard_state.commit, restored.last.index);
+    assert_eq!((last, saved < last), (Index(3), true));
+    let core = Core::new(config(2), restored, c.now).unwrap();
+    assert_eq!(core.commit(), last, "what the machine was given is committed");
+    let restored = Restored { machine: Index(7), ..c.node(2).disk.restored() };
+    c.node(2).core = Core::new(config(2), restored, c.now).unwrap();
+    c.end_round(2);
+    assert_eq!(c.core(2).commit(), saved, "this is not the log that the machine was given");
+    c.campaign(2);
+    assert_eq!(c.core(2).role(), Role::Follower);
+    c.write(1, &["c", "d", "e", "f"]);
+    c.pass(2 * HEARTBEAT);
+    c.elect(2);
+}
+
+#[test]
+fn a_replica_that_lost_entries_acknowledges_nothing() {
+    let mut c = guarded(2, Guard::LostLog { through: Index(3) });
+    c.give(append(1, 2, 1, pos(1, 3), 3, &[run(1, 4, &["c"])]));
+    c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0 }));
+    let asks = message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(3) });
+    assert!(c.net.iter().all(|m| *m == asks), "{:?}", c.net);
+    assert_eq!((c.net.len(), c.core(2).last()), (2, pos(1, 3)));
+}
+
+#[test]
+fn a_replica_that_lost_entries_does_not_vote() {
+    let mut c = guarded(2, Guard::LostLog { through: Index(3) });
+    for pre in [true, false] {
+        c.give(message(3, 2, 2, Body::RequestVote { pre, transfer: true, last: pos(1, 9) }));
+    }
+    assert!(c.net.is_empty(), "{:?}", c.net);
+}
+
+#[test]
+fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
+    let mut c = guarded(2, Guard::LostLog { through: Index(5) });
+    let snapshot =
+        |index| Body::Snapshot(Box::new(SnapshotMeta { pos: pos(1, index), membership: voters(&[1, 2, 3]) }));
+    c.give(message(1, 2, 1, snapshot(4)));
+    assert!(c.net.is_empty() && c.core(2).guard() != Guard::None, "an old snapshot was enough");
+    assert_eq!(c.core(2).dropped(), 1);
+    c.give(message(1, 2, 1, snapshot(5)));
+    assert_eq!(c.net.pop_front(), Some(message(2, 1, 1, Body::AppendAccepted { matched: Index(5) })));
+    assert_eq!((c.core(2).guard(), c.core(2).start()), (Guard::None, pos(1, 5)));
+    c.give(message(3, 2, 2, Body::RequestVote { pre: false, transfer: true, last: pos(1, 9) }));
+    assert_eq!(c.net.pop_front(), Some(message(2, 3, 2, Body::VoteResponse { pre: false, granted: true })));
+}
+
+/// The disk of node 2, which begins anew with nothing in memory, has the first entry and then one that is damaged.
+#[test]
+fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.write(1, &["a"]);
+    c.write(1, &["b"]);
+    c.pass(2 * HEARTBEAT);
+    let mut restored = c.node(2).disk.restored();
+    restored.hard_state.commit = Index(3);
+    let first = restored.runs.drain(..).next().expect("the first entry");
+    c.node(2).core = Core::new(config(2), restored, c.now).unwrap();
+    c.end_round(2);
+    c.net.clear();
+    let read = |c: &mut Cluster, answer| {
+        let fetch = c.node(2).fetches.pop().expect("a cold read");
+        c.core(2).fetched(fetch.ticket, answer);
+        c.end_round(2);
+        fetch.lo
+    };
+    assert_eq!(read(&mut c, Ok(vec![first])), Index(1));
+    assert_eq!(read(&mut c, Err(Unread::Damaged)), Index(2));
+    assert!(c.node(2).fetches.is_empty(), "it is read again and again");
+    assert_eq!((c.core(2).guard(), c.core(2).handed()), (Guard::NeedsSnapshot { through: Index(2) }, Index(1)));
+    c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0 }));
+    assert!(c.net.contains(&message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(2) })), "{:?}", c.net);
+    let snapshot =
+        |index| Body::Snapshot(Box::new(SnapshotMeta { pos: pos(1, index), membership: voters(&[1, 2, 3]) }));
+    c.give(message(1, 2, 1, snapshot(1)));
+    assert_ne!(c.core(2).guard(), Guard::None, "it would come to the same entry again");
+    c.give(message(1, 2, 1, snapshot(2)));
+    assert_eq!((c.core(2).guard(), c.node(2).recovers.len(), c.core(2).last()), (Guard::None, 1, pos(1, 3)));
+}
+
+#[test]
+fn a_replica_without_a_snapshot_asks_and_goes_on_from_the_leaders() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.auto_snapshots = true;
+    c.elect(1);
+    c.write(1, &["a", "b"]);
+    let disk = Disk { guard: Guard::NeedsSnapshot { through: Index::ZERO }, ..c.node(2).disk.clone() };
+    c.add(config(2), disk);
+    let now = c.now;
+    c.core(2).read_index(now, 9);
+    c.settle();
+    assert_eq!(c.node(2).reads, [ReadReady { context: 9, index: None }]);
+    c.pass(3 * HEARTBEAT);
+    assert_eq!((c.node(2).recovers.len(), c.node(2).installs.len(), c.core(2).guard()), (1, 0, Guard::None));
+    assert_eq!(c.core(2).start(), LogPos::ZERO, "acknowledged entries were thrown away");
+    c.core(1).snapshot_finished(id(2), true);
+    c.write(1, &["c"]);
+    c.pass(2 * HEARTBEAT);
+    assert_eq!(c.node(2).payloads(), ["c"]);
+    c.elect(2);
+}
+
+/// Else a crash could leave its state machine ahead of its log.
+#[test]
+fn a_replica_without_a_snapshot_takes_none_ahead_of_its_disk() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.write(1, &["a"]);
+    let disk = Disk { guard: Guard::NeedsSnapshot { through: Index::ZERO }, ..c.node(2).disk.clone() };
+    c.add(config(2), disk);
+    c.node(2).slow_disk = true;
+    c.give(append(1, 2, 1, pos(1, 2), 3, &[run(1, 3, &["b"])]));
+    let meta = SnapshotMeta { pos: pos(1, 3), membership: voters(&[1, 2, 3]) };
+    let snapshot = message(1, 2, 1, Body::Snapshot(Box::new(meta.clone())));
+    c.give(snapshot.clone());
+    assert_eq!((c.core(2).dropped(), c.node(2).recovers.len()), (1, 0));
+    c.complete_all(2);
+    c.give(snapshot);
+    assert_eq!((c.core(2).dropped(), &c.node(2).recovers[..]), (1, &[meta][..]));
+}
+
+#[test]
+fn a_snapshot_that_would_not_help_is_not_begun() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    let before = c.core(1).dropped();
+    c.give(message(9, 1, 1, Body::SnapshotNeeded { at_least: Index(1) }));
+    assert_eq!((c.core(1).dropped() - before, c.core(1).snapshot_floor(id(9))), (1, Index(0)), "of a stranger");
+    c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
+    assert!(c.node(1).snapshots_wanted.is_empty());
+    assert_eq!(c.core(1).snapshot_floor(id(2)), Index(9));
+    c.write(1, &["1", "2", "3", "4", "5", "6", "7", "8"]);
+    for _ in 0..2 {
+        c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
+    }
+    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "asked for twice");
+    c.core(1).snapshot_sending(id(2), pos(1, 9));
+    c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
+    assert_eq!(c.node(1).snapshots_wanted.len(), 1, "a second one while one is on its way");
+}

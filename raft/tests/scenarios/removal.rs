@@ -1,0 +1,157 @@
+//! Promoting and replacing members, and notifying removed replicas.
+
+use crate::cluster::*;
+use longboat_raft::*;
+
+fn sees_off(config: &mut CoreConfig) {
+    (config.see_off_removed, config.step_down_on_removal) = (true, true);
+    (config.pre_vote, config.check_quorum) = (true, true);
+}
+
+pub fn told_to_go(c: &mut Cluster, n: u64) -> bool {
+    c.node(n).events.iter().any(|e| matches!(e, Event::Removed { .. }))
+}
+
+#[test]
+fn a_learner_that_lags_is_not_promoted() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.join(4, |_| {});
+    c.isolate(4);
+    let mut add = ConfigChange::add_learner(id(4), Member::default());
+    add.changes[0].promotion = Promotion::WhenCaughtUp;
+    c.change_through(1, add);
+    c.pass(5 * ELECTION);
+    assert_eq!(c.core(1).membership().kind(id(4)), Some(ReplicaKind::NonVoting), "promoted unseen");
+    c.heal();
+    c.pass(2 * ELECTION);
+    for n in 1..=4 {
+        assert_eq!(c.core(n).membership().kind(id(4)), Some(ReplicaKind::Voter), "at {n}");
+        assert!(c.core(n).membership().promotions.is_empty());
+    }
+}
+
+/// 4 is removed, which 1 and 4 learn, and 2 and 3 don't. Then 1 dies. 2 and 3 are a majority of those who stay, but they need
+/// the vote of 4: it must still be there.
+#[test]
+fn a_removed_replica_may_go_when_a_majority_knows() {
+    let mut c = Cluster::with(&[1, 2, 3, 4], sees_off);
+    c.elect(1);
+    c.change(1, ConfigChange::remove(id(4))).unwrap();
+    c.end_round(1);
+    let appends: Vec<Message> = c.net.drain(..).collect();
+    appends.into_iter().for_each(|m| c.give(m));
+    // They answer, and nobody but 4 hears what the leader has to say then.
+    c.cut.extend([(1, 2), (1, 3), (2, 4), (3, 4), (4, 2), (4, 3)]);
+    c.settle();
+    assert_eq!((c.core(1).membership().voters.len(), c.core(2).membership().voters.len()), (3, 4));
+    // 4 hears no leader any more, and asks.
+    c.pass(5 * ELECTION);
+    // The owner of a replica that is told to go deletes it.
+    let gone = if told_to_go(&mut c, 4) { vec![1, 4] } else { vec![1] };
+    c.heal();
+    gone.into_iter().for_each(|n| c.isolate(n));
+    assert!(c.leaders().iter().all(|n| *n != 2 && *n != 3));
+    c.pass(20 * ELECTION);
+    assert!(c.leaders().iter().any(|n| *n == 2 || *n == 3), "two of the three who stay can't elect");
+    // With everybody back, it is told.
+    c.heal();
+    c.pass(20 * ELECTION);
+    assert!(told_to_go(&mut c, 4), "never told to go");
+    c.isolate(4);
+    let leader = c.leaders()[0];
+    c.write(leader, &["on"]);
+}
+
+#[test]
+fn a_replica_is_replaced_in_one_change_by_whoever_leads() {
+    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    c.elect(1);
+    c.join(4, sees_off);
+    c.isolate(4);
+    c.change_through(1, ConfigChange::replace(id(3), id(4), Member::default()));
+    // Its leader goes before the new one has caught up: the next one carries on.
+    let now = c.now;
+    c.core(1).transfer_leader(now, id(2)).unwrap();
+    c.settle();
+    c.heal();
+    c.pass(5 * ELECTION);
+    for n in [1, 2, 4] {
+        let m = c.core(n).membership().clone();
+        assert_eq!((m.voters.len(), m.is_joint(), m.removed.contains(&id(3))), (3, false, true), "at {n}");
+        assert!(m.voters.contains(&id(4)) && m.promotions.is_empty());
+    }
+    assert!(told_to_go(&mut c, 3));
+    let configs = c.node(2).applied.iter().filter(|a| a.2 == EntryKind::Config).count();
+    assert_eq!(configs, 3, "added, promoted and replaced at once, left: each once");
+}
+
+#[test]
+fn a_leader_that_is_replaced_hands_over_without_an_election_timeout() {
+    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    c.elect(1);
+    c.join(4, sees_off);
+    c.change_through(1, ConfigChange::replace(id(1), id(4), Member::default()));
+    let mut silent = 0;
+    for _ in 0..50 {
+        c.pass(HEARTBEAT);
+        silent += u64::from(c.leaders().is_empty());
+    }
+    assert!(c.leaders() != [1] && !c.leaders().is_empty());
+    assert!(silent * HEARTBEAT < ELECTION, "nobody led for {silent} heartbeats");
+    assert!(told_to_go(&mut c, 1));
+}
+
+#[test]
+fn a_removed_learner_ends_its_promotion() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.join(4, |_| {});
+    c.isolate(4);
+    c.change_through(1, ConfigChange::replace(id(3), id(4), Member::default()));
+    c.change_through(1, ConfigChange::remove(id(4)));
+    c.heal();
+    c.pass(5 * ELECTION);
+    assert_eq!((c.core(1).membership().voters.len(), c.core(1).membership().promotions.len()), (3, 0));
+}
+
+#[test]
+fn a_lost_farewell_is_asked_for() {
+    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    c.elect(1);
+    c.lost = |m| matches!(m.body, Body::Removed { .. });
+    c.change_through(1, ConfigChange::remove(id(3)));
+    c.pass(30 * ELECTION);
+    assert!(!told_to_go(&mut c, 3));
+    c.lost = |_| false;
+    c.pass(3 * ELECTION);
+    assert!(told_to_go(&mut c, 3));
+    c.pass(10 * ELECTION);
+    assert_eq!((c.core(3).deadline(), c.core(3).role()), (Time(u64::MAX), Role::Follower));
+}
+
+#[test]
+fn a_member_is_not_told_to_go_by_somebody_who_knows_less() {
+    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    c.elect(1);
+    c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
+    let dropped = c.core(2).dropped();
+    c.give(message(3, 2, 0, Body::Removed { change: Index(1) }));
+    assert!(!told_to_go(&mut c, 2) && c.core(2).dropped() == dropped + 1);
+}
+
+#[test]
+fn a_candidate_that_is_told_to_go_stops_campaigning() {
+    let mut c = Cluster::with(&[1, 2, 3], |config| {
+        sees_off(config);
+        config.pre_vote = false;
+    });
+    c.elect(1);
+    c.isolate(3);
+    c.change_through(1, ConfigChange::remove(id(3)));
+    c.campaign(3);
+    assert_eq!(c.core(3).role(), Role::Candidate);
+    c.give(message(1, 3, 0, Body::Removed { change: Index(100) }));
+    assert!(told_to_go(&mut c, 3));
+    assert_eq!(c.core(3).role(), Role::Follower);
+}

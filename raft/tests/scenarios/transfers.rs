@@ -1,0 +1,120 @@
+//! Leader transfer, on request and to the preferred replica.
+
+use crate::cluster::*;
+use crate::witnesses::with_witness;
+use longboat_raft::*;
+
+pub fn transfers(c: &mut Cluster, n: u64) -> Vec<TransferOutcome> {
+    let ended = |e: &Event| match e {
+        Event::TransferEnded { outcome, .. } => Some(*outcome),
+        _ => None,
+    };
+    c.node(n).events.iter().filter_map(ended).collect()
+}
+
+#[test]
+fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.isolate(3);
+    c.write(1, &["a"]);
+    let now = c.now;
+    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.end_round(1);
+    assert_eq!(c.flying(|m| m.body == Body::TimeoutNow), 0, "told to campaign without the newest entries");
+    c.net.clear();
+    c.heal();
+    c.pass(2 * HEARTBEAT);
+    assert_eq!((c.leaders(), transfers(&mut c, 1)), (vec![3], vec![TransferOutcome::Done]));
+}
+
+#[test]
+fn a_preferred_replica_that_lags_is_not_handed_leadership() {
+    let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));
+    c.elect(1);
+    c.isolate(3);
+    c.write(1, &["a"]);
+    for _ in 0..30 {
+        c.pass(HEARTBEAT);
+        assert_eq!(c.core(1).transferee(), None, "handed to a replica that is not there");
+    }
+    c.heal();
+    c.pass(5 * ELECTION);
+    assert_eq!(c.leaders(), [3]);
+    c.pass(20 * ELECTION);
+    assert_eq!(c.leaders(), [3], "leadership did not stay");
+}
+
+#[test]
+fn handing_over_to_the_preferred_backs_off() {
+    let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));
+    c.lost = |m| m.body == Body::TimeoutNow;
+    c.elect(1);
+    c.pass(130 * ELECTION);
+    // After waits of 2, 4, 8, 16, 32 and 64 election timeouts.
+    let failed = transfers(&mut c, 1);
+    assert!((5..=7).contains(&failed.len()), "{} attempts", failed.len());
+    assert!(failed.iter().all(|o| *o == TransferOutcome::TimedOut));
+}
+
+#[test]
+fn a_transfer_to_a_replica_too_far_behind_says_so() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.isolate(3);
+    c.write(1, &["a", "b"]);
+    let now = c.now;
+    c.core(1).transfer_leader(now, id(3)).unwrap();
+    assert_eq!(c.core(1).transfer_leader(now, id(2)), Err(TransferRefused::Busy(id(3))));
+    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.pass(2 * ELECTION);
+    assert_eq!(transfers(&mut c, 1), [TransferOutcome::TooFarBehind { matched: Index(1), last: Index(3) }]);
+    c.write(1, &["c"]);
+}
+
+#[test]
+fn a_transfer_whose_target_is_removed_ends() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.isolate(3);
+    c.change(1, ConfigChange::remove(id(3))).unwrap();
+    let now = c.now;
+    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.settle();
+    assert_eq!(transfers(&mut c, 1), [TransferOutcome::TargetGone]);
+}
+
+#[test]
+fn a_transfer_that_somebody_else_wins_is_not_done() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.elect(1);
+    c.lost = |m| m.body == Body::TimeoutNow;
+    let now = c.now;
+    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.settle();
+    c.elect(2);
+    assert_eq!(transfers(&mut c, 1), [TransferOutcome::LostLeadership]);
+}
+
+/// Within its term, nobody else can have come to lead: whoever asked need not wait for an election to hear that.
+#[test]
+fn a_transfer_ends_when_its_leader_misses_its_majority() {
+    let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
+    c.elect(1);
+    c.isolate(1);
+    // Whoever answered before that counts once more.
+    c.pass(ELECTION);
+    let now = c.now;
+    c.core(1).transfer_leader(now, id(3)).unwrap();
+    c.pass(ELECTION);
+    assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Follower, Term(1)));
+    assert_eq!(transfers(&mut c, 1), [TransferOutcome::LostLeadership]);
+}
+
+#[test]
+fn a_preferred_witness_or_learner_is_never_handed_leadership() {
+    let mut c = with_witness(|config| config.preferred = Some(id(3)));
+    c.elect(1);
+    c.pass(10 * ELECTION);
+    assert_eq!((c.leaders(), transfers(&mut c, 1)), (vec![1], vec![]));
+}

@@ -1,0 +1,197 @@
+//! Witnesses: voters that store no payloads and never lead.
+
+use crate::cluster::*;
+use longboat_raft::*;
+
+/// Replicas 1 and 2, and the witness 3.
+pub fn with_witness(tune: impl Fn(&mut CoreConfig)) -> Cluster {
+    let mut c = Cluster::with(&[], &tune);
+    let mut membership = voters(&[1, 2, 3]);
+    membership.witnesses.insert(id(3));
+    for n in 1..=3 {
+        let mut config = config(n);
+        tune(&mut config);
+        c.add(config, Disk { membership: membership.clone(), ..Disk::default() });
+    }
+    c
+}
+
+fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {
+    c.core(n).membership().kind(id(of))
+}
+
+#[test]
+fn a_witness_keeps_places_and_no_payloads() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    c.write(1, &["secret", "more"]);
+    let last = c.core(1).last();
+    assert_eq!((c.core(3).last(), c.core(3).dropped()), (last, 0), "the witness did not take what it was sent");
+    let disk = &c.node(3).disk;
+    assert!(disk.runs.iter().all(|r| r.is_stripped() && r.payload().is_empty()));
+    assert!(c.node(2).disk.runs.iter().all(|r| !r.is_stripped()));
+}
+
+/// The leader's disk is slow: it crashes before its newest entry is on it, while the other full replica is away. Then it and the
+/// witness are a majority that must be able to go on.
+#[test]
+fn a_witness_is_never_ahead_of_its_leaders_disk() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    c.write(1, &["a"]);
+    c.isolate(2);
+    c.node(1).slow_disk = true;
+    c.propose(1, &["b"]).unwrap();
+    c.settle();
+    c.restart(1);
+    c.settle();
+    c.elect(1);
+    c.write(1, &["c"]);
+    assert_eq!(c.node(1).payloads(), ["a", "c"]);
+}
+
+#[test]
+fn witnesses_are_never_a_majority() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    let refused = |c: &mut Cluster, change| c.change(1, change).expect_err("refused").reason;
+    let many = RefusedWhy::ConfigChange(ChangeError::ManyWitnesses);
+    let second = ConfigChange::add_witness(id(4), Member::default());
+    c.change_through(1, second);
+    assert_eq!(refused(&mut c, ConfigChange::remove(id(2))), many);
+    assert_eq!(refused(&mut c, ConfigChange::add_witness(id(5), Member::default())), many);
+    c.change(1, ConfigChange::add_voter(id(5), Member::default())).unwrap();
+}
+
+#[test]
+fn a_replica_with_a_state_machine_takes_no_stripped_run() {
+    let mut c = Cluster::new(&[1, 2, 3]);
+    c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a"]).strip()]));
+    assert_eq!((c.core(2).last(), c.core(2).dropped(), c.net.len()), (LogPos::ZERO, 1, 0));
+}
+
+/// Found by the fuzzer: a log with a witness's runs, at a replica that was none when it began again.
+#[test]
+fn a_replica_is_a_witness_or_none_for_its_life() {
+    let mut c = with_witness(|config| config.witness = config.replica == id(3));
+    c.elect(1);
+    c.write(1, &["a"]);
+    c.change_through(1, ConfigChange::remove(id(3)));
+    c.pass(3 * HEARTBEAT);
+    assert!(c.core(3).membership().removed.contains(&id(3)));
+    assert!(c.core(3).is_witness(), "its log has no payloads, whoever it belongs to");
+    c.restart(3);
+    assert!(c.core(3).is_witness());
+    // A replica with a state machine is told that it was added as a witness. It has entries that it can apply, and takes no
+    // others.
+    c.add(config(4), Disk { membership: voters(&[1, 2]), ..Disk::default() });
+    let mut named = RunBuilder::new();
+    named.push(EntryKind::Config, 0, &ConfigChange::add_witness(id(4), Member::default()).encode());
+    let named = named.seal(Term(2), Index(1), Origin::default());
+    c.give(append(1, 4, 2, LogPos::ZERO, 1, &[named]));
+    assert!(c.core(4).membership().is_witness(id(4)) && !c.core(4).is_witness(), "it has a state machine");
+    c.give(append(1, 4, 2, pos(2, 1), 2, &[run(2, 2, &["b"]).strip()]));
+    assert_eq!(c.core(4).last(), pos(2, 1), "it can't apply what has no payload");
+}
+
+#[test]
+fn a_witness_never_campaigns() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    c.isolate(3);
+    c.pass(20 * ELECTION);
+    assert_eq!((c.core(3).role(), c.core(3).term()), (Role::Follower, Term(1)));
+    c.give(message(1, 3, 1, Body::TimeoutNow));
+    assert_eq!((c.core(3).role(), c.core(3).term()), (Role::Follower, Term(1)));
+}
+
+#[test]
+fn a_witness_joins_without_a_snapshot_stream_and_counts_as_a_voter() {
+    let mut c = Cluster::new(&[1, 2]);
+    c.elect(1);
+    c.write(1, &["a"]);
+    c.join(3, |config| config.witness = true);
+    c.change_through(1, ConfigChange::add_witness(id(3), Member::default()));
+    assert!(c.node(1).snapshots_wanted.is_empty(), "a stream for a replica without a state machine");
+    assert_eq!((c.node(3).installs.len(), kind(&mut c, 3, 3)), (1, Some(ReplicaKind::Witness)));
+    c.isolate(2);
+    c.write(1, &["b"]);
+    assert_eq!(c.node(1).payloads(), ["a", "b"], "leader and witness are two of three");
+    assert!(c.node(3).payloads().iter().all(String::is_empty));
+}
+
+#[test]
+fn a_witness_votes_by_its_log_and_an_old_log_does_not_get_its_vote() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    c.isolate(2);
+    c.write(1, &["a"]);
+    c.heal();
+    c.isolate(1);
+    c.campaign(2);
+    assert_eq!(c.core(2).role(), Role::Candidate, "a laggard and the witness elected somebody");
+    c.heal();
+    c.isolate(2);
+    c.pass(3 * HEARTBEAT);
+    c.elect(1);
+}
+
+#[test]
+fn a_witness_that_restarts_reads_its_own_runs_back() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    c.write(1, &["a"]);
+    c.change_through(1, ConfigChange::add_learner(id(9), Member { host: HostId(9), ..Member::default() }));
+    let (last, membership) = (c.core(3).last(), c.core(3).membership().clone());
+    c.restart(3);
+    assert_eq!(c.core(3).last(), last);
+    // The commit index rides with entries: the leader tells it again.
+    c.pass(2 * HEARTBEAT);
+    let core = c.core(3);
+    assert_eq!((core.last(), core.membership(), core.is_witness()), (last, &membership, true));
+    assert!(membership.learners.contains(&id(9)));
+}
+
+#[test]
+fn a_log_with_stripped_runs_is_refused_to_a_replica_with_a_state_machine() {
+    let disk = Disk { runs: vec![run(1, 1, &["a"]).strip()], membership: voters(&[1]), ..Disk::default() };
+    assert!(matches!(Core::new(config(1), disk.restored(), Time(1)), Err(Violation::Restored(_))));
+}
+
+#[test]
+fn a_witness_takes_no_payload_and_a_full_replica_no_bare_snapshot() {
+    let mut c = with_witness(|_| {});
+    c.give(append(1, 3, 1, LogPos::ZERO, 0, &[run(1, 1, &["a"])]));
+    assert_eq!((c.core(3).last(), c.core(3).dropped(), c.net.len()), (LogPos::ZERO, 1, 0));
+    let meta = Box::new(SnapshotMeta { pos: pos(1, 5), membership: voters(&[1, 2, 3]) });
+    c.give(message(1, 2, 1, Body::WitnessSnapshot(meta.clone())));
+    c.give(message(1, 3, 1, Body::Snapshot(meta)));
+    assert_eq!((c.core(2).dropped(), c.core(3).dropped(), c.core(2).last()), (1, 2, LogPos::ZERO));
+}
+
+#[test]
+fn a_snapshot_makes_no_witness_of_a_full_replica_and_none_of_a_witness() {
+    let mut c = with_witness(|_| {});
+    let mut membership = voters(&[1, 2, 3]);
+    membership.witnesses.insert(id(2));
+    let meta = Box::new(SnapshotMeta { pos: pos(1, 5), membership });
+    c.give(message(1, 2, 1, Body::Snapshot(meta.clone())));
+    c.give(message(1, 3, 1, Body::WitnessSnapshot(meta)));
+    for n in [2, 3] {
+        assert_eq!((c.core(n).dropped(), c.core(n).last()), (1, LogPos::ZERO), "{n}");
+    }
+}
+
+#[test]
+fn a_witness_serves_no_reads_and_takes_no_proposals() {
+    let mut c = with_witness(|_| {});
+    c.elect(1);
+    let now = c.now;
+    c.core(3).read_index(now, 7);
+    c.settle();
+    assert_eq!(c.node(3).reads, [ReadReady { context: 7, index: None }]);
+    c.give(message(3, 1, 0, Body::ReadIndex { context: 8 }));
+    assert_eq!(c.net.pop_front(), Some(message(1, 3, 0, Body::ReadIndexResponse { context: 8, index: None })));
+    assert_eq!(c.propose(3, &["x"]).expect_err("refused").reason, RefusedWhy::Witness);
+    assert_eq!(c.core(1).transfer_leader(now, id(3)), Err(TransferRefused::Witness(id(3))));
+}
