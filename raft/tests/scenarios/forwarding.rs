@@ -229,13 +229,8 @@ impl Origin3 {
 
 /// Forwards, losses, delays, questions and elections in any order. Returns how many were found to be lost, and applied.
 fn play(seed: u64) -> (usize, usize) {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut roll = move |sides: u64| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 11) % sides
-    };
+    let mut rng = Rng::new(seed);
+    let mut roll = |sides| rng.below(sides);
     let mut c = led();
     let (mut o, mut late, mut found) = (Origin3::default(), VecDeque::new(), 0);
     for _ in 0..150 {

@@ -159,7 +159,6 @@ pub fn group_with_a_liar(data: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::random::Seeded;
 
     /// Every input that a fuzzer found worth keeping, and some that nobody chose.
     #[test]
@@ -181,7 +180,7 @@ mod tests {
                 eprintln!("{}", file.display());
                 target(&std::fs::read(file).unwrap());
             }
-            let mut dice = Seeded(0x1234_5678_9abc_def1);
+            let mut dice = Rng::new(0x1234_5678_9abc_def1);
             for round in 0..400 {
                 eprintln!("{name}, random input {round}");
                 let bytes: Vec<u8> = (0..50 + dice.roll(600)).map(|_| dice.roll(256) as u8).collect();

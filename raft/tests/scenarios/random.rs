@@ -18,15 +18,9 @@ pub trait Dice {
     }
 }
 
-/// A small generator of the tests' own: the core's is not for others.
-pub struct Seeded(pub u64);
-
-impl Dice for Seeded {
+impl Dice for Rng {
     fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % sides
+        self.below(sides)
     }
 }
 
@@ -186,9 +180,9 @@ pub fn step(c: &mut Cluster, dice: &mut impl Dice, next_id: &mut u64, changes: b
 }
 
 pub fn play(seed: u64, steps: u64, changes: bool) {
-    let mut dice = Seeded(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+    let mut dice = Rng::new(seed);
     let flags = dice.roll(8);
-    let members: Vec<u64> = (1..=dice.pick(&[3, 3, 5])).collect();
+    let members: Vec<u64> = (1..=*dice.pick(&[3, 3, 5])).collect();
     let mut c = Cluster::with(&members, |config| {
         config.seed = seed ^ config.replica.0;
         config.pre_vote = flags & 1 != 0;

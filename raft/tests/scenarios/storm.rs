@@ -8,21 +8,6 @@ use crate::cluster::*;
 use crate::random::Promises;
 use longboat_raft::*;
 
-struct Lots(u64);
-
-impl Lots {
-    fn draw(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) % sides
-    }
-
-    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.draw(of.len() as u64) as usize]
-    }
-}
-
 /// What may happen besides the usual.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Weather {
@@ -32,7 +17,7 @@ enum Weather {
 
 struct Storm {
     c: Cluster,
-    lots: Lots,
+    rng: Rng,
     weather: Weather,
     next_id: u64,
     promises: Promises,
@@ -40,10 +25,10 @@ struct Storm {
 
 impl Storm {
     fn new(seed: u64, weather: Weather) -> Self {
-        let mut lots = Lots(seed.wrapping_mul(0xD1B5_4A32_D192_ED03) | 1);
-        let flags = lots.draw(8);
-        let members: Vec<u64> = (1..=lots.pick(&[3, 3, 5])).collect();
-        let preferred = (lots.draw(2) == 0).then(|| id(lots.pick(&members)));
+        let mut rng = Rng::new(seed);
+        let flags = rng.below(8);
+        let members: Vec<u64> = (1..=*rng.pick(&[3, 3, 5])).collect();
+        let preferred = (rng.below(2) == 0).then(|| id(*rng.pick(&members)));
         let mut c = Cluster::with(&members, |config| {
             config.seed = seed ^ config.replica.0;
             (config.pre_vote, config.check_quorum) = (flags & 1 != 0, flags & 2 != 0);
@@ -55,7 +40,7 @@ impl Storm {
             config.log_cache_bytes_max = 400;
         });
         c.auto_snapshots = true;
-        Self { c, lots, weather, next_id: 100, promises: Promises::default() }
+        Self { c, rng, weather, next_id: 100, promises: Promises::default() }
     }
 
     fn joining(&mut self, witness: bool) -> ReplicaId {
@@ -72,8 +57,8 @@ impl Storm {
         };
         let members: Vec<ReplicaId> = self.c.core(leader).membership().replicas().collect();
         let room = members.len() < 6;
-        let one = self.lots.pick(&members);
-        let change = match self.lots.draw(8) {
+        let one = *self.rng.pick(&members);
+        let change = match self.rng.below(8) {
             0 | 1 if members.len() > 2 => ConfigChange::remove(one),
             2 if room => ConfigChange::add_witness(self.joining(true), Member::default()),
             3 | 4 if room => {
@@ -99,7 +84,7 @@ impl Storm {
         if self.c.nodes.values().any(|node| node.disk.guard != Guard::None) {
             return;
         }
-        let needs_snapshot = self.lots.draw(2) == 0;
+        let needs_snapshot = self.rng.below(2) == 0;
         let disk = &mut self.c.node(n).disk;
         if needs_snapshot {
             disk.guard = Guard::NeedsSnapshot { through: Index::ZERO };
@@ -112,9 +97,9 @@ impl Storm {
 
     fn step(&mut self) {
         let ids: Vec<u64> = self.c.nodes.keys().copied().collect();
-        let (n, other) = (self.lots.pick(&ids), id(self.lots.pick(&ids)));
+        let (n, other) = (*self.rng.pick(&ids), id(*self.rng.pick(&ids)));
         let now = self.c.now;
-        match self.lots.draw(100) {
+        match self.rng.below(100) {
             0..60 if !self.c.net.is_empty() => self.deliver(),
             60..72 => {
                 self.c.now = now.plus_nanos(HEARTBEAT / 2);
@@ -122,19 +107,19 @@ impl Storm {
                 self.c.core(n).advance(now);
             }
             72..84 => _ = self.c.complete(n),
-            84..90 => _ = self.c.propose(n, &[&format!("{}", self.lots.0)]),
-            90 => self.c.node(n).slow_disk = self.lots.draw(2) == 0,
+            84..90 => _ = self.c.propose(n, &[&format!("{}", self.rng.next())]),
+            90 => self.c.node(n).slow_disk = self.rng.below(2) == 0,
             91 => self.c.restart_slow(n),
             92 => self.c.compact(n),
             93 => _ = self.c.core(n).transfer_leader(now, other),
             94 => {
-                let ok = self.lots.draw(2) == 0;
+                let ok = self.rng.below(2) == 0;
                 self.c.core(n).snapshot_finished(other, ok);
             }
             95 if self.weather == Weather::Changes => self.change(),
-            95 if self.lots.draw(4) == 0 => self.lose(n),
+            95 if self.rng.below(4) == 0 => self.lose(n),
             96 => {
-                let full = self.lots.draw(2) == 0;
+                let full = self.rng.below(2) == 0;
                 self.c.core(n).set_overloaded(now, full);
             }
             97 => {
@@ -154,9 +139,9 @@ impl Storm {
     fn deliver(&mut self) {
         // Mostly in order, sometimes not; now and then lost or repeated.
         let len = self.c.net.len() as u64;
-        let at = if self.lots.draw(4) == 0 { self.lots.draw(len) as usize } else { 0 };
+        let at = if self.rng.below(4) == 0 { self.rng.below(len) as usize } else { 0 };
         let m = self.c.net.remove(at).expect("in range");
-        match self.lots.draw(20) {
+        match self.rng.below(20) {
             0 => {}
             1 => {
                 self.c.net.push_back(m.clone());
