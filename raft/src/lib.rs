@@ -1,62 +1,49 @@
-//! The Raft protocol of Longboat: a pure state machine per replica, without I/O, threads, clocks or unseeded randomness.
+//! Longboat's Raft protocol: one pure state machine per replica, without I/O, threads, clocks or unseeded randomness.
 //!
-//! Everything that the outside world does enters as an argument of a [`Core`] method, everything the protocol wants comes
-//! out as an [`Output`]. Must not know: disks, sockets, hosts' addresses, workers, user state machines.
+//! Every input is an argument of a [`Core`] method, and every action that the caller must take is returned in an
+//! [`Output`]. This crate must not depend on disks, sockets, host addresses, workers or user state machines.
+//!
+//! | directory | contents |
+//! | --- | --- |
+//! | `core/` | the protocol: [`Core`], whose fields are private to that directory |
+//! | `log/` | the in-memory log and the encoding of its entries ([`Run`]) |
+//! | `membership/` | [`Membership`], membership changes and quorum arithmetic |
+//! | `testing/` | planted bugs and coverage points |
+//!
+//! "Paper" refers to Ongaro and Ousterhout's Raft paper, and "thesis" to Ongaro's dissertation.
+#![deny(unsafe_code)]
 
-pub mod changer;
+#[allow(unsafe_code, reason = "calls the processor's CRC instructions")]
 pub mod crc;
 pub mod ids;
 pub mod membership;
 pub mod message;
-pub mod plant;
-mod plants;
-pub mod quorum;
-pub mod run;
-pub mod session;
-pub mod sometimes;
 pub mod spare;
 
-mod config;
 mod core;
-mod durability;
-mod election;
 mod error;
-mod farewell;
-mod follower;
-mod forwards;
-mod handout;
 mod log;
-mod look;
-#[cfg(feature = "model")]
-mod model;
-mod output;
-mod payload;
-mod pb;
-mod progress;
-mod promotion;
-mod proposals;
-mod quiesce;
-mod read;
-mod replication;
 mod rng;
-mod transfer;
+mod testing;
 
-pub use crate::core::{Core, Guard, Restored, Role};
-pub use changer::{Change, ChangeError, ChangeKind, ConfigChange, Promotion, Transition};
-pub use config::{ChangeChecks, CoreConfig};
-pub use durability::PersistToken;
-pub use error::Violation;
-pub use forwards::Forwards;
-pub use ids::{GroupEpoch, GroupId, HardState, HostId, Index, LogPos, ReplicaId, SessionId, StoreId, Term, Time};
-pub use membership::{DecodeError, Membership, ReplicaKind};
-pub use message::{Body, CheckAnswer, Member, Message, RefusedReason, SnapshotMeta, TransferAnswer};
-pub use output::{
+pub use crate::core::config::{ChangeChecks, CoreConfig};
+pub use crate::core::durability::PersistToken;
+pub use crate::core::output::{
     ClosedForwards, Event, Fetch, Output, Persist, ProposeOptions, Proposed, ReadReady, Refused, RefusedForward,
-    RefusedWhy, TransferOutcome, TransferRefused, Unread,
+    RefusedWhy, Unread,
 };
-pub use payload::PayloadCodec;
-pub use plants::PLANTS;
-pub use progress::{Progress, ProgressState};
+pub use crate::core::progress::{Progress, ProgressState};
+pub use crate::core::{Core, Guard, Restored, Role};
+pub use error::Violation;
+pub use ids::{GroupEpoch, GroupId, HardState, HostId, Index, LogPos, ReplicaId, SessionId, StoreId, Term, Time};
+pub use log::payload::PayloadCodec;
+pub use log::run::{self, EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};
+pub use log::session::{self, SessionCall};
+pub use membership::changer::{self, Change, ChangeError, ChangeKind, ConfigChange, Promotion, Transition};
+pub use membership::{DecodeError, Member, Membership, ReplicaKind, quorum};
+pub use message::{
+    Body, CheckAnswer, Forwards, Message, RefusedReason, SnapshotMeta, TransferAnswer, TransferOutcome, TransferRefused,
+};
 pub use rng::Rng;
-pub use run::{EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};
-pub use session::SessionCall;
+pub use testing::plants::PLANTS;
+pub use testing::{plant, sometimes};

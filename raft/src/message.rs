@@ -3,12 +3,10 @@
 //! A message names its sender, its addressee and the sender's term; the group and its epoch are added by whoever
 //! carries it. Which messages may leave before what they rest on is durable is decided by the core, see [`crate::Output`].
 
-use crate::changer::ChangeError;
-use crate::forwards::Forwards;
-use crate::ids::{HostId, Index, LogPos, ReplicaId, StoreId, Term};
+use crate::ids::{Index, LogPos, ReplicaId, Term};
+use crate::log::run::Run;
 use crate::membership::Membership;
-use crate::output::{TransferOutcome, TransferRefused};
-use crate::run::Run;
+use crate::membership::changer::ChangeError;
 use smallvec::SmallVec;
 
 /// A message between two replicas of one group.
@@ -193,6 +191,60 @@ pub enum Body {
     },
 }
 
+/// The forwarded proposals of one life of a replica, up to some number: numbers only grow, commands and membership changes each
+/// have their own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Forwards {
+    /// The random number of the proposing replica's life, as in [`crate::Origin`].
+    pub start: u64,
+    /// Commands with sequence numbers below this one.
+    pub commands: u64,
+    /// Membership changes with sequence numbers below this one.
+    pub changes: u64,
+}
+
+/// What became of a leader transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum TransferOutcome {
+    /// The target leads.
+    Done,
+    /// The target was asked to campaign, and nobody else was heard to lead within an election timeout. If this replica still
+    /// leads, it goes on; the target may win yet.
+    TimedOut,
+    /// The target's log was still not complete after an election timeout. This replica goes on leading.
+    TooFarBehind {
+        /// How far the target's log was known to match.
+        matched: Index,
+        /// The end of the leader's log.
+        last: Index,
+    },
+    /// The target is no voter any more.
+    TargetGone,
+    /// Somebody else leads, or this replica lost its quorum or was removed.
+    LostLeadership,
+}
+
+/// Why a leader transfer was not begun.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[non_exhaustive]
+pub enum TransferRefused {
+    /// Only a leader hands leadership over.
+    #[error("this replica does not lead")]
+    NotLeader,
+    /// The target does not vote.
+    #[error("replica {0} is not a voter")]
+    NotAVoter(ReplicaId),
+    /// The target is a witness.
+    #[error("replica {0} is a witness and can't lead")]
+    Witness(ReplicaId),
+    /// The target leads: nothing is to be done.
+    #[error("the target leads already")]
+    AlreadyLeader,
+    /// A transfer to another replica is under way.
+    #[error("a transfer to replica {0} is under way")]
+    Busy(ReplicaId),
+}
+
 /// What a leader says to a follower that asked it to hand leadership over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransferAnswer {
@@ -291,15 +343,6 @@ pub struct SnapshotMeta {
     pub pos: LogPos,
     /// The membership effective at that entry.
     pub membership: Membership,
-}
-
-/// Where a member lives.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Member {
-    /// The host that holds the replica.
-    pub host: HostId,
-    /// The store that the host had when it joined; zero while unknown.
-    pub store: StoreId,
 }
 
 #[cfg(test)]

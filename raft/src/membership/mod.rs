@@ -1,9 +1,11 @@
 //! Who the members of a group are, in what role, and how that changes (paper section 6, thesis chapter 4).
 
-use crate::changer::{self, Change, ChangeError, ChangeKind, ConfigChange, Promotion};
+pub mod changer;
+mod pb;
+pub mod quorum;
+
 use crate::ids::{HostId, Index, ReplicaId, StoreId};
-use crate::message::Member;
-use crate::pb;
+use changer::{Change, ChangeError, ChangeKind, ConfigChange, Promotion};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +38,15 @@ pub struct Membership {
     pub change_id: Index,
 }
 
+/// Where a member lives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Member {
+    /// The host that holds the replica.
+    pub host: HostId,
+    /// The store that the host had when it joined; zero while unknown.
+    pub store: StoreId,
+}
+
 /// What a member is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaKind {
@@ -50,7 +61,7 @@ pub enum ReplicaKind {
 /// Bytes are not a record of the expected kind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("membership record can't be decoded: {0}")]
-pub struct DecodeError(pub(crate) String);
+pub struct DecodeError(String);
 
 impl Membership {
     /// A membership of voters alone.
@@ -225,12 +236,12 @@ fn promotion_of(record: &pb::Promotion) -> (ReplicaId, Option<ReplicaId>) {
     (ReplicaId(record.learner), record.replaces.map(ReplicaId))
 }
 
-pub(crate) fn member_record(replica: ReplicaId, member: &Member) -> pb::Member {
+fn member_record(replica: ReplicaId, member: &Member) -> pb::Member {
     let store = if member.store.is_zero() { Vec::new() } else { member.store.0.to_le_bytes().to_vec() };
     pb::Member { replica: replica.0, host: member.host.0, store }
 }
 
-pub(crate) fn member_of(record: &pb::Member) -> Result<(ReplicaId, Member), DecodeError> {
+fn member_of(record: &pb::Member) -> Result<(ReplicaId, Member), DecodeError> {
     let store = match record.store.len() {
         0 => StoreId::ZERO,
         16 => StoreId(u128::from_le_bytes(record.store[..].try_into().expect("sixteen bytes"))),

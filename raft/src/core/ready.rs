@@ -4,16 +4,16 @@
 //! membership change takes effect exactly when its entry is handed out; a held message leaves with a token whose batch
 //! holds, or comes after, all that was accepted when it was made.
 
-use crate::changer::ConfigChange;
-use crate::core::{Core, Guard, Handout, RareOutput, Role};
+use super::output::{Event, Fetch, Output, Persist};
+use super::{Core, Guard, Handout, RareOutput, Role};
 use crate::ids::{Index, ReplicaId, Time};
 use crate::log::Slice;
+use crate::log::run::{EntryKind, Run};
+use crate::membership::changer::ConfigChange;
 #[cfg(feature = "plant")]
 use crate::message::Body;
 use crate::message::Message;
-use crate::output::{Event, Fetch, Output, Persist};
 use crate::plant;
-use crate::run::{EntryKind, Run};
 use crate::sometimes;
 use crate::spare::Emptied;
 use smallvec::SmallVec;
@@ -34,11 +34,11 @@ fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
 
 /// Entries that are read from the disk again to be handed out. Few replicas ever do so.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct ColdHandout {
+pub(super) struct ColdHandout {
     /// The cold read under way.
-    pub(crate) ticket: Option<u64>,
+    pub(super) ticket: Option<u64>,
     /// What such a read brought.
-    pub(crate) fetched: Vec<Run>,
+    pub(super) fetched: Vec<Run>,
 }
 
 impl Emptied for ColdHandout {

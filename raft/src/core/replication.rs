@@ -7,16 +7,16 @@
 //! handed out, thus committed; so an append that carries change n + 1 carries a commit index of at least n, and no
 //! replica has two changes in its log that it does not know the first of to be committed.
 
-use crate::core::{Core, Role};
-use crate::handout::ColdHandout;
+use super::output::{Fetch, Unread};
+use super::progress::{Progress, ProgressState};
+use super::ready::ColdHandout;
+use super::{Core, Role};
 use crate::ids::{Index, LogPos, ReplicaId, Term};
+use crate::log::run::{Origin, Run, RunBuilder};
 use crate::log::{Slice, configs_decode};
+use crate::membership::quorum;
 use crate::message::{Body, SnapshotMeta};
-use crate::output::{Fetch, Unread};
 use crate::plant;
-use crate::progress::{Progress, ProgressState};
-use crate::quorum;
-use crate::run::{Origin, Run, RunBuilder};
 use crate::sometimes;
 use smallvec::SmallVec;
 
@@ -129,25 +129,25 @@ impl Core {
             })
     }
 
-    pub(crate) fn peer(&self, id: ReplicaId) -> Option<usize> {
+    pub(super) fn peer(&self, id: ReplicaId) -> Option<usize> {
         self.peers.iter().position(|p| p.id == id)
     }
 
     /// Appends to the leader's own log; returns the index of the first entry.
-    pub(crate) fn append_own(&mut self, mut chunk: RunBuilder, origin: Origin) -> Index {
+    pub(super) fn append_own(&mut self, mut chunk: RunBuilder, origin: Origin) -> Index {
         let first = self.log.last().index.next();
         self.append_own_run(chunk.seal(self.term, first, origin));
         first
     }
 
-    pub(crate) fn append_own_run(&mut self, run: Run) {
+    pub(super) fn append_own_run(&mut self, run: Run) {
         assert_eq!(self.role, Role::Leader, "only a leader appends of its own");
         self.log.append(run);
         self.dirty = true;
     }
 
     /// The durable part of the own log counts like a member's acknowledgement.
-    pub(crate) fn count_own_log(&mut self) {
+    pub(super) fn count_own_log(&mut self) {
         let last = self.log.last().index;
         let durable = self.durability.durable().min(last);
         if let Some(at) = self.peer(self.id)
@@ -161,7 +161,7 @@ impl Core {
 
     /// Whether the leader's own log, once all of it is durable, makes a majority that is not there yet, or is what witnesses wait
     /// for. Mostly its disk is done before the first follower's answer is here: then there is nothing to be woken for.
-    pub(crate) fn own_log_decides(&self) -> bool {
+    pub(super) fn own_log_decides(&self) -> bool {
         let reached = |p: &Progress| if p.id == self.id { self.log.last().index } else { p.matched };
         let index = quorum::joint_index(
             self.peers.iter().filter(|p| p.incoming).map(reached),
@@ -171,7 +171,7 @@ impl Core {
     }
 
     /// Commits what majorities have.
-    pub(crate) fn maybe_commit(&mut self) {
+    pub(super) fn maybe_commit(&mut self) {
         let index = quorum::joint_index(
             self.peers.iter().filter(|p| p.incoming).map(|p| p.matched),
             self.peers.iter().filter(|p| p.outgoing).map(|p| p.matched),
@@ -331,7 +331,7 @@ impl Core {
 
     /// A member can't go on by its log. It is served like one that is too far behind, unless that is under way already or no
     /// snapshot could be new enough: it asks again.
-    pub(crate) fn on_snapshot_needed(&mut self, from: ReplicaId, at_least: Index) {
+    pub(super) fn on_snapshot_needed(&mut self, from: ReplicaId, at_least: Index) {
         let Some(at) = self.peer(from) else {
             self.dropped += 1;
             return;
@@ -353,7 +353,7 @@ impl Core {
     /// The timer's heartbeats. A member to which entries flow and whose acknowledgements flow back needs none: those tell
     /// each of the other all that a heartbeat and its answer would. When either stops, for whatever reason, one goes out an
     /// interval later.
-    pub(crate) fn broadcast_heartbeats(&mut self) {
+    pub(super) fn broadcast_heartbeats(&mut self) {
         let interval = self.config.heartbeat_interval_nanos;
         for at in 0..self.peers.len() {
             if !self.peers[at].flows(self.now, interval) {
@@ -363,7 +363,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn send_heartbeat(&mut self, at: usize) {
+    pub(super) fn send_heartbeat(&mut self, at: usize) {
         let peer = &self.peers[at];
         if peer.id == self.id {
             return;
@@ -374,7 +374,7 @@ impl Core {
         self.send_early(peer.id, self.term, body);
     }
 
-    pub(crate) fn on_heartbeat_response(&mut self, from: ReplicaId, read_round: u64, overloaded: bool) {
+    pub(super) fn on_heartbeat_response(&mut self, from: ReplicaId, read_round: u64, overloaded: bool) {
         let Some(at) = self.peer(from) else {
             self.dropped += 1;
             return;
@@ -401,7 +401,7 @@ impl Core {
         self.confirm_read_round(at, read_round);
     }
 
-    pub(crate) fn on_accepted(&mut self, from: ReplicaId, matched: Index) {
+    pub(super) fn on_accepted(&mut self, from: ReplicaId, matched: Index) {
         // An acknowledgement of what this leader never had is not of this leader's log.
         let at = match self.peer(from) {
             Some(at) if matched <= self.log.last().index && from != self.id => at,
@@ -433,7 +433,7 @@ impl Core {
 
     /// The member's host has no room for entries: nothing more goes there before it says that it has. What it had is as
     /// good as acknowledged.
-    pub(crate) fn on_paused(&mut self, from: ReplicaId, matched: Index) {
+    pub(super) fn on_paused(&mut self, from: ReplicaId, matched: Index) {
         let dropped = self.dropped;
         self.on_accepted(from, matched);
         if let Some(at) = self.peer(from)
@@ -447,7 +447,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn on_rejected(&mut self, from: ReplicaId, rejected: Index, hint: LogPos) {
+    pub(super) fn on_rejected(&mut self, from: ReplicaId, rejected: Index, hint: LogPos) {
         let Some(at) = self.peer(from) else {
             self.dropped += 1;
             return;

@@ -6,12 +6,12 @@
 //! Invariants: one transfer at a time; each that was asked for ends with one [`Event::TransferEnded`]; a preference changes
 //! no vote and no timeout, and waits longer after each attempt. Must not know: who asks, or why.
 
-use crate::core::{Core, Role};
+use super::output::Event;
+use super::progress::{Progress, ProgressState};
+use super::{Core, Role};
 use crate::ids::{ReplicaId, Time};
-use crate::message::Body;
-use crate::output::{Event, TransferOutcome, TransferRefused};
+use crate::message::{Body, TransferOutcome, TransferRefused};
 use crate::plant;
-use crate::progress::{Progress, ProgressState};
 use crate::sometimes;
 use crate::spare::Emptied;
 
@@ -23,15 +23,15 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
 /// The state of handing over, besides who the target is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Handover {
+pub(super) struct Handover {
     /// The target was told to campaign.
     hurried: bool,
     /// This replica was told to, and waits until then for a membership change to be in effect.
-    pub(crate) called_until: Time,
+    pub(super) called_until: Time,
     /// Nobody asked: the target is the preferred replica.
     by_preference: bool,
     /// This replica stepped down, maybe for this target: the next leader tells.
-    pub(crate) awaited: Option<ReplicaId>,
+    pub(super) awaited: Option<ReplicaId>,
     /// No attempt to hand over by preference before this moment.
     not_before: Time,
     /// Such attempts in a row, each soon after the one before.
@@ -117,7 +117,7 @@ impl Core {
     }
 
     /// The target of a transfer campaigns as soon as its log is complete.
-    pub(crate) fn hurry_transferee(&mut self) {
+    pub(super) fn hurry_transferee(&mut self) {
         if let Some(to) = self.transferee
             && let Some(at) = self.peer(to)
             && (self.peers[at].matched == self.log.last().index || plant::is("transfer-to-a-laggard"))
@@ -128,7 +128,7 @@ impl Core {
     }
 
     /// The time for a transfer is over, and this replica still leads.
-    pub(crate) fn transfer_times_out(&mut self) {
+    pub(super) fn transfer_times_out(&mut self) {
         let Some(to) = self.transferee else {
             return;
         };
@@ -141,14 +141,14 @@ impl Core {
     }
 
     /// The transfer under way, if there is one, came to this.
-    pub(crate) fn end_transfer(&mut self, outcome: TransferOutcome) {
+    pub(super) fn end_transfer(&mut self, outcome: TransferOutcome) {
         if let Some(to) = self.transferee.take() {
             self.outbox.rare.events.push(Event::TransferEnded { to, outcome });
         }
     }
 
     /// This replica stops leading, for a later term or not.
-    pub(crate) fn transfer_loses_its_leader(&mut self, for_later_term: bool) {
+    pub(super) fn transfer_loses_its_leader(&mut self, for_later_term: bool) {
         match self.transferee {
             // Most likely for its target. Who leads in the later term tells.
             Some(to) if for_later_term => (self.handover.awaited, self.transferee) = (Some(to), None),
@@ -157,7 +157,7 @@ impl Core {
     }
 
     /// After stepping down: another replica leads, or none was heard of for an election timeout.
-    pub(crate) fn transfer_is_decided(&mut self, leader: Option<ReplicaId>) {
+    pub(super) fn transfer_is_decided(&mut self, leader: Option<ReplicaId>) {
         if let Some(to) = self.handover.get_mut().and_then(|handover| handover.awaited.take()) {
             let outcome = match leader {
                 Some(leader) if leader == to => TransferOutcome::Done,
@@ -169,7 +169,7 @@ impl Core {
     }
 
     /// A new leader gives itself, and a preferred replica that joins or restarts, time to settle.
-    pub(crate) fn prefer_later(&mut self) {
+    pub(super) fn prefer_later(&mut self) {
         // Without a preference there is nothing to put off, and one that is set later begins its own time.
         if self.config.preferred.is_some() {
             let settle = self.now.plus_nanos(self.config.election_timeout_nanos);
@@ -197,7 +197,7 @@ impl Core {
 
     /// Hands leadership to the preferred replica, or to any if the own state machine hangs, if that one can take it and nothing is under
     /// way that this would hurt. Looked at once per heartbeat.
-    pub(crate) fn heed_preference(&mut self) {
+    pub(super) fn heed_preference(&mut self) {
         let to = if self.machine_hangs { self.heir() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
         let quiet = self.transferee.is_none()
@@ -229,7 +229,7 @@ impl Core {
 #[cfg(feature = "model")]
 impl Core {
     /// As [`Core::hash_timeless`] says. When a preference may be tried again is left out: no model has one.
-    pub(crate) fn hash_handover<H: std::hash::Hasher>(&self, handover: &Handover, state: &mut H) {
+    pub(super) fn hash_handover<H: std::hash::Hasher>(&self, handover: &Handover, state: &mut H) {
         use std::hash::Hash as _;
         let Handover { hurried, called_until, by_preference, awaited, .. } = handover;
         (hurried, *called_until > Time::ZERO, by_preference, awaited).hash(state);

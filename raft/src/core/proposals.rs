@@ -3,14 +3,14 @@
 //! Invariant: one membership change at a time is on its way, and a leader proposes one only with every earlier one in
 //! effect. Whatever is refused was not appended and never will be.
 
-use crate::changer::{ChangeError, ConfigChange};
-use crate::config::ChangeChecks;
-use crate::core::{Core, Role};
+use super::config::ChangeChecks;
+use super::output::{ProposeOptions, Proposed, Refused, RefusedWhy};
+use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term, Time};
+use crate::log::run::{EntryKind, Origin, Run, RunBuilder};
+use crate::membership::changer::{ChangeError, ConfigChange};
 use crate::message::{Body, RefusedReason};
-use crate::output::{ProposeOptions, Proposed, Refused, RefusedWhy};
 use crate::plant;
-use crate::run::{EntryKind, Origin, Run, RunBuilder};
 use crate::sometimes;
 
 impl Core {
@@ -118,7 +118,7 @@ impl Core {
 
     /// Why this leader takes no membership change at present, whatever it is. A host whose log is full takes those: they
     /// may be what helps it.
-    pub(crate) fn refuses_change(&mut self) -> Option<RefusedWhy> {
+    pub(super) fn refuses_change(&mut self) -> Option<RefusedWhy> {
         if self.transferee.is_some() {
             sometimes!("proposal-during-a-transfer");
             return Some(RefusedWhy::Transferring);
@@ -137,7 +137,7 @@ impl Core {
         None
     }
 
-    pub(crate) fn check_change(&self, change: &ConfigChange) -> Result<(), ChangeError> {
+    pub(super) fn check_change(&self, change: &ConfigChange) -> Result<(), ChangeError> {
         let checks = self.config.change_checks;
         if checks == ChangeChecks::Nothing {
             return Ok(());
@@ -155,7 +155,7 @@ impl Core {
     }
 
     /// Proposals of another replica.
-    pub(crate) fn on_forward(&mut self, from: ReplicaId, run: &Run) {
+    pub(super) fn on_forward(&mut self, from: ReplicaId, run: &Run) {
         // Nobody is told of a barred one: whoever asked for the bar knows what it means.
         if run.is_stripped() || self.is_barred_forward(run) {
             self.dropped += 1;
@@ -203,7 +203,7 @@ impl Core {
     /// Leaves a joint configuration that is to be left automatically, once it is in effect and nothing else is pending.
     ///
     /// Proposing it sets `pending_change`, so it is not proposed twice.
-    pub(crate) fn maybe_leave_joint(&mut self) {
+    pub(super) fn maybe_leave_joint(&mut self) {
         let due = self.role == Role::Leader
             && self.membership.auto_leave
             && self.membership.is_joint()

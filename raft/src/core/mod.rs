@@ -7,28 +7,47 @@
 //! Invariants: `start <= handed <= commit <= last`; `term` never falls and a vote in it never changes; only a leader has
 //! `peers`. Must not know: time beyond what it is told, disks, sockets, hosts.
 
-use crate::config::CoreConfig;
-use crate::durability::{Ballot, Durability, PersistToken};
-use crate::election::Votes;
+pub(crate) mod config;
+pub(crate) mod durability;
+mod election;
+mod follower;
+mod forwards;
+#[cfg(feature = "model")]
+mod model;
+pub(crate) mod output;
+pub(crate) mod progress;
+mod promotion;
+mod proposals;
+mod quiesce;
+mod read;
+mod ready;
+mod removal;
+mod replication;
+mod status;
+mod transfer;
+
 use crate::error::Violation;
-use crate::farewell::Farewell;
-use crate::forwards::Bars;
-use crate::handout::ColdHandout;
 use crate::ids::{HardState, Index, LogPos, ReplicaId, Term, Time};
 use crate::log::Log;
+use crate::log::run::Run;
 use crate::membership::Membership;
 use crate::message::{Body, Message, SnapshotMeta};
-use crate::output::{ClosedForwards, Event, Fetch, ReadReady, RefusedForward};
 use crate::plant;
-use crate::progress::{InflightBounds, Progress};
-use crate::promotion::Rounds;
-use crate::quiesce::Quiet;
-use crate::read::Reads;
 use crate::rng::Rng;
-use crate::run::Run;
 use crate::spare::{Emptied, Spare};
-use crate::transfer::Handover;
+use config::CoreConfig;
+use durability::{Ballot, Durability, PersistToken};
+use election::Votes;
+use forwards::Bars;
+use output::{ClosedForwards, Event, Fetch, ReadReady, RefusedForward};
+use progress::{InflightBounds, Progress};
+use promotion::Rounds;
+use quiesce::Quiet;
+use read::Reads;
+use ready::ColdHandout;
+use removal::Farewell;
 use std::sync::Arc;
+use transfer::Handover;
 
 /// The highest term and index that a message may name. Beyond it counting up would overflow, and nobody gets there: it
 /// would take a billion elections a second for a century.
@@ -106,25 +125,25 @@ fn first_room(messages: &mut Vec<Message>, room: usize) {
 
 /// What waits to be moved out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Outbox {
-    pub(crate) early: Vec<Message>,
-    pub(crate) held: Vec<Message>,
-    pub(crate) rare: Spare<RareOutput>,
+struct Outbox {
+    early: Vec<Message>,
+    held: Vec<Message>,
+    rare: Spare<RareOutput>,
 }
 
 /// What few visits put out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RareOutput {
-    pub(crate) reads: Vec<ReadReady>,
-    pub(crate) refused: Vec<RefusedForward>,
-    pub(crate) closed: Vec<ClosedForwards>,
-    pub(crate) snapshots_wanted: Vec<ReplicaId>,
-    pub(crate) fetches: Vec<Fetch>,
-    pub(crate) events: Vec<Event>,
+struct RareOutput {
+    reads: Vec<ReadReady>,
+    refused: Vec<RefusedForward>,
+    closed: Vec<ClosedForwards>,
+    snapshots_wanted: Vec<ReplicaId>,
+    fetches: Vec<Fetch>,
+    events: Vec<Event>,
     /// The snapshot that the log was reset to.
-    pub(crate) install: Option<Box<SnapshotMeta>>,
+    install: Option<Box<SnapshotMeta>>,
     /// The snapshot that the state machine begins from again, with the log as it was.
-    pub(crate) recover: Option<Box<SnapshotMeta>>,
+    recover: Option<Box<SnapshotMeta>>,
 }
 
 impl Emptied for RareOutput {
@@ -146,84 +165,84 @@ impl Emptied for RareOutput {
 
 /// Entries on the way to the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Handout {
+struct Handout {
     /// The last index that was handed out.
-    pub(crate) handed: Index,
+    handed: Index,
     /// What the state machine said it has applied.
-    pub(crate) applied: Index,
+    applied: Index,
     /// The first entry of what the last cold read brought.
-    pub(crate) cold_from: Index,
-    pub(crate) cold: Spare<ColdHandout>,
+    cold_from: Index,
+    cold: Spare<ColdHandout>,
 }
 
 /// The protocol state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Core {
     /// Shared with cores of the same settings: which replica this is, and its seed, are not in it.
-    pub(crate) config: Arc<CoreConfig>,
-    pub(crate) id: ReplicaId,
-    pub(crate) rng: Rng,
+    config: Arc<CoreConfig>,
+    id: ReplicaId,
+    rng: Rng,
     /// The latest time that it was told.
-    pub(crate) now: Time,
-    pub(crate) role: Role,
-    pub(crate) term: Term,
-    pub(crate) vote: ReplicaId,
-    pub(crate) leader: Option<ReplicaId>,
-    pub(crate) log: Log,
-    pub(crate) durability: Durability,
-    pub(crate) commit: Index,
-    pub(crate) handout: Handout,
-    pub(crate) membership: Arc<Membership>,
+    now: Time,
+    role: Role,
+    term: Term,
+    vote: ReplicaId,
+    leader: Option<ReplicaId>,
+    log: Log,
+    durability: Durability,
+    commit: Index,
+    handout: Handout,
+    membership: Arc<Membership>,
     /// Whether this replica is a voter of `membership`, in either half.
-    pub(crate) is_voter: bool,
+    is_voter: bool,
     /// Whether it is a witness.
-    pub(crate) is_witness: bool,
-    pub(crate) guard: Guard,
+    is_witness: bool,
+    guard: Guard,
     /// It does not campaign with a log that ends before this: its state machine had more.
-    pub(crate) catch_up_to: Index,
+    catch_up_to: Index,
     /// This replica's host has no room for entries.
-    pub(crate) overloaded: bool,
+    overloaded: bool,
     /// The host takes no commands of clients at present.
-    pub(crate) full: bool,
-    pub(crate) machine_hangs: bool,
+    full: bool,
+    machine_hangs: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
-    pub(crate) pending_change: Index,
+    pending_change: Index,
     /// Since when the election timeout runs; for a leader, the start of its quorum check's interval.
-    pub(crate) election_base: Time,
-    pub(crate) election_timeout_nanos: u64,
-    pub(crate) heartbeat_base: Time,
-    pub(crate) votes: Spare<Votes>,
+    election_base: Time,
+    election_timeout_nanos: u64,
+    heartbeat_base: Time,
+    votes: Spare<Votes>,
     /// Follower: the last index at which the log is known to be the leader's, in this term.
-    pub(crate) verified: Index,
+    verified: Index,
     /// Follower: the leader's commit index, as far as it was told in this term.
-    pub(crate) leader_commit: Index,
+    leader_commit: Index,
     /// Leader: the members, by id.
-    pub(crate) peers: Vec<Progress>,
+    peers: Vec<Progress>,
     /// Leader: something may be due to members at the end of the round.
-    pub(crate) dirty: bool,
+    dirty: bool,
     /// A replica that was removed: the others may need it to be elected once more.
-    pub(crate) asked_to_help: bool,
+    asked_to_help: bool,
     /// Leader: elected after it was removed, until the others know what is committed.
-    pub(crate) helps_out: bool,
+    helps_out: bool,
     /// Leader: whom leadership is being handed to.
-    pub(crate) transferee: Option<ReplicaId>,
-    pub(crate) handover: Spare<Handover>,
-    pub(crate) farewell: Spare<Farewell>,
+    transferee: Option<ReplicaId>,
+    handover: Spare<Handover>,
+    farewell: Spare<Farewell>,
     /// Leader: how non-voting members that are to become voters catch up.
-    pub(crate) rounds: Spare<Rounds>,
+    rounds: Spare<Rounds>,
     /// Leader: bytes of entries sent in this round, and the member that comes first in it.
-    pub(crate) round_bytes: usize,
-    pub(crate) first_peer: usize,
-    pub(crate) reads: Spare<Reads>,
+    round_bytes: usize,
+    first_peer: usize,
+    reads: Spare<Reads>,
     /// Leader: forwarded proposals that it appends no more.
-    pub(crate) bars: Spare<Bars>,
-    pub(crate) quiet: Quiet,
-    pub(crate) last_ticket: u64,
-    pub(crate) outbox: Outbox,
+    bars: Spare<Bars>,
+    quiet: Quiet,
+    last_ticket: u64,
+    outbox: Outbox,
     /// Role, leader and term as last told in events.
-    pub(crate) announced: (Role, Option<ReplicaId>, Term),
+    announced: (Role, Option<ReplicaId>, Term),
     /// Messages that were of no use or made no sense.
-    pub(crate) dropped: u64,
+    dropped: u64,
 }
 
 impl Core {
@@ -392,7 +411,7 @@ impl Core {
     }
 
     /// Notes the time. A clock that goes back is taken to stand still.
-    pub(crate) fn tell(&mut self, now: Time) {
+    fn tell(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
@@ -467,7 +486,7 @@ impl Core {
 
     /// What comes after this is needed in memory: it is not durable, or is to be applied. A replica without state applies nothing before it
     /// has some, and reads its log then.
-    pub(crate) fn needed_after(&self) -> Index {
+    fn needed_after(&self) -> Index {
         let applied = if self.guard == Guard::None { self.handout.applied } else { self.commit };
         applied.min(self.durability.durable())
     }
@@ -500,7 +519,7 @@ impl Core {
         self.need_snapshot(Index::ZERO);
     }
 
-    pub(crate) fn need_snapshot(&mut self, through: Index) {
+    fn need_snapshot(&mut self, through: Index) {
         self.wake(self.now);
         if self.guard == Guard::None {
             self.guard = Guard::NeedsSnapshot { through };
@@ -521,36 +540,36 @@ impl Core {
     }
 
     /// Whether this replica can't lead whatever the configuration says: a witness, or one that lost part of what it had.
-    pub(crate) fn is_barred(&self) -> bool {
+    fn is_barred(&self) -> bool {
         let witness = self.is_witness && !plant::is("witness-campaigns");
         witness || self.guard != Guard::None
     }
 
-    pub(crate) fn bounds(&self) -> InflightBounds {
+    fn bounds(&self) -> InflightBounds {
         InflightBounds { appends: self.config.inflight_appends_max, bytes: self.config.inflight_bytes_max }
     }
 
-    pub(crate) fn next_ticket(&mut self) -> u64 {
+    fn next_ticket(&mut self) -> u64 {
         self.last_ticket += 1;
         self.last_ticket
     }
 
-    pub(crate) fn send_early(&mut self, to: ReplicaId, term: Term, body: Body) {
+    fn send_early(&mut self, to: ReplicaId, term: Term, body: Body) {
         first_room(&mut self.outbox.early, MEMBERS_USUAL - 1);
         self.outbox.early.push(Message { from: self.id, to, term, body });
     }
 
-    pub(crate) fn send_held(&mut self, to: ReplicaId, body: Body) {
+    fn send_held(&mut self, to: ReplicaId, body: Body) {
         first_room(&mut self.outbox.held, 1);
         self.outbox.held.push(Message { from: self.id, to, term: self.term, body });
     }
 
-    pub(crate) fn ballot(&self) -> Ballot {
+    fn ballot(&self) -> Ballot {
         Ballot { term: self.term, vote: self.vote }
     }
 
     /// Moves the commit index forward.
-    pub(crate) fn commit_to(&mut self, index: Index) {
+    fn commit_to(&mut self, index: Index) {
         if index > self.commit {
             assert!(index <= self.log.last().index, "commit {index} past the log's end {:?}", self.log.last());
             self.commit = index;

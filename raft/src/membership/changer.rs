@@ -6,10 +6,8 @@
 //! who propose.
 //! Must not know: the log, the leader, where members live beyond passing it on.
 
+use super::{DecodeError, Member, Membership, member_of, member_record, pb};
 use crate::ids::{Index, ReplicaId, StoreId};
-use crate::membership::{DecodeError, Membership, member_of, member_record};
-use crate::message::Member;
-use crate::pb;
 use prost::Message as _;
 
 /// A membership change. With no steps and automatic transition it leaves a joint configuration.

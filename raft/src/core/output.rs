@@ -1,11 +1,10 @@
 //! What comes out of a core at the end of a group's visit, and what goes with it.
 
-use crate::core::Role;
-use crate::durability::PersistToken;
-use crate::forwards::Forwards;
+use super::Role;
+use super::durability::PersistToken;
 use crate::ids::{HardState, Index, ReplicaId, Term};
-use crate::message::{Message, RefusedReason, SnapshotMeta};
-use crate::run::{Run, RunBuilder};
+use crate::log::run::{Run, RunBuilder};
+use crate::message::{Forwards, Message, RefusedReason, SnapshotMeta, TransferOutcome};
 use smallvec::SmallVec;
 
 /// All that a core wants done. Reused: [`crate::Core::take_output`] appends.
@@ -166,48 +165,6 @@ pub enum Event {
         /// The membership change by which it is gone, or a later one.
         change: Index,
     },
-}
-
-/// What became of a leader transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum TransferOutcome {
-    /// The target leads.
-    Done,
-    /// The target was asked to campaign, and nobody else was heard to lead within an election timeout. If this replica still
-    /// leads, it goes on; the target may win yet.
-    TimedOut,
-    /// The target's log was still not complete after an election timeout. This replica goes on leading.
-    TooFarBehind {
-        /// How far the target's log was known to match.
-        matched: Index,
-        /// The end of the leader's log.
-        last: Index,
-    },
-    /// The target is no voter any more.
-    TargetGone,
-    /// Somebody else leads, or this replica lost its quorum or was removed.
-    LostLeadership,
-}
-
-/// Why a leader transfer was not begun.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
-pub enum TransferRefused {
-    /// Only a leader hands leadership over.
-    #[error("this replica does not lead")]
-    NotLeader,
-    /// The target does not vote.
-    #[error("replica {0} is not a voter")]
-    NotAVoter(ReplicaId),
-    /// The target is a witness.
-    #[error("replica {0} is a witness and can't lead")]
-    Witness(ReplicaId),
-    /// The target leads: nothing is to be done.
-    #[error("the target leads already")]
-    AlreadyLeader,
-    /// A transfer to another replica is under way.
-    #[error("a transfer to replica {0} is under way")]
-    Busy(ReplicaId),
 }
 
 /// How a proposal may be treated.

@@ -3,9 +3,9 @@
 //! Two cores of one hash must behave alike as long as time comes to them in the way that [`Core::hash_timeless`] says.
 //! Only with the feature `model`, which is in no shipped build. Must not know: how states are explored.
 
-use crate::core::{Core, Role};
+use super::{Core, Role};
 use crate::error::Violation;
-use crate::run::Run;
+use crate::log::run::Run;
 use std::hash::{Hash, Hasher};
 
 impl Core {

@@ -8,12 +8,12 @@
 //! and no round starts before an entry of the leader's own term is committed: until then the leader does not know which
 //! entries of its predecessors are.
 
-use crate::core::{Core, Role};
+use super::output::ReadReady;
+use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term, Time};
+use crate::membership::quorum;
 use crate::message::Body;
-use crate::output::ReadReady;
 use crate::plant;
-use crate::quorum;
 use crate::sometimes;
 use crate::spare::Emptied;
 use std::collections::VecDeque;
@@ -40,7 +40,7 @@ struct Round {
 
 /// The reads of one replica that are not answered yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Reads {
+pub(super) struct Reads {
     /// Leader: arrived since the last round started.
     gathered: Vec<Asked>,
     /// Leader: rounds that are not confirmed, oldest first.
@@ -60,19 +60,19 @@ impl Emptied for Reads {
 }
 
 impl Reads {
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.gathered.is_empty() && self.rounds.is_empty() && self.sent.is_empty()
     }
 
     /// Lets go of room for reads that were answered.
-    pub(crate) fn shed(&mut self) {
+    pub(super) fn shed(&mut self) {
         self.gathered.shrink_to_fit();
         self.rounds.shrink_to_fit();
         self.sent.shrink_to_fit();
     }
 
     /// The number of the newest round of this leadership.
-    pub(crate) fn newest_round(&self) -> u64 {
+    pub(super) fn newest_round(&self) -> u64 {
         self.newest
     }
 
@@ -118,7 +118,7 @@ impl Core {
         gathered.len() + sent.len() + rounds.iter().map(|round| round.reads.len()).sum::<usize>()
     }
 
-    pub(crate) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
+    pub(super) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
         if self.role == Role::Leader && !self.membership.is_witness(from) {
             self.gather_read(Asked { by: Some(from), context });
         } else {
@@ -126,7 +126,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn on_read_index_response(&mut self, context: u64, index: Option<Index>) {
+    pub(super) fn on_read_index_response(&mut self, context: u64, index: Option<Index>) {
         // An answer that nothing here waits for was given up when the leader changed.
         if let Some(at) = self.reads.sent.iter().position(|c| *c == context) {
             self.reads.sent.swap_remove(at);
@@ -151,7 +151,7 @@ impl Core {
     }
 
     /// Starts one round for all reads gathered since the last.
-    pub(crate) fn start_read_round(&mut self) {
+    pub(super) fn start_read_round(&mut self) {
         if self.reads.gathered.is_empty() || self.reads.rounds.len() >= ROUNDS_MAX {
             return;
         }
@@ -169,12 +169,12 @@ impl Core {
     }
 
     /// What heartbeats say of reads.
-    pub(crate) fn open_read_round(&self) -> u64 {
+    pub(super) fn open_read_round(&self) -> u64 {
         self.reads.open_round()
     }
 
     /// A member answered a heartbeat of `round`: it followed this leader after that round started.
-    pub(crate) fn confirm_read_round(&mut self, at: usize, round: u64) {
+    pub(super) fn confirm_read_round(&mut self, at: usize, round: u64) {
         if round > self.peers[at].read_round && round <= self.reads.newest {
             self.peers[at].read_round = round;
             self.confirm_reads();
@@ -182,7 +182,7 @@ impl Core {
     }
 
     /// Answers the reads of all rounds that a majority has confirmed.
-    pub(crate) fn confirm_reads(&mut self) {
+    pub(super) fn confirm_reads(&mut self) {
         if self.reads.rounds.is_empty() {
             return;
         }
@@ -211,7 +211,7 @@ impl Core {
     }
 
     /// Whatever was asked will not be answered: the leader, here or elsewhere, is another one or none.
-    pub(crate) fn fail_reads(&mut self) {
+    pub(super) fn fail_reads(&mut self) {
         if self.reads.is_idle() {
             drop(self.reads.take());
             return;

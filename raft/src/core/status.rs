@@ -2,12 +2,12 @@
 //!
 //! Invariant: nothing here changes what the core will do. Must not know: what the owner makes of it.
 
-use crate::config::CoreConfig;
-use crate::core::{Core, Guard, Role};
+use super::config::CoreConfig;
+use super::progress::Progress;
+use super::{Core, Guard, Role};
 use crate::ids::{HardState, Index, LogPos, ReplicaId, Term};
+use crate::log::run::Run;
 use crate::membership::Membership;
-use crate::progress::Progress;
-use crate::run::Run;
 use smallvec::SmallVec;
 use std::sync::Arc;
 

@@ -39,8 +39,8 @@ mod memory;
 
 use crate::crc::crc32c;
 use crate::ids::{Index, LogPos, ReplicaId, Term};
-use crate::payload::PayloadCodec;
-use crate::session::{self, FLAG_SESSION, SESSION_BYTES, SessionCall};
+use crate::log::payload::PayloadCodec;
+use crate::log::session::{self, FLAG_SESSION, SESSION_BYTES, SessionCall};
 use builder::finish;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use memory::Memory;

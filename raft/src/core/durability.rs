@@ -45,22 +45,22 @@ struct Batch {
 
 /// A term, and who got this replica's vote in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Ballot {
-    pub(crate) term: Term,
-    pub(crate) vote: ReplicaId,
+pub(super) struct Ballot {
+    pub(super) term: Term,
+    pub(super) vote: ReplicaId,
 }
 
 /// What the core's owner is to write since the last batch was sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unsealed {
-    pub(crate) cut_tail: Option<Index>,
+pub(super) struct Unsealed {
+    pub(super) cut_tail: Option<Index>,
     /// The first index that no batch holds yet.
-    pub(crate) append_from: Index,
+    pub(super) append_from: Index,
 }
 
 /// The batches under way, and what is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Durability {
+pub(super) struct Durability {
     sequence: u64,
     flying: SmallVec<[Batch; 1]>,
     durable: Index,
@@ -75,7 +75,7 @@ pub(crate) struct Durability {
 
 impl Durability {
     /// Everything restored is durable.
-    pub(crate) fn restored(last: Index, ballot: Ballot) -> Self {
+    pub(super) fn restored(last: Index, ballot: Ballot) -> Self {
         Self {
             sequence: 0,
             flying: SmallVec::new(),
@@ -88,37 +88,37 @@ impl Durability {
     }
 
     /// The last index of the log's durable prefix.
-    pub(crate) fn durable(&self) -> Index {
+    pub(super) fn durable(&self) -> Index {
         self.durable
     }
 
     /// A word of the oldest batch under way.
-    pub(crate) fn warm(&self) -> u64 {
+    pub(super) fn warm(&self) -> u64 {
         self.flying.first().map_or(0, |batch| batch.sequence) ^ self.durable.0
     }
 
     /// Lets go of room for batches that are durable.
-    pub(crate) fn shed(&mut self) {
+    pub(super) fn shed(&mut self) {
         self.flying.shrink_to_fit();
     }
 
     /// The ballot that the disk holds once all sealed batches are durable.
-    pub(crate) fn sealed_ballot(&self) -> Ballot {
+    pub(super) fn sealed_ballot(&self) -> Ballot {
         self.sealed_ballot
     }
 
     /// Whether a batch is under way.
-    pub(crate) fn in_flight(&self) -> bool {
+    pub(super) fn in_flight(&self) -> bool {
         !self.flying.is_empty()
     }
 
     /// When the oldest batch under way was sealed.
-    pub(crate) fn oldest_sealed(&self) -> Option<Time> {
+    pub(super) fn oldest_sealed(&self) -> Option<Time> {
         self.flying.first().map(|batch| batch.sealed_at)
     }
 
     /// The entries from `from` on were removed from the log.
-    pub(crate) fn cut_tail(&mut self, from: Index) {
+    pub(super) fn cut_tail(&mut self, from: Index) {
         self.durable = self.durable.min(from.prev());
         // Entries that no batch holds were never told to the disk: nothing to cut there.
         if from <= self.sealed_last {
@@ -128,7 +128,7 @@ impl Durability {
     }
 
     /// The log was replaced by a snapshot through `last`. Nothing counts as durable until that is.
-    pub(crate) fn reset(&mut self, last: Index) {
+    pub(super) fn reset(&mut self, last: Index) {
         self.durable = Index::ZERO;
         self.sealed_last = last;
         self.cut = None;
@@ -136,12 +136,12 @@ impl Durability {
     }
 
     /// Whether there is anything to write: entries, a cut, a reset, or a new term or vote. A commit index is not.
-    pub(crate) fn is_dirty(&self, last: Index, ballot: Ballot) -> bool {
+    pub(super) fn is_dirty(&self, last: Index, ballot: Ballot) -> bool {
         self.reset || self.cut.is_some() || last != self.sealed_last || ballot != self.sealed_ballot
     }
 
     /// Seals all that was accepted so far, which may be nothing, behind the batches under way.
-    pub(crate) fn seal(&mut self, now: Time, last: Index, ballot: Ballot) -> (Unsealed, PersistToken) {
+    pub(super) fn seal(&mut self, now: Time, last: Index, ballot: Ballot) -> (Unsealed, PersistToken) {
         assert!(last >= self.sealed_last, "log ends at {last}, before what was sealed, {}", self.sealed_last);
         let unsealed = Unsealed { cut_tail: self.cut, append_from: self.sealed_last.next() };
         self.sequence += 1;
@@ -156,7 +156,7 @@ impl Durability {
     }
 
     /// The oldest batch is durable. Returns the term and vote that it made durable.
-    pub(crate) fn complete(&mut self, token: &PersistToken) -> Ballot {
+    pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
         assert!(!self.flying.is_empty(), "a token is given out only for a batch under way");
         let batch = self.flying.remove(0);
         assert_eq!(batch.sequence, token.sequence, "batches complete in the order of their sealing");
@@ -178,13 +178,13 @@ impl Durability {
 #[cfg(feature = "model")]
 impl Durability {
     /// Another token for the oldest batch under way.
-    pub(crate) fn oldest_token(&self) -> Option<PersistToken> {
+    pub(super) fn oldest_token(&self) -> Option<PersistToken> {
         self.flying.first().map(|b| PersistToken { sequence: b.sequence, last: b.last })
     }
 
     /// All of it but the numbers of batches, which only tell that they complete in order, and the times of their sealing: no
     /// model loses patience with a disk.
-    pub(crate) fn hash_without_numbers<H: std::hash::Hasher>(&self, state: &mut H) {
+    pub(super) fn hash_without_numbers<H: std::hash::Hasher>(&self, state: &mut H) {
         use std::hash::Hash as _;
         let Self { sequence: _, flying, durable, sealed_last, sealed_ballot, cut, reset } = self;
         state.write_usize(flying.len());

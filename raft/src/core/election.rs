@@ -4,20 +4,19 @@
 //! majorities of a configuration that this replica has in effect; a replica campaigns only with every config entry that
 //! it knows to be committed in effect.
 
-use crate::core::{Core, Guard, Role};
+use super::progress::{Progress, ProgressState};
+use super::quiesce::Phase;
+use super::{Core, Guard, Role};
 use crate::ids::{LogPos, ReplicaId, Term, Time};
-use crate::message::Body;
-use crate::output::TransferOutcome;
+use crate::membership::quorum::{self, VoteResult};
+use crate::message::{Body, TransferOutcome};
 use crate::plant;
-use crate::progress::{Progress, ProgressState};
-use crate::quiesce::Phase;
-use crate::quorum::{self, VoteResult};
 use crate::sometimes;
 use crate::spare::{Emptied, Spare};
 
 /// What a candidate was answered. Nobody else has anything here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Votes(Vec<(ReplicaId, bool)>);
+pub(super) struct Votes(Vec<(ReplicaId, bool)>);
 
 impl Emptied for Votes {
     const EMPTY: &'static Self = &Self(Vec::new());
@@ -206,12 +205,12 @@ impl Core {
     /// membership change that it knows to be committed might win by a majority that is none any more: {1,2,3} grew by 4
     /// and 5, and 1 and 2 elect under the old three while {3,4,5} commit under the new five. Where memory does not say
     /// what the entries are, wait.
-    pub(crate) fn may_campaign(&self) -> bool {
+    pub(super) fn may_campaign(&self) -> bool {
         (self.is_voter || self.asked_to_help) && self.could_campaign()
     }
 
     /// Whether this replica would make a leader, if it were one to campaign.
-    pub(crate) fn could_campaign(&self) -> bool {
+    pub(super) fn could_campaign(&self) -> bool {
         let waiting = self.waits_for_a_change();
         // A state machine that is ahead of the log was given committed entries that the log lacks.
         let behind = self.log.last().index < self.catch_up_to;
@@ -227,12 +226,12 @@ impl Core {
     }
 
     /// Whether silence concerns this replica.
-    pub(crate) fn may_time_out(&self) -> bool {
+    pub(super) fn may_time_out(&self) -> bool {
         let may_lead = self.is_voter && !self.is_barred() && !self.farewell.told;
         may_lead || self.asked_to_help || self.role != Role::Follower || self.may_ask_to_go()
     }
 
-    pub(crate) fn become_pre_candidate(&mut self) {
+    pub(super) fn become_pre_candidate(&mut self) {
         self.transfer_is_decided(None);
         // Neither term nor vote change: only the answer is of interest. One that had agreed to fall silent takes that back: else
         // it would fall silent once its answer is durable, as a candidate that nobody hears.
@@ -254,7 +253,7 @@ impl Core {
         self.ask_for_votes(false, transfer);
     }
 
-    pub(crate) fn ask_for_votes(&mut self, pre: bool, transfer: bool) {
+    pub(super) fn ask_for_votes(&mut self, pre: bool, transfer: bool) {
         let (id, last) = (self.id, self.log.last());
         let voters: Vec<ReplicaId> = self.membership.all_voters().filter(|v| *v != id).collect();
         for to in voters {
@@ -270,7 +269,7 @@ impl Core {
     }
 
     /// Notes an answer, the first of each replica, and acts on what the vote has come to.
-    pub(crate) fn count_vote(&mut self, from: ReplicaId, granted: bool) {
+    pub(super) fn count_vote(&mut self, from: ReplicaId, granted: bool) {
         if self.votes.0.iter().all(|(voter, _)| *voter != from) {
             self.votes.0.push((from, granted));
         }
@@ -310,7 +309,7 @@ impl Core {
         self.append_empty();
     }
 
-    pub(crate) fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
+    pub(super) fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
         self.reset(term);
         self.role = Role::Follower;
         self.leader = leader;
@@ -350,7 +349,7 @@ impl Core {
     }
 
     /// The progress of every member, kept for those that had one. `recently_active` is what new ones start with.
-    pub(crate) fn rebuild_peers(&mut self, next: crate::Index, recently_active: bool) {
+    pub(super) fn rebuild_peers(&mut self, next: crate::Index, recently_active: bool) {
         let mut ids: Vec<ReplicaId> = self.membership.replicas().collect();
         ids.sort_unstable();
         let mut old = std::mem::take(&mut self.peers);
@@ -375,7 +374,7 @@ impl Core {
     }
 
     /// A message of a later term. Returns whether to go on with it.
-    pub(crate) fn meet_higher_term(&mut self, from: ReplicaId, term: Term, body: &Body) -> bool {
+    pub(super) fn meet_higher_term(&mut self, from: ReplicaId, term: Term, body: &Body) -> bool {
         match body {
             Body::RequestVote { pre, transfer, .. } => {
                 if self.ignores_candidate(from, *transfer) {
@@ -421,7 +420,7 @@ impl Core {
     }
 
     /// A message of an earlier term.
-    pub(crate) fn answer_lower_term(&mut self, from: ReplicaId, body: &Body) {
+    pub(super) fn answer_lower_term(&mut self, from: ReplicaId, body: &Body) {
         match body {
             // A leader of an earlier term that lost its majority without learning of this one would try for ever; and
             // pre-vote or check-quorum keep this replica's term from unseating it by an election, as does whatever keeps
@@ -443,7 +442,7 @@ impl Core {
         self.config.check_quorum || self.config.pre_vote || !self.may_campaign()
     }
 
-    pub(crate) fn on_request_vote(&mut self, from: ReplicaId, term: Term, pre: bool, last: LogPos) {
+    pub(super) fn on_request_vote(&mut self, from: ReplicaId, term: Term, pre: bool, last: LogPos) {
         // A log that lost acknowledged entries must not help to elect somebody who does not have them.
         if matches!(self.guard, Guard::LostLog { .. }) {
             self.dropped += 1;
@@ -485,7 +484,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn on_vote_response(&mut self, from: ReplicaId, term: Term, pre: bool, granted: bool) {
+    pub(super) fn on_vote_response(&mut self, from: ReplicaId, term: Term, pre: bool, granted: bool) {
         let asked = match self.role {
             Role::PreCandidate => pre && (!granted || term == self.term.next()),
             Role::Candidate => !pre,
@@ -498,7 +497,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn on_timeout_now(&mut self, from: ReplicaId) {
+    pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
         // Only its leader, or one of a later term, can ask it to.
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_hangs {
             sometimes!("transfer-target-campaigns");
@@ -515,7 +514,7 @@ impl Core {
 
     /// A leader that was removed hands over as soon as that is committed, and tells both in one breath: who is to lead campaigns once the
     /// change is in effect here.
-    pub(crate) fn heed_call(&mut self) {
+    pub(super) fn heed_call(&mut self) {
         if self.handover.called_until > self.now && !self.waits_for_a_change() {
             self.handover.called_until = Time::ZERO;
             self.hup(true);

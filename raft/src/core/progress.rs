@@ -27,9 +27,9 @@ pub enum ProgressState {
 
 /// The two bounds of what may be under way to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InflightBounds {
-    pub(crate) appends: usize,
-    pub(crate) bytes: u64,
+pub(super) struct InflightBounds {
+    pub(super) appends: usize,
+    pub(super) bytes: u64,
 }
 
 /// Appends that were sent and not yet acknowledged: the last index and the bytes of each, oldest first.
@@ -65,49 +65,49 @@ impl Inflights {
 /// A leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Progress {
-    pub(crate) id: ReplicaId,
-    pub(crate) matched: Index,
-    pub(crate) next: Index,
-    pub(crate) state: ProgressState,
+    pub(super) id: ReplicaId,
+    pub(super) matched: Index,
+    pub(super) next: Index,
+    pub(super) state: ProgressState,
     /// The highest commit index that was sent, as far as it can have had an effect.
-    pub(crate) sent_commit: Index,
+    pub(super) sent_commit: Index,
     /// A probe, or as many appends as may be, are under way: wait for an answer or a heartbeat's.
-    pub(crate) paused: bool,
+    pub(super) paused: bool,
     /// The member answered since this was last cleared.
-    pub(crate) active: bool,
+    pub(super) active: bool,
     /// When entries were last sent, and when news of what was sent last came.
-    pub(crate) sent_at: Time,
-    pub(crate) news_at: Time,
+    pub(super) sent_at: Time,
+    pub(super) news_at: Time,
     /// A heartbeat of the timer is out: its answer makes the leader try again what may have been lost.
-    pub(crate) nudge: bool,
+    pub(super) nudge: bool,
     /// An append must go out even if there is no entry for it.
-    pub(crate) owes_empty: bool,
+    pub(super) owes_empty: bool,
     /// The member needs a snapshot, and that was said.
-    pub(crate) snapshot_wanted: bool,
+    pub(super) snapshot_wanted: bool,
     /// The entries that it needs are being read.
-    pub(crate) ticket: Option<u64>,
+    pub(super) ticket: Option<u64>,
     /// The newest read round that it confirmed.
-    pub(crate) read_round: u64,
+    pub(super) read_round: u64,
     /// A voter of the (incoming) configuration.
-    pub(crate) incoming: bool,
+    pub(super) incoming: bool,
     /// A voter of the outgoing configuration.
-    pub(crate) outgoing: bool,
+    pub(super) outgoing: bool,
     /// It gets stripped runs, and no snapshots but the membership.
-    pub(crate) witness: bool,
+    pub(super) witness: bool,
     /// Its host has no room for entries: it gets none until it says otherwise.
-    pub(crate) overloaded: bool,
+    pub(super) overloaded: bool,
     /// No snapshot before this index will do: it said so, or this entry can't be read here.
-    pub(crate) snapshot_floor: Index,
+    pub(super) snapshot_floor: Index,
     /// It asked for a snapshot as it lost its state, and has its log: entries go on while it waits for one, and while it is sent one.
-    pub(crate) keeps_log: bool,
+    pub(super) keeps_log: bool,
     /// It is being sent one.
-    pub(crate) is_sent_snapshot: bool,
+    pub(super) is_sent_snapshot: bool,
     inflights: Inflights,
 }
 
 impl Progress {
     /// A member of which nothing is known yet.
-    pub(crate) fn new(id: ReplicaId, next: Index, active: bool) -> Self {
+    pub(super) fn new(id: ReplicaId, next: Index, active: bool) -> Self {
         Self {
             id,
             matched: Index::ZERO,
@@ -169,22 +169,22 @@ impl Progress {
     }
 
     /// Whether it has asked for a snapshot since it has no state, and does not have it yet.
-    pub(crate) fn lacks_state(&self) -> bool {
+    pub(super) fn lacks_state(&self) -> bool {
         self.keeps_log
     }
 
     /// Whether the member was heard of lately. `checked`: whether `active` is cleared in every election timeout; if not,
     /// an unanswered heartbeat tells.
-    pub(crate) fn is_here(&self, checked: bool) -> bool {
+    pub(super) fn is_here(&self, checked: bool) -> bool {
         self.active && (checked || !self.nudge)
     }
 
     /// Lets go of room for appends that were acknowledged.
-    pub(crate) fn shed(&mut self) {
+    pub(super) fn shed(&mut self) {
         self.inflights.sent.shrink_to_fit();
     }
 
-    pub(crate) fn is_full(&self, bounds: InflightBounds) -> bool {
+    pub(super) fn is_full(&self, bounds: InflightBounds) -> bool {
         self.state == ProgressState::Replicate && self.inflights.full(bounds)
     }
 
@@ -198,7 +198,7 @@ impl Progress {
         self.inflights.clear();
     }
 
-    pub(crate) fn become_probe(&mut self) {
+    pub(super) fn become_probe(&mut self) {
         // A snapshot that arrived is a better guess than the last match. If it did not, the probe is refused.
         let floor = match self.state {
             ProgressState::Snapshot { pending } => pending,
@@ -209,25 +209,25 @@ impl Progress {
         self.sent_commit = self.sent_commit.min(self.next.prev());
     }
 
-    pub(crate) fn become_replicate(&mut self) {
+    pub(super) fn become_replicate(&mut self) {
         self.reset(ProgressState::Replicate);
         self.next = self.matched.next();
     }
 
-    pub(crate) fn become_snapshot(&mut self, pending: Index) {
+    pub(super) fn become_snapshot(&mut self, pending: Index) {
         self.reset(ProgressState::Snapshot { pending });
         self.next = pending.max(self.matched).next();
         self.sent_commit = pending;
     }
 
     /// The snapshot failed: what was matched before is all there is.
-    pub(crate) fn snapshot_failed(&mut self) {
+    pub(super) fn snapshot_failed(&mut self) {
         self.state = ProgressState::Snapshot { pending: Index::ZERO };
         self.become_probe();
     }
 
     /// An append of `entries` entries that ends at `last` went out.
-    pub(crate) fn sent(&mut self, entries: u64, bytes: usize, bounds: InflightBounds) {
+    pub(super) fn sent(&mut self, entries: u64, bytes: usize, bounds: InflightBounds) {
         match self.state {
             ProgressState::Replicate => {
                 if entries > 0 {
@@ -245,7 +245,7 @@ impl Progress {
     }
 
     /// The member's log matches through `index`. Whether that is news.
-    pub(crate) fn acknowledged(&mut self, index: Index) -> bool {
+    pub(super) fn acknowledged(&mut self, index: Index) -> bool {
         if index <= self.matched {
             return false;
         }
@@ -258,7 +258,7 @@ impl Progress {
     }
 
     /// Moves on after an acknowledgement that brought news, or that answered a probe.
-    pub(crate) fn settle(&mut self, start: Index) {
+    pub(super) fn settle(&mut self, start: Index) {
         match self.state {
             ProgressState::Probe => self.become_replicate(),
             // Whatever snapshot it was that the member installed: the log reaches it now. Waiting for the pending index
@@ -275,7 +275,7 @@ impl Progress {
 
     /// The append after `rejected` was refused; the logs can agree at `hint` at best. Whether that is news: answers may be
     /// late or repeated.
-    pub(crate) fn rejected(&mut self, rejected: Index, hint: Index) -> bool {
+    pub(super) fn rejected(&mut self, rejected: Index, hint: Index) -> bool {
         if self.state == ProgressState::Replicate {
             // Something at or below what it acknowledged can't be refused by an answer that is not stale.
             sometimes!(rejected <= self.matched, "stale-rejection");
@@ -297,13 +297,13 @@ impl Progress {
 
     /// Whether entries flow to the member and its acknowledgements flow back, both within the last `nanos` nanoseconds.
     /// Entries alone prove nothing: they may be stuck behind others.
-    pub(crate) fn flows(&self, now: Time, nanos: u64) -> bool {
+    pub(super) fn flows(&self, now: Time, nanos: u64) -> bool {
         let recent = |at: Time| !at.is_zero() && now.nanos_since(at) < nanos;
         self.state == ProgressState::Replicate && !self.paused && recent(self.sent_at) && recent(self.news_at)
     }
 
     /// Whether telling `commit` alone can move the member's commit index.
-    pub(crate) fn commit_due(&self, commit: Index) -> bool {
+    pub(super) fn commit_due(&self, commit: Index) -> bool {
         commit > self.sent_commit && self.sent_commit < self.next.prev()
     }
 }

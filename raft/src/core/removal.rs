@@ -20,11 +20,11 @@
 //!
 //! Invariant: nobody is told before such an entry is committed. Must not know: where data is, and how it is deleted.
 
-use crate::core::{Core, Role};
+use super::output::Event;
+use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term};
+use crate::log::run::{EntryKind, Origin, Run, RunBuilder};
 use crate::message::Body;
-use crate::output::Event;
-use crate::run::{EntryKind, Origin, Run, RunBuilder};
 use crate::sometimes;
 use crate::spare::Emptied;
 
@@ -36,7 +36,7 @@ const BEATS_MAX: u32 = 64;
 
 /// What is known of removed replicas, and of being one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Farewell {
+pub(super) struct Farewell {
     /// Whoever was removed through this change may go.
     settled: Index,
     /// The newest change that took effect here by its entry, not with a snapshot.
@@ -46,9 +46,9 @@ pub(crate) struct Farewell {
     /// Heartbeats since they were first told.
     beats: u32,
     /// Leader: the change id in its newest own empty entry.
-    pub(crate) vouched: Index,
+    pub(super) vouched: Index,
     /// This replica was told.
-    pub(crate) told: bool,
+    pub(super) told: bool,
 }
 
 impl Emptied for Farewell {
@@ -68,7 +68,7 @@ impl Emptied for Farewell {
 
 impl Core {
     /// A membership took effect: those who are gone from it are to be told, in time.
-    pub(crate) fn note_leaving(&mut self, gone: &[ReplicaId]) {
+    pub(super) fn note_leaving(&mut self, gone: &[ReplicaId]) {
         if !self.membership.removed.is_empty() {
             self.farewell.seen = self.membership.change_id;
         }
@@ -80,7 +80,7 @@ impl Core {
     }
 
     /// A run of one entry is handed out: it may be a leader's empty one, which vouches for a change.
-    pub(crate) fn learn_settled(&mut self, run: &Run) {
+    pub(super) fn learn_settled(&mut self, run: &Run) {
         if let Some(entry) = run.entries().next()
             && entry.kind == EntryKind::Empty
             && entry.sequence > self.farewell.settled.0
@@ -125,7 +125,7 @@ impl Core {
     }
 
     /// A replica asks for a vote. If it was removed and may go, that is the answer, and its term and log are of no concern.
-    pub(crate) fn sees_off(&mut self, from: ReplicaId) -> bool {
+    pub(super) fn sees_off(&mut self, from: ReplicaId) -> bool {
         let goes = self.membership.removed.contains(&from) && self.removed_may_go();
         if goes {
             sometimes!("removed-replica-asks-and-is-told");
@@ -136,7 +136,7 @@ impl Core {
 
     /// Leader: makes the entry after which the removed may go, if the group's last change has none, and tells them. Looked
     /// at once per heartbeat.
-    pub(crate) fn vouch_for_removals(&mut self) {
+    pub(super) fn vouch_for_removals(&mut self) {
         let change = self.membership.change_id;
         let due = self.config.see_off_removed
             && self.farewell.vouched < change
@@ -151,7 +151,7 @@ impl Core {
     }
 
     /// Appends an entry that means nothing to state machines and vouches for the membership in effect.
-    pub(crate) fn append_empty(&mut self) {
+    pub(super) fn append_empty(&mut self) {
         let change = self.membership.change_id;
         if self.farewell.vouched != change {
             self.farewell.vouched = change;
@@ -163,7 +163,7 @@ impl Core {
 
     /// A leader whose own removal took effect hands over, so that the others need not wait for an election timeout: to
     /// whoever has most of the log.
-    pub(crate) fn hand_over(&mut self) {
+    pub(super) fn hand_over(&mut self) {
         if !self.config.see_off_removed {
             return;
         }
@@ -176,7 +176,7 @@ impl Core {
     }
 
     /// Whether this replica, hearing no leader, asks whether it was removed for good. Those who may campaign do it by that.
-    pub(crate) fn may_ask_to_go(&self) -> bool {
+    pub(super) fn may_ask_to_go(&self) -> bool {
         let known = self.membership.voters.iter().any(|v| *v != self.id);
         self.config.see_off_removed && known && !self.farewell.told && (!self.is_voter || self.is_barred())
     }
@@ -185,7 +185,7 @@ impl Core {
     /// replica may go. But if it was removed and a majority would vote for it, then the others have no leader, and maybe can't
     /// elect one of their own: a witness may have entries that this replica sent it before its removal took effect, and nobody
     /// else. So it leads once more, until they know what is committed.
-    pub(crate) fn ask_to_go(&mut self) {
+    pub(super) fn ask_to_go(&mut self) {
         if self.membership.removed.contains(&self.id) && self.could_campaign() {
             self.become_pre_candidate();
         } else {
@@ -193,7 +193,7 @@ impl Core {
         }
     }
 
-    pub(crate) fn on_removed(&mut self, change: Index) {
+    pub(super) fn on_removed(&mut self, change: Index) {
         // Said of a membership that this replica knows, in which it is a member, it is not true.
         if self.membership.contains(self.id) && change <= self.membership.change_id {
             self.dropped += 1;

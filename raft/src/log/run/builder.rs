@@ -11,8 +11,8 @@ use super::{
 use super::{Run, SUMMED_BYTES, le32, le64};
 use crate::crc::{crc32c_through, crc32c_words};
 use crate::ids::{Index, LogPos, Term};
-use crate::payload::PayloadCodec;
-use crate::session::{FLAG_SESSION, SESSION_BYTES, SessionCall};
+use crate::log::payload::PayloadCodec;
+use crate::log::session::{FLAG_SESSION, SESSION_BYTES, SessionCall};
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 use std::cell::RefCell;

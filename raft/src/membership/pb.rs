@@ -5,75 +5,75 @@
 
 /// A member's place.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Member {
+pub(super) struct Member {
     #[prost(uint64, tag = "1")]
-    pub(crate) replica: u64,
+    pub(super) replica: u64,
     #[prost(uint64, tag = "2")]
-    pub(crate) host: u64,
+    pub(super) host: u64,
     /// Sixteen bytes, little-endian; empty while unknown.
     #[prost(bytes = "vec", tag = "3")]
-    pub(crate) store: Vec<u8>,
+    pub(super) store: Vec<u8>,
 }
 
 /// A membership.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Membership {
+pub(super) struct Membership {
     #[prost(uint64, repeated, tag = "1")]
-    pub(crate) voters: Vec<u64>,
+    pub(super) voters: Vec<u64>,
     #[prost(uint64, repeated, tag = "2")]
-    pub(crate) outgoing: Vec<u64>,
+    pub(super) outgoing: Vec<u64>,
     #[prost(uint64, repeated, tag = "3")]
-    pub(crate) learners: Vec<u64>,
+    pub(super) learners: Vec<u64>,
     #[prost(uint64, repeated, tag = "4")]
-    pub(crate) learners_next: Vec<u64>,
+    pub(super) learners_next: Vec<u64>,
     #[prost(bool, tag = "5")]
-    pub(crate) auto_leave: bool,
+    pub(super) auto_leave: bool,
     #[prost(uint64, repeated, tag = "6")]
-    pub(crate) witnesses: Vec<u64>,
+    pub(super) witnesses: Vec<u64>,
     #[prost(message, repeated, tag = "7")]
-    pub(crate) members: Vec<Member>,
+    pub(super) members: Vec<Member>,
     #[prost(uint64, repeated, tag = "8")]
-    pub(crate) removed: Vec<u64>,
+    pub(super) removed: Vec<u64>,
     #[prost(uint64, tag = "9")]
-    pub(crate) change_id: u64,
+    pub(super) change_id: u64,
     #[prost(message, repeated, tag = "10")]
-    pub(crate) promotions: Vec<Promotion>,
+    pub(super) promotions: Vec<Promotion>,
 }
 
 /// A non-voting member that becomes a voter once it has caught up.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Promotion {
+pub(super) struct Promotion {
     #[prost(uint64, tag = "1")]
-    pub(crate) learner: u64,
+    pub(super) learner: u64,
     /// The voter that it replaces; absent for none.
     #[prost(uint64, optional, tag = "2")]
-    pub(crate) replaces: Option<u64>,
+    pub(super) replaces: Option<u64>,
 }
 
 /// One step of a membership change.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Change {
+pub(super) struct Change {
     /// 1 add voter, 2 add learner, 3 remove, 4 update, 5 add witness.
     #[prost(uint32, tag = "1")]
-    pub(crate) kind: u32,
+    pub(super) kind: u32,
     #[prost(message, optional, tag = "2")]
-    pub(crate) member: Option<Member>,
+    pub(super) member: Option<Member>,
     /// 0 never, 1 when caught up, 2 when caught up in place of `replaces`.
     #[prost(uint32, tag = "3")]
-    pub(crate) promotion: u32,
+    pub(super) promotion: u32,
     #[prost(uint64, tag = "4")]
-    pub(crate) replaces: u64,
+    pub(super) replaces: u64,
 }
 
 /// A membership change: the payload of a config entry.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct ConfigChange {
+pub(super) struct ConfigChange {
     /// 0 automatic, 1 joint and left automatically, 2 joint and left explicitly.
     #[prost(uint32, tag = "1")]
-    pub(crate) transition: u32,
+    pub(super) transition: u32,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) changes: Vec<Change>,
+    pub(super) changes: Vec<Change>,
     /// The change id that the membership must have; absent for any.
     #[prost(uint64, optional, tag = "3")]
-    pub(crate) after: Option<u64>,
+    pub(super) after: Option<u64>,
 }

@@ -28,19 +28,19 @@
 //!
 //! Must not know: hosts, beats, who is told what.
 
-use crate::core::{Core, Guard, Role};
+use super::progress::ProgressState;
+use super::{Core, Guard, Role};
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, ReplicaId, Time};
+use crate::membership::quorum::{self, VoteResult};
 use crate::message::Body;
 use crate::plant;
-use crate::progress::ProgressState;
-use crate::quorum::{self, VoteResult};
 use crate::sometimes;
 use crate::spare::{Emptied, Spare};
 
 /// How far a replica is on the way to silence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(super) enum Phase {
     /// Timers run.
     #[default]
     Awake,
@@ -85,8 +85,8 @@ impl Emptied for Lists {
 
 /// One replica's part in its group's silence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Quiet {
-    pub(crate) phase: Phase,
+pub(super) struct Quiet {
+    pub(super) phase: Phase,
     /// Leader: the number of its newest round. Follower: of the newest that it was asked about. Within one term.
     round: u64,
     mark: Mark,
@@ -96,22 +96,22 @@ pub(crate) struct Quiet {
     /// The commit index of the newest sealed hard state.
     sealed_commit: Index,
     /// The commit index is to be made durable, even if nothing else is.
-    pub(crate) save_commit: bool,
+    pub(super) save_commit: bool,
 }
 
 impl Quiet {
-    pub(crate) fn restored(saved_commit: Index) -> Self {
+    pub(super) fn restored(saved_commit: Index) -> Self {
         Self { sealed_commit: saved_commit, ..Self::default() }
     }
 
     /// A hard state with this commit index was sealed.
-    pub(crate) fn sealed(&mut self, commit: Index) {
+    pub(super) fn sealed(&mut self, commit: Index) {
         self.sealed_commit = commit;
         self.save_commit = false;
     }
 
     /// Another role or term: awake, and rounds are counted anew in a new term.
-    pub(crate) fn reset(&mut self, new_term: bool, now: Time) {
+    pub(super) fn reset(&mut self, new_term: bool, now: Time) {
         self.phase = Phase::Awake;
         self.idle_since = now;
         self.end_round();
@@ -218,7 +218,7 @@ impl Core {
 
 impl Core {
     /// Something is asked of this replica, or it was told something: if it was silent, or about to be, it is awake now.
-    pub(crate) fn stir(&mut self) {
+    pub(super) fn stir(&mut self) {
         let before = std::mem::take(&mut self.quiet.phase);
         if before == Phase::Awake {
             return;
@@ -249,7 +249,7 @@ impl Core {
     }
 
     /// A message came that makes sense.
-    pub(crate) fn heard(&mut self, from: ReplicaId, body: &Body) {
+    pub(super) fn heard(&mut self, from: ReplicaId, body: &Body) {
         if !self.quiet.lists.gone.is_empty() {
             self.quiet.lists.gone.retain(|r| *r != from);
         }
@@ -268,7 +268,7 @@ impl Core {
     }
 
     /// When a replica on the way to silence wants to be called; `None` while it is awake.
-    pub(crate) fn quiet_deadline(&self) -> Option<Time> {
+    pub(super) fn quiet_deadline(&self) -> Option<Time> {
         match self.quiet.phase {
             Phase::Silent => Some(Time(u64::MAX)),
             Phase::Asking { since } => {
@@ -286,7 +286,7 @@ impl Core {
     }
 
     /// A leader's heartbeat is due. Whether none is to be sent, because a round has begun instead or is under way.
-    pub(crate) fn quiesces_instead(&mut self) -> bool {
+    pub(super) fn quiesces_instead(&mut self) -> bool {
         if self.config.quiesce_after_nanos == 0 {
             return false;
         }
@@ -301,7 +301,7 @@ impl Core {
     }
 
     /// A round that is under way for too long is given up.
-    pub(crate) fn advance_round(&mut self) -> bool {
+    pub(super) fn advance_round(&mut self) -> bool {
         let Phase::Asking { since } = self.quiet.phase else {
             return false;
         };
@@ -374,7 +374,7 @@ impl Core {
     }
 
     /// Follower: the leader asks to fall silent.
-    pub(crate) fn on_quiesce(
+    pub(super) fn on_quiesce(
         &mut self,
         from: ReplicaId,
         round: u64,
@@ -409,7 +409,7 @@ impl Core {
     }
 
     /// Leader: a follower's answer.
-    pub(crate) fn on_quiesce_response(&mut self, from: ReplicaId, round: u64, agreed: bool) {
+    pub(super) fn on_quiesce_response(&mut self, from: ReplicaId, round: u64, agreed: bool) {
         if self.role != Role::Leader || round != self.quiet.round {
             self.dropped += 1;
             return;
@@ -428,7 +428,7 @@ impl Core {
     }
 
     /// Falls silent if all that it waited for has come.
-    pub(crate) fn settle_quiet(&mut self) {
+    pub(super) fn settle_quiet(&mut self) {
         let ready = match self.quiet.phase {
             Phase::Asking { .. } => self.quiet.lists.asked.iter().all(|a| a.1) && self.is_settled(),
             Phase::Agreeing => self.outbox.held.is_empty(),
@@ -470,7 +470,7 @@ impl Core {
 #[cfg(feature = "model")]
 impl Core {
     /// As [`Core::hash_timeless`] says: of times only what has passed.
-    pub(crate) fn hash_quiet<H: std::hash::Hasher>(&self, quiet: &Quiet, state: &mut H) {
+    pub(super) fn hash_quiet<H: std::hash::Hasher>(&self, quiet: &Quiet, state: &mut H) {
         use std::hash::Hash as _;
         let Quiet { phase, round, mark, idle_since, lists, sealed_commit, save_commit } = quiet;
         let asking_for = match phase {

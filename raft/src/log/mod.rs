@@ -8,9 +8,13 @@
 //! index, start at `start + 1` and describe every entry; terms never fall along the log.
 //! Must not know: what is committed or durable (its callers pass the bounds), messages, roles.
 
+pub(crate) mod payload;
+pub mod run;
+pub mod session;
+
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, Term};
-use crate::run::{EntryKind, Run};
+use run::{EntryKind, Run};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 
@@ -325,10 +329,10 @@ fn fitting(run: &Run, lo: Index, hi: Index, bytes_max: usize, force: bool) -> Op
     if !force {
         return None;
     }
-    let mut left = bytes_max.saturating_sub(crate::run::RUN_HEADER_BYTES);
+    let mut left = bytes_max.saturating_sub(run::RUN_HEADER_BYTES);
     let mut last = lo;
     for entry in run.entries().skip((lo.0 - run.first().0) as usize) {
-        let len = entry.payload.len() + crate::run::DESCRIPTOR_BYTES;
+        let len = entry.payload.len() + run::DESCRIPTOR_BYTES;
         if entry.index > end || (len > left && entry.index > lo) {
             break;
         }
@@ -341,7 +345,7 @@ fn fitting(run: &Run, lo: Index, hi: Index, bytes_max: usize, force: bool) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::{Origin, RunBuilder};
+    use crate::log::run::{Origin, RunBuilder};
 
     fn run(term: u64, first: u64, count: u64) -> Run {
         let mut b = RunBuilder::new();

@@ -3,20 +3,20 @@
 //! Invariants kept here: entries are taken only right after one that the leader has too; committed entries are never
 //! overwritten; the commit index moves only over entries that are known to be the leader's.
 
-use crate::core::{Core, Guard, Role};
+use super::{Core, Guard, Role};
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::log::configs_decode;
+use crate::log::run::Run;
 use crate::membership::ReplicaKind;
 use crate::message::{Body, SnapshotMeta};
-use crate::run::Run;
 use crate::sometimes;
 use crate::spare::Spare;
 use std::sync::Arc;
 
 impl Core {
     /// Somebody speaks as the leader of this term.
-    pub(crate) fn hear_leader(&mut self, from: ReplicaId) -> Result<(), Violation> {
+    pub(super) fn hear_leader(&mut self, from: ReplicaId) -> Result<(), Violation> {
         let term = self.term;
         if self.role == Role::Leader {
             return Err(Violation::TwoLeaders { first: self.id, second: from, term });
@@ -33,7 +33,7 @@ impl Core {
         Ok(())
     }
 
-    pub(crate) fn on_append(
+    pub(super) fn on_append(
         &mut self,
         from: ReplicaId,
         prev: LogPos,
@@ -146,13 +146,13 @@ impl Core {
         self.commit_to(self.leader_commit.min(self.verified));
     }
 
-    pub(crate) fn on_commit(&mut self, from: ReplicaId, commit: Index) -> Result<(), Violation> {
+    pub(super) fn on_commit(&mut self, from: ReplicaId, commit: Index) -> Result<(), Violation> {
         self.hear_leader(from)?;
         self.learn_commit(commit);
         Ok(())
     }
 
-    pub(crate) fn on_heartbeat(&mut self, from: ReplicaId, commit: Index, read_round: u64) -> Result<(), Violation> {
+    pub(super) fn on_heartbeat(&mut self, from: ReplicaId, commit: Index, read_round: u64) -> Result<(), Violation> {
         self.hear_leader(from)?;
         if self.guard != Guard::None {
             self.ask_for_snapshot(from);
@@ -189,7 +189,7 @@ impl Core {
     }
 
     /// `bare`: of a place and a membership alone, as witnesses get it.
-    pub(crate) fn on_snapshot(&mut self, from: ReplicaId, meta: SnapshotMeta, bare: bool) -> Result<(), Violation> {
+    pub(super) fn on_snapshot(&mut self, from: ReplicaId, meta: SnapshotMeta, bare: bool) -> Result<(), Violation> {
         let bad_pos = meta.pos.term > self.term || meta.pos.term.is_zero() || meta.pos.index.is_zero();
         if bad_pos || !meta.membership.is_consistent() || bare != self.is_witness || self.is_of_other_kind(&meta) {
             self.dropped += 1;

@@ -7,17 +7,17 @@
 //! Invariants: a promotion is proposed like any other change, with none under way, and never twice: until it is in effect it
 //! is under way, and afterwards the membership does not ask for it any more. Must not know: who asked for it.
 
-use crate::changer::{Change, ChangeKind, ConfigChange, Promotion};
-use crate::core::Core;
+use super::Core;
+use super::progress::ProgressState;
 use crate::ids::{Index, ReplicaId, Time};
-use crate::progress::ProgressState;
-use crate::run::{EntryKind, Origin, RunBuilder};
+use crate::log::run::{EntryKind, Origin, RunBuilder};
+use crate::membership::changer::{Change, ChangeKind, ConfigChange, Promotion};
 use crate::sometimes;
 use crate::spare::{Emptied, Spare};
 
 /// A member's round: to receive what the leader had at `since`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Round {
+pub(super) struct Round {
     learner: ReplicaId,
     target: Index,
     since: Time,
@@ -25,7 +25,7 @@ pub(crate) struct Round {
 
 /// The rounds of a leader's members that are to become voters. Few groups have one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rounds(Vec<Round>);
+pub(super) struct Rounds(Vec<Round>);
 
 impl Emptied for Rounds {
     const EMPTY: &'static Self = &Self(Vec::new());
@@ -37,7 +37,7 @@ impl Emptied for Rounds {
 
 impl Core {
     /// Proposes one promotion that is due. Looked at once per heartbeat.
-    pub(crate) fn promote_who_caught_up(&mut self) {
+    pub(super) fn promote_who_caught_up(&mut self) {
         if self.membership.promotions.is_empty() {
             self.rounds = Spare::default();
             return;
@@ -97,7 +97,7 @@ impl Core {
 #[cfg(feature = "model")]
 impl Core {
     /// As [`Core::hash_timeless`] says: of a round's time only whether it is in time.
-    pub(crate) fn hash_rounds<H: std::hash::Hasher>(&self, rounds: &Rounds, state: &mut H) {
+    pub(super) fn hash_rounds<H: std::hash::Hasher>(&self, rounds: &Rounds, state: &mut H) {
         use std::hash::Hash as _;
         for Round { learner, target, since } in &rounds.0 {
             (learner, target, self.now.nanos_since(*since) < self.config.election_timeout_nanos).hash(state);

@@ -24,12 +24,12 @@
 //! Invariants: a bar only moves up, and holds until this replica stops leading in this term. Who never asks costs nothing.
 //! Must not know: who waits for what, and when a proposal is open for long.
 
-use crate::core::{Core, Role};
+use super::output::ClosedForwards;
+use super::{Core, Role};
 use crate::ids::{ReplicaId, Term, Time};
-use crate::message::Body;
-use crate::output::ClosedForwards;
+use crate::log::run::{Origin, Run};
+use crate::message::{Body, Forwards};
 use crate::plant;
-use crate::run::{Origin, Run};
 use crate::sometimes;
 use crate::spare::Emptied;
 
@@ -37,21 +37,9 @@ use crate::spare::Emptied;
 /// gets no answer in this term.
 const BARS_MAX: usize = 256;
 
-/// The forwarded proposals of one life of a replica, up to some number: numbers only grow, commands and membership changes each
-/// have their own.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Forwards {
-    /// The random number of the proposing replica's life, as in [`Origin`].
-    pub start: u64,
-    /// Commands with sequence numbers below this one.
-    pub commands: u64,
-    /// Membership changes with sequence numbers below this one.
-    pub changes: u64,
-}
-
 /// Which forwarded runs a leader appends no more.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Bars(Vec<(ReplicaId, Forwards)>);
+pub(super) struct Bars(Vec<(ReplicaId, Forwards)>);
 
 impl Emptied for Bars {
     const EMPTY: &'static Self = &Self(Vec::new());
@@ -98,7 +86,7 @@ impl Core {
     }
 
     /// Whether this forwarded run is closed.
-    pub(crate) fn is_barred_forward(&self, run: &Run) -> bool {
+    pub(super) fn is_barred_forward(&self, run: &Run) -> bool {
         if self.bars.is_emptied() || plant::is("closed-forward-appended") {
             return false;
         }
@@ -109,7 +97,7 @@ impl Core {
         barred
     }
 
-    pub(crate) fn on_close_forwards(&mut self, from: ReplicaId, term: Term, forwards: Forwards) {
+    pub(super) fn on_close_forwards(&mut self, from: ReplicaId, term: Term, forwards: Forwards) {
         // The leader of another term can't say what this one's has appended, nor what it will.
         let own = term == self.term || plant::is("closed-by-another-terms-leader");
         if self.role != Role::Leader || !own || !self.bars.raise(from, forwards) {
@@ -120,7 +108,7 @@ impl Core {
         self.send_early(from, Term::ZERO, Body::ForwardsClosed { term, forwards, end });
     }
 
-    pub(crate) fn on_forwards_closed(&mut self, closed: ClosedForwards) {
+    pub(super) fn on_forwards_closed(&mut self, closed: ClosedForwards) {
         self.outbox.rare.closed.push(closed);
     }
 }
