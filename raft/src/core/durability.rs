@@ -62,7 +62,7 @@ pub(super) struct Unsealed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Durability {
     sequence: u64,
-    flying: SmallVec<[Batch; 1]>,
+    batches: SmallVec<[Batch; 1]>,
     durable: Index,
     /// The last index that the disk holds once all sealed batches are durable.
     sealed_last: Index,
@@ -78,7 +78,7 @@ impl Durability {
     pub(super) fn restored(last: Index, ballot: Ballot) -> Self {
         Self {
             sequence: 0,
-            flying: SmallVec::new(),
+            batches: SmallVec::new(),
             durable: last,
             sealed_last: last,
             sealed_ballot: ballot,
@@ -94,12 +94,12 @@ impl Durability {
 
     /// A word of the oldest batch under way.
     pub(super) fn warm(&self) -> u64 {
-        self.flying.first().map_or(0, |batch| batch.sequence) ^ self.durable.0
+        self.batches.first().map_or(0, |batch| batch.sequence) ^ self.durable.0
     }
 
     /// Lets go of room for batches that are durable.
     pub(super) fn shed(&mut self) {
-        self.flying.shrink_to_fit();
+        self.batches.shrink_to_fit();
     }
 
     /// The ballot that the disk holds once all sealed batches are durable.
@@ -109,12 +109,12 @@ impl Durability {
 
     /// Whether a batch is under way.
     pub(super) fn in_flight(&self) -> bool {
-        !self.flying.is_empty()
+        !self.batches.is_empty()
     }
 
     /// When the oldest batch under way was sealed.
     pub(super) fn oldest_sealed(&self) -> Option<Time> {
-        self.flying.first().map(|batch| batch.sealed_at)
+        self.batches.first().map(|batch| batch.sealed_at)
     }
 
     /// The entries from `from` on were removed from the log.
@@ -147,7 +147,7 @@ impl Durability {
         self.sequence += 1;
         // A reset removes everything that was in the log before it.
         let cut = if self.reset { Some(Index(1)) } else { self.cut };
-        self.flying.push(Batch { sequence: self.sequence, sealed_at: now, last, cut, ballot });
+        self.batches.push(Batch { sequence: self.sequence, sealed_at: now, last, cut, ballot });
         self.sealed_last = last;
         self.sealed_ballot = ballot;
         self.cut = None;
@@ -157,11 +157,11 @@ impl Durability {
 
     /// The oldest batch is durable. Returns the term and vote that it made durable.
     pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
-        assert!(!self.flying.is_empty(), "a token is given out only for a batch under way");
-        let batch = self.flying.remove(0);
+        assert!(!self.batches.is_empty(), "a token is given out only for a batch under way");
+        let batch = self.batches.remove(0);
         assert_eq!(batch.sequence, token.sequence, "batches complete in the order of their sealing");
         let pending = if self.reset { Some(Index(1)) } else { self.cut };
-        let lowest_cut = self.flying.iter().filter_map(|b| b.cut).chain(pending).min();
+        let lowest_cut = self.batches.iter().filter_map(|b| b.cut).chain(pending).min();
         sometimes!(lowest_cut.is_some_and(|cut| cut <= batch.last), "written-entries-overwritten-since");
         let durable = match lowest_cut {
             Some(cut) if !plant::is("aba-token") => batch.last.min(cut.prev()),
@@ -179,16 +179,16 @@ impl Durability {
 impl Durability {
     /// Another token for the oldest batch under way.
     pub(super) fn oldest_token(&self) -> Option<PersistToken> {
-        self.flying.first().map(|b| PersistToken { sequence: b.sequence, last: b.last })
+        self.batches.first().map(|b| PersistToken { sequence: b.sequence, last: b.last })
     }
 
     /// All of it but the numbers of batches, which only tell that they complete in order, and the times of their sealing: no
     /// model loses patience with a disk.
     pub(super) fn hash_without_numbers<H: std::hash::Hasher>(&self, state: &mut H) {
         use std::hash::Hash as _;
-        let Self { sequence: _, flying, durable, sealed_last, sealed_ballot, cut, reset } = self;
-        state.write_usize(flying.len());
-        for Batch { sequence: _, sealed_at: _, last, cut, ballot } in flying {
+        let Self { sequence: _, batches, durable, sealed_last, sealed_ballot, cut, reset } = self;
+        state.write_usize(batches.len());
+        for Batch { sequence: _, sealed_at: _, last, cut, ballot } in batches {
             (last, cut, ballot).hash(state);
         }
         (durable, sealed_last, sealed_ballot, cut, reset).hash(state);

@@ -29,7 +29,7 @@ impl Emptied for Votes {
 impl Core {
     /// Acts on deadlines that have passed.
     pub fn advance(&mut self, now: Time) {
-        self.tell(now);
+        self.set_time(now);
         if self.is_quiet() {
             return;
         }
@@ -43,7 +43,7 @@ impl Core {
                 // its vote to those who can.
                 self.forget_leader();
                 self.election_base = self.now;
-                self.wait_longer();
+                self.back_off_election();
                 self.hup(false);
             }
         }
@@ -51,7 +51,7 @@ impl Core {
 
     /// A timeout that was cut short, for a start or for a leader that is gone, grows with each attempt: while there is no majority
     /// thousands of groups would else ask again and again within milliseconds.
-    fn wait_longer(&mut self) {
+    fn back_off_election(&mut self) {
         let base = self.config.election_timeout_nanos;
         if self.election_timeout_nanos < base {
             self.election_timeout_nanos = 2 * self.election_timeout_nanos.max(base / 8);
@@ -60,7 +60,7 @@ impl Core {
 
     /// When to call [`Core::advance`] next; `Time(u64::MAX)` when there is nothing to wait for.
     pub fn deadline(&self) -> Time {
-        if let Some(deadline) = self.quiet_deadline() {
+        if let Some(deadline) = self.quiesce_deadline() {
             return deadline;
         }
         match self.role {
@@ -68,7 +68,7 @@ impl Core {
                 let heartbeat = self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos);
                 heartbeat.min(self.election_base.plus_nanos(self.config.election_timeout_nanos))
             }
-            _ if self.may_time_out() || self.handover.awaited.is_some() => self.election_deadline(),
+            _ if self.may_time_out() || self.transfer.awaited.is_some() => self.election_deadline(),
             _ => Time(u64::MAX),
         }
     }
@@ -131,9 +131,9 @@ impl Core {
         }
         if !self.advance_round() && self.now >= self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos) {
             self.heartbeat_base = self.now;
-            self.heed_preference();
-            self.promote_who_caught_up();
-            self.vouch_for_removals();
+            self.maybe_transfer_automatically();
+            self.promote_caught_up_learner();
+            self.confirm_removals();
             if !self.quiesces_instead() {
                 self.broadcast_heartbeats();
             }
@@ -141,10 +141,10 @@ impl Core {
     }
 
     /// Whether this replica's disk hangs: what it sealed has not become durable for so long that it can't be waited for.
-    fn disk_hangs(&self) -> bool {
-        let patience = self.config.disk_patience_nanos;
+    fn disk_stalled(&self) -> bool {
+        let timeout = self.config.disk_patience_nanos;
         let since = self.durability.oldest_sealed();
-        patience > 0 && since.is_some_and(|since| self.now.nanos_since(since) >= patience)
+        timeout > 0 && since.is_some_and(|since| self.now.nanos_since(since) >= timeout)
     }
 
     /// Whether this leader steps down because its disk hangs. Its followers may go on committing without it, but it applies
@@ -152,7 +152,7 @@ impl Core {
     /// proposals. It can't hand over: to ask somebody to campaign must wait for the disk, too. It stays if the others, as far
     /// as they answer, could elect nobody without its vote.
     fn yields(&self) -> bool {
-        if !self.disk_hangs() {
+        if !self.disk_stalled() {
             return false;
         }
         let id = self.id;
@@ -161,8 +161,8 @@ impl Core {
             self.peers.iter().filter(|p| p.incoming).map(votes),
             self.peers.iter().filter(|p| p.outgoing).map(votes),
         );
-        let heir = |p: &Progress| p.incoming && p.id != id && p.active && !p.witness;
-        result == VoteResult::Won && self.peers.iter().any(heir)
+        let successor = |p: &Progress| p.incoming && p.id != id && p.active && !p.witness;
+        result == VoteResult::Won && self.peers.iter().any(successor)
     }
 
     /// Whether majorities answered since this was last asked.
@@ -188,8 +188,8 @@ impl Core {
             if self.role != Role::Follower && !self.is_voter {
                 // A candidate that is no voter any more, or that helped out and was not answered, goes back to waiting.
                 self.become_follower(self.term, None);
-            } else if self.role == Role::Follower && !transfer && self.may_ask_to_go() {
-                self.ask_to_go();
+            } else if self.role == Role::Follower && !transfer && self.may_query_removal() {
+                self.query_removal();
             }
             return;
         }
@@ -215,27 +215,27 @@ impl Core {
         // A state machine that is ahead of the log was given committed entries that the log lacks.
         let behind = self.log.last().index < self.catch_up_to;
         // Its own vote would not become durable, and meanwhile others would wait for it.
-        let ready = !waiting && !behind && !self.disk_hangs();
+        let ready = !waiting && !behind && !self.disk_stalled();
         sometimes!(waiting, "campaign-waits-for-a-change");
-        !self.farewell.told && ready && !self.is_barred() && self.outbox.rare.install.is_none()
+        !self.removal.notified && ready && !self.cannot_lead() && self.outbox.cold.install.is_none()
     }
 
     /// Whether a membership change may be committed that is not in effect here.
     fn waits_for_a_change(&self) -> bool {
-        self.log.may_have_config(self.handout.handed.next(), self.commit)
+        self.log.may_have_config(self.apply.handed.next(), self.commit)
     }
 
     /// Whether silence concerns this replica.
     pub(super) fn may_time_out(&self) -> bool {
-        let may_lead = self.is_voter && !self.is_barred() && !self.farewell.told;
-        may_lead || self.asked_to_help || self.role != Role::Follower || self.may_ask_to_go()
+        let may_lead = self.is_voter && !self.cannot_lead() && !self.removal.notified;
+        may_lead || self.asked_to_help || self.role != Role::Follower || self.may_query_removal()
     }
 
     pub(super) fn become_pre_candidate(&mut self) {
         self.transfer_is_decided(None);
         // Neither term nor vote change: only the answer is of interest. One that had agreed to fall silent takes that back: else
         // it would fall silent once its answer is durable, as a candidate that nobody hears.
-        self.quiet.phase = Phase::Awake;
+        self.quiesce.phase = Phase::Awake;
         self.role = Role::PreCandidate;
         self.leader = None;
         self.fail_reads();
@@ -299,7 +299,7 @@ impl Core {
         sometimes!(self.membership.is_joint(), "elected-in-a-joint-configuration");
         sometimes!(self.log.last().index > self.commit, "elected-with-an-uncommitted-tail");
         self.heartbeat_base = self.now;
-        self.prefer_later();
+        self.delay_preferred_transfer();
         let last = self.log.last().index;
         self.rebuild_peers(last.next(), false);
         // Which of its entries are membership changes a new leader may not know: it counts the whole tail as pending
@@ -323,7 +323,7 @@ impl Core {
         let later = term != self.term;
         sometimes!(later && self.role == Role::Leader, "leader-deposed-by-a-later-term");
         sometimes!(self.role == Role::Candidate && later, "candidate-begins-anew");
-        self.quiet.reset(later, self.now);
+        self.quiesce.reset(later, self.now);
         if later {
             self.term = term;
             self.vote = ReplicaId::ZERO;
@@ -332,11 +332,11 @@ impl Core {
             self.leader_commit = crate::Index::ZERO;
         }
         self.transfer_loses_its_leader(later);
-        if let Some(handover) = self.handover.get_mut() {
-            handover.called_until = Time::ZERO;
+        if let Some(transfer) = self.transfer.get_mut() {
+            transfer.deferred_until = Time::ZERO;
         }
         self.fail_reads();
-        drop(self.bars.take());
+        drop(self.fences.take());
         self.leader = None;
         self.votes = Spare::default();
         self.peers = Vec::new();
@@ -374,7 +374,7 @@ impl Core {
     }
 
     /// A message of a later term. Returns whether to go on with it.
-    pub(super) fn meet_higher_term(&mut self, from: ReplicaId, term: Term, body: &Body) -> bool {
+    pub(super) fn on_higher_term(&mut self, from: ReplicaId, term: Term, body: &Body) -> bool {
         match body {
             Body::RequestVote { pre, transfer, .. } => {
                 if self.ignores_candidate(from, *transfer) {
@@ -405,7 +405,7 @@ impl Core {
     fn ignores_candidate(&self, from: ReplicaId, transfer: bool) -> bool {
         // A leader with no change pending has every committed configuration in effect: who is no voter there can't be
         // elected by anyone who is, and could only unseat it.
-        if self.role == Role::Leader && self.pending_change <= self.handout.handed && !self.membership.is_voter(from) {
+        if self.role == Role::Leader && self.pending_change <= self.apply.handed && !self.membership.is_voter(from) {
             return true;
         }
         // Whoever hears its leader helps nobody to disturb it, unless the leader itself asked for that. And a replica that
@@ -420,7 +420,7 @@ impl Core {
     }
 
     /// A message of an earlier term.
-    pub(super) fn answer_lower_term(&mut self, from: ReplicaId, body: &Body) {
+    pub(super) fn on_lower_term(&mut self, from: ReplicaId, body: &Body) {
         match body {
             // A leader of an earlier term that lost its majority without learning of this one would try for ever; and
             // pre-vote or check-quorum keep this replica's term from unseating it by an election, as does whatever keeps
@@ -477,7 +477,7 @@ impl Core {
     /// replica gone quiet the others would be stranded. So it campaigns, unless a leader is heard within an election timeout,
     /// and leads by the votes of those who stay until they have learned what is committed. It never wins by a vote that does not count.
     fn help_out(&mut self) {
-        if !self.is_voter && !self.hears_leader() && !self.asked_to_help && !self.is_barred() {
+        if !self.is_voter && !self.hears_leader() && !self.asked_to_help && !self.cannot_lead() {
             sometimes!("non-voter-helps-out");
             self.asked_to_help = true;
             self.election_base = self.now;
@@ -499,11 +499,11 @@ impl Core {
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
         // Only its leader, or one of a later term, can ask it to.
-        if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_hangs {
+        if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_stalled {
             sometimes!("transfer-target-campaigns");
             if self.waits_for_a_change() {
                 // No longer than its leader waits for it.
-                self.handover.called_until = self.now.plus_nanos(self.config.election_timeout_nanos);
+                self.transfer.deferred_until = self.now.plus_nanos(self.config.election_timeout_nanos);
             } else {
                 self.hup(true);
             }
@@ -514,9 +514,9 @@ impl Core {
 
     /// A leader that was removed hands over as soon as that is committed, and tells both in one breath: who is to lead campaigns once the
     /// change is in effect here.
-    pub(super) fn heed_call(&mut self) {
-        if self.handover.called_until > self.now && !self.waits_for_a_change() {
-            self.handover.called_until = Time::ZERO;
+    pub(super) fn resume_deferred_campaign(&mut self) {
+        if self.transfer.deferred_until > self.now && !self.waits_for_a_change() {
+            self.transfer.deferred_until = Time::ZERO;
             self.hup(true);
         }
     }

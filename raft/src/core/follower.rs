@@ -214,7 +214,7 @@ impl Core {
                 return Ok(());
             }
             Guard::NeedsSnapshot { .. } if here == Some(pos.term) => {
-                self.begin_again(meta);
+                self.recover_machine(meta);
                 self.accept(from, self.commit);
                 return Ok(());
             }
@@ -256,22 +256,22 @@ impl Core {
     }
 
     /// The state machine begins from a snapshot of what the log has, and may have acknowledged more of: nothing of it goes.
-    fn begin_again(&mut self, meta: SnapshotMeta) {
+    fn recover_machine(&mut self, meta: SnapshotMeta) {
         let pos = meta.pos;
         self.verified = self.verified.max(pos.index);
         self.commit_to(pos.index);
         self.hand_out_after(pos.index, &meta);
-        self.outbox.rare.recover = Some(Box::new(meta));
+        self.outbox.cold.recover = Some(Box::new(meta));
     }
 
     /// What is handed out next is what comes after the snapshot.
     fn hand_out_after(&mut self, index: Index, meta: &SnapshotMeta) {
         self.guard = Guard::None;
-        self.handout.handed = index;
-        self.handout.cold = Spare::default();
+        self.apply.handed = index;
+        self.apply.cold = Spare::default();
         self.membership = Arc::new(meta.membership.clone());
         self.is_voter = self.membership.is_voter(self.id);
-        self.outbox.rare.events.push(crate::Event::MembershipChanged(self.membership.change_id));
+        self.outbox.cold.events.push(crate::Event::MembershipChanged(self.membership.change_id));
     }
 
     /// Replaces the log by a snapshot. The membership comes from it, never from entries that are gone.
@@ -285,8 +285,8 @@ impl Core {
         self.commit = pos.index;
         self.verified = pos.index;
         self.hand_out_after(pos.index, &meta);
-        (self.outbox.rare.recover, self.catch_up_to) = (None, Index::ZERO);
-        self.outbox.rare.install = Some(Box::new(meta));
+        (self.outbox.cold.recover, self.catch_up_to) = (None, Index::ZERO);
+        self.outbox.cold.install = Some(Box::new(meta));
     }
 }
 

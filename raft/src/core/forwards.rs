@@ -35,13 +35,13 @@ use crate::spare::Emptied;
 
 /// Proposers, each in one of its lives, whose forwarded proposals a leader closes. More than groups have members; who comes later
 /// gets no answer in this term.
-const BARS_MAX: usize = 256;
+const FENCES_MAX: usize = 256;
 
 /// Which forwarded runs a leader appends no more.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Bars(Vec<(ReplicaId, Forwards)>);
+pub(super) struct Fences(Vec<(ReplicaId, Forwards)>);
 
-impl Emptied for Bars {
+impl Emptied for Fences {
     const EMPTY: &'static Self = &Self(Vec::new());
 
     fn is_emptied(&self) -> bool {
@@ -49,25 +49,25 @@ impl Emptied for Bars {
     }
 }
 
-impl Bars {
+impl Fences {
     /// Bars these, too. False when there is no room for one more proposer.
     fn raise(&mut self, from: ReplicaId, forwards: Forwards) -> bool {
-        let bars = &mut self.0;
-        match bars.iter().position(|(replica, bar)| (*replica, bar.start) == (from, forwards.start)) {
+        let fences = &mut self.0;
+        match fences.iter().position(|(replica, fence)| (*replica, fence.start) == (from, forwards.start)) {
             Some(at) => {
-                let bar = &mut bars[at].1;
-                bar.commands = bar.commands.max(forwards.commands);
-                bar.changes = bar.changes.max(forwards.changes);
+                let fence = &mut fences[at].1;
+                fence.commands = fence.commands.max(forwards.commands);
+                fence.changes = fence.changes.max(forwards.changes);
             }
-            None if bars.len() < BARS_MAX => bars.push((from, forwards)),
+            None if fences.len() < FENCES_MAX => fences.push((from, forwards)),
             None => return false,
         }
         true
     }
 
     fn has(&self, origin: Origin, is_change: bool, sequence: u64) -> bool {
-        let bar = self.0.iter().find(|(replica, bar)| (*replica, bar.start) == (origin.replica, origin.start));
-        bar.is_some_and(|(_, bar)| sequence < if is_change { bar.changes } else { bar.commands })
+        let fence = self.0.iter().find(|(replica, fence)| (*replica, fence.start) == (origin.replica, origin.start));
+        fence.is_some_and(|(_, fence)| sequence < if is_change { fence.changes } else { fence.commands })
     }
 }
 
@@ -86,21 +86,21 @@ impl Core {
     }
 
     /// Whether this forwarded run is closed.
-    pub(super) fn is_barred_forward(&self, run: &Run) -> bool {
-        if self.bars.is_emptied() || plant::is("closed-forward-appended") {
+    pub(super) fn is_fenced_forward(&self, run: &Run) -> bool {
+        if self.fences.is_emptied() || plant::is("closed-forward-appended") {
             return false;
         }
         // It was sent whole and is closed whole: by its first entry.
         let first = run.entries().next();
-        let barred = first.is_some_and(|e| self.bars.has(run.origin(), run.has_config(), e.sequence));
-        sometimes!(barred, "forwarded-run-comes-after-it-was-closed");
-        barred
+        let fenced = first.is_some_and(|e| self.fences.has(run.origin(), run.has_config(), e.sequence));
+        sometimes!(fenced, "forwarded-run-comes-after-it-was-closed");
+        fenced
     }
 
     pub(super) fn on_close_forwards(&mut self, from: ReplicaId, term: Term, forwards: Forwards) {
         // The leader of another term can't say what this one's has appended, nor what it will.
         let own = term == self.term || plant::is("closed-by-another-terms-leader");
-        if self.role != Role::Leader || !own || !self.bars.raise(from, forwards) {
+        if self.role != Role::Leader || !own || !self.fences.raise(from, forwards) {
             self.dropped += 1;
             return;
         }
@@ -109,6 +109,6 @@ impl Core {
     }
 
     pub(super) fn on_forwards_closed(&mut self, closed: ClosedForwards) {
-        self.outbox.rare.closed.push(closed);
+        self.outbox.cold.closed.push(closed);
     }
 }

@@ -38,16 +38,16 @@ use crate::spare::{Emptied, Spare};
 use config::CoreConfig;
 use durability::{Ballot, Durability, PersistToken};
 use election::Votes;
-use forwards::Bars;
+use forwards::Fences;
 use output::{ClosedForwards, Event, Fetch, ReadReady, RefusedForward};
 use progress::{InflightBounds, Progress};
-use promotion::Rounds;
-use quiesce::Quiet;
+use promotion::CatchUpRounds;
+use quiesce::QuiesceState;
 use read::Reads;
-use ready::ColdHandout;
-use removal::Farewell;
+use ready::ColdRead;
+use removal::Removal;
 use std::sync::Arc;
-use transfer::Handover;
+use transfer::TransferState;
 
 /// The highest term and index that a message may name. Beyond it counting up would overflow, and nobody gets there: it
 /// would take a billion elections a second for a century.
@@ -117,9 +117,9 @@ pub enum Role {
 const MEMBERS_USUAL: usize = 3;
 
 /// Lists of messages leave with what is in them: the next one takes no more memory than it is likely to need.
-fn first_room(messages: &mut Vec<Message>, room: usize) {
+fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
     if messages.capacity() == 0 {
-        messages.reserve_exact(room);
+        messages.reserve_exact(capacity);
     }
 }
 
@@ -128,12 +128,12 @@ fn first_room(messages: &mut Vec<Message>, room: usize) {
 struct Outbox {
     early: Vec<Message>,
     held: Vec<Message>,
-    rare: Spare<RareOutput>,
+    cold: Spare<ColdOutput>,
 }
 
 /// What few visits put out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct RareOutput {
+struct ColdOutput {
     reads: Vec<ReadReady>,
     refused: Vec<RefusedForward>,
     closed: Vec<ClosedForwards>,
@@ -146,7 +146,7 @@ struct RareOutput {
     recover: Option<Box<SnapshotMeta>>,
 }
 
-impl Emptied for RareOutput {
+impl Emptied for ColdOutput {
     const EMPTY: &'static Self = &Self {
         reads: Vec::new(),
         refused: Vec::new(),
@@ -165,14 +165,14 @@ impl Emptied for RareOutput {
 
 /// Entries on the way to the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Handout {
+struct ApplyCursor {
     /// The last index that was handed out.
     handed: Index,
     /// What the state machine said it has applied.
     applied: Index,
     /// The first entry of what the last cold read brought.
     cold_from: Index,
-    cold: Spare<ColdHandout>,
+    cold: Spare<ColdRead>,
 }
 
 /// The protocol state of one replica.
@@ -191,7 +191,7 @@ pub struct Core {
     log: Log,
     durability: Durability,
     commit: Index,
-    handout: Handout,
+    apply: ApplyCursor,
     membership: Arc<Membership>,
     /// Whether this replica is a voter of `membership`, in either half.
     is_voter: bool,
@@ -204,7 +204,7 @@ pub struct Core {
     overloaded: bool,
     /// The host takes no commands of clients at present.
     full: bool,
-    machine_hangs: bool,
+    machine_stalled: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
     pending_change: Index,
     /// Since when the election timeout runs; for a leader, the start of its quorum check's interval.
@@ -226,17 +226,17 @@ pub struct Core {
     helps_out: bool,
     /// Leader: whom leadership is being handed to.
     transferee: Option<ReplicaId>,
-    handover: Spare<Handover>,
-    farewell: Spare<Farewell>,
+    transfer: Spare<TransferState>,
+    removal: Spare<Removal>,
     /// Leader: how non-voting members that are to become voters catch up.
-    rounds: Spare<Rounds>,
+    rounds: Spare<CatchUpRounds>,
     /// Leader: bytes of entries sent in this round, and the member that comes first in it.
     round_bytes: usize,
     first_peer: usize,
     reads: Spare<Reads>,
     /// Leader: forwarded proposals that it appends no more.
-    bars: Spare<Bars>,
-    quiet: Quiet,
+    fences: Spare<Fences>,
+    quiesce: QuiesceState,
     last_ticket: u64,
     outbox: Outbox,
     /// Role, leader and term as last told in events.
@@ -269,7 +269,7 @@ impl Core {
         let given = if machine <= last.index { machine } else { Index::ZERO };
         let commit = hard_state.commit.max(start.index).max(applied).max(given).min(last.index);
         let applied = applied.max(start.index).min(last.index);
-        let handout = Handout { handed: applied, applied, ..Handout::default() };
+        let apply = ApplyCursor { handed: applied, applied, ..ApplyCursor::default() };
         let ballot = Ballot { term: hard_state.term, vote: hard_state.vote };
         let mut core = Self {
             id: config.replica,
@@ -282,14 +282,14 @@ impl Core {
             durability: Durability::restored(log.last().index, ballot),
             log,
             commit,
-            handout,
+            apply,
             is_voter: membership.is_voter(config.replica),
             is_witness,
             guard,
             catch_up_to: machine,
             overloaded: false,
             full: false,
-            machine_hangs: false,
+            machine_stalled: false,
             membership,
             pending_change: Index::ZERO,
             election_base: now,
@@ -303,14 +303,14 @@ impl Core {
             asked_to_help: false,
             helps_out: false,
             transferee: None,
-            handover: Spare::default(),
-            farewell: Spare::default(),
+            transfer: Spare::default(),
+            removal: Spare::default(),
             rounds: Spare::default(),
             round_bytes: 0,
             first_peer: 0,
             reads: Spare::default(),
-            bars: Spare::default(),
-            quiet: Quiet::restored(hard_state.commit),
+            fences: Spare::default(),
+            quiesce: QuiesceState::restored(hard_state.commit),
             last_ticket: 0,
             outbox: Outbox::default(),
             announced: (Role::Follower, None, hard_state.term),
@@ -328,23 +328,23 @@ impl Core {
     /// # Errors
     /// On a contradiction that can only mean that somebody broke the rules; the core must not be used any more.
     pub fn step(&mut self, now: Time, message: Message) -> Result<(), Violation> {
-        self.tell(now);
-        if !self.is_sane(&message) {
+        self.set_time(now);
+        if !self.is_valid(&message) {
             self.dropped += 1;
             return Ok(());
         }
         let Message { from, term, body, .. } = message;
-        if matches!(body, Body::RequestVote { .. }) && self.sees_off(from) {
+        if matches!(body, Body::RequestVote { .. }) && self.notify_if_removed(from) {
             return Ok(());
         }
         self.heard(from, &body);
         if !term.is_zero() {
-            if term > self.term && !self.meet_higher_term(from, term, &body) {
+            if term > self.term && !self.on_higher_term(from, term, &body) {
                 self.dropped += 1;
                 return Ok(());
             }
             if term < self.term {
-                self.answer_lower_term(from, &body);
+                self.on_lower_term(from, &body);
                 return Ok(());
             }
         }
@@ -367,7 +367,7 @@ impl Core {
             Body::ReadIndexResponse { context, index } => self.on_read_index_response(context, index),
             Body::Forward(run) => self.on_forward(from, &run),
             Body::ForwardRefused { first_sequence, count, reason } => {
-                self.outbox.rare.refused.push(RefusedForward { first_sequence, count, reason });
+                self.outbox.cold.refused.push(RefusedForward { first_sequence, count, reason });
             }
             Body::CloseForwards { term, forwards } => self.on_close_forwards(from, term, forwards),
             Body::ForwardsClosed { term, forwards, end } => {
@@ -385,7 +385,7 @@ impl Core {
 
     /// Whether the message can be looked at without fear: addressed here, by somebody else, of countable numbers, with a
     /// term where one is claimed and none where none is, and from a member where only members have a say.
-    fn is_sane(&self, message: &Message) -> bool {
+    fn is_valid(&self, message: &Message) -> bool {
         let Message { from, to, term, body } = message;
         let termless = matches!(
             body,
@@ -407,11 +407,11 @@ impl Core {
                     | Body::ReadIndexResponse { .. }
                     | Body::Removed { .. }
             );
-        addressed && known && termless == term.is_zero() && term.0 <= NUMBER_MAX && numbers_are_countable(body)
+        addressed && known && termless == term.is_zero() && term.0 <= NUMBER_MAX && numbers_in_range(body)
     }
 
     /// Notes the time. A clock that goes back is taken to stand still.
-    fn tell(&mut self, now: Time) {
+    fn set_time(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
@@ -436,19 +436,19 @@ impl Core {
         if self.role == Role::Leader {
             self.count_own_log();
         }
-        self.settle_quiet();
+        self.maybe_quiesce();
         Ok(())
     }
 
     /// The state machine has applied everything through `index`.
     pub fn applied(&mut self, index: Index) {
-        assert!(index <= self.handout.handed, "applied {index}, handed out {}", self.handout.handed);
-        self.handout.applied = self.handout.applied.max(index);
+        assert!(index <= self.apply.handed, "applied {index}, handed out {}", self.apply.handed);
+        self.apply.applied = self.apply.applied.max(index);
     }
 
     /// Forgets the entries through `to`, which must be applied. The owner makes that durable by itself.
     pub fn compact(&mut self, to: Index) {
-        assert!(to <= self.handout.applied, "compacting to {to}, applied {}", self.handout.applied);
+        assert!(to <= self.apply.applied, "compacting to {to}, applied {}", self.apply.applied);
         self.log.compact(to);
     }
 
@@ -456,7 +456,7 @@ impl Core {
     /// calls it for several cores in a row, so that their memory is fetched side by side before each is used.
     pub fn warm(&self) -> u64 {
         let ids = self.id.0 ^ self.term.0 ^ self.commit.0 ^ self.log.last().index.0 ^ self.last_ticket;
-        let times = self.election_base.0 ^ self.heartbeat_base.0 ^ self.announced.2.0 ^ self.handout.handed.0;
+        let times = self.election_base.0 ^ self.heartbeat_base.0 ^ self.announced.2.0 ^ self.apply.handed.0;
         let lens = self.outbox.early.len() ^ self.log.cached_bytes();
         ids ^ times ^ lens as u64 ^ self.durability.durable().0
     }
@@ -487,35 +487,35 @@ impl Core {
     /// What comes after this is needed in memory: it is not durable, or is to be applied. A replica without state applies nothing before it
     /// has some, and reads its log then.
     fn needed_after(&self) -> Index {
-        let applied = if self.guard == Guard::None { self.handout.applied } else { self.commit };
+        let applied = if self.guard == Guard::None { self.apply.applied } else { self.commit };
         applied.min(self.durability.durable())
     }
 
     /// Whether this replica's host has no room for entries: then its log takes none. Proposals are refused as busy, and
     /// leaders stop sending it entries until it has room again, which they learn by the next heartbeat.
     pub fn set_overloaded(&mut self, now: Time, overloaded: bool) {
-        self.tell(now);
+        self.set_time(now);
         self.overloaded = overloaded;
     }
 
     /// Whether this replica's host is short of what entries need, and keeps what is left for membership changes: as a leader it
     /// refuses commands as busy, its clients' own and forwarded ones. Another leader's entries it takes.
     pub fn set_full(&mut self, now: Time, full: bool) {
-        self.tell(now);
+        self.set_time(now);
         self.full = full;
     }
 
     /// Whether the state machine is in a call that does not return. Such a leader answers nobody, and no change of members takes effect
     /// there: it hands leadership to whoever can take it. A follower does not take it over.
     pub fn set_machine_hangs(&mut self, now: Time, hangs: bool) {
-        self.tell(now);
-        self.machine_hangs = hangs;
+        self.set_time(now);
+        self.machine_stalled = hangs;
     }
 
     /// The state machine lost its state, and nothing here brings it back: from now on this replica is as one that started with
     /// [`Guard::NeedsSnapshot`]. What it was handed counts no more; what it has acknowledged does.
     pub fn lose_machine(&mut self, now: Time) {
-        self.tell(now);
+        self.set_time(now);
         self.need_snapshot(Index::ZERO);
     }
 
@@ -540,7 +540,7 @@ impl Core {
     }
 
     /// Whether this replica can't lead whatever the configuration says: a witness, or one that lost part of what it had.
-    fn is_barred(&self) -> bool {
+    fn cannot_lead(&self) -> bool {
         let witness = self.is_witness && !plant::is("witness-campaigns");
         witness || self.guard != Guard::None
     }
@@ -555,12 +555,12 @@ impl Core {
     }
 
     fn send_early(&mut self, to: ReplicaId, term: Term, body: Body) {
-        first_room(&mut self.outbox.early, MEMBERS_USUAL - 1);
+        reserve_first(&mut self.outbox.early, MEMBERS_USUAL - 1);
         self.outbox.early.push(Message { from: self.id, to, term, body });
     }
 
     fn send_held(&mut self, to: ReplicaId, body: Body) {
-        first_room(&mut self.outbox.held, 1);
+        reserve_first(&mut self.outbox.held, 1);
         self.outbox.held.push(Message { from: self.id, to, term: self.term, body });
     }
 
@@ -578,7 +578,7 @@ impl Core {
 }
 
 /// Whether all indexes and terms in the body can be counted up from without overflow.
-fn numbers_are_countable(body: &Body) -> bool {
+fn numbers_in_range(body: &Body) -> bool {
     let index = |i: &Index| i.0 <= NUMBER_MAX;
     let pos = |p: &LogPos| p.term.0 <= NUMBER_MAX && p.index.0 <= NUMBER_MAX;
     match body {

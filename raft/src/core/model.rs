@@ -30,7 +30,7 @@ impl Core {
             log,
             durability,
             commit,
-            handout,
+            apply,
             membership,
             is_voter,
             is_witness,
@@ -38,7 +38,7 @@ impl Core {
             catch_up_to,
             overloaded,
             full,
-            machine_hangs,
+            machine_stalled,
             pending_change,
             election_base,
             election_timeout_nanos: _,
@@ -51,14 +51,14 @@ impl Core {
             asked_to_help,
             helps_out,
             transferee,
-            handover,
-            farewell,
+            transfer,
+            removal,
             rounds,
             round_bytes: _,
             first_peer,
             reads,
-            bars,
-            quiet,
+            fences,
+            quiesce,
             last_ticket,
             outbox: _,
             announced,
@@ -68,16 +68,16 @@ impl Core {
         (role, term, vote, leader, fresh).hash(state);
         log.hash(state);
         durability.hash_without_numbers(state);
-        (commit, handout, membership, is_voter, pending_change).hash(state);
+        (commit, apply, membership, is_voter, pending_change).hash(state);
         votes.hash(state);
-        (is_witness, guard, catch_up_to, overloaded, full, machine_hangs).hash(state);
-        (farewell, first_peer, verified, leader_commit).hash(state);
-        self.hash_handover(handover, state);
+        (is_witness, guard, catch_up_to, overloaded, full, machine_stalled).hash(state);
+        (removal, first_peer, verified, leader_commit).hash(state);
+        self.hash_transfer(transfer, state);
         self.hash_rounds(rounds, state);
         peers.hash(state);
         (dirty, asked_to_help, helps_out, transferee).hash(state);
-        (reads, bars, last_ticket, announced).hash(state);
-        self.hash_quiet(quiet, state);
+        (reads, fences, last_ticket, announced).hash(state);
+        self.hash_quiesce(quiesce, state);
     }
 
     /// The oldest batch under way is durable: as [`Core::persisted`], for copies of a core, whose tokens nobody has.

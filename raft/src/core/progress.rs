@@ -77,9 +77,9 @@ pub struct Progress {
     pub(super) active: bool,
     /// When entries were last sent, and when news of what was sent last came.
     pub(super) sent_at: Time,
-    pub(super) news_at: Time,
+    pub(super) acked_at: Time,
     /// A heartbeat of the timer is out: its answer makes the leader try again what may have been lost.
-    pub(super) nudge: bool,
+    pub(super) heartbeat_pending: bool,
     /// An append must go out even if there is no entry for it.
     pub(super) owes_empty: bool,
     /// The member needs a snapshot, and that was said.
@@ -117,8 +117,8 @@ impl Progress {
             paused: false,
             active,
             sent_at: Time::ZERO,
-            news_at: Time::ZERO,
-            nudge: false,
+            acked_at: Time::ZERO,
+            heartbeat_pending: false,
             owes_empty: false,
             snapshot_wanted: false,
             ticket: None,
@@ -175,8 +175,8 @@ impl Progress {
 
     /// Whether the member was heard of lately. `checked`: whether `active` is cleared in every election timeout; if not,
     /// an unanswered heartbeat tells.
-    pub(super) fn is_here(&self, checked: bool) -> bool {
-        self.active && (checked || !self.nudge)
+    pub(super) fn is_responsive(&self, checked: bool) -> bool {
+        self.active && (checked || !self.heartbeat_pending)
     }
 
     /// Lets go of room for appends that were acknowledged.
@@ -299,7 +299,7 @@ impl Progress {
     /// Entries alone prove nothing: they may be stuck behind others.
     pub(super) fn flows(&self, now: Time, nanos: u64) -> bool {
         let recent = |at: Time| !at.is_zero() && now.nanos_since(at) < nanos;
-        self.state == ProgressState::Replicate && !self.paused && recent(self.sent_at) && recent(self.news_at)
+        self.state == ProgressState::Replicate && !self.paused && recent(self.sent_at) && recent(self.acked_at)
     }
 
     /// Whether telling `commit` alone can move the member's commit index.

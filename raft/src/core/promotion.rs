@@ -25,9 +25,9 @@ pub(super) struct Round {
 
 /// The rounds of a leader's members that are to become voters. Few groups have one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Rounds(Vec<Round>);
+pub(super) struct CatchUpRounds(Vec<Round>);
 
-impl Emptied for Rounds {
+impl Emptied for CatchUpRounds {
     const EMPTY: &'static Self = &Self(Vec::new());
 
     fn is_emptied(&self) -> bool {
@@ -37,7 +37,7 @@ impl Emptied for Rounds {
 
 impl Core {
     /// Proposes one promotion that is due. Looked at once per heartbeat.
-    pub(super) fn promote_who_caught_up(&mut self) {
+    pub(super) fn promote_caught_up_learner(&mut self) {
         if self.membership.promotions.is_empty() {
             self.rounds = Spare::default();
             return;
@@ -61,7 +61,7 @@ impl Core {
         };
         let (now, last) = (self.now, self.log.last().index);
         let peer = &self.peers[at];
-        let here = peer.is_here(self.config.check_quorum) && peer.state == ProgressState::Replicate;
+        let here = peer.is_responsive(self.config.check_quorum) && peer.state == ProgressState::Replicate;
         let here = here && !peer.lacks_state();
         let Some(round) = self.rounds.0.iter_mut().find(|r| r.learner == learner) else {
             self.rounds.0.push(Round { learner, target: last, since: now });
@@ -97,7 +97,7 @@ impl Core {
 #[cfg(feature = "model")]
 impl Core {
     /// As [`Core::hash_timeless`] says: of a round's time only whether it is in time.
-    pub(super) fn hash_rounds<H: std::hash::Hasher>(&self, rounds: &Rounds, state: &mut H) {
+    pub(super) fn hash_rounds<H: std::hash::Hasher>(&self, rounds: &CatchUpRounds, state: &mut H) {
         use std::hash::Hash as _;
         for Round { learner, target, since } in &rounds.0 {
             (learner, target, self.now.nanos_since(*since) < self.config.election_timeout_nanos).hash(state);

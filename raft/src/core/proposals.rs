@@ -142,7 +142,7 @@ impl Core {
         if checks == ChangeChecks::Nothing {
             return Ok(());
         }
-        if self.pending_change > self.handout.handed && !plant::is("two-changes-in-flight") {
+        if self.pending_change > self.apply.handed && !plant::is("two-changes-in-flight") {
             sometimes!("change-refused-while-another-is-under-way");
             return Err(ChangeError::InFlight);
         }
@@ -157,7 +157,7 @@ impl Core {
     /// Proposals of another replica.
     pub(super) fn on_forward(&mut self, from: ReplicaId, run: &Run) {
         // Nobody is told of a barred one: whoever asked for the bar knows what it means.
-        if run.is_stripped() || self.is_barred_forward(run) {
+        if run.is_stripped() || self.is_fenced_forward(run) {
             self.dropped += 1;
             return;
         }
@@ -207,7 +207,7 @@ impl Core {
         let due = self.role == Role::Leader
             && self.membership.auto_leave
             && self.membership.is_joint()
-            && self.pending_change <= self.handout.handed
+            && self.pending_change <= self.apply.handed
             && self.transferee.is_none();
         if due {
             let mut chunk = RunBuilder::new();

@@ -49,12 +49,12 @@ pub(super) enum Phase {
     /// Follower: has agreed, and falls silent once its answer may leave.
     Agreeing,
     /// No timer, no message.
-    Silent,
+    Quiesced,
 }
 
 /// What a leader compares to tell whether anything has happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Mark {
+struct Activity {
     last: Index,
     commit: Index,
     change_id: Index,
@@ -63,7 +63,7 @@ struct Mark {
 
 /// Members in whatever way of concern. Of most replicas at most times there are none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Lists {
+struct PeerLists {
     /// Leader: whom it asked in this round, and whether they have agreed.
     asked: Vec<(ReplicaId, bool)>,
     /// Leader: members that were left out of this round.
@@ -74,7 +74,7 @@ struct Lists {
     gone: Vec<ReplicaId>,
 }
 
-impl Emptied for Lists {
+impl Emptied for PeerLists {
     const EMPTY: &'static Self =
         &Self { asked: Vec::new(), lagging: Vec::new(), suspected: Vec::new(), gone: Vec::new() };
 
@@ -85,21 +85,21 @@ impl Emptied for Lists {
 
 /// One replica's part in its group's silence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Quiet {
+pub(super) struct QuiesceState {
     pub(super) phase: Phase,
     /// Leader: the number of its newest round. Follower: of the newest that it was asked about. Within one term.
     round: u64,
-    mark: Mark,
+    activity: Activity,
     /// Leader: since when the mark is what it is.
     idle_since: Time,
-    lists: Spare<Lists>,
+    lists: Spare<PeerLists>,
     /// The commit index of the newest sealed hard state.
     sealed_commit: Index,
     /// The commit index is to be made durable, even if nothing else is.
     pub(super) save_commit: bool,
 }
 
-impl Quiet {
+impl QuiesceState {
     pub(super) fn restored(saved_commit: Index) -> Self {
         Self { sealed_commit: saved_commit, ..Self::default() }
     }
@@ -137,39 +137,39 @@ impl Quiet {
 impl Core {
     /// Whether it has fallen silent: it wants no visit, sends nothing, and wakes by itself for nothing but a message or a request.
     pub fn is_quiet(&self) -> bool {
-        self.quiet.phase == Phase::Silent
+        self.quiesce.phase == Phase::Quiesced
     }
 
     /// Whether it leads and is asking its followers to fall silent: they may have, and it may not yet.
     pub fn is_falling_quiet(&self) -> bool {
-        matches!(self.quiet.phase, Phase::Asking { .. } | Phase::Agreeing)
+        matches!(self.quiesce.phase, Phase::Asking { .. } | Phase::Agreeing)
     }
 
     /// Of a silent leader, the members that were left out, because their hosts were suspected or they had stopped.
     pub fn lagging(&self) -> &[ReplicaId] {
-        &self.quiet.lists.lagging
+        &self.quiesce.lists.lagging
     }
 
     /// Whether this member has stopped, by what its host said, and was not heard of since.
     pub fn is_gone(&self, replica: ReplicaId) -> bool {
-        self.quiet.lists.gone.contains(&replica)
+        self.quiesce.lists.gone.contains(&replica)
     }
 
     /// Wakes it, if it is silent: a leader heartbeats at once, a follower arms its election deadline.
     pub fn wake(&mut self, now: Time) {
-        self.tell(now);
-        self.stir();
+        self.set_time(now);
+        self.unquiesce();
     }
 
     /// The host of its leader is suspected. It forgets the leader, so that pre-votes pass at once, and campaigns within an
     /// election timeout, at a moment of its own.
     pub fn suspect_leader(&mut self, now: Time) {
-        self.tell(now);
+        self.set_time(now);
         if self.role != Role::Follower {
             return;
         }
         sometimes!(self.is_quiet(), "leaders-host-suspected-in-silence");
-        self.stir();
+        self.unquiesce();
         if !plant::is("suspected-leader-kept") {
             self.forget_leader();
         }
@@ -182,15 +182,15 @@ impl Core {
     /// The host of a member is suspected, or is not any more. Members on suspected hosts are left out when the group falls silent; a
     /// leader that has left one out wakes when its host is back.
     pub fn set_suspected(&mut self, now: Time, replica: ReplicaId, suspected: bool) {
-        self.tell(now);
-        let at = self.quiet.lists.suspected.iter().position(|r| *r == replica);
+        self.set_time(now);
+        let at = self.quiesce.lists.suspected.iter().position(|r| *r == replica);
         match (at, suspected) {
-            (None, true) => self.quiet.lists.suspected.push(replica),
+            (None, true) => self.quiesce.lists.suspected.push(replica),
             (Some(at), false) => {
-                self.quiet.lists.suspected.remove(at);
-                if self.quiet.lists.lagging.contains(&replica) {
+                self.quiesce.lists.suspected.remove(at);
+                if self.quiesce.lists.lagging.contains(&replica) {
                     sometimes!("one-left-behind-is-back");
-                    self.stir();
+                    self.unquiesce();
                 }
             }
             _ => {}
@@ -199,17 +199,17 @@ impl Core {
 
     /// A member has stopped although its host lives, or so its host says: until it is heard of again the group does without it.
     pub fn replica_gone(&mut self, now: Time, replica: ReplicaId) {
-        self.tell(now);
+        self.set_time(now);
         if replica == self.id || !self.membership.contains(replica) {
             return;
         }
-        if !self.quiet.lists.gone.contains(&replica) {
+        if !self.quiesce.lists.gone.contains(&replica) {
             let members = &self.membership;
-            self.quiet.lists.gone.retain(|r| members.contains(*r));
-            self.quiet.lists.gone.push(replica);
+            self.quiesce.lists.gone.retain(|r| members.contains(*r));
+            self.quiesce.lists.gone.push(replica);
         }
         match self.role {
-            Role::Leader => self.stir(),
+            Role::Leader => self.unquiesce(),
             _ if self.leader == Some(replica) => self.suspect_leader(now),
             _ => {}
         }
@@ -218,22 +218,22 @@ impl Core {
 
 impl Core {
     /// Something is asked of this replica, or it was told something: if it was silent, or about to be, it is awake now.
-    pub(super) fn stir(&mut self) {
-        let before = std::mem::take(&mut self.quiet.phase);
+    pub(super) fn unquiesce(&mut self) {
+        let before = std::mem::take(&mut self.quiesce.phase);
         if before == Phase::Awake {
             return;
         }
-        sometimes!(before == Phase::Silent, "woken-from-silence");
-        sometimes!(before != Phase::Silent, "woken-while-falling-silent");
-        self.quiet.idle_since = self.now;
-        self.quiet.end_round();
+        sometimes!(before == Phase::Quiesced, "woken-from-silence");
+        sometimes!(before != Phase::Quiesced, "woken-while-falling-silent");
+        self.quiesce.idle_since = self.now;
+        self.quiesce.end_round();
         if self.role != Role::Leader {
             // It has heard nothing for long, and that was agreed on: the timeout starts now.
             self.election_base = self.now;
             self.election_timeout_nanos = self.rng.jittered(self.config.election_timeout_nanos);
             return;
         }
-        if before == Phase::Silent {
+        if before == Phase::Quiesced {
             // Nobody was asked for a sign of life meanwhile: whether a majority still follows is known an election timeout
             // from now, by answers that are yet to come.
             self.election_base = self.now;
@@ -243,15 +243,15 @@ impl Core {
         // Those that have agreed are silent until they hear of this.
         self.heartbeat_base = self.now;
         for at in 0..self.peers.len() {
-            self.peers[at].nudge = true;
+            self.peers[at].heartbeat_pending = true;
             self.send_heartbeat(at);
         }
     }
 
     /// A message came that makes sense.
     pub(super) fn heard(&mut self, from: ReplicaId, body: &Body) {
-        if !self.quiet.lists.gone.is_empty() {
-            self.quiet.lists.gone.retain(|r| *r != from);
+        if !self.quiesce.lists.gone.is_empty() {
+            self.quiesce.lists.gone.retain(|r| *r != from);
         }
         // Answers to what was asked before the silence may be late, and ask for nothing. Who sent them is either silent too, or
         // will say something else. What belongs to the falling silent itself decides on its own whether it wakes.
@@ -263,17 +263,17 @@ impl Core {
                 | Body::AppendAccepted { .. }
         );
         if wakes {
-            self.stir();
+            self.unquiesce();
         }
     }
 
     /// When a replica on the way to silence wants to be called; `None` while it is awake.
-    pub(super) fn quiet_deadline(&self) -> Option<Time> {
-        match self.quiet.phase {
-            Phase::Silent => Some(Time(u64::MAX)),
+    pub(super) fn quiesce_deadline(&self) -> Option<Time> {
+        match self.quiesce.phase {
+            Phase::Quiesced => Some(Time(u64::MAX)),
             Phase::Asking { since } => {
                 let quorum_check = self.election_base.plus_nanos(self.config.election_timeout_nanos);
-                Some(since.plus_nanos(self.patience()).min(quorum_check))
+                Some(since.plus_nanos(self.quiesce_timeout_nanos()).min(quorum_check))
             }
             Phase::Awake | Phase::Agreeing => None,
         }
@@ -281,7 +281,7 @@ impl Core {
 
     /// How long a leader waits for everybody's answer. Followers that have not agreed hear nothing meanwhile, so it is well
     /// below the smallest election timeout; but an answer may have to wait for a disk.
-    fn patience(&self) -> u64 {
+    fn quiesce_timeout_nanos(&self) -> u64 {
         (self.config.election_timeout_nanos / 2).max(self.config.heartbeat_interval_nanos)
     }
 
@@ -291,28 +291,29 @@ impl Core {
             return false;
         }
         let (last, commit) = (self.log.last().index, self.commit);
-        let mark = Mark { last, commit, change_id: self.membership.change_id, reads: self.reads.newest_round() };
-        if mark != self.quiet.mark || !self.is_settled() {
-            self.quiet.mark = mark;
-            self.quiet.idle_since = self.now;
+        let activity =
+            Activity { last, commit, change_id: self.membership.change_id, reads: self.reads.newest_round() };
+        if activity != self.quiesce.activity || !self.is_idle() {
+            self.quiesce.activity = activity;
+            self.quiesce.idle_since = self.now;
             return false;
         }
-        self.now.nanos_since(self.quiet.idle_since) >= self.config.quiesce_after_nanos && self.ask_to_quiesce()
+        self.now.nanos_since(self.quiesce.idle_since) >= self.config.quiesce_after_nanos && self.ask_to_quiesce()
     }
 
     /// A round that is under way for too long is given up.
     pub(super) fn advance_round(&mut self) -> bool {
-        let Phase::Asking { since } = self.quiet.phase else {
+        let Phase::Asking { since } = self.quiesce.phase else {
             return false;
         };
-        if self.now >= since.plus_nanos(self.patience()) {
-            self.stir();
+        if self.now >= since.plus_nanos(self.quiesce_timeout_nanos()) {
+            self.unquiesce();
         }
         true
     }
 
     /// Whether this leader has nothing to do but to be there: no request, change, transfer or entry is on its way.
-    fn is_settled(&self) -> bool {
+    fn is_idle(&self) -> bool {
         let last = self.log.last();
         self.role == Role::Leader
             && self.membership.is_voter(self.id)
@@ -322,13 +323,13 @@ impl Core {
             && self.reads.is_idle()
             && last.term == self.term
             // Then all is committed, durable and handed out.
-            && self.handout.applied == last.index
-            && !self.has_plans()
+            && self.apply.applied == last.index
+            && !self.has_pending_admin_work()
     }
 
     /// Whether it is to promote a learner or to hand leadership over, and those whom that concerns are here.
-    fn has_plans(&self) -> bool {
-        let here = |replica: &ReplicaId| !self.quiet.is_absent(*replica);
+    fn has_pending_admin_work(&self) -> bool {
+        let here = |replica: &ReplicaId| !self.quiesce.is_absent(*replica);
         let (id, members) = (self.id, &self.membership);
         let may_lead = |p: &ReplicaId| members.voters.contains(p) && !members.witnesses.contains(p);
         let other = self.config.preferred.filter(|p| *p != id && may_lead(p));
@@ -341,7 +342,7 @@ impl Core {
         let (mut asked, mut lagging) = (Vec::new(), Vec::new());
         for peer in self.peers.iter().filter(|p| p.id != id) {
             let complete = peer.matched == last.index && peer.state == ProgressState::Replicate;
-            if self.quiet.is_absent(peer.id) {
+            if self.quiesce.is_absent(peer.id) {
                 lagging.push(peer.id);
             } else if (complete && !peer.is_paused() && !peer.commit_due(commit)) || plant::is("quiesce-without-match")
             {
@@ -354,23 +355,24 @@ impl Core {
         if quorum::majority_vote(self.peers.iter().filter(|p| p.incoming).map(here)) != VoteResult::Won {
             return false;
         }
-        self.quiet.round += 1;
-        self.quiet.phase = Phase::Asking { since: self.now };
+        self.quiesce.round += 1;
+        self.quiesce.phase = Phase::Asking { since: self.now };
         self.save_commit();
-        let round = self.quiet.round;
+        let round = self.quiesce.round;
         for (to, _) in &asked {
             // Held: it leaves once the commit index is durable here.
             self.send_held(*to, Body::Quiesce { round, last, commit });
         }
-        self.quiet.lists.asked = asked;
-        self.quiet.lists.lagging = lagging;
+        self.quiesce.lists.asked = asked;
+        self.quiesce.lists.lagging = lagging;
         // Alone, or with all others absent, it waits for nobody.
-        self.settle_quiet();
+        self.maybe_quiesce();
         true
     }
 
     fn save_commit(&mut self) {
-        self.quiet.save_commit = self.quiet.sealed_commit != self.commit && !plant::is("quiesce-before-commit-durable");
+        self.quiesce.save_commit =
+            self.quiesce.sealed_commit != self.commit && !plant::is("quiesce-before-commit-durable");
     }
 
     /// Follower: the leader asks to fall silent.
@@ -382,25 +384,25 @@ impl Core {
         commit: Index,
     ) -> Result<(), Violation> {
         self.hear_leader(from)?;
-        if round < self.quiet.round {
+        if round < self.quiesce.round {
             // The leader has asked again since: it does not wait for this answer.
             self.dropped += 1;
             return Ok(());
         }
-        self.quiet.round = round;
+        self.quiesce.round = round;
         let matches = (last == self.log.last() && commit == self.commit) || plant::is("quiesce-without-match");
         // Reads whose question or answer was lost are no reason to stay awake: whoever waits for one asks again, and wakes it.
-        let settled = self.handout.handed == self.commit
-            && self.outbox.rare.install.is_none()
+        let settled = self.apply.handed == self.commit
+            && self.outbox.cold.install.is_none()
             && !self.asked_to_help
             && self.membership.contains(self.id)
             // Who has lost something asks for it until it has it.
 && self.guard == Guard::None;
         let agreed = matches && settled && self.config.quiesce_after_nanos > 0;
         if !agreed {
-            self.stir();
-        } else if self.quiet.phase != Phase::Silent {
-            self.quiet.phase = Phase::Agreeing;
+            self.unquiesce();
+        } else if self.quiesce.phase != Phase::Quiesced {
+            self.quiesce.phase = Phase::Agreeing;
             self.save_commit();
         }
         // Held: an agreement rests on what is durable, log and commit index.
@@ -410,7 +412,7 @@ impl Core {
 
     /// Leader: a follower's answer.
     pub(super) fn on_quiesce_response(&mut self, from: ReplicaId, round: u64, agreed: bool) {
-        if self.role != Role::Leader || round != self.quiet.round {
+        if self.role != Role::Leader || round != self.quiesce.round {
             self.dropped += 1;
             return;
         }
@@ -419,25 +421,26 @@ impl Core {
         }
         if !agreed {
             // It does not match after all, or has a reason of its own: the next heartbeats help it along.
-            return self.stir();
+            return self.unquiesce();
         }
-        if let Some(asked) = self.quiet.lists.asked.iter_mut().find(|a| a.0 == from) {
+        if let Some(asked) = self.quiesce.lists.asked.iter_mut().find(|a| a.0 == from) {
             asked.1 = true;
-            self.settle_quiet();
+            self.maybe_quiesce();
         }
     }
 
     /// Falls silent if all that it waited for has come.
-    pub(super) fn settle_quiet(&mut self) {
-        let ready = match self.quiet.phase {
-            Phase::Asking { .. } => self.quiet.lists.asked.iter().all(|a| a.1) && self.is_settled(),
+    pub(super) fn maybe_quiesce(&mut self) {
+        let ready = match self.quiesce.phase {
+            Phase::Asking { .. } => self.quiesce.lists.asked.iter().all(|a| a.1) && self.is_idle(),
             Phase::Agreeing => self.outbox.held.is_empty(),
-            Phase::Awake | Phase::Silent => false,
+            Phase::Awake | Phase::Quiesced => false,
         };
-        let saved = self.quiet.sealed_commit == self.commit && !self.quiet.save_commit && !self.durability.in_flight();
+        let saved =
+            self.quiesce.sealed_commit == self.commit && !self.quiesce.save_commit && !self.durability.in_flight();
         if ready && (saved || plant::is("quiesce-before-commit-durable")) {
-            self.quiet.phase = Phase::Silent;
-            if let Some(lists) = self.quiet.lists.get_mut() {
+            self.quiesce.phase = Phase::Quiesced;
+            if let Some(lists) = self.quiesce.lists.get_mut() {
                 lists.asked = Vec::new();
             }
             self.shed();
@@ -454,31 +457,31 @@ impl Core {
             reads.shed();
         }
         self.reads.shed();
-        self.handover.shed();
-        self.farewell.shed();
+        self.transfer.shed();
+        self.removal.shed();
         self.votes = Spare::default();
         self.peers.iter_mut().for_each(crate::Progress::shed);
         self.peers.shrink_to_fit();
         let outbox = &mut self.outbox;
         outbox.early.shrink_to_fit();
         outbox.held.shrink_to_fit();
-        outbox.rare.shed();
-        self.quiet.lists.shed();
+        outbox.cold.shed();
+        self.quiesce.lists.shed();
     }
 }
 
 #[cfg(feature = "model")]
 impl Core {
     /// As [`Core::hash_timeless`] says: of times only what has passed.
-    pub(super) fn hash_quiet<H: std::hash::Hasher>(&self, quiet: &Quiet, state: &mut H) {
+    pub(super) fn hash_quiesce<H: std::hash::Hasher>(&self, quiesce: &QuiesceState, state: &mut H) {
         use std::hash::Hash as _;
-        let Quiet { phase, round, mark, idle_since, lists, sealed_commit, save_commit } = quiet;
+        let QuiesceState { phase, round, activity, idle_since, lists, sealed_commit, save_commit } = quiesce;
         let asking_for = match phase {
-            Phase::Asking { since } => Some(self.now.nanos_since(*since) >= self.patience()),
+            Phase::Asking { since } => Some(self.now.nanos_since(*since) >= self.quiesce_timeout_nanos()),
             _ => None,
         };
         let idle = self.now.nanos_since(*idle_since) >= self.config.quiesce_after_nanos;
-        (std::mem::discriminant(phase), asking_for, idle, round, mark).hash(state);
+        (std::mem::discriminant(phase), asking_for, idle, round, activity).hash(state);
         (lists, sealed_commit, save_commit).hash(state);
     }
 }

@@ -26,7 +26,7 @@ const ROUNDS_MAX: usize = 256;
 
 /// Who asked: this replica or another one, and under which number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Asked {
+struct ReadRequest {
     by: Option<ReplicaId>,
     context: u64,
 }
@@ -35,14 +35,14 @@ struct Asked {
 struct Round {
     number: u64,
     index: Index,
-    reads: Vec<Asked>,
+    reads: Vec<ReadRequest>,
 }
 
 /// The reads of one replica that are not answered yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Reads {
     /// Leader: arrived since the last round started.
-    gathered: Vec<Asked>,
+    gathered: Vec<ReadRequest>,
     /// Leader: rounds that are not confirmed, oldest first.
     rounds: VecDeque<Round>,
     /// Leader: the number of the newest round of this leadership.
@@ -88,16 +88,16 @@ impl Core {
     pub fn read_index(&mut self, now: Time, context: u64) {
         self.wake(now);
         // A witness serves nobody, and neither does a replica that has no state to read.
-        if self.is_barred() {
-            return self.outbox.rare.reads.push(ReadReady { context, index: None });
+        if self.cannot_lead() {
+            return self.outbox.cold.reads.push(ReadReady { context, index: None });
         }
         match (self.role, self.leader) {
-            (Role::Leader, _) => self.gather_read(Asked { by: None, context }),
+            (Role::Leader, _) => self.gather_read(ReadRequest { by: None, context }),
             (_, Some(leader)) if self.reads.sent.len() < READS_MAX => {
                 self.reads.sent.push(context);
                 self.send_early(leader, Term::ZERO, Body::ReadIndex { context });
             }
-            _ => self.outbox.rare.reads.push(ReadReady { context, index: None }),
+            _ => self.outbox.cold.reads.push(ReadReady { context, index: None }),
         }
     }
 
@@ -105,7 +105,7 @@ impl Core {
     pub fn give_up_read(&mut self, context: u64) {
         let Some(Reads { gathered, rounds, sent, .. }) = self.reads.get_mut() else { return };
         sent.retain(|c| *c != context);
-        let others = |read: &Asked| read.by.is_some() || read.context != context;
+        let others = |read: &ReadRequest| read.by.is_some() || read.context != context;
         gathered.retain(others);
         rounds.iter_mut().for_each(|round| round.reads.retain(others));
         // A round that confirms nothing is not waited for; those after it confirm the same majority.
@@ -120,9 +120,9 @@ impl Core {
 
     pub(super) fn on_read_index(&mut self, from: ReplicaId, context: u64) {
         if self.role == Role::Leader && !self.membership.is_witness(from) {
-            self.gather_read(Asked { by: Some(from), context });
+            self.gather_read(ReadRequest { by: Some(from), context });
         } else {
-            self.answer_read(Asked { by: Some(from), context }, None);
+            self.answer_read(ReadRequest { by: Some(from), context }, None);
         }
     }
 
@@ -130,13 +130,13 @@ impl Core {
         // An answer that nothing here waits for was given up when the leader changed.
         if let Some(at) = self.reads.sent.iter().position(|c| *c == context) {
             self.reads.sent.swap_remove(at);
-            self.outbox.rare.reads.push(ReadReady { context, index });
+            self.outbox.cold.reads.push(ReadReady { context, index });
         } else {
             self.dropped += 1;
         }
     }
 
-    fn gather_read(&mut self, read: Asked) {
+    fn gather_read(&mut self, read: ReadRequest) {
         // Before its first commit in its own term a leader may not know of what its predecessors committed.
         let knows = self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit");
         sometimes!(!knows, "read-before-the-terms-first-commit");
@@ -203,9 +203,9 @@ impl Core {
         }
     }
 
-    fn answer_read(&mut self, read: Asked, index: Option<Index>) {
+    fn answer_read(&mut self, read: ReadRequest, index: Option<Index>) {
         match read.by {
-            None => self.outbox.rare.reads.push(ReadReady { context: read.context, index }),
+            None => self.outbox.cold.reads.push(ReadReady { context: read.context, index }),
             Some(by) => self.send_early(by, Term::ZERO, Body::ReadIndexResponse { context: read.context, index }),
         }
     }
@@ -223,7 +223,7 @@ impl Core {
             self.answer_read(read, None);
         }
         for context in sent {
-            self.outbox.rare.reads.push(ReadReady { context, index: None });
+            self.outbox.cold.reads.push(ReadReady { context, index: None });
         }
     }
 }

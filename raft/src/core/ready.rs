@@ -5,7 +5,7 @@
 //! holds, or comes after, all that was accepted when it was made.
 
 use super::output::{Event, Fetch, Output, Persist};
-use super::{Core, Guard, Handout, RareOutput, Role};
+use super::{ApplyCursor, ColdOutput, Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Time};
 use crate::log::Slice;
 use crate::log::run::{EntryKind, Run};
@@ -34,14 +34,14 @@ fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
 
 /// Entries that are read from the disk again to be handed out. Few replicas ever do so.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct ColdHandout {
+pub(super) struct ColdRead {
     /// The cold read under way.
     pub(super) ticket: Option<u64>,
     /// What such a read brought.
     pub(super) fetched: Vec<Run>,
 }
 
-impl Emptied for ColdHandout {
+impl Emptied for ColdRead {
     const EMPTY: &'static Self = &Self { ticket: None, fetched: Vec::new() };
 
     fn is_emptied(&self) -> bool {
@@ -54,7 +54,7 @@ impl Core {
     ///
     /// For a group with nothing to say this looks at a few words and returns.
     pub fn take_output(&mut self, now: Time, out: &mut Output) {
-        self.tell(now);
+        self.set_time(now);
         if !self.has_output() {
             return;
         }
@@ -63,26 +63,26 @@ impl Core {
         // learn of it.
         self.end_round();
         self.hand_out(&mut out.committed);
-        self.heed_call();
+        self.resume_deferred_campaign();
         self.announce();
-        let install = self.outbox.rare.get_mut().and_then(|rare| rare.install.take());
+        let install = self.outbox.cold.get_mut().and_then(|cold| cold.install.take());
         self.seal(install.as_deref().cloned(), out);
         out.install = install.map(|b| *b).or(out.install.take());
         move_all(&mut self.outbox.early, &mut out.early);
-        if let Some(rare) = self.outbox.rare.get_mut() {
-            out.recover = rare.recover.take().map(|b| *b).or(out.recover.take());
-            out.reads.append(&mut rare.reads);
-            out.refused.append(&mut rare.refused);
-            out.closed.append(&mut rare.closed);
-            out.snapshots_wanted.append(&mut rare.snapshots_wanted);
-            out.fetches.append(&mut rare.fetches);
-            out.events.append(&mut rare.events);
+        if let Some(cold) = self.outbox.cold.get_mut() {
+            out.recover = cold.recover.take().map(|b| *b).or(out.recover.take());
+            out.reads.append(&mut cold.reads);
+            out.refused.append(&mut cold.refused);
+            out.closed.append(&mut cold.closed);
+            out.snapshots_wanted.append(&mut cold.snapshots_wanted);
+            out.fetches.append(&mut cold.fetches);
+            out.events.append(&mut cold.events);
             // Where reads come, the next ones come soon.
-            if rare.reads.capacity() == 0 {
-                self.outbox.rare.shed();
+            if cold.reads.capacity() == 0 {
+                self.outbox.cold.shed();
             }
         }
-        self.settle_quiet();
+        self.maybe_quiesce();
     }
 
     /// Whether [`Core::take_output`] would do anything.
@@ -91,14 +91,14 @@ impl Core {
         self.dirty
             || !o.early.is_empty()
             || !o.held.is_empty()
-            || *o.rare != *RareOutput::EMPTY
-            || (self.handout.handed < self.may_hand_out()
-                && self.handout.cold.ticket.is_none()
+            || *o.cold != *ColdOutput::EMPTY
+            || (self.apply.handed < self.may_hand_out()
+                && self.apply.cold.ticket.is_none()
                 && self.reads_on_when_applied().is_none())
             || self.durability.is_dirty(self.log.last().index, self.ballot())
-            || self.quiet.save_commit
+            || self.quiesce.save_commit
             || self.announced != (self.role, self.leader, self.term)
-            || (self.role == Role::Leader && self.membership.auto_leave && self.pending_change <= self.handout.handed)
+            || (self.role == Role::Leader && self.membership.auto_leave && self.pending_change <= self.apply.handed)
     }
 
     /// The last index that may be applied: committed, and on this disk too. Were it applied before, a crash could leave
@@ -109,7 +109,7 @@ impl Core {
         }
         if self.guard != Guard::None {
             // There is no state machine that could take it.
-            return self.handout.handed;
+            return self.apply.handed;
         }
         self.commit.min(self.durability.durable())
     }
@@ -117,15 +117,15 @@ impl Core {
     /// The entry that the state machine has to apply before more is read from the disk for it: else all of a log that is longer than
     /// memory would wait there for a state machine that is slower than the disk. Two reads' worth are on their way at most.
     pub fn reads_on_when_applied(&self) -> Option<Index> {
-        let Handout { handed, applied, cold_from, .. } = self.handout;
+        let ApplyCursor { handed, applied, cold_from, .. } = self.apply;
         let is_cold = handed < self.may_hand_out() && handed.next() < self.log.cached_from();
         (is_cold && applied < cold_from && cold_from <= handed).then_some(cold_from)
     }
 
     fn hand_out(&mut self, committed: &mut Vec<Run>) {
         let mut left = self.config.handout_bytes_max;
-        while left > 0 && self.handout.handed < self.may_hand_out() {
-            let Some(runs) = self.next_committed(self.handout.handed.next(), self.may_hand_out(), left) else {
+        while left > 0 && self.apply.handed < self.may_hand_out() {
+            let Some(runs) = self.next_committed(self.apply.handed.next(), self.may_hand_out(), left) else {
                 break;
             };
             for run in runs {
@@ -140,20 +140,20 @@ impl Core {
     /// The committed runs from `lo` on, from a cold read, of which all are handed out, or from memory. `None` when they
     /// must be read first.
     fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<[Run; 1]>> {
-        let fetched = self.handout.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
-        self.handout.cold.shed();
+        let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
+        self.apply.cold.shed();
         if fetched.first().is_some_and(|r| r.first() <= lo && r.last() >= lo) {
-            self.handout.cold_from = lo;
+            self.apply.cold_from = lo;
             let within = fetched.iter().filter(|r| r.first() <= hi && r.last() >= lo);
             return Some(within.map(|r| r.slice(r.first().max(lo)..=r.last().min(hi))).collect());
         }
         match self.log.entries(lo, hi, bytes_max) {
             Slice::Runs(runs) => Some(runs),
             Slice::Cold { hi } => {
-                if self.handout.cold.ticket.is_none() && self.reads_on_when_applied().is_none() {
+                if self.apply.cold.ticket.is_none() && self.reads_on_when_applied().is_none() {
                     let ticket = self.next_ticket();
-                    self.handout.cold.ticket = Some(ticket);
-                    self.outbox.rare.fetches.push(Fetch { ticket, lo, hi, bytes_max: FETCH_BYTES_MAX });
+                    self.apply.cold.ticket = Some(ticket);
+                    self.outbox.cold.fetches.push(Fetch { ticket, lo, hi, bytes_max: FETCH_BYTES_MAX });
                 }
                 None
             }
@@ -162,18 +162,18 @@ impl Core {
     }
 
     fn hand_out_run(&mut self, run: Run, committed: &mut Vec<Run>) {
-        assert_eq!(run.first(), self.handout.handed.next(), "entries are handed out in order, each once");
+        assert_eq!(run.first(), self.apply.handed.next(), "entries are handed out in order, each once");
         if run.has_config() {
             for entry in run.entries().filter(|e| e.kind == EntryKind::Config) {
-                self.handout.handed = entry.index;
+                self.apply.handed = entry.index;
                 let change = ConfigChange::decode(entry.payload)
                     .expect("config entries were decoded when they came into the log");
                 self.put_into_effect(&change, entry.index);
             }
         }
-        self.handout.handed = run.last();
+        self.apply.handed = run.last();
         if run.count() == 1 {
-            self.learn_settled(&run);
+            self.learn_confirmed_change(&run);
         }
         committed.push(run);
     }
@@ -185,15 +185,15 @@ impl Core {
         let gone: SmallVec<[ReplicaId; 4]> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
         self.membership = Arc::new(next);
         self.is_voter = self.membership.is_voter(self.id);
-        self.note_leaving(&gone);
-        self.outbox.rare.events.push(Event::MembershipChanged(index));
+        self.record_removed(&gone);
+        self.outbox.cold.events.push(Event::MembershipChanged(index));
         if self.role != Role::Leader {
             return;
         }
         sometimes!(self.membership.is_joint(), "leader-enters-a-joint-configuration");
         if !self.is_voter && self.config.step_down_on_removal {
             sometimes!("leader-removed");
-            self.hand_over();
+            self.transfer_on_removal();
             return self.become_follower(self.term, None);
         }
         // A new member is probed with the last entry. It counts as active: it had no chance to answer yet.
@@ -210,10 +210,10 @@ impl Core {
         let (role, leader, term) = self.announced;
         self.announced = (self.role, self.leader, self.term);
         if self.role != role {
-            self.outbox.rare.events.push(Event::RoleChanged { role: self.role, term: self.term });
+            self.outbox.cold.events.push(Event::RoleChanged { role: self.role, term: self.term });
         }
         if self.leader != leader || (self.term != term && self.leader.is_some()) {
-            self.outbox.rare.events.push(Event::LeaderChanged { leader: self.leader, term: self.term });
+            self.outbox.cold.events.push(Event::LeaderChanged { leader: self.leader, term: self.term });
         }
     }
 
@@ -227,7 +227,7 @@ impl Core {
         #[cfg(feature = "plant")]
         self.let_planted_messages_out();
         let (last, ballot) = (self.log.last().index, self.ballot());
-        let dirty = self.durability.is_dirty(last, ballot) || self.quiet.save_commit;
+        let dirty = self.durability.is_dirty(last, ballot) || self.quiesce.save_commit;
         if !dirty && !self.durability.in_flight() {
             // Everything that was accepted is durable already: nothing to wait for.
             move_all(&mut self.outbox.held, &mut self.outbox.early);
@@ -239,7 +239,7 @@ impl Core {
         if dirty {
             let runs = self.log.tail_from(unsealed.append_from).expect("what is not durable stays in memory");
             let hard_state = self.hard_state();
-            self.quiet.sealed(hard_state.commit);
+            self.quiesce.sealed(hard_state.commit);
             out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install });
         }
         out.token = Some(token);

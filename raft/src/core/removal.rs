@@ -32,33 +32,33 @@ use crate::spare::Emptied;
 const LEAVING_MAX: usize = 64;
 
 /// They are told for the last time after so many heartbeats.
-const BEATS_MAX: u32 = 64;
+const HEARTBEATS_MAX: u32 = 64;
 
 /// What is known of removed replicas, and of being one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Farewell {
+pub(super) struct Removal {
     /// Whoever was removed through this change may go.
-    settled: Index,
+    confirmed: Index,
     /// The newest change that took effect here by its entry, not with a snapshot.
     seen: Index,
     /// Removed while this replica looked, and being told.
     leaving: Vec<ReplicaId>,
     /// Heartbeats since they were first told.
-    beats: u32,
+    heartbeats: u32,
     /// Leader: the change id in its newest own empty entry.
-    pub(super) vouched: Index,
+    pub(super) proposed: Index,
     /// This replica was told.
-    pub(super) told: bool,
+    pub(super) notified: bool,
 }
 
-impl Emptied for Farewell {
+impl Emptied for Removal {
     const EMPTY: &'static Self = &Self {
-        settled: Index::ZERO,
+        confirmed: Index::ZERO,
         seen: Index::ZERO,
         leaving: Vec::new(),
-        beats: 0,
-        vouched: Index::ZERO,
-        told: false,
+        heartbeats: 0,
+        proposed: Index::ZERO,
+        notified: false,
     };
 
     fn is_emptied(&self) -> bool {
@@ -68,93 +68,93 @@ impl Emptied for Farewell {
 
 impl Core {
     /// A membership took effect: those who are gone from it are to be told, in time.
-    pub(super) fn note_leaving(&mut self, gone: &[ReplicaId]) {
+    pub(super) fn record_removed(&mut self, gone: &[ReplicaId]) {
         if !self.membership.removed.is_empty() {
-            self.farewell.seen = self.membership.change_id;
+            self.removal.seen = self.membership.change_id;
         }
         if self.config.see_off_removed && !gone.is_empty() {
-            let room = LEAVING_MAX - self.farewell.leaving.len().min(LEAVING_MAX);
+            let capacity = LEAVING_MAX - self.removal.leaving.len().min(LEAVING_MAX);
             let others = gone.iter().filter(|r| **r != self.id);
-            self.farewell.leaving.extend(others.take(room).copied());
+            self.removal.leaving.extend(others.take(capacity).copied());
         }
     }
 
     /// A run of one entry is handed out: it may be a leader's empty one, which vouches for a change.
-    pub(super) fn learn_settled(&mut self, run: &Run) {
+    pub(super) fn learn_confirmed_change(&mut self, run: &Run) {
         if let Some(entry) = run.entries().next()
             && entry.kind == EntryKind::Empty
-            && entry.sequence > self.farewell.settled.0
+            && entry.sequence > self.removal.confirmed.0
         {
-            self.farewell.settled = Index(entry.sequence);
-            self.farewell.beats = 0;
-            self.tell_leaving();
+            self.removal.confirmed = Index(entry.sequence);
+            self.removal.heartbeats = 0;
+            self.notify_removed();
         }
     }
 
     /// Whether this replica will hear that all who were removed so far may go, as it has the last change from the log: the entry that
     /// says so comes behind. With a snapshot both may have come.
     pub fn will_hear_who_may_go(&self) -> bool {
-        self.config.see_off_removed && self.farewell.seen >= self.membership.change_id
+        self.config.see_off_removed && self.removal.seen >= self.membership.change_id
     }
 
     /// Whether all who were removed so far may go, logs, votes and all: whoever stays knows of it for good. Before that, members who
     /// have the last change and do not know that it is committed may need a majority of those before it.
     pub fn removed_may_go(&self) -> bool {
-        self.farewell.settled >= self.membership.change_id
+        self.removal.confirmed >= self.membership.change_id
     }
 
     /// Leader: tells those who leave, after 0, 1, 2, 4 .. heartbeats: messages get lost, and answers there are none.
-    fn tell_leaving(&mut self) {
-        if self.role != Role::Leader || self.farewell.leaving.is_empty() || !self.removed_may_go() {
+    fn notify_removed(&mut self) {
+        if self.role != Role::Leader || self.removal.leaving.is_empty() || !self.removed_may_go() {
             return;
         }
-        let beats = self.farewell.beats;
-        self.farewell.beats += 1;
-        if beats.is_power_of_two() || beats == 0 {
-            let (change, leaving) = (self.membership.change_id, std::mem::take(&mut self.farewell.leaving));
-            leaving.iter().for_each(|to| self.send_farewell(*to, change));
-            if beats < BEATS_MAX {
-                self.farewell.leaving = leaving;
+        let heartbeats = self.removal.heartbeats;
+        self.removal.heartbeats += 1;
+        if heartbeats.is_power_of_two() || heartbeats == 0 {
+            let (change, leaving) = (self.membership.change_id, std::mem::take(&mut self.removal.leaving));
+            leaving.iter().for_each(|to| self.send_removal_notice(*to, change));
+            if heartbeats < HEARTBEATS_MAX {
+                self.removal.leaving = leaving;
             }
         }
     }
 
-    fn send_farewell(&mut self, to: ReplicaId, change: Index) {
+    fn send_removal_notice(&mut self, to: ReplicaId, change: Index) {
         self.send_held(to, Body::Removed { change });
         self.outbox.held.last_mut().expect("just pushed").term = Term::ZERO;
     }
 
     /// A replica asks for a vote. If it was removed and may go, that is the answer, and its term and log are of no concern.
-    pub(super) fn sees_off(&mut self, from: ReplicaId) -> bool {
+    pub(super) fn notify_if_removed(&mut self, from: ReplicaId) -> bool {
         let goes = self.membership.removed.contains(&from) && self.removed_may_go();
         if goes {
             sometimes!("removed-replica-asks-and-is-told");
-            self.send_farewell(from, self.membership.change_id);
+            self.send_removal_notice(from, self.membership.change_id);
         }
         goes
     }
 
     /// Leader: makes the entry after which the removed may go, if the group's last change has none, and tells them. Looked
     /// at once per heartbeat.
-    pub(super) fn vouch_for_removals(&mut self) {
+    pub(super) fn confirm_removals(&mut self) {
         let change = self.membership.change_id;
         let due = self.config.see_off_removed
-            && self.farewell.vouched < change
+            && self.removal.proposed < change
             && !self.membership.removed.is_empty()
             && !self.membership.is_joint()
-            && self.pending_change <= self.handout.handed
+            && self.pending_change <= self.apply.handed
             && self.refuses_change().is_none();
         if due {
             self.append_empty();
         }
-        self.tell_leaving();
+        self.notify_removed();
     }
 
     /// Appends an entry that means nothing to state machines and vouches for the membership in effect.
     pub(super) fn append_empty(&mut self) {
         let change = self.membership.change_id;
-        if self.farewell.vouched != change {
-            self.farewell.vouched = change;
+        if self.removal.proposed != change {
+            self.removal.proposed = change;
         }
         let mut empty = RunBuilder::new();
         empty.push(EntryKind::Empty, change.0, b"");
@@ -163,29 +163,29 @@ impl Core {
 
     /// A leader whose own removal took effect hands over, so that the others need not wait for an election timeout: to
     /// whoever has most of the log.
-    pub(super) fn hand_over(&mut self) {
+    pub(super) fn transfer_on_removal(&mut self) {
         if !self.config.see_off_removed {
             return;
         }
         let may = |p: &&crate::Progress| {
             p.active && self.membership.voters.contains(&p.id) && !self.membership.is_witness(p.id)
         };
-        if let Some(heir) = self.peers.iter().filter(may).max_by_key(|p| p.matched).map(|p| p.id) {
-            self.send_held(heir, Body::TimeoutNow);
+        if let Some(successor) = self.peers.iter().filter(may).max_by_key(|p| p.matched).map(|p| p.id) {
+            self.send_held(successor, Body::TimeoutNow);
         }
     }
 
     /// Whether this replica, hearing no leader, asks whether it was removed for good. Those who may campaign do it by that.
-    pub(super) fn may_ask_to_go(&self) -> bool {
+    pub(super) fn may_query_removal(&self) -> bool {
         let known = self.membership.voters.iter().any(|v| *v != self.id);
-        self.config.see_off_removed && known && !self.farewell.told && (!self.is_voter || self.is_barred())
+        self.config.see_off_removed && known && !self.removal.notified && (!self.is_voter || self.cannot_lead())
     }
 
     /// Asks the voters by a pre-vote, which changes nothing there. The answers of interest come from those who know that this
     /// replica may go. But if it was removed and a majority would vote for it, then the others have no leader, and maybe can't
     /// elect one of their own: a witness may have entries that this replica sent it before its removal took effect, and nobody
     /// else. So it leads once more, until they know what is committed.
-    pub(super) fn ask_to_go(&mut self) {
+    pub(super) fn query_removal(&mut self) {
         if self.membership.removed.contains(&self.id) && self.could_campaign() {
             self.become_pre_candidate();
         } else {
@@ -199,15 +199,15 @@ impl Core {
             self.dropped += 1;
             return;
         }
-        if self.farewell.told {
+        if self.removal.notified {
             return;
         }
         if self.role != Role::Follower {
             self.become_follower(self.term, None);
         }
-        self.farewell.told = true;
+        self.removal.notified = true;
         self.asked_to_help = false;
-        self.outbox.rare.events.push(Event::Removed { change });
+        self.outbox.cold.events.push(Event::Removed { change });
     }
 }
 
@@ -217,8 +217,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_nobody_left_and_that_was_not_told_keeps_nothing_of_it() {
-        assert!(Farewell::default().is_emptied());
-        assert!(!Farewell { told: true, ..Farewell::default() }.is_emptied());
-        assert!(!Farewell { leaving: vec![ReplicaId(1)], ..Farewell::default() }.is_emptied());
+        assert!(Removal::default().is_emptied());
+        assert!(!Removal { notified: true, ..Removal::default() }.is_emptied());
+        assert!(!Removal { leaving: vec![ReplicaId(1)], ..Removal::default() }.is_emptied());
     }
 }

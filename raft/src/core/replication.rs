@@ -9,7 +9,7 @@
 
 use super::output::{Fetch, Unread};
 use super::progress::{Progress, ProgressState};
-use super::ready::ColdHandout;
+use super::ready::ColdRead;
 use super::{Core, Role};
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::log::run::{Origin, Run, RunBuilder};
@@ -93,10 +93,10 @@ impl Core {
     pub fn fetched(&mut self, ticket: u64, runs: Result<Vec<Run>, Unread>) {
         let damaged = runs == Err(Unread::Damaged);
         let runs = runs.ok().filter(|runs| self.is_of_this_log(runs));
-        if self.handout.cold.ticket == Some(ticket) {
-            self.handout.cold = ColdHandout { ticket: None, fetched: runs.unwrap_or_default() }.into();
+        if self.apply.cold.ticket == Some(ticket) {
+            self.apply.cold = ColdRead { ticket: None, fetched: runs.unwrap_or_default() }.into();
             if damaged {
-                self.need_snapshot(self.handout.handed.next());
+                self.need_snapshot(self.apply.handed.next());
             }
             return;
         }
@@ -263,7 +263,7 @@ impl Core {
                     let ticket = self.next_ticket();
                     self.peers[at].ticket = Some(ticket);
                     let fetch = Fetch { ticket, lo: next, hi, bytes_max: self.config.append_bytes_max };
-                    self.outbox.rare.fetches.push(fetch);
+                    self.outbox.cold.fetches.push(fetch);
                     return false;
                 }
             }
@@ -310,14 +310,14 @@ impl Core {
         peer.keeps_log = false;
         if peer.active && !peer.snapshot_wanted {
             peer.snapshot_wanted = true;
-            self.outbox.rare.snapshots_wanted.push(peer.id);
+            self.outbox.cold.snapshots_wanted.push(peer.id);
         }
     }
 
     /// What a witness needs in place of entries that are gone, or of the first membership: where the log goes on, and who the
     /// members are there. It is a small message and needs no stream; if it is lost, the next probe is refused and it goes again.
     fn send_witness_snapshot(&mut self, at: usize) {
-        let index = self.handout.handed;
+        let index = self.apply.handed;
         let term = self.log.term_at(index).expect("what was handed out is in the log or just before it");
         let membership = (*self.membership).clone();
         let peer = &mut self.peers[at];
@@ -336,7 +336,7 @@ impl Core {
             self.dropped += 1;
             return;
         };
-        let handed = self.handout.handed;
+        let handed = self.apply.handed;
         let peer = &mut self.peers[at];
         peer.active = true;
         peer.snapshot_floor = at_least;
@@ -357,7 +357,7 @@ impl Core {
         let interval = self.config.heartbeat_interval_nanos;
         for at in 0..self.peers.len() {
             if !self.peers[at].flows(self.now, interval) {
-                self.peers[at].nudge = true;
+                self.peers[at].heartbeat_pending = true;
                 self.send_heartbeat(at);
             }
         }
@@ -390,8 +390,8 @@ impl Core {
         peer.overloaded = overloaded;
         // Once per heartbeat of the timer, not for those that confirm reads, take it that whatever was sent before it may
         // be lost, and ask again: with an empty append if there is nothing new. Its answer tells.
-        if peer.nudge {
-            peer.nudge = false;
+        if peer.heartbeat_pending {
+            peer.heartbeat_pending = false;
             peer.paused = false;
             if peer.matched < last || peer.state == ProgressState::Probe {
                 peer.owes_empty = true;
@@ -420,14 +420,14 @@ impl Core {
         if !peer.acknowledged(matched) && !probe_answered {
             return;
         }
-        peer.news_at = self.now;
+        peer.acked_at = self.now;
         peer.settle(start);
         self.maybe_commit();
         // Room for more, or a commit index that it may be told of. With nothing due, as when others were faster to
         // acknowledge and nothing came since, there is no reason for a visit.
         self.dirty |= self.is_due(at);
         if self.transferee == Some(from) {
-            self.hurry_transferee();
+            self.maybe_send_timeout_now();
         }
     }
 

@@ -49,12 +49,12 @@ impl Core {
 
     /// The last index that was handed out to be applied.
     pub fn handed(&self) -> Index {
-        self.handout.handed
+        self.apply.handed
     }
 
     /// The last index that the state machine said it has applied.
     pub fn applied_index(&self) -> Index {
-        self.handout.applied
+        self.apply.applied
     }
 
     /// The last entry of the log.

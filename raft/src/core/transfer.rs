@@ -23,11 +23,11 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
 /// The state of handing over, besides who the target is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Handover {
+pub(super) struct TransferState {
     /// The target was told to campaign.
-    hurried: bool,
+    timeout_now_sent: bool,
     /// This replica was told to, and waits until then for a membership change to be in effect.
-    pub(super) called_until: Time,
+    pub(super) deferred_until: Time,
     /// Nobody asked: the target is the preferred replica.
     by_preference: bool,
     /// This replica stepped down, maybe for this target: the next leader tells.
@@ -39,19 +39,19 @@ pub(super) struct Handover {
     /// When the last one began.
     last_attempt: Time,
     /// Whom it was for, if the own state machine hung.
-    last_heir: ReplicaId,
+    last_successor: ReplicaId,
 }
 
-impl Emptied for Handover {
+impl Emptied for TransferState {
     const EMPTY: &'static Self = &Self {
-        hurried: false,
-        called_until: Time::ZERO,
+        timeout_now_sent: false,
+        deferred_until: Time::ZERO,
         by_preference: false,
         awaited: None,
         not_before: Time::ZERO,
         attempts: 0,
         last_attempt: Time::ZERO,
-        last_heir: ReplicaId::ZERO,
+        last_successor: ReplicaId::ZERO,
     };
 
     fn is_emptied(&self) -> bool {
@@ -82,11 +82,11 @@ impl Core {
         }
         match self.transferee {
             Some(target) if target == to => {
-                self.handover.by_preference = false;
+                self.transfer.by_preference = false;
                 return Ok(());
             }
             // Who asks goes before who is preferred.
-            Some(other) if !self.handover.by_preference => return Err(TransferRefused::Busy(other)),
+            Some(other) if !self.transfer.by_preference => return Err(TransferRefused::Busy(other)),
             _ => {}
         }
         self.begin_transfer(to, false);
@@ -103,26 +103,26 @@ impl Core {
     /// Which replica is to lead when it can, from now on.
     pub fn set_preferred(&mut self, replica: Option<ReplicaId>) {
         std::sync::Arc::make_mut(&mut self.config).preferred = replica;
-        (self.handover.not_before, self.handover.attempts) = (self.now, 0);
-        self.stir();
+        (self.transfer.not_before, self.transfer.attempts) = (self.now, 0);
+        self.unquiesce();
     }
 
     fn begin_transfer(&mut self, to: ReplicaId, by_preference: bool) {
         self.transferee = Some(to);
-        (self.handover.hurried, self.handover.by_preference) = (false, by_preference);
+        (self.transfer.timeout_now_sent, self.transfer.by_preference) = (false, by_preference);
         // The time to do it in is one election timeout from here.
         self.election_base = self.now;
         self.dirty = true;
-        self.hurry_transferee();
+        self.maybe_send_timeout_now();
     }
 
     /// The target of a transfer campaigns as soon as its log is complete.
-    pub(super) fn hurry_transferee(&mut self) {
+    pub(super) fn maybe_send_timeout_now(&mut self) {
         if let Some(to) = self.transferee
             && let Some(at) = self.peer(to)
             && (self.peers[at].matched == self.log.last().index || plant::is("transfer-to-a-laggard"))
         {
-            self.handover.hurried = true;
+            self.transfer.timeout_now_sent = true;
             self.send_held(to, Body::TimeoutNow);
         }
     }
@@ -134,7 +134,7 @@ impl Core {
         };
         let matched = self.peer(to).map_or(crate::Index::ZERO, |at| self.peers[at].matched);
         sometimes!("transfer-timed-out");
-        self.end_transfer(match self.handover.hurried {
+        self.end_transfer(match self.transfer.timeout_now_sent {
             true => TransferOutcome::TimedOut,
             false => TransferOutcome::TooFarBehind { matched, last: self.log.last().index },
         });
@@ -143,7 +143,7 @@ impl Core {
     /// The transfer under way, if there is one, came to this.
     pub(super) fn end_transfer(&mut self, outcome: TransferOutcome) {
         if let Some(to) = self.transferee.take() {
-            self.outbox.rare.events.push(Event::TransferEnded { to, outcome });
+            self.outbox.cold.events.push(Event::TransferEnded { to, outcome });
         }
     }
 
@@ -151,29 +151,29 @@ impl Core {
     pub(super) fn transfer_loses_its_leader(&mut self, for_later_term: bool) {
         match self.transferee {
             // Most likely for its target. Who leads in the later term tells.
-            Some(to) if for_later_term => (self.handover.awaited, self.transferee) = (Some(to), None),
+            Some(to) if for_later_term => (self.transfer.awaited, self.transferee) = (Some(to), None),
             _ => self.end_transfer(TransferOutcome::LostLeadership),
         }
     }
 
     /// After stepping down: another replica leads, or none was heard of for an election timeout.
     pub(super) fn transfer_is_decided(&mut self, leader: Option<ReplicaId>) {
-        if let Some(to) = self.handover.get_mut().and_then(|handover| handover.awaited.take()) {
+        if let Some(to) = self.transfer.get_mut().and_then(|transfer| transfer.awaited.take()) {
             let outcome = match leader {
                 Some(leader) if leader == to => TransferOutcome::Done,
                 Some(_) => TransferOutcome::LostLeadership,
                 None => TransferOutcome::TimedOut,
             };
-            self.outbox.rare.events.push(Event::TransferEnded { to, outcome });
+            self.outbox.cold.events.push(Event::TransferEnded { to, outcome });
         }
     }
 
     /// A new leader gives itself, and a preferred replica that joins or restarts, time to settle.
-    pub(super) fn prefer_later(&mut self) {
+    pub(super) fn delay_preferred_transfer(&mut self) {
         // Without a preference there is nothing to put off, and one that is set later begins its own time.
         if self.config.preferred.is_some() {
             let settle = self.now.plus_nanos(self.config.election_timeout_nanos);
-            self.handover.not_before = self.handover.not_before.max(settle);
+            self.transfer.not_before = self.transfer.not_before.max(settle);
         }
     }
 
@@ -181,7 +181,7 @@ impl Core {
     fn can_take_over(&self, to: ReplicaId) -> bool {
         let last = self.log.last().index.0;
         let is_able = |p: &Progress| {
-            let here = p.is_here(self.config.check_quorum);
+            let here = p.is_responsive(self.config.check_quorum);
             let near = here && p.state == ProgressState::Replicate && last - p.matched.0 <= LAG_ENTRIES_MAX;
             near && !p.overloaded && !p.witness && !p.lacks_state()
         };
@@ -189,39 +189,40 @@ impl Core {
     }
 
     /// Who is to lead while the own state machine hangs: whoever can, each in turn, since others' may hang as well.
-    fn heir(&self) -> Option<ReplicaId> {
-        let last = self.handover.last_heir;
+    fn successor(&self) -> Option<ReplicaId> {
+        let last = self.transfer.last_successor;
         let able = self.peers.iter().map(|p| p.id).filter(|id| *id != self.id && self.can_take_over(*id));
         able.min_by_key(|id| (*id <= last, *id))
     }
 
     /// Hands leadership to the preferred replica, or to any if the own state machine hangs, if that one can take it and nothing is under
     /// way that this would hurt. Looked at once per heartbeat.
-    pub(super) fn heed_preference(&mut self) {
-        let to = if self.machine_hangs { self.heir() } else { self.config.preferred.filter(|to| *to != self.id) };
+    pub(super) fn maybe_transfer_automatically(&mut self) {
+        let to =
+            if self.machine_stalled { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
-        let quiet = self.transferee.is_none()
-            && self.now >= self.handover.not_before
-            && self.pending_change <= self.handout.handed
+        let idle = self.transferee.is_none()
+            && self.now >= self.transfer.not_before
+            && self.pending_change <= self.apply.handed
             && !self.membership.is_joint()
             && self.log.term_at(self.commit) == Some(self.term);
-        if !quiet || !self.can_take_over(to) {
+        if !idle || !self.can_take_over(to) {
             return;
         }
         // Each attempt that follows soon on another waits twice as long: whatever sent leadership back, a target that does
         // not win or another's preference, is not helped by trying faster.
         let timeout = self.config.election_timeout_nanos;
-        let handover = &mut self.handover;
-        if self.now.nanos_since(handover.last_attempt) > timeout.saturating_mul(4 << BACKOFF_DOUBLINGS_MAX) {
-            handover.attempts = 0;
+        let transfer = &mut self.transfer;
+        if self.now.nanos_since(transfer.last_attempt) > timeout.saturating_mul(4 << BACKOFF_DOUBLINGS_MAX) {
+            transfer.attempts = 0;
         }
-        handover.attempts = (handover.attempts + 1).min(BACKOFF_DOUBLINGS_MAX);
-        handover.last_attempt = self.now;
-        if self.machine_hangs {
-            handover.last_heir = to;
+        transfer.attempts = (transfer.attempts + 1).min(BACKOFF_DOUBLINGS_MAX);
+        transfer.last_attempt = self.now;
+        if self.machine_stalled {
+            transfer.last_successor = to;
         }
-        handover.not_before = self.now.plus_nanos(timeout.saturating_mul(1 << handover.attempts));
-        sometimes!(!self.machine_hangs, "preferred-replica-takes-over");
+        transfer.not_before = self.now.plus_nanos(timeout.saturating_mul(1 << transfer.attempts));
+        sometimes!(!self.machine_stalled, "preferred-replica-takes-over");
         self.begin_transfer(to, true);
     }
 }
@@ -229,9 +230,9 @@ impl Core {
 #[cfg(feature = "model")]
 impl Core {
     /// As [`Core::hash_timeless`] says. When a preference may be tried again is left out: no model has one.
-    pub(super) fn hash_handover<H: std::hash::Hasher>(&self, handover: &Handover, state: &mut H) {
+    pub(super) fn hash_transfer<H: std::hash::Hasher>(&self, transfer: &TransferState, state: &mut H) {
         use std::hash::Hash as _;
-        let Handover { hurried, called_until, by_preference, awaited, .. } = handover;
-        (hurried, *called_until > Time::ZERO, by_preference, awaited).hash(state);
+        let TransferState { timeout_now_sent, deferred_until, by_preference, awaited, .. } = transfer;
+        (timeout_now_sent, *deferred_until > Time::ZERO, by_preference, awaited).hash(state);
     }
 }

@@ -345,7 +345,7 @@ pub fn leave_joint(membership: &Membership) -> Result<Membership, ChangeError> {
     let demoted = std::mem::take(&mut next.learners_next);
     next.learners.extend(demoted);
     next.auto_leave = false;
-    forget_hosts_of_the_gone(&mut next);
+    prune_former_members(&mut next);
     Ok(next)
 }
 
@@ -408,7 +408,7 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
     if witnesses > next.voters.len() / 2 {
         return Err(ChangeError::ManyWitnesses);
     }
-    forget_hosts_of_the_gone(next);
+    prune_former_members(next);
     Ok(())
 }
 
@@ -428,7 +428,7 @@ fn remove(next: &mut Membership, id: ReplicaId) {
 }
 
 /// A member's host is known as long as it is a member: an outgoing voter still is one.
-fn forget_hosts_of_the_gone(next: &mut Membership) {
+fn prune_former_members(next: &mut Membership) {
     let gone: Vec<ReplicaId> = next.hosts.keys().copied().filter(|id| !next.contains(*id)).collect();
     for id in gone {
         next.hosts.remove(&id);
