@@ -1,9 +1,8 @@
-//! The rare records as protobuf: memberships and membership changes, in snapshots, logs and on the wire.
+//! Protobuf records for memberships and membership changes, used in snapshots, in logs and on the wire.
 //!
-//! Written by hand as prost structs; field numbers are never given another meaning. The same records in `.proto` form
-//! stand in `proto/longboat.proto`.
+//! A test checks these structs against `proto/longboat.proto`. Field numbers are never reused.
 
-/// A member's place.
+/// A member's location.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Member {
     #[prost(uint64, tag = "1")]
@@ -76,4 +75,53 @@ pub(super) struct ConfigChange {
     /// The change id that the membership must have; absent for any.
     #[prost(uint64, optional, tag = "3")]
     pub(super) after: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    /// Translates the prost structs in `source` into the lines of a `.proto` file.
+    ///
+    /// A full parser such as protox would change the features of RocksDB's build dependencies, so that test builds
+    /// would compile RocksDB a second time.
+    fn to_proto(source: &str) -> Vec<String> {
+        let mut proto = vec![r#"syntax = "proto3";"#.to_owned(), "package longboat.raft;".to_owned()];
+        let mut lines = code_lines(source).take_while(|line| *line != "#[cfg(test)]");
+        while let Some(line) = lines.next() {
+            if let Some(name) = line.strip_prefix("pub(super) struct ") {
+                proto.push(format!("message {name}"));
+            } else if line.starts_with("#[prost(") {
+                let field = lines.next().expect("a field follows its attribute");
+                proto.push(to_proto_field(line, field));
+            } else if !line.starts_with("#[derive(") {
+                proto.push(line.to_owned());
+            }
+        }
+        proto
+    }
+
+    fn to_proto_field(attribute: &str, field: &str) -> String {
+        let ["pub", "super", name, .., rust_type] = words(field)[..] else { panic!("unsupported field: {field}") };
+        let ["prost", ref kind @ .., "tag", tag] = words(attribute)[..] else { panic!("no tag in {attribute}") };
+        match kind {
+            ["message", "optional"] => format!("{rust_type} {name} = {tag};"),
+            ["message", "repeated"] => format!("repeated {rust_type} {name} = {tag};"),
+            [scalar] | [scalar @ "bytes", "vec"] => format!("{scalar} {name} = {tag};"),
+            [scalar, label @ ("optional" | "repeated")] => format!("{label} {scalar} {name} = {tag};"),
+            _ => panic!("unsupported attribute: {attribute}"),
+        }
+    }
+
+    fn words(line: &str) -> Vec<&str> {
+        line.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty()).collect()
+    }
+
+    fn code_lines(text: &str) -> impl Iterator<Item = &str> {
+        text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//"))
+    }
+
+    #[test]
+    fn prost_types_agree_with_the_proto_file() {
+        let schema: Vec<&str> = code_lines(include_str!("../../proto/longboat.proto")).collect();
+        assert_eq!(to_proto(include_str!("pb.rs")), schema, "pb.rs (left) differs from proto/longboat.proto (right)");
+    }
 }
