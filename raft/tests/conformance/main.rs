@@ -1,9 +1,16 @@
 //! etcd's data-driven raft scripts, run against the core.
 //!
-//! The scripts are not part of this repository. They are read from `LONGBOAT_CONFORMANCE_DIR`, else from
-//! `shared/conformance/etcd-raft` beside the repository: every file of `interaction/`, `quorum/` and `confchange/` there.
-//! An operation or option that the harness does not know fails its script. Without the directory only the harness itself
-//! is checked, by a script of our own.
+//! The scripts are not part of this repository. Copy them from <https://github.com/etcd-io/raft> (Apache-2.0):
+//!
+//! | from | to |
+//! | --- | --- |
+//! | `testdata/*.txt` | `DIR/interaction/` |
+//! | `quorum/testdata/*.txt` | `DIR/quorum/` |
+//! | `confchange/testdata/*.txt` | `DIR/confchange/` |
+//!
+//! `DIR` is `LONGBOAT_CONFORMANCE_DIR`, or by default `shared/conformance/etcd-raft` next to the repository. If neither
+//! exists, the tests that need the scripts are reported as ignored. A script fails if it uses an operation or option
+//! that the harness does not know. The harness itself is always checked, with a script of our own.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod compare;
@@ -13,7 +20,9 @@ mod expect;
 mod node;
 mod pure;
 
+use libtest_mimic::{Arguments, Completion, Trial};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 /// Where our answers may differ from etcd's, and why. None touches hard state, entries or what is committed.
 pub const ACCEPTED_DIFFERENCES: &[&str] = &[
@@ -30,10 +39,39 @@ const NOT_REQUIRED_YET: &[(&str, &str)] =
 
 type Outcome = Result<(), String>;
 
-fn scripts_dir() -> PathBuf {
-    match std::env::var_os("LONGBOAT_CONFORMANCE_DIR") {
-        Some(dir) => dir.into(),
-        None => Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/conformance/etcd-raft"),
+const SCRIPTS_MISSING: &str = "etcd's scripts were not found: copy testdata/, quorum/testdata/ and \
+    confchange/testdata/ from https://github.com/etcd-io/raft to DIR/interaction, DIR/quorum and DIR/confchange, \
+    and set LONGBOAT_CONFORMANCE_DIR=DIR";
+
+fn main() -> ExitCode {
+    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/conformance/etcd-raft");
+    let (scripts, selection) = match std::env::var_os("LONGBOAT_CONFORMANCE_DIR") {
+        Some(dir) => (Ok(dir.into()), Err("runs only on the default directory, without LONGBOAT_CONFORMANCE_DIR")),
+        None if default.is_dir() => (Ok(default.clone()), Ok(default)),
+        None => (Err(SCRIPTS_MISSING), Err("etcd's scripts were not found")),
+    };
+    let trials = vec![
+        script_trial("etcd_scripts_pass", scripts, etcd_scripts_pass),
+        script_trial("etcd_scripts_pass_with_commit_messages", selection, etcd_scripts_pass_with_commit_messages),
+        trial("the_harness_passes_a_true_script", the_harness_passes_a_true_script),
+        trial("the_harness_fails_scripts_that_are_not_true", the_harness_fails_scripts_that_are_not_true),
+        trial("the_list_of_accepted_differences_is_short", the_list_of_accepted_differences_is_short),
+    ];
+    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+}
+
+fn trial(name: &str, test: impl FnOnce() + Send + 'static) -> Trial {
+    Trial::test(name, || {
+        test();
+        Ok(())
+    })
+}
+
+/// A test that runs on the scripts in `dir`, or is ignored for the given reason.
+fn script_trial(name: &str, dir: Result<PathBuf, &'static str>, test: fn(&Path)) -> Trial {
+    match dir {
+        Ok(dir) => trial(name, move || test(&dir)),
+        Err(reason) => Trial::ignorable_test(name, move || Ok(Completion::ignored_with(reason))),
     }
 }
 
@@ -61,18 +99,11 @@ fn scripts_of(dir: &Path, family: &str) -> Vec<(String, String)> {
     paths.iter().map(|p| (name(p), std::fs::read_to_string(p).unwrap())).collect()
 }
 
-#[test]
-fn etcd_scripts_pass() {
-    let dir = scripts_dir();
-    if !dir.is_dir() {
-        let explicit = std::env::var_os("LONGBOAT_CONFORMANCE_DIR").is_some();
-        assert!(!explicit, "LONGBOAT_CONFORMANCE_DIR={} is not a directory", dir.display());
-        eprintln!("NO CONFORMANCE SCRIPTS at {}: only the harness itself is checked", dir.display());
-        return;
-    }
+fn etcd_scripts_pass(dir: &Path) {
+    assert!(dir.is_dir(), "LONGBOAT_CONFORMANCE_DIR={} is not a directory", dir.display());
     let (mut passed, mut waiting, mut wrong) = (0, 0, Vec::new());
     for family in ["interaction", "quorum", "confchange"] {
-        for (name, text) in scripts_of(&dir, family) {
+        for (name, text) in scripts_of(dir, family) {
             // A panic fails its script, and does not keep the others from being run.
             let outcome = std::panic::catch_unwind(|| run_script(family, &text))
                 .unwrap_or_else(|_| Err("panicked; the reason is above".to_owned()));
@@ -96,12 +127,11 @@ fn etcd_scripts_pass() {
 /// A script of our own, in the same form: two of three nodes replicate an entry.
 const OWN: &str = include_str!("own_script.txt");
 
-#[test]
 fn the_harness_passes_a_true_script() {
     run_script("interaction", OWN).unwrap();
+    run_script_with("interaction", OWN, false).unwrap();
 }
 
-#[test]
 fn the_harness_fails_scripts_that_are_not_true() {
     for (from, to) in [
         ("1/4 EntryNormal \"x\"", "1/4 EntryNormal \"y\""),
@@ -120,21 +150,16 @@ fn the_harness_fails_scripts_that_are_not_true() {
     }
 }
 
-/// The selection that is kept beside the repository holds for cores that send commit indexes by themselves, too.
-#[test]
-fn etcd_scripts_pass_with_commit_indexes_that_travel_alone() {
-    if std::env::var_os("LONGBOAT_CONFORMANCE_DIR").is_some() {
-        return;
-    }
-    for (name, text) in scripts_of(&scripts_dir(), "interaction") {
+/// The default selection also passes when the commit index is sent in `Commit` messages. Other scripts may depend on
+/// etcd's empty appends.
+fn etcd_scripts_pass_with_commit_messages(dir: &Path) {
+    for (name, text) in scripts_of(dir, "interaction") {
         let outcome = run_script_with("interaction", &text, false);
         let waits = NOT_REQUIRED_YET.iter().any(|(n, _)| *n == name);
         assert!(outcome.is_ok() || waits, "{name}: {outcome:?}");
     }
-    run_script_with("interaction", OWN, false).unwrap();
 }
 
-#[test]
 fn the_list_of_accepted_differences_is_short() {
     assert!(ACCEPTED_DIFFERENCES.len() < 15);
 }
