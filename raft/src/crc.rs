@@ -1,13 +1,13 @@
-//! CRC-32C, the checksum of runs and of the journal: the polynomial that processors have an instruction for.
+//! CRC-32C, the checksum of runs and the journal, chosen for its hardware support.
 //!
-//! Most of what is summed are headers of some tens of bytes, where a call's fixed cost is what counts; those are summed
-//! here, a word at a time. Long payloads go to the crate `crc32c`, which sums three parts of them at once.
+//! Most inputs are headers of a few dozen bytes, where call overhead dominates, so they are handled here a word at a
+//! time. Long inputs go to the `crc32c` crate, which processes three streams in parallel.
 
-/// Bytes from which on summing in parts pays.
+/// The length in bytes from which the `crc32c` crate is faster.
 #[cfg(target_arch = "x86_64")]
 const LONG_BYTES: usize = 1024;
 
-/// The CRC-32C of bytes whose own is `sum` and of `bytes` after them. With a `sum` of 0, that of `bytes`.
+/// Extends the CRC-32C `sum` with `bytes`. Pass 0 to start a new checksum.
 #[inline]
 pub fn crc32c(sum: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]

@@ -1,14 +1,14 @@
-//! What can be wrong with what the core is given.
+//! Invariant violations detected in messages or recovered state.
 
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 
-/// A contradiction that only a message or damaged state can bring: the rules of Raft were broken somewhere, and this
-/// replica must not go on. Its owner quarantines it.
+/// A violation of Raft's invariants, revealed by a message or by corrupt state. The replica cannot continue safely, and
+/// its host quarantines it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Violation {
-    /// A leader asks to overwrite what is committed.
-    #[error("replica {from} overwrites the committed entry {index}: commit is {commit}")]
+    /// A leader tried to overwrite a committed entry.
+    #[error("leader {from} overwrites the committed entry {index} (commit index {commit})")]
     CommittedOverwritten {
         /// The leader.
         from: ReplicaId,
@@ -17,8 +17,8 @@ pub enum Violation {
         /// This replica's commit index.
         commit: Index,
     },
-    /// A leader changes what it said in the same term.
-    #[error("replica {from} overwrites entry {index}, which it sent in the same term {term}")]
+    /// A leader tried to overwrite an entry that it sent in the same term.
+    #[error("leader {from} overwrites entry {index}, which it sent in the same term {term}")]
     LeaderRewroteLog {
         /// The leader.
         from: ReplicaId,
@@ -27,41 +27,41 @@ pub enum Violation {
         /// Its term.
         term: Term,
     },
-    /// A leader commits what this replica said it had, and does not have.
-    #[error("replica {from} commits through {commit}, but the log ends at {last}: acknowledged entries were lost")]
+    /// A leader committed entries that this replica acknowledged but no longer has.
+    #[error("leader {from} commits through index {commit}, but the log ends at {last}: acknowledged entries were lost")]
     CommitPastLog {
         /// The leader.
         from: ReplicaId,
-        /// The commit index that it gave.
+        /// The commit index that it sent.
         commit: Index,
-        /// The last index here.
+        /// The last index of the local log.
         last: Index,
     },
-    /// Two replicas lead in one term.
+    /// Two replicas claim to be leader in the same term.
     #[error("replicas {first} and {second} both lead in term {term}")]
     TwoLeaders {
         /// The leader known so far.
         first: ReplicaId,
-        /// The other one.
+        /// The second leader.
         second: ReplicaId,
         /// The term.
         term: Term,
     },
-    /// A leader sent a membership change that can't be read.
-    #[error("config entry {index} can't be decoded")]
+    /// A membership change entry cannot be decoded.
+    #[error("the membership change at index {index} can't be decoded")]
     ConfigEntry {
         /// The entry's index.
         index: Index,
     },
-    /// A snapshot stands for an entry that is here with another term, below the commit index or as a newer leader has it.
-    #[error("snapshot at {snapshot:?} contradicts the log, which has term {term} there")]
+    /// A snapshot's last entry has a different term than the committed local entry at that index.
+    #[error("snapshot at {snapshot:?} contradicts the log, which has term {term} at that index")]
     Snapshot {
-        /// What the snapshot stands for.
+        /// The last entry that the snapshot covers.
         snapshot: LogPos,
-        /// The term here.
+        /// The term of the local entry.
         term: Term,
     },
-    /// What recovery found does not hang together.
+    /// The recovered state is inconsistent.
     #[error("restored state is inconsistent: {0}")]
     Restored(&'static str),
 }

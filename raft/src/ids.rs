@@ -1,7 +1,7 @@
-//! The identities of the field: who replicates what, and where in the log.
+//! Identifiers, log positions and time.
 //!
-//! Distinct types, so that a term can't be given where an index is meant. Zero is never a valid
-//! group, replica or host; term 0 and index 0 stand for "before the first".
+//! Each is a distinct type, so that a term cannot be passed as an index. Zero is never a valid group, replica or host
+//! ID. Term 0 and index 0 mean "before the first".
 
 use std::fmt;
 
@@ -40,11 +40,11 @@ id! {
     GroupId(u64)
 }
 id! {
-    /// A member of a group, living on one host. Never used again within its group.
+    /// Identifies a member of a group, which runs on one host. Never reused within the group.
     ReplicaId(u64)
 }
 id! {
-    /// One host: a process's engine, known by this id and not by its address.
+    /// Identifies a host independently of its network address.
     HostId(u64)
 }
 id! {
@@ -56,15 +56,16 @@ id! {
     Index(u64)
 }
 id! {
-    /// The incarnation of a group's history. Raised by an import; messages of a lower one are dropped.
+    /// The incarnation of a group's history. An import raises it, and messages from a lower epoch are dropped.
     GroupEpoch(u64)
 }
 id! {
-    /// A client session, see [`SessionId::registered`]. Never used again within its group.
+    /// Identifies a client session; see [`SessionId::registered`]. Never reused within a group.
     SessionId(u64)
 }
 id! {
-    /// A random id made together with a data directory. A host that comes back with another one forgot what it promised.
+    /// A random ID created with a data directory. A host that restarts with a different one has lost its votes and
+    /// logs.
     StoreId(u128)
 }
 
@@ -87,9 +88,9 @@ impl Term {
     }
 }
 
-/// A place in the log: an index and the term of the entry there.
+/// A log position: an index and the term of its entry.
 ///
-/// Ordered as votes compare logs: by term, then by index (paper section 5.4.1).
+/// Ordered by term and then by index, as elections compare logs (paper section 5.4.1).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPos {
     /// The term of the entry at `index`.
@@ -102,7 +103,7 @@ impl LogPos {
     /// Before the first entry.
     pub const ZERO: Self = Self { term: Term::ZERO, index: Index::ZERO };
 
-    /// The place of the entry of `term` at `index`.
+    /// The position of the entry of `term` at `index`.
     pub const fn new(term: Term, index: Index) -> Self {
         Self { term, index }
     }
@@ -151,9 +152,9 @@ impl fmt::Debug for Time {
     }
 }
 
-/// The durable part of a replica's protocol state (paper figure 2, "persistent state").
+/// A replica's persistent protocol state (paper figure 2).
 ///
-/// `commit` is a hint that makes recovery and membership safe; it rides along and never costs a sync of its own.
+/// `commit` is a hint that makes recovery and membership changes safe. It is saved along with other writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// The latest term this replica has seen.

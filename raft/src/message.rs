@@ -1,7 +1,7 @@
-//! What replicas of one group say to each other.
+//! Messages between the replicas of a group.
 //!
-//! A message names its sender, its addressee and the sender's term; the group and its epoch are added by whoever
-//! carries it. Which messages may leave before what they rest on is durable is decided by the core, see [`crate::Output`].
+//! A message has a sender, a receiver and the sender's term. The transport adds the group and its epoch. The core
+//! decides which messages must wait for a disk write; see [`crate::Output`].
 
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::log::run::Run;
@@ -16,10 +16,10 @@ pub struct Message {
     pub from: ReplicaId,
     /// The replica that it is for.
     pub to: ReplicaId,
-    /// The sender's term; for a pre-vote request the term that it would campaign in; zero where no term is claimed
-    /// (forwarded proposals and reads, and their answers; farewells).
+    /// The sender's term, or the proposed term in a pre-vote request. Zero for forwarded proposals and reads, their
+    /// responses, and removal notices.
     pub term: Term,
-    /// What is said.
+    /// The content.
     pub body: Body,
 }
 
@@ -44,27 +44,27 @@ pub enum Body {
     AppendRejected {
         /// The `prev` index that was refused.
         rejected: Index,
-        /// The largest place at or before `rejected` that can match, found by term: from it a diverged log is found in few round trips.
+        /// The largest position at or before `rejected` that can match, found by term: from it a diverged log is found in few round trips.
         hint: LogPos,
     },
-    /// The append's entries were not taken, because the follower's host has no room for them: its log is the leader's through
-    /// `matched`, durably, and it says in the answers to heartbeats when it has room again.
+    /// The follower's host has no capacity for the entries. Its log durably matches through `matched`, and its
+    /// heartbeat responses report when it has capacity again.
     AppendPaused {
         /// The last index that is known to match.
         matched: Index,
     },
-    /// A leader's sign of life. Carries the follower's safe commit index and confirms reads (thesis section 6.4).
+    /// A leader's heartbeat. Carries the follower's safe commit index and confirms reads (thesis section 6.4).
     Heartbeat {
         /// min(leader's commit, what is known to match at this follower).
         commit: Index,
-        /// The leader's newest read round, 0 if none is under way.
+        /// The leader's newest read round, 0 if none is in progress.
         read_round: u64,
     },
     /// The answer to a heartbeat.
     HeartbeatResponse {
         /// The read round of the heartbeat.
         read_round: u64,
-        /// Whether the follower's host has no room for entries.
+        /// Whether the follower's host has no capacity for entries.
         overloaded: bool,
     },
     /// The commit index moved and nothing else did.
@@ -92,11 +92,11 @@ pub enum Body {
     /// The leader's log does not reach back far enough: a snapshot follows it. Sent to a replica when the
     /// snapshot's files are durable there, so that its core can install them.
     Snapshot(Box<SnapshotMeta>),
-    /// What a witness gets in place of a snapshot: it has no state machine, so the place and the membership are all of it.
+    /// A snapshot for a witness, which has no state machine: only a position and a membership.
     WitnessSnapshot(Box<SnapshotMeta>),
-    /// A follower can't go on by its log and needs a snapshot.
+    /// A follower cannot recover from its own log and needs a snapshot.
     SnapshotNeeded {
-        /// No snapshot before this index will do.
+        /// The lowest index that the snapshot must cover.
         at_least: Index,
     },
     /// Asks the leader for an index to read at (thesis section 6.4).
@@ -108,7 +108,7 @@ pub enum Body {
     ReadIndexResponse {
         /// The number of the request.
         context: u64,
-        /// The index that a read must have applied; `None` when the addressee can't serve reads: ask again, under a new number.
+        /// The index that a read must have applied; `None` when the addressee cannot serve reads: ask again, under a new number.
         index: Option<Index>,
     },
     /// Proposals made at a follower, for the leader of the run's term to append, and for no other. The run's index is zero.
@@ -119,83 +119,83 @@ pub enum Body {
         first_sequence: u64,
         /// The number of its entries.
         count: u32,
-        /// Why.
+        /// The reason.
         reason: RefusedReason,
     },
-    /// Asks the leader of a term to append none of the sender's forwarded proposals up to some number any more.
+    /// Asks the leader of a term to stop accepting the sender's forwarded proposals up to a sequence number.
     CloseForwards {
         /// The term in which they were forwarded.
         term: Term,
-        /// Which.
+        /// The proposals concerned.
         forwards: Forwards,
     },
-    /// The leader's answer: of these, none that is not in its log by now will ever be.
+    /// The leader's reply: those that are not in its log by now will never be appended.
     ForwardsClosed {
         /// The term in which it leads.
         term: Term,
-        /// Which.
+        /// The proposals concerned.
         forwards: Forwards,
         /// The last index of its log.
         end: Index,
     },
     /// Campaign now (thesis section 3.10).
     TimeoutNow,
-    /// Asks the leader to hand leadership over. Between owners of cores, which never see it.
+    /// Requests a leader transfer. Handled by the engine, not the core.
     Transfer {
-        /// To whom.
+        /// The target.
         to: ReplicaId,
-        /// The number of the question: the asker's own, never used for another one.
+        /// A request ID, unique for the sender.
         question: u64,
     },
-    /// What became of that. Between owners of cores, which never see it.
+    /// The result of a leader transfer request. Handled by the engine, not the core.
     TransferAnswer {
-        /// To whom leadership was to go.
+        /// The target.
         to: ReplicaId,
-        /// The question that is answered.
+        /// The request ID.
         question: u64,
-        /// What the leader says of it.
+        /// The result.
         answer: TransferAnswer,
     },
-    /// Asks what the addressee's state was at a check. Between owners of cores, which never see it.
+    /// Requests the receiver's state hash at a consistency check. Handled by the engine, not the core.
     Check {
         /// The check's entry.
         index: Index,
     },
-    /// What it was. Between owners of cores, which never see it.
+    /// The response to `Check`. Handled by the engine, not the core.
     CheckAnswer {
         /// The check's entry.
         index: Index,
-        /// What there is to say of it.
+        /// The result.
         answer: CheckAnswer,
     },
-    /// The leader has nothing to do and asks whether its follower falls silent with it. Sent when the leader's commit index is durable.
+    /// An idle leader asks a follower to quiesce. Sent once the leader's commit index is durable.
     Quiesce {
-        /// Counts the leader's questions within its term.
+        /// The number of the attempt within the leader's term.
         round: u64,
         /// The last entry of the leader's log: the follower's must be the same.
         last: LogPos,
         /// The leader's commit index: the follower's must be the same.
         commit: Index,
     },
-    /// The answer to that.
+    /// The response to `Quiesce`.
     QuiesceResponse {
         /// The round that is answered.
         round: u64,
-        /// The follower falls silent; its log and commit index are durable.
+        /// Whether the follower quiesces. If so, its log and commit index are durable.
         agreed: bool,
     },
     /// The addressee was removed, and will never be needed again.
     Removed {
-        /// The membership change by which it is gone, or a later one.
+        /// The index of the change that removed it, or of a later change.
         change: Index,
     },
 }
 
-/// The forwarded proposals of one life of a replica, up to some number: numbers only grow, commands and membership changes each
-/// have their own.
+/// The forwarded proposals of one replica incarnation, up to a sequence number. Commands and membership changes have
+/// separate, increasing sequences.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Forwards {
-    /// The random number of the proposing replica's life, as in [`crate::Origin`].
+    /// The random number of the proposing replica's incarnation, as in [`crate::Origin`].
     pub start: u64,
     /// Commands with sequence numbers below this one.
     pub commands: u64,
@@ -203,7 +203,7 @@ pub struct Forwards {
     pub changes: u64,
 }
 
-/// What became of a leader transfer.
+/// The outcome of a leader transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransferOutcome {
     /// The target leads.
@@ -218,34 +218,34 @@ pub enum TransferOutcome {
         /// The end of the leader's log.
         last: Index,
     },
-    /// The target is no voter any more.
+    /// The target is no longer a voter.
     TargetGone,
     /// Somebody else leads, or this replica lost its quorum or was removed.
     LostLeadership,
 }
 
-/// Why a leader transfer was not begun.
+/// The reason why a leader transfer did not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferRefused {
     /// Only a leader hands leadership over.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
     /// The target does not vote.
     #[error("replica {0} is not a voter")]
     NotAVoter(ReplicaId),
     /// The target is a witness.
-    #[error("replica {0} is a witness and can't lead")]
+    #[error("replica {0} is a witness and cannot lead")]
     Witness(ReplicaId),
     /// The target leads: nothing is to be done.
-    #[error("the target leads already")]
+    #[error("the transfer target is already the leader")]
     AlreadyLeader,
-    /// A transfer to another replica is under way.
-    #[error("a transfer to replica {0} is under way")]
+    /// A transfer to another replica is in progress.
+    #[error("a leader transfer to replica {0} is in progress: retry after it ends")]
     Busy(ReplicaId),
 }
 
-/// What a leader says to a follower that asked it to hand leadership over.
+/// A leader's response to a follower's leader transfer request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransferAnswer {
     /// It was not begun.
@@ -255,7 +255,7 @@ pub enum TransferAnswer {
 }
 
 impl TransferAnswer {
-    /// The answer as a number and two arguments: how it travels.
+    /// Encodes the response as a code and two arguments.
     pub fn to_parts(self) -> (u8, u64, u64) {
         match self {
             Self::Refused(TransferRefused::NotLeader) => (1, 0, 0),
@@ -271,7 +271,7 @@ impl TransferAnswer {
         }
     }
 
-    /// The answer that [`Self::to_parts`] gave; `None` for a number that is not known.
+    /// The inverse of [`Self::to_parts`]. Returns `None` for an unknown code.
     pub fn from_parts(number: u8, a: u64, b: u64) -> Option<Self> {
         Some(match number {
             1 => Self::Refused(TransferRefused::NotLeader),
@@ -289,7 +289,7 @@ impl TransferAnswer {
     }
 }
 
-/// What a replica says of its state at a check, the entry of kind [`crate::EntryKind::Check`] at some index.
+/// A replica's result for a consistency check, which is an entry of kind [`crate::EntryKind::Check`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CheckAnswer {
     /// The hash of the state there.
@@ -298,12 +298,12 @@ pub enum CheckAnswer {
     NoHash,
     /// It has applied through this index only.
     Behind(Index),
-    /// It took none there, and never will: a snapshot brought it past that, or its storage was ahead, or it was long ago.
+    /// No hash is or will be available: a snapshot or its on-disk state skipped the entry, or the check is too old.
     Skipped,
 }
 
 impl CheckAnswer {
-    /// The answer as a number and an argument: how it travels.
+    /// Encodes the response as a code and an argument.
     pub fn to_parts(self) -> (u8, u64) {
         match self {
             Self::Hash(hash) => (1, hash),
@@ -313,7 +313,7 @@ impl CheckAnswer {
         }
     }
 
-    /// The answer that [`Self::to_parts`] gave; `None` for a number that is not known.
+    /// The inverse of [`Self::to_parts`]. Returns `None` for an unknown code.
     pub fn from_parts(number: u8, argument: u64) -> Option<Self> {
         Some(match number {
             1 => Self::Hash(argument),
@@ -330,13 +330,13 @@ impl CheckAnswer {
 pub enum RefusedReason {
     /// The addressee is not the leader, or not in the term that the proposal is meant for.
     NotLeader,
-    /// The leader has no room for more, or hands leadership over.
+    /// The leader is at capacity or is transferring leadership.
     Busy,
-    /// The membership change can't be made.
+    /// The membership change cannot be made.
     ConfigChange(ChangeError),
 }
 
-/// What a snapshot stands for: the log through `pos`, and the membership there.
+/// A snapshot's log position and membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SnapshotMeta {
     /// The last entry that the snapshot covers.

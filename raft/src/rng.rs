@@ -13,7 +13,7 @@ impl Rng {
         Self(seed)
     }
 
-    /// A generator of its own, so that what one part draws does not shift what another part gets.
+    /// Derives an independent generator, so that one component's draws do not shift another's.
     pub fn fork(&mut self) -> Self {
         Self(self.next() ^ 0x5851_F42D_4C95_7F2D)
     }
@@ -30,7 +30,7 @@ impl Rng {
 
     /// A number below `bound`, which is above zero.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "nothing is below zero");
+        assert!(bound > 0, "bound must be positive");
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
     }
 

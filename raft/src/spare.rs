@@ -1,12 +1,12 @@
-//! State that most replicas do without most of the time: it takes memory only while it differs from its empty value.
+//! Lazily allocated storage for state that is usually empty.
 //!
-//! Invariant: a [`Spare`] behaves like the value that it stands for. Reading one never allocates; writing to it does, so
-//! hot paths look before they write. Must not know: what is kept.
+//! Invariant: a [`Spare`] behaves like the value that it holds. Reading never allocates, but mutable access does, so
+//! hot paths check before they write.
 
 use std::hash::{Hash, Hasher};
 use std::ops::{Deref, DerefMut};
 
-/// A value with an empty form that can be lent out without being anywhere in memory.
+/// A type with a constant empty value that can be borrowed without allocating.
 pub trait Emptied: Default + Sized + 'static {
     /// The empty value; equal to the default one.
     const EMPTY: &'static Self;
@@ -15,16 +15,16 @@ pub trait Emptied: Default + Sized + 'static {
     fn is_emptied(&self) -> bool;
 }
 
-/// A value of `T`, in memory only once it was written to.
+/// A `T` that is allocated on the first write.
 pub struct Spare<T: Emptied>(Option<Box<T>>);
 
 impl<T: Emptied> Spare<T> {
-    /// The value, if it was written to since it was last let go of.
+    /// The value, if it is allocated.
     pub fn get_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
-    /// Lets go of the memory if the value is empty.
+    /// Frees the allocation if the value is empty.
     pub fn shed(&mut self) {
         if self.0.as_deref().is_some_and(T::is_emptied) {
             self.0 = None;

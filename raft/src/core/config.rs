@@ -1,23 +1,21 @@
-//! How one replica behaves: what its owner sets when it makes it, and what is taken if nothing is said.
-//!
-//! Must not know: the state of a core. What the numbers must be to each other is said at each; the owner keeps to it.
+//! A core's settings and their defaults. The caller must enforce the constraints documented on each field.
 
 use crate::ids::ReplicaId;
 
-/// How one replica behaves.
+/// The settings of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CoreConfig {
     /// This replica.
     pub replica: ReplicaId,
-    /// What its election timeouts are drawn from.
+    /// The seed for randomised election timeouts.
     pub seed: u64,
-    /// Without a word from a leader for this long, drawn anew in `t..2t` each time, it campaigns. Nanoseconds.
+    /// The base election timeout `t`, in nanoseconds. Each actual timeout is drawn from `t..2t`.
     pub election_timeout_nanos: u64,
-    /// A leader's heartbeats are this far apart. Nanoseconds; below the election timeout.
+    /// The heartbeat interval, in nanoseconds. Must be below the election timeout.
     pub heartbeat_interval_nanos: u64,
     /// The most bytes of entries in one append; one entry may be larger.
     pub append_bytes_max: usize,
-    /// The most runs in one append: what carries messages has a bound of its own, and very small runs come to it before the bytes do.
+    /// The most runs in one append. The transport has a limit, which very small runs reach before the byte limit.
     pub append_runs_max: usize,
     /// The most unacknowledged appends to one member.
     pub inflight_appends_max: usize,
@@ -32,32 +30,31 @@ pub struct CoreConfig {
     pub unapplied_bytes_max: usize,
     /// Runs in memory beyond this many bytes are dropped by [`Core::trim`](crate::Core::trim) once durable and applied.
     pub log_cache_bytes_max: usize,
-    /// Ask before campaigning, so that a replica that can't win disturbs nobody (thesis section 9.6).
+    /// Runs a pre-vote first, so that a replica that cannot win does not disrupt the group (thesis section 9.6).
     pub pre_vote: bool,
-    /// A leader that no majority answers steps down; a follower that hears its leader helps nobody else.
+    /// A leader without an active quorum steps down, and a follower with a live leader ignores candidates.
     pub check_quorum: bool,
-    /// A leader whose oldest unfinished write has been under way for this long steps down if the others can elect one, and no
-    /// such replica campaigns; 0 for never. Nanoseconds.
+    /// The disk timeout, in nanoseconds; 0 disables it. A replica with a write pending this long does not campaign, and
+    /// steps down as leader if the others can elect one.
     pub disk_patience_nanos: u64,
-    /// A leader that has had nothing to do for this long asks its group to fall silent; 0 for never. Nanoseconds.
+    /// The idle time after which a leader quiesces its group, in nanoseconds; 0 disables quiescing.
     pub quiesce_after_nanos: u64,
     /// A leader steps down when a change that removes it, or makes it non-voting, takes effect.
     pub step_down_on_removal: bool,
-    /// Removed replicas are told when they may go, which may take the leader an empty entry after a change; those that can't
-    /// campaign ask when they hear no leader; and a leader that steps down on its removal asks another one to campaign.
+    /// Notifies removed replicas when they can be deleted, which may cost an empty entry per change. Replicas that
+    /// cannot campaign query their removal when the leader times out, and a removed leader transfers leadership.
     pub see_off_removed: bool,
-    /// The replica that is to lead when it can. Whoever else leads hands over.
+    /// The preferred leader. Any other leader transfers leadership to it when possible.
     pub preferred: Option<ReplicaId>,
-    /// This replica is a witness: said whenever it starts. One that is a witness in the membership that it starts with is one
-    /// without this.
+    /// Whether this replica is a witness. Must be set on every start, unless the restored membership says so.
     pub witness: bool,
     /// The most bytes of committed entries that one [`Core::take_output`](crate::Core::take_output) hands out, and at least
     /// one entry; the rest comes with the next ones.
     pub handout_bytes_max: usize,
-    /// What a leader asks of a membership change before it proposes it.
+    /// How a leader validates a membership change before proposing it.
     pub change_checks: ChangeChecks,
-    /// A commit index that moves alone is told by an empty append, which also finds out whether earlier ones were lost.
-    /// If not, by a word of its own, which is cheaper, and the next heartbeat finds out.
+    /// Sends a commit index update as an empty append, which also detects lost appends. Otherwise it is a cheaper
+    /// `Commit` message, and the next heartbeat detects losses.
     pub commit_by_append: bool,
 }
 
@@ -91,8 +88,8 @@ impl Default for CoreConfig {
     }
 }
 
-/// What a leader asks of a membership change before it proposes it. What can't be made when it takes effect changes
-/// nothing then, on every replica alike; so an owner that orders its changes by itself may ask for less.
+/// How a leader validates a membership change before proposing it. An invalid change is a no-op on every replica, so a
+/// caller that orders changes itself can check less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ChangeChecks {
     /// Every earlier change is in effect, the configuration allows it, and each of its steps makes sense.

@@ -1,20 +1,19 @@
-//! What of a replica's state is durable, while writes are under way.
+//! Tracks which part of a replica's state is durable while writes are in flight.
 //!
-//! The core seals what it accepted since the last time into a *batch*, numbered, and gives out a [`PersistToken`] for it.
-//! Batches become durable in order. Stepping goes on meanwhile, so entries of a batch under way may be overwritten in
-//! memory before they reach the disk, at the same indexes.
+//! The core seals its unwritten changes into a numbered *batch* and returns a [`PersistToken`] for it. Batches become
+//! durable in order. The core keeps stepping meanwhile, so the entries of an in-flight batch may be overwritten in
+//! memory before they reach the disk.
 //!
-//! Invariant: `durable` counts only entries that are both on the disk and still in the log. When batch n completes that
-//! is min(last index of n, lowest tail cut of any later batch - 1): what a later batch cuts off may be on the disk now,
-//! but is not this log's any more. Terms are never compared, so it does not matter how often an index was overwritten.
-//! Must not know: messages, roles, votes' meaning.
+//! Invariant: `durable` covers only entries that are both on disk and still in the log. When batch n completes, that is
+//! min(last index of n, lowest tail cut of any later batch - 1). Terms are never compared, so it does not matter how
+//! often an index was overwritten. This module must not depend on messages, roles or the meaning of votes.
 
 use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::plant;
 use crate::sometimes;
 use smallvec::SmallVec;
 
-/// Stands for one sealed batch, until it is durable. Given back to [`crate::Core::persisted`] in the order of sealing.
+/// Identifies a sealed batch. Pass tokens to [`crate::Core::persisted`] in the order they were issued.
 #[must_use = "a batch whose token is lost never counts as durable"]
 #[derive(Debug, PartialEq, Eq)]
 pub struct PersistToken {
@@ -23,7 +22,7 @@ pub struct PersistToken {
 }
 
 impl PersistToken {
-    /// The batch's number, counted from 1 in this core's life.
+    /// The batch's number, starting from 1 when the core is created.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -50,7 +49,7 @@ pub(super) struct Ballot {
     pub(super) vote: ReplicaId,
 }
 
-/// What the core's owner is to write since the last batch was sealed.
+/// The log changes since the last batch was sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unsealed {
     pub(super) cut_tail: Option<Index>,
@@ -58,7 +57,7 @@ pub(super) struct Unsealed {
     pub(super) append_from: Index,
 }
 
-/// The batches under way, and what is durable.
+/// The in-flight batches, and what is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Durability {
     sequence: u64,
@@ -92,12 +91,12 @@ impl Durability {
         self.durable
     }
 
-    /// A word of the oldest batch under way.
+    /// Prefetches the oldest in-flight batch.
     pub(super) fn warm(&self) -> u64 {
         self.batches.first().map_or(0, |batch| batch.sequence) ^ self.durable.0
     }
 
-    /// Lets go of room for batches that are durable.
+    /// Releases unused capacity.
     pub(super) fn shed(&mut self) {
         self.batches.shrink_to_fit();
     }
@@ -107,12 +106,12 @@ impl Durability {
         self.sealed_ballot
     }
 
-    /// Whether a batch is under way.
+    /// Whether a batch is in progress.
     pub(super) fn in_flight(&self) -> bool {
         !self.batches.is_empty()
     }
 
-    /// When the oldest batch under way was sealed.
+    /// When the oldest in-flight batch was sealed.
     pub(super) fn oldest_sealed(&self) -> Option<Time> {
         self.batches.first().map(|batch| batch.sealed_at)
     }
@@ -120,7 +119,7 @@ impl Durability {
     /// The entries from `from` on were removed from the log.
     pub(super) fn cut_tail(&mut self, from: Index) {
         self.durable = self.durable.min(from.prev());
-        // Entries that no batch holds were never told to the disk: nothing to cut there.
+        // Unsealed entries never reached the disk, so they need no cut there.
         if from <= self.sealed_last {
             self.sealed_last = from.prev();
             self.cut = Some(self.cut.map_or(from, |cut| cut.min(from)));
@@ -140,7 +139,7 @@ impl Durability {
         self.reset || self.cut.is_some() || last != self.sealed_last || ballot != self.sealed_ballot
     }
 
-    /// Seals all that was accepted so far, which may be nothing, behind the batches under way.
+    /// Seals all changes so far into a new batch, which may be empty.
     pub(super) fn seal(&mut self, now: Time, last: Index, ballot: Ballot) -> (Unsealed, PersistToken) {
         assert!(last >= self.sealed_last, "log ends at {last}, before what was sealed, {}", self.sealed_last);
         let unsealed = Unsealed { cut_tail: self.cut, append_from: self.sealed_last.next() };
@@ -157,9 +156,9 @@ impl Durability {
 
     /// The oldest batch is durable. Returns the term and vote that it made durable.
     pub(super) fn complete(&mut self, token: &PersistToken) -> Ballot {
-        assert!(!self.batches.is_empty(), "a token is given out only for a batch under way");
+        assert!(!self.batches.is_empty(), "got a persist token, but no batch is in flight");
         let batch = self.batches.remove(0);
-        assert_eq!(batch.sequence, token.sequence, "batches complete in the order of their sealing");
+        assert_eq!(batch.sequence, token.sequence, "batches must complete in the order they were sealed");
         let pending = if self.reset { Some(Index(1)) } else { self.cut };
         let lowest_cut = self.batches.iter().filter_map(|b| b.cut).chain(pending).min();
         sometimes!(lowest_cut.is_some_and(|cut| cut <= batch.last), "written-entries-overwritten-since");
@@ -167,23 +166,22 @@ impl Durability {
             Some(cut) if !plant::is("aba-token") => batch.last.min(cut.prev()),
             _ => batch.last,
         };
-        // A batch ends no lower than the one before it, or than its own cut, so completing one never takes back.
+        // A batch ends no lower than its predecessor or its own cut, so the durable index cannot decrease.
         assert!(durable >= self.durable, "durable index goes back from {} to {durable}", self.durable);
         self.durable = durable;
         batch.ballot
     }
 }
 
-/// For the model checker, which copies cores with batches under way.
+/// For the model checker, which copies cores with in-flight batches.
 #[cfg(feature = "model")]
 impl Durability {
-    /// Another token for the oldest batch under way.
+    /// Another token for the oldest in-flight batch.
     pub(super) fn oldest_token(&self) -> Option<PersistToken> {
         self.batches.first().map(|b| PersistToken { sequence: b.sequence, last: b.last })
     }
 
-    /// All of it but the numbers of batches, which only tell that they complete in order, and the times of their sealing: no
-    /// model loses patience with a disk.
+    /// Hashes everything except batch numbers, which only enforce order, and seal times: no model has a disk timeout.
     pub(super) fn hash_without_numbers<H: std::hash::Hasher>(&self, state: &mut H) {
         use std::hash::Hash as _;
         let Self { sequence: _, batches, durable, sealed_last, sealed_ballot, cut, reset } = self;
@@ -239,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "batches complete in the order of their sealing")]
+    #[should_panic(expected = "batches must complete in the order they were sealed")]
     fn a_batch_does_not_complete_before_an_earlier_one() {
         let mut d = start();
         let _first = d.seal(Time::ZERO, Index(12), Ballot::default());

@@ -1,8 +1,8 @@
 //! Terms, votes and leadership (paper sections 5.1, 5.2, 5.4.1; thesis sections 3.10 and 9.6).
 //!
-//! Invariants kept here: one vote per term, given only to a log at least as new as this one; a leader was voted for by
-//! majorities of a configuration that this replica has in effect; a replica campaigns only with every config entry that
-//! it knows to be committed in effect.
+//! Invariants: a replica votes once per term, and only for a log at least as up to date as its own; a leader was
+//! elected by a quorum of the configuration that it has in effect; a replica campaigns only when every config entry
+//! that it knows to be committed is in effect.
 
 use super::progress::{Progress, ProgressState};
 use super::quiesce::Phase;
@@ -14,7 +14,7 @@ use crate::plant;
 use crate::sometimes;
 use crate::spare::{Emptied, Spare};
 
-/// What a candidate was answered. Nobody else has anything here.
+/// The vote responses received by a candidate. Empty in other roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Votes(Vec<(ReplicaId, bool)>);
 
@@ -38,9 +38,9 @@ impl Core {
         } else if self.now >= self.election_deadline() {
             self.transfer_is_decided(None);
             if self.may_time_out() {
-                // Who leads was not heard of for an election timeout. One that can't campaign, or only asks whether it may go,
-                // stays a follower and begins another timeout: without forgetting it would hear that leader for ever, and refuse
-                // its vote to those who can.
+                // The leader has timed out. A replica that cannot campaign, or only queries its removal, stays a
+                // follower and restarts its timer. Unless it forgets the leader, it would treat it as live forever and
+                // refuse to vote.
                 self.forget_leader();
                 self.election_base = self.now;
                 self.back_off_election();
@@ -49,8 +49,8 @@ impl Core {
         }
     }
 
-    /// A timeout that was cut short, for a start or for a leader that is gone, grows with each attempt: while there is no majority
-    /// thousands of groups would else ask again and again within milliseconds.
+    /// Doubles a timeout that was shortened at startup or for a failed leader. Otherwise thousands of groups without a
+    /// quorum would retry every few milliseconds.
     fn back_off_election(&mut self) {
         let base = self.config.election_timeout_nanos;
         if self.election_timeout_nanos < base {
@@ -79,8 +79,8 @@ impl Core {
         self.hup(false);
     }
 
-    /// Forgets who leads, without leaving the term: a vote may be given to somebody else at once. For a follower whose
-    /// leader's host is suspected. The election timeout goes on.
+    /// Forgets the leader without changing the term or the election timer, so that the replica can vote at once. Used
+    /// when the leader's host is suspected.
     pub fn forget_leader(&mut self) {
         if self.role == Role::Follower && self.leader.is_some() {
             self.leader = None;
@@ -88,10 +88,11 @@ impl Core {
         }
     }
 
-    /// Makes a replica that has just started ask for votes early, if it asks before it campaigns (thesis section 9.6) and
-    /// whoever hears a leader refuses (`check_quorum`): so nobody is disturbed, and a group that has none needs not wait for an election timeout. The
-    /// voters take turns, so that they do not split the votes; `spread` decides who is the first: give all of a
-    /// group's replicas the same number and every group another, and leaders are spread over the hosts.
+    /// Shortens the first election timeout of a newly started replica, so that a leaderless group elects sooner. Has an
+    /// effect only with pre-vote (thesis section 9.6) and check-quorum, which protect a live leader.
+    ///
+    /// Voters take turns to avoid split votes, and `spread` selects the first. To spread leaders over hosts, pass the
+    /// same value to all replicas of a group and different values to different groups.
     pub fn start_early(&mut self, spread: u64) {
         let Some(at) = self.membership.voters.iter().position(|v| *v == self.id) else {
             return;
@@ -100,7 +101,7 @@ impl Core {
             let voters = self.membership.voters.len() as u64;
             let turn = (at as u64 + spread % voters) % voters;
             let apart = self.config.election_timeout_nanos / 2;
-            // Half of the way to the next turn is chance: thousands of groups do not start at the same moment.
+            // Jitter of up to half a turn keeps thousands of groups from starting at the same moment.
             let jitter = self.rng.jittered(apart / 2) - apart / 2;
             self.election_timeout_nanos = turn.min(3) * apart + jitter;
         }
@@ -119,7 +120,7 @@ impl Core {
         if self.now >= self.election_base.plus_nanos(self.config.election_timeout_nanos) {
             self.election_base = self.now;
             let yields = self.yields();
-            // One that only helps out and reaches nobody is needed no more, or must be asked again.
+            // A removed leader that reaches no quorum is no longer needed, or will be asked again.
             let reached = !(self.config.check_quorum || self.helps_out) || self.quorum_is_active();
             let reached = reached || plant::is("leader-reads-alone");
             sometimes!(!reached, "leader-misses-its-quorum");
@@ -140,17 +141,17 @@ impl Core {
         }
     }
 
-    /// Whether this replica's disk hangs: what it sealed has not become durable for so long that it can't be waited for.
+    /// Whether the oldest in-flight batch has exceeded the disk timeout.
     fn disk_stalled(&self) -> bool {
         let timeout = self.config.disk_patience_nanos;
         let since = self.durability.oldest_sealed();
         timeout > 0 && since.is_some_and(|since| self.now.nanos_since(since) >= timeout)
     }
 
-    /// Whether this leader steps down because its disk hangs. Its followers may go on committing without it, but it applies
-    /// nothing, so no change of members takes effect, nobody here is answered, and once its memory is full it refuses all
-    /// proposals. It can't hand over: to ask somebody to campaign must wait for the disk, too. It stays if the others, as far
-    /// as they answer, could elect nobody without its vote.
+    /// Whether this leader should step down because its disk is stalled. Followers can still commit, but it applies
+    /// nothing, so membership changes and local requests never complete, and it rejects all proposals once its memory
+    /// is full. It cannot transfer leadership, because `TimeoutNow` also waits for the disk. It stays if the active
+    /// members could not elect a leader without its vote.
     fn yields(&self) -> bool {
         if !self.disk_stalled() {
             return false;
@@ -165,7 +166,7 @@ impl Core {
         result == VoteResult::Won && self.peers.iter().any(successor)
     }
 
-    /// Whether majorities answered since this was last asked.
+    /// Whether a quorum has responded since the last check.
     fn quorum_is_active(&mut self) -> bool {
         let id = self.id;
         let answered = |p: &Progress| Some(p.id == id || p.active);
@@ -179,21 +180,21 @@ impl Core {
         result == VoteResult::Won
     }
 
-    /// Campaigns, if that is allowed. `transfer`: the leader asked for it, so nobody has to be asked first.
+    /// Campaigns if allowed. `transfer` means that the leader requested it, so the pre-vote is skipped.
     fn hup(&mut self, transfer: bool) {
         if self.role == Role::Leader {
             return;
         }
         if !self.may_campaign() {
             if self.role != Role::Follower && !self.is_voter {
-                // A candidate that is no voter any more, or that helped out and was not answered, goes back to waiting.
+                // A candidate that is no longer a voter, or that helped out and got no response, steps down.
                 self.become_follower(self.term, None);
             } else if self.role == Role::Follower && !transfer && self.may_query_removal() {
                 self.query_removal();
             }
             return;
         }
-        // A replica that helps out does not ask first: it was asked.
+        // A non-voter that helps out was asked to, so it skips the pre-vote.
         if self.config.pre_vote && !transfer && self.is_voter {
             self.become_pre_candidate();
         } else {
@@ -201,15 +202,14 @@ impl Core {
         }
     }
 
-    /// A replica that is no voter does not campaign, except to help out. One that has not yet put into effect every
-    /// membership change that it knows to be committed might win by a majority that is none any more: {1,2,3} grew by 4
-    /// and 5, and 1 and 2 elect under the old three while {3,4,5} commit under the new five. Where memory does not say
-    /// what the entries are, wait.
+    /// A non-voter campaigns only to help out (see `help_out`). A replica with a committed membership change not yet in
+    /// effect could win with an outdated quorum: after {1,2,3} adds 4 and 5, replicas 1 and 2 elect under the old
+    /// configuration while {3,4,5} commit under the new one. Uncached entries are assumed to contain a change.
     pub(super) fn may_campaign(&self) -> bool {
         (self.is_voter || self.asked_to_help) && self.could_campaign()
     }
 
-    /// Whether this replica would make a leader, if it were one to campaign.
+    /// Whether this replica is fit to lead, regardless of whether it is a voter.
     pub(super) fn could_campaign(&self) -> bool {
         let waiting = self.waits_for_a_change();
         // A state machine that is ahead of the log was given committed entries that the log lacks.
@@ -225,7 +225,7 @@ impl Core {
         self.log.may_have_config(self.apply.handed.next(), self.commit)
     }
 
-    /// Whether silence concerns this replica.
+    /// Whether the election timer applies to this replica.
     pub(super) fn may_time_out(&self) -> bool {
         let may_lead = self.is_voter && !self.cannot_lead() && !self.removal.notified;
         may_lead || self.asked_to_help || self.role != Role::Follower || self.may_query_removal()
@@ -233,8 +233,8 @@ impl Core {
 
     pub(super) fn become_pre_candidate(&mut self) {
         self.transfer_is_decided(None);
-        // Neither term nor vote change: only the answer is of interest. One that had agreed to fall silent takes that back: else
-        // it would fall silent once its answer is durable, as a candidate that nobody hears.
+        // A pre-vote changes neither term nor vote. Withdraw any agreement to quiesce, or the replica would quiesce as
+        // a candidate once its response is durable.
         self.quiesce.phase = Phase::Awake;
         self.role = Role::PreCandidate;
         self.leader = None;
@@ -268,7 +268,7 @@ impl Core {
         }
     }
 
-    /// Notes an answer, the first of each replica, and acts on what the vote has come to.
+    /// Records each replica's first response and acts on the tally.
     pub(super) fn count_vote(&mut self, from: ReplicaId, granted: bool) {
         if self.votes.0.iter().all(|(voter, _)| *voter != from) {
             self.votes.0.push((from, granted));
@@ -302,8 +302,8 @@ impl Core {
         self.delay_preferred_transfer();
         let last = self.log.last().index;
         self.rebuild_peers(last.next(), false);
-        // Which of its entries are membership changes a new leader may not know: it counts the whole tail as pending
-        // ones, and proposes none before all of it is in effect.
+        // A new leader may not know which of its entries are membership changes, so it treats the whole tail as pending
+        // and proposes no change until all of it is in effect.
         self.pending_change = last;
         // An entry of its own term, because only through one can it commit those of earlier terms (paper section 5.4.2).
         self.append_empty();
@@ -327,7 +327,7 @@ impl Core {
         if later {
             self.term = term;
             self.vote = ReplicaId::ZERO;
-            // What an earlier leader said of its log and commit is not said by this term's.
+            // These applied only to the previous term's leader.
             self.verified = crate::Index::ZERO;
             self.leader_commit = crate::Index::ZERO;
         }
@@ -348,7 +348,7 @@ impl Core {
         self.election_timeout_nanos = self.rng.jittered(self.config.election_timeout_nanos);
     }
 
-    /// The progress of every member, kept for those that had one. `recently_active` is what new ones start with.
+    /// Rebuilds `peers` from the membership, keeping existing progress. New peers start with `recently_active`.
     pub(super) fn rebuild_peers(&mut self, next: crate::Index, recently_active: bool) {
         let mut ids: Vec<ReplicaId> = self.membership.replicas().collect();
         ids.sort_unstable();
@@ -373,7 +373,7 @@ impl Core {
         }
     }
 
-    /// A message of a later term. Returns whether to go on with it.
+    /// Handles a higher term in a message. Returns whether to process the message.
     pub(super) fn on_higher_term(&mut self, from: ReplicaId, term: Term, body: &Body) -> bool {
         match body {
             Body::RequestVote { pre, transfer, .. } => {
@@ -381,13 +381,13 @@ impl Core {
                     sometimes!("candidate-ignored");
                     return false;
                 }
-                // A pre-vote is only a question.
+                // A pre-vote does not change the term.
                 if !pre {
                     self.become_follower(term, None);
                 }
             }
-            // Granted for the term that was asked about, which this replica has not entered yet. Refused, the answer
-            // carries the other's own term.
+            // A granted pre-vote carries the proposed term, which this replica has not entered. A rejection carries the
+            // sender's own term.
             Body::VoteResponse { pre: true, granted: true } => {}
             Body::Append { .. }
             | Body::Heartbeat { .. }
@@ -401,16 +401,16 @@ impl Core {
         true
     }
 
-    /// Whether a candidate of a later term gets no attention, not even to its term.
+    /// Whether to ignore a candidate, including its higher term.
     fn ignores_candidate(&self, from: ReplicaId, transfer: bool) -> bool {
-        // A leader with no change pending has every committed configuration in effect: who is no voter there can't be
-        // elected by anyone who is, and could only unseat it.
+        // A leader with no pending change has every committed configuration in effect. A non-voter cannot win there and
+        // could only disrupt it.
         if self.role == Role::Leader && self.pending_change <= self.apply.handed && !self.membership.is_voter(from) {
             return true;
         }
-        // Whoever hears its leader helps nobody to disturb it, unless the leader itself asked for that. And a replica that
-        // was removed without learning of it may disturb it least of all. But without a leader it must be heard: it may be
-        // the only one with a log new enough, and others may need it to be elected and commit what removed it.
+        // While the leader is live, ignore candidates that it did not ask to campaign, and always ignore removed
+        // replicas. Without a leader a removed replica must be heard: it may have the only up-to-date log, and the
+        // others may need it to be elected and commit its own removal.
         self.hears_leader() && ((self.config.check_quorum && !transfer) || self.membership.removed.contains(&from))
     }
 
@@ -422,9 +422,8 @@ impl Core {
     /// A message of an earlier term.
     pub(super) fn on_lower_term(&mut self, from: ReplicaId, body: &Body) {
         match body {
-            // A leader of an earlier term that lost its majority without learning of this one would try for ever; and
-            // pre-vote or check-quorum keep this replica's term from unseating it by an election, as does whatever keeps
-            // this replica from campaigning. So tell it the term.
+            // A stale leader would retry forever if this replica never campaigns in its higher term, because of
+            // pre-vote, check-quorum or being ineligible. So send it the term.
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } if self.tells_its_term() => {
                 sometimes!("stale-leader-is-told-the-term");
                 self.send_held(from, Body::AppendAccepted { matched: crate::Index::ZERO });
@@ -437,7 +436,7 @@ impl Core {
         }
     }
 
-    /// Whether no election of this replica's would tell others its term.
+    /// Whether this replica must send its term to a stale leader, because no election would spread it.
     fn tells_its_term(&self) -> bool {
         self.config.check_quorum || self.config.pre_vote || !self.may_campaign()
     }
@@ -472,10 +471,10 @@ impl Core {
         }
     }
 
-    /// A replica that was removed, or made non-voting, is asked for its vote by one that stays and does not know of that yet:
-    /// it may need this vote under a configuration that is over, and can't have it, because its log is older. With this
-    /// replica gone quiet the others would be stranded. So it campaigns, unless a leader is heard within an election timeout,
-    /// and leads by the votes of those who stay until they have learned what is committed. It never wins by a vote that does not count.
+    /// Handles a vote request that reaches a removed or demoted replica from a voter unaware of that change. The voter
+    /// may need this vote under the old configuration but cannot get it, because its log is older, so the group would
+    /// be stuck. This replica therefore campaigns unless it hears a leader within an election timeout, and leads until
+    /// the remaining voters know what is committed. Only their votes count.
     fn help_out(&mut self) {
         if !self.is_voter && !self.hears_leader() && !self.asked_to_help && !self.cannot_lead() {
             sometimes!("non-voter-helps-out");
@@ -502,7 +501,7 @@ impl Core {
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_stalled {
             sometimes!("transfer-target-campaigns");
             if self.waits_for_a_change() {
-                // No longer than its leader waits for it.
+                // Defer the campaign for at most as long as the leader waits.
                 self.transfer.deferred_until = self.now.plus_nanos(self.config.election_timeout_nanos);
             } else {
                 self.hup(true);
@@ -512,8 +511,8 @@ impl Core {
         }
     }
 
-    /// A leader that was removed hands over as soon as that is committed, and tells both in one breath: who is to lead campaigns once the
-    /// change is in effect here.
+    /// A removed leader sends `TimeoutNow` together with the commit of its removal. The target campaigns once that
+    /// change is in effect locally.
     pub(super) fn resume_deferred_campaign(&mut self) {
         if self.transfer.deferred_until > self.now && !self.waits_for_a_change() {
             self.transfer.deferred_until = Time::ZERO;

@@ -1,7 +1,7 @@
-//! A follower's side of replication (paper section 5.3), and snapshot install (section 7).
+//! The follower's side of replication (paper section 5.3) and snapshot installation (section 7).
 //!
-//! Invariants kept here: entries are taken only right after one that the leader has too; committed entries are never
-//! overwritten; the commit index moves only over entries that are known to be the leader's.
+//! Invariants: entries are appended only after an entry that matches the leader's; committed entries are never
+//! overwritten; the commit index advances only over entries known to match the leader's.
 
 use super::{Core, Guard, Role};
 use crate::error::Violation;
@@ -15,7 +15,7 @@ use crate::spare::Spare;
 use std::sync::Arc;
 
 impl Core {
-    /// Somebody speaks as the leader of this term.
+    /// Handles a message from the leader of the current term.
     pub(super) fn hear_leader(&mut self, from: ReplicaId) -> Result<(), Violation> {
         let term = self.term;
         if self.role == Role::Leader {
@@ -40,7 +40,7 @@ impl Core {
         commit: Index,
         runs: &[Run],
     ) -> Result<(), Violation> {
-        // A witness takes no payloads, and nobody else takes a run whose payloads are gone: it could not apply it.
+        // A witness accepts only stripped runs. Other replicas reject them, because they could not apply them.
         let of_its_kind = runs.iter().all(|r| r.is_stripped() == self.is_witness);
         if !of_its_kind || !is_well_formed(prev, runs, self.term) {
             self.dropped += 1;
@@ -59,13 +59,13 @@ impl Core {
         }
         if prev.index < self.commit {
             sometimes!("append-of-what-is-committed");
-            // Late, or sent again. Whatever leads has all that is committed, so say how far that is.
+            // A late or repeated append. Every leader has all committed entries, so acknowledge the commit index.
             self.accept(from, self.commit);
             return Ok(());
         }
-        // A replica that joins knows no membership, and none can be derived from a log whose first membership is not in
-        // it: it would count whoever is added later as everybody. It needs a snapshot, and says so by refusing even the
-        // start of the log.
+        // A joining replica has no membership and cannot derive it from the log, which lacks the initial members: it
+        // would take later additions for the whole group. It requests a snapshot by rejecting even the start of the
+        // log.
         let knows_members = !self.membership.voters.is_empty();
         if !knows_members || self.log.term_at(prev.index) != Some(prev.term) {
             sometimes!(!knows_members, "append-before-the-first-snapshot");
@@ -77,7 +77,7 @@ impl Core {
         }
         if self.overloaded && runs.last().is_some_and(|r| self.first_new(r).is_some()) {
             sometimes!("append-without-room");
-            // No room. What agreed so far still counts, and the commit index may move over it.
+            // No capacity. The matched prefix still counts, and the commit index can advance over it.
             self.verified = self.verified.max(prev.index);
             self.learn_commit(commit);
             self.send_held(from, Body::AppendPaused { matched: prev.index });
@@ -92,7 +92,7 @@ impl Core {
         Ok(())
     }
 
-    /// Takes what of `runs` is not in the log, cutting off what contradicts it.
+    /// Appends the new entries of `runs`, truncating any conflicting tail.
     fn take_entries(&mut self, from: ReplicaId, runs: &[Run]) -> Result<(), Violation> {
         for run in runs {
             let Some(new_from) = self.first_new(run) else {
@@ -102,7 +102,7 @@ impl Core {
                 if new_from <= self.commit {
                     return Err(Violation::CommittedOverwritten { from, index: new_from, commit: self.commit });
                 }
-                // A leader only appends, so what it once sent in this term it can't send differently.
+                // A leader only appends, so what it once sent in this term it cannot send differently.
                 if new_from <= self.verified {
                     return Err(Violation::LeaderRewroteLog { from, index: new_from, term: self.term });
                 }
@@ -125,7 +125,7 @@ impl Core {
         }
     }
 
-    /// Acknowledges, once all that was accepted so far is durable. Acknowledgements to one leader add up to the highest.
+    /// Queues an acknowledgement, held until the log is durable. Consecutive ones to the same leader are merged.
     fn accept(&mut self, to: ReplicaId, matched: Index) {
         let term = self.term;
         if let Some(last) = self.outbox.held.last_mut()
@@ -139,7 +139,7 @@ impl Core {
         self.send_held(to, Body::AppendAccepted { matched });
     }
 
-    /// The leader has committed through `commit`. That holds for its own log: here only as far as this is known to be it.
+    /// Adopts the leader's commit index, as far as the local log is known to match the leader's.
     fn learn_commit(&mut self, commit: Index) {
         self.leader_commit = self.leader_commit.max(commit);
         sometimes!(self.leader_commit > self.verified, "commit-beyond-the-verified");
@@ -175,7 +175,7 @@ impl Core {
         matches!(self.guard, Guard::LostLog { .. })
     }
 
-    /// What is lost only a snapshot brings back: one that covers all that was acknowledged, or from which this log goes on.
+    /// Requests a snapshot that covers all acknowledged entries, or from which the local log continues.
     fn ask_for_snapshot(&mut self, leader: ReplicaId) {
         if self.outbox.held.iter().any(|m| m.to == leader && matches!(m.body, Body::SnapshotNeeded { .. })) {
             return;
@@ -188,7 +188,7 @@ impl Core {
         self.send_held(leader, Body::SnapshotNeeded { at_least });
     }
 
-    /// `bare`: of a place and a membership alone, as witnesses get it.
+    /// `bare` marks a witness snapshot, which has only a position and a membership.
     pub(super) fn on_snapshot(&mut self, from: ReplicaId, meta: SnapshotMeta, bare: bool) -> Result<(), Violation> {
         let bad_pos = meta.pos.term > self.term || meta.pos.term.is_zero() || meta.pos.index.is_zero();
         if bad_pos || !meta.membership.is_consistent() || bare != self.is_witness || self.is_of_other_kind(&meta) {
@@ -221,7 +221,7 @@ impl Core {
             _ => {}
         }
         if pos.index <= self.commit {
-            // Old news; and if it is no news but another history, somebody's committed entry is gone.
+            // The snapshot is stale. If its term differs, a committed entry was lost somewhere.
             if let Some(term) = here.filter(|term| *term != pos.term) {
                 return Err(Violation::Snapshot { snapshot: pos, term });
             }
@@ -237,9 +237,9 @@ impl Core {
             self.accept(from, self.commit);
             return Ok(());
         }
-        // A snapshot without this replica in it is meant for somebody else. One in which a voter is non-voting is taken: the change is
-        // committed, and what the replica voted stays in its hard state. Refused, it would be sent again for ever, as the log that would
-        // tell of the change is gone.
+        // Ignore a snapshot that does not include this replica. Accept one that demotes it: the change is committed,
+        // and its vote stays in the hard state. Rejecting that would loop forever, because the change's entry is
+        // compacted.
         if !meta.membership.contains(self.id) {
             self.accept(from, self.commit);
             return Ok(());
@@ -255,7 +255,8 @@ impl Core {
         kind.is_some_and(|kind| (kind == ReplicaKind::Witness) != self.is_witness)
     }
 
-    /// The state machine begins from a snapshot of what the log has, and may have acknowledged more of: nothing of it goes.
+    /// Recovers the state machine from a snapshot within the log. The log is kept, since later entries may be
+    /// acknowledged.
     fn recover_machine(&mut self, meta: SnapshotMeta) {
         let pos = meta.pos;
         self.verified = self.verified.max(pos.index);
@@ -264,7 +265,7 @@ impl Core {
         self.outbox.cold.recover = Some(Box::new(meta));
     }
 
-    /// What is handed out next is what comes after the snapshot.
+    /// Adopts the snapshot's membership and resumes applying after its index.
     fn hand_out_after(&mut self, index: Index, meta: &SnapshotMeta) {
         self.guard = Guard::None;
         self.apply.handed = index;

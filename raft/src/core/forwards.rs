@@ -1,28 +1,25 @@
-//! What has become of proposals that were forwarded: a follower learns of those that were lost on their way although their
-//! leader goes on leading.
+//! Detects forwarded proposals that were lost in transit while the leader stayed the same.
 //!
-//! A forwarded run is sent once, and nothing answers it but its entries, or a refusal. So a replica whose forwarded
-//! proposals are open for long asks their leader to *close* them ([`Body::CloseForwards`]): to append none of those up to some
-//! number any more. The leader answers where its log ends ([`Body::ForwardsClosed`]). Once the replica has handed out the log
-//! through that place, what is still open of them was lost, and is in no log that counts.
+//! A forwarded run is sent once, and the only responses are its entries or a rejection. A replica whose proposals stay
+//! pending therefore asks the leader to *close* them ([`Body::CloseForwards`]): to fence off all up to a sequence
+//! number. The leader replies with its last index ([`Body::ForwardsClosed`]). Any that are still pending once the
+//! replica has handed out that index were lost and can never commit.
 //!
-//! Why this is exact. Let C be a run that its origin sent in term T, and that the leader of T has closed with its log
-//! ending at n.
-//! - C is appended by the leader of T or by nobody: whoever else gets it, in whatever term, compares the run's term with
-//!   its own ([`Core::on_forward`]). There is one leader of T, in one life: a replica that restarts leads again only after an
-//!   election, in a later term, since its own vote in T was durable before it led.
-//! - Such a leader removes no entry, so if it appended C before it closed it, C ends at or before n. After it, it refuses C
-//!   for as long as it leads in T: the bar goes with the leadership and no earlier.
-//! - So if C is committed at all, it is within the first n entries of every log that counts, by log matching. When the origin has
-//!   handed out n, it was handed C, in whatever pieces, and knows it by origin and numbers. If C is open then, it is not there.
-//!   A snapshot that covers n ends what is open as unknown, before anything else is handed out.
+//! Proof. Let C be a run sent in term T, which the leader of T closed when its log ended at n.
+//! - Only the leader of T can append C, because every receiver compares the run's term with its own
+//!   ([`Core::on_forward`]). T has one leader, in one incarnation: its vote in T was durable before it led, so after a
+//!   restart it can lead only in a later term.
+//! - A leader removes no entries, so if it appended C before closing it, C ends at or before n. Afterwards the fence
+//!   rejects C for as long as it leads in T.
+//! - By log matching, if C commits it is within the first n committed entries. An origin that has handed out n has then
+//!   seen C, possibly in pieces, and recognised it by origin and sequence numbers. A snapshot that covers n completes
+//!   the pending proposals with an unknown outcome before anything else is handed out.
 //!
-//! It does not matter which of several questions is answered, how late, or how often: an answer is a statement about the leader's
-//! log, and stays true. What is lost is asked for again. A barred run is dropped without a refusal: it may be a late duplicate of
-//! one that is in the log.
+//! A reply stays true, so replies can be late, repeated or reordered, and lost requests are retried. A fenced run is
+//! dropped without a rejection, because it may be a late duplicate of a run in the log.
 //!
-//! Invariants: a bar only moves up, and holds until this replica stops leading in this term. Who never asks costs nothing.
-//! Must not know: who waits for what, and when a proposal is open for long.
+//! Invariants: a fence only rises, and lasts until this replica stops leading in this term. Proposers that never ask
+//! cost nothing. The caller tracks pending proposals and decides when to close them.
 
 use super::output::ClosedForwards;
 use super::{Core, Role};
@@ -33,11 +30,11 @@ use crate::plant;
 use crate::sometimes;
 use crate::spare::Emptied;
 
-/// Proposers, each in one of its lives, whose forwarded proposals a leader closes. More than groups have members; who comes later
-/// gets no answer in this term.
+/// The most proposer incarnations that a leader keeps fences for, well above any group's size. Further ones get no
+/// reply in this term.
 const FENCES_MAX: usize = 256;
 
-/// Which forwarded runs a leader appends no more.
+/// The forwarded runs that a leader must no longer append.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Fences(Vec<(ReplicaId, Forwards)>);
 
@@ -50,7 +47,7 @@ impl Emptied for Fences {
 }
 
 impl Fences {
-    /// Bars these, too. False when there is no room for one more proposer.
+    /// Raises the proposer's fence. Returns false if the table is full.
     fn raise(&mut self, from: ReplicaId, forwards: Forwards) -> bool {
         let fences = &mut self.0;
         match fences.iter().position(|(replica, fence)| (*replica, fence.start) == (from, forwards.start)) {
@@ -72,8 +69,8 @@ impl Fences {
 }
 
 impl Core {
-    /// Asks the leader to append none of these, which were forwarded in this term, any more. The answer comes in
-    /// [`crate::Output::closed`], unless it or the question is lost. False when there is no leader to ask.
+    /// Asks the leader to stop accepting these proposals, forwarded in this term. The reply arrives in
+    /// [`crate::Output::closed`] unless a message is lost. Returns false if there is no leader to ask.
     pub fn close_forwards(&mut self, now: Time, forwards: Forwards) -> bool {
         self.wake(now);
         match self.leader {
@@ -90,7 +87,7 @@ impl Core {
         if self.fences.is_emptied() || plant::is("closed-forward-appended") {
             return false;
         }
-        // It was sent whole and is closed whole: by its first entry.
+        // A run is sent and closed as a whole, so its first entry decides.
         let first = run.entries().next();
         let fenced = first.is_some_and(|e| self.fences.has(run.origin(), run.has_config(), e.sequence));
         sometimes!(fenced, "forwarded-run-comes-after-it-was-closed");
@@ -98,7 +95,7 @@ impl Core {
     }
 
     pub(super) fn on_close_forwards(&mut self, from: ReplicaId, term: Term, forwards: Forwards) {
-        // The leader of another term can't say what this one's has appended, nor what it will.
+        // A leader cannot know what the leader of another term appends.
         let own = term == self.term || plant::is("closed-by-another-terms-leader");
         if self.role != Role::Leader || !own || !self.fences.raise(from, forwards) {
             self.dropped += 1;

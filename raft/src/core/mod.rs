@@ -1,11 +1,13 @@
-//! One replica's protocol state, and what its owner gives it and sees of it.
+//! The protocol state of one replica.
 //!
-//! [`Core`] is a state machine: every input is a method, every output is collected and moved out by
-//! [`Core::take_output`]. The protocol's parts are in modules of their own, each an `impl Core`: `election`,
-//! `replication` (the leader's side), `follower`, `proposals`, `read`, `handout`.
+//! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
+//! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
+//! `forwards`, `read`, `transfer`, `promotion`, `removal`, `quiesce`, and `ready` (building the output).
 //!
-//! Invariants: `start <= handed <= commit <= last`; `term` never falls and a vote in it never changes; only a leader has
-//! `peers`. Must not know: time beyond what it is told, disks, sockets, hosts.
+//! An entry is *handed out* when it is returned to the caller to be applied.
+//!
+//! Invariants: `start <= handed <= commit <= last`; the term never decreases and a vote within a term never changes;
+//! only a leader has `peers`. The core must not depend on clocks, disks, sockets or hosts.
 
 pub(crate) mod config;
 pub(crate) mod durability;
@@ -49,63 +51,62 @@ use removal::Removal;
 use std::sync::Arc;
 use transfer::TransferState;
 
-/// The highest term and index that a message may name. Beyond it counting up would overflow, and nobody gets there: it
-/// would take a billion elections a second for a century.
+/// The highest term or index accepted in a message, so that incrementing cannot overflow. Reaching it would take a
+/// billion elections a second for a century.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// What recovery found, for a new core.
+/// The recovered state from which a core starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     /// The last durable term, vote and commit.
     pub hard_state: HardState,
     /// The membership in effect at `applied`: the snapshot's, or the bootstrap's.
     pub membership: Arc<Membership>,
-    /// The place just before the first entry that is kept.
+    /// The position just before the first retained entry.
     pub start: LogPos,
     /// The last entry; `start` when there is none.
     pub last: LogPos,
     /// The first entry of every term of the kept log, in order.
     pub terms: Vec<LogPos>,
-    /// A suffix of the log to hold in memory. What is missing is read by tickets when it is needed.
+    /// A suffix of the log to cache. Older entries are fetched on demand.
     pub runs: Vec<Run>,
-    /// What the state machine has already: the snapshot's index, which may be after `start`. Entries after it, through the
-    /// commit index, are handed out again. A machine that keeps more on a disk of its own skips those it has: their
-    /// membership changes are needed here.
+    /// The snapshot's index, which may be after `start`. Committed entries after it are handed out again, because the
+    /// core needs their membership changes. An on-disk state machine skips those that it has already applied.
     pub applied: Index,
-    /// What a state machine with a disk of its own says it has applied; zero for others. It is known to be committed. If it
-    /// is past the log's end, this replica does not campaign before it has caught up.
+    /// The applied index reported by an on-disk state machine; zero for other kinds. It is known to be committed. If it
+    /// is past the end of the log, the replica does not campaign until it has caught up.
     pub machine: Index,
-    /// What this replica must not do, because part of what it had is lost.
+    /// Restrictions on this replica after data loss.
     pub guard: Guard,
 }
 
-/// What a replica must not do because part of what it had is lost. A snapshot of the leader's, which it asks for, ends it.
+/// Restrictions on a replica after data loss. The replica requests a snapshot from the leader, which lifts them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Guard {
     /// Nothing is lost.
     #[default]
     None,
-    /// The state machine can't go on by what is here: no snapshot can be read from which it could begin, or a committed entry
-    /// that it needs is damaged. Hard state, and which entries the log has, are whole. It votes and acknowledges, and neither
-    /// campaigns, nor serves reads, nor hands entries out.
+    /// The state machine cannot be recovered locally: no snapshot is readable, or a committed entry that it needs is
+    /// corrupt. The hard state and the log's indexes and terms are intact. The replica votes and acknowledges, but does
+    /// not campaign, serve reads or hand out entries.
     NeedsSnapshot {
-        /// The entry that is damaged, or zero. An older snapshot does not help.
+        /// The corrupt entry, or zero. The snapshot must cover it.
         through: Index,
     },
-    /// The log lost entries, whose acknowledgements may have been counted. It neither votes nor acknowledges. Hard state
-    /// is whole: where that may be lost too, the replica must be replaced under a new id.
+    /// The log lost entries whose acknowledgements may have been counted, so the replica neither votes nor
+    /// acknowledges. The hard state must be intact: otherwise the replica must be replaced under a new ID.
     LostLog {
         /// The last index that this replica may have acknowledged. An older snapshot does not help.
         through: Index,
     },
 }
 
-/// What a replica is at the moment.
+/// A replica's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether it could win.
+    /// Runs a pre-vote.
     PreCandidate,
     /// Asks for votes.
     Candidate,
@@ -113,17 +114,17 @@ pub enum Role {
     Leader,
 }
 
-/// Voters of most groups.
+/// The typical number of voters.
 const MEMBERS_USUAL: usize = 3;
 
-/// Lists of messages leave with what is in them: the next one takes no more memory than it is likely to need.
+/// Message vectors are moved out with their allocation, so each new one reserves only its likely size.
 fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
     if messages.capacity() == 0 {
         messages.reserve_exact(capacity);
     }
 }
 
-/// What waits to be moved out.
+/// Output waiting for [`Core::take_output`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Outbox {
     early: Vec<Message>,
@@ -131,7 +132,7 @@ struct Outbox {
     cold: Spare<ColdOutput>,
 }
 
-/// What few visits put out.
+/// Infrequent output, allocated on demand.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ColdOutput {
     reads: Vec<ReadReady>,
@@ -142,7 +143,7 @@ struct ColdOutput {
     events: Vec<Event>,
     /// The snapshot that the log was reset to.
     install: Option<Box<SnapshotMeta>>,
-    /// The snapshot that the state machine begins from again, with the log as it was.
+    /// The snapshot to recover the state machine from, leaving the log unchanged.
     recover: Option<Box<SnapshotMeta>>,
 }
 
@@ -168,9 +169,9 @@ impl Emptied for ColdOutput {
 struct ApplyCursor {
     /// The last index that was handed out.
     handed: Index,
-    /// What the state machine said it has applied.
+    /// The applied index reported by the state machine.
     applied: Index,
-    /// The first entry of what the last cold read brought.
+    /// The first index of the last cold read.
     cold_from: Index,
     cold: Spare<ColdRead>,
 }
@@ -178,11 +179,11 @@ struct ApplyCursor {
 /// The protocol state of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Core {
-    /// Shared with cores of the same settings: which replica this is, and its seed, are not in it.
+    /// Shared between cores with equal settings, so its replica ID and seed are zeroed.
     config: Arc<CoreConfig>,
     id: ReplicaId,
     rng: Rng,
-    /// The latest time that it was told.
+    /// The latest time passed in.
     now: Time,
     role: Role,
     term: Term,
@@ -195,66 +196,68 @@ pub struct Core {
     membership: Arc<Membership>,
     /// Whether this replica is a voter of `membership`, in either half.
     is_voter: bool,
-    /// Whether it is a witness.
+    /// Fixed for the replica's lifetime, because its log either has payloads or not. No membership change affects it.
     is_witness: bool,
     guard: Guard,
-    /// It does not campaign with a log that ends before this: its state machine had more.
+    /// The state machine's applied index at startup. The replica does not campaign with a shorter log.
     catch_up_to: Index,
-    /// This replica's host has no room for entries.
+    /// The host has no capacity for entries.
     overloaded: bool,
-    /// The host takes no commands of clients at present.
+    /// The host currently rejects client commands.
     full: bool,
     machine_stalled: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
     pending_change: Index,
-    /// Since when the election timeout runs; for a leader, the start of its quorum check's interval.
+    /// The start of the election timeout; for a leader, the start of the check-quorum interval.
     election_base: Time,
     election_timeout_nanos: u64,
     heartbeat_base: Time,
     votes: Spare<Votes>,
     /// Follower: the last index at which the log is known to be the leader's, in this term.
     verified: Index,
-    /// Follower: the leader's commit index, as far as it was told in this term.
+    /// Follower: the highest commit index received from the leader in this term.
     leader_commit: Index,
     /// Leader: the members, by id.
     peers: Vec<Progress>,
     /// Leader: something may be due to members at the end of the round.
     dirty: bool,
-    /// A replica that was removed: the others may need it to be elected once more.
+    /// This replica was removed, but the others may need it to be elected once more.
     asked_to_help: bool,
     /// Leader: elected after it was removed, until the others know what is committed.
     helps_out: bool,
-    /// Leader: whom leadership is being handed to.
+    /// Leader: the target of the leader transfer in progress.
     transferee: Option<ReplicaId>,
     transfer: Spare<TransferState>,
     removal: Spare<Removal>,
-    /// Leader: how non-voting members that are to become voters catch up.
+    /// Leader: the progress of learners that await promotion.
     rounds: Spare<CatchUpRounds>,
     /// Leader: bytes of entries sent in this round, and the member that comes first in it.
     round_bytes: usize,
     first_peer: usize,
     reads: Spare<Reads>,
-    /// Leader: forwarded proposals that it appends no more.
+    /// Leader: forwarded proposals that must no longer be appended.
     fences: Spare<Fences>,
     quiesce: QuiesceState,
     last_ticket: u64,
     outbox: Outbox,
-    /// Role, leader and term as last told in events.
+    /// The role, leader and term last reported in events.
     announced: (Role, Option<ReplicaId>, Term),
-    /// Messages that were of no use or made no sense.
+    /// The number of stale or invalid messages.
     dropped: u64,
 }
 
 impl Core {
-    /// A replica as recovery found it: a follower that knows no leader.
+    /// Creates a follower with no known leader from recovered state.
     ///
     /// # Errors
-    /// When what was restored does not hang together.
+    /// If the recovered state is inconsistent.
     pub fn new(config: CoreConfig, restored: Restored, now: Time) -> Result<Self, Violation> {
         let Restored { hard_state, membership, start, last, terms, runs, applied, machine, guard } = restored;
         let is_witness = config.witness || membership.is_witness(config.replica);
         if !is_witness && runs.iter().any(Run::is_stripped) {
-            return Err(Violation::Restored("the log of a replica with a state machine has a witness's runs"));
+            return Err(Violation::Restored(
+                "the log of a replica with a state machine contains witness entries without payloads",
+            ));
         }
         let log = Log::restored(start, last, &terms, runs)?;
         let lost_log = matches!(guard, Guard::LostLog { .. });
@@ -264,8 +267,8 @@ impl Core {
         if applied > last.index && !lost_log {
             return Err(Violation::Restored("the state machine is ahead of the log"));
         }
-        // The saved commit index may be older than what a state machine was given. If that is past the log's end, this log is not
-        // the one that it was given: what it has after the saved commit index may be what a later leader has overwritten.
+        // The state machine may be ahead of the saved commit index. If it is also ahead of the log, it was not fed from
+        // this log, and a later leader may have overwritten the entries after the saved commit index.
         let given = if machine <= last.index { machine } else { Index::ZERO };
         let commit = hard_state.commit.max(start.index).max(applied).max(given).min(last.index);
         let applied = applied.max(start.index).min(last.index);
@@ -321,12 +324,12 @@ impl Core {
         Ok(core)
     }
 
-    /// Takes a message.
+    /// Processes a message.
     ///
-    /// Whatever the message says, this does not panic. What makes no sense is dropped and counted.
+    /// No message causes a panic. Invalid messages are dropped and counted.
     ///
     /// # Errors
-    /// On a contradiction that can only mean that somebody broke the rules; the core must not be used any more.
+    /// If the message reveals an invariant violation. The core must not be used afterwards.
     pub fn step(&mut self, now: Time, message: Message) -> Result<(), Violation> {
         self.set_time(now);
         if !self.is_valid(&message) {
@@ -383,8 +386,8 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the message can be looked at without fear: addressed here, by somebody else, of countable numbers, with a
-    /// term where one is claimed and none where none is, and from a member where only members have a say.
+    /// Whether the message is addressed to this replica by another one, has numbers in range, has a term exactly if its
+    /// kind needs one, and comes from a member if its kind requires that.
     fn is_valid(&self, message: &Message) -> bool {
         let Message { from, to, term, body } = message;
         let termless = matches!(
@@ -410,21 +413,21 @@ impl Core {
         addressed && known && termless == term.is_zero() && term.0 <= NUMBER_MAX && numbers_in_range(body)
     }
 
-    /// Notes the time. A clock that goes back is taken to stand still.
+    /// Records the time, ignoring backward jumps.
     fn set_time(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
-    /// The term and the vote that were sealed last: what the disk holds once all batches under way are durable.
+    /// The last sealed term and vote, which the disk holds once all in-flight batches are durable.
     pub fn sealed_vote(&self) -> (Term, ReplicaId) {
         let Ballot { term, vote } = self.durability.sealed_ballot();
         (term, vote)
     }
 
-    /// The oldest batch that was sealed is durable.
+    /// Reports that the oldest sealed batch is durable.
     ///
     /// # Errors
-    /// None yet: room for contradictions that only show when a batch completes.
+    /// Currently none. Reserved for violations that show only when a batch completes.
     pub fn persisted(&mut self, token: PersistToken) -> Result<(), Violation> {
         let ballot = self.durability.complete(&token);
         // A candidate counts its own vote only now. Had it counted it before, it could win, crash, forget that it voted
@@ -446,14 +449,14 @@ impl Core {
         self.apply.applied = self.apply.applied.max(index);
     }
 
-    /// Forgets the entries through `to`, which must be applied. The owner makes that durable by itself.
+    /// Discards the entries through `to`, which must be applied. The caller persists the compaction.
     pub fn compact(&mut self, to: Index) {
         assert!(to <= self.apply.applied, "compacting to {to}, applied {}", self.apply.applied);
         self.log.compact(to);
     }
 
-    /// Reads a word here and there of its own memory and returns their mix, which means nothing: an owner of thousands
-    /// calls it for several cores in a row, so that their memory is fetched side by side before each is used.
+    /// Prefetches this core into the CPU cache by reading a few of its fields. The result is meaningless. Calling it on
+    /// several cores in a row overlaps their cache misses.
     pub fn warm(&self) -> u64 {
         let ids = self.id.0 ^ self.term.0 ^ self.commit.0 ^ self.log.last().index.0 ^ self.last_ticket;
         let times = self.election_base.0 ^ self.heartbeat_base.0 ^ self.announced.2.0 ^ self.apply.handed.0;
@@ -461,59 +464,59 @@ impl Core {
         ids ^ times ^ lens as u64 ^ self.durability.durable().0
     }
 
-    /// As [`Core::warm`], for what [`Core::persisted`] looks at.
+    /// Like [`Core::warm`], for the fields that [`Core::persisted`] reads.
     pub fn warm_durable(&self) -> u64 {
         self.durability.warm() ^ self.log.last().index.0 ^ self.commit.0 ^ self.term.0
     }
 
-    /// As [`Core::warm`], for what is a pointer further: members, the newest run.
+    /// Like [`Core::warm`], for data behind a pointer: the peers and the newest run.
     pub fn warm_deep(&self) -> u64 {
         let peers = self.peers.iter().map(|p| p.matched.0 ^ p.read_round).fold(0, |a, b| a ^ b);
-        peers ^ self.log.newest_run_bytes() as u64
+        peers ^ self.log.newest_run_count() as u64
     }
 
-    /// Drops runs beyond `log_cache_bytes_max` that are durable and applied, whatever members still need: those are read
-    /// back by tickets. A replica that does not lead keeps none of them: nobody needs them, and each may keep all of what came with it
-    /// in memory, other groups' entries included.
+    /// Evicts durable, applied runs beyond `log_cache_bytes_max`. Runs that a member still needs are fetched from disk
+    /// later. A non-leader evicts them all: it does not need them, and each may pin a receive buffer that also holds
+    /// other groups' entries.
     pub fn trim(&mut self) {
         self.trim_to(if self.role == Role::Leader { self.config.log_cache_bytes_max } else { 0 });
     }
 
-    /// As [`Core::trim`], with another bound than the configured one.
+    /// Like [`Core::trim`], with an explicit limit.
     pub fn trim_to(&mut self, bytes_max: usize) {
         self.log.evict(self.needed_after(), bytes_max);
     }
 
-    /// What comes after this is needed in memory: it is not durable, or is to be applied. A replica without state applies nothing before it
-    /// has some, and reads its log then.
+    /// Entries after this index must stay cached, because they are not durable or not applied. A replica that lost its
+    /// state applies nothing until it has a snapshot, and reads its log from disk then.
     fn needed_after(&self) -> Index {
         let applied = if self.guard == Guard::None { self.apply.applied } else { self.commit };
         applied.min(self.durability.durable())
     }
 
-    /// Whether this replica's host has no room for entries: then its log takes none. Proposals are refused as busy, and
-    /// leaders stop sending it entries until it has room again, which they learn by the next heartbeat.
+    /// Sets whether the host has no capacity for entries. While set, proposals are rejected as busy and leaders stop
+    /// sending entries. They learn from the next heartbeat response that it has been cleared.
     pub fn set_overloaded(&mut self, now: Time, overloaded: bool) {
         self.set_time(now);
         self.overloaded = overloaded;
     }
 
-    /// Whether this replica's host is short of what entries need, and keeps what is left for membership changes: as a leader it
-    /// refuses commands as busy, its clients' own and forwarded ones. Another leader's entries it takes.
+    /// Sets whether the host is reserving its remaining capacity for membership changes. While set, a leader rejects
+    /// local and forwarded commands as busy. A follower still accepts entries.
     pub fn set_full(&mut self, now: Time, full: bool) {
         self.set_time(now);
         self.full = full;
     }
 
-    /// Whether the state machine is in a call that does not return. Such a leader answers nobody, and no change of members takes effect
-    /// there: it hands leadership to whoever can take it. A follower does not take it over.
+    /// Sets whether the state machine is stalled in a call. A stalled leader cannot answer clients or apply membership
+    /// changes, so it transfers leadership to any eligible voter. A stalled follower declines transfers.
     pub fn set_machine_hangs(&mut self, now: Time, hangs: bool) {
         self.set_time(now);
         self.machine_stalled = hangs;
     }
 
-    /// The state machine lost its state, and nothing here brings it back: from now on this replica is as one that started with
-    /// [`Guard::NeedsSnapshot`]. What it was handed counts no more; what it has acknowledged does.
+    /// Reports that the state machine's state is lost and cannot be recovered locally. The replica then behaves as if
+    /// started with [`Guard::NeedsSnapshot`]: entries handed out so far are void, but its acknowledgements stand.
     pub fn lose_machine(&mut self, now: Time) {
         self.set_time(now);
         self.need_snapshot(Index::ZERO);
@@ -529,7 +532,7 @@ impl Core {
         }
     }
 
-    /// Whether this replica does something as soon as what is being written is durable. Of others nobody has to be told.
+    /// Whether the replica has work to do once its in-flight writes are durable. If not, it need not be woken for them.
     pub fn awaits_disk(&self) -> bool {
         let acts = || match self.role {
             Role::Follower => false,
@@ -539,7 +542,7 @@ impl Core {
         self.durability.in_flight() && (self.commit > self.durability.durable() || self.is_falling_quiet() || acts())
     }
 
-    /// Whether this replica can't lead whatever the configuration says: a witness, or one that lost part of what it had.
+    /// Whether this replica is a witness or has lost data, and so cannot lead in any configuration.
     fn cannot_lead(&self) -> bool {
         let witness = self.is_witness && !plant::is("witness-campaigns");
         witness || self.guard != Guard::None
@@ -577,7 +580,7 @@ impl Core {
     }
 }
 
-/// Whether all indexes and terms in the body can be counted up from without overflow.
+/// Whether all indexes and terms in the body can be incremented without overflow.
 fn numbers_in_range(body: &Body) -> bool {
     let index = |i: &Index| i.0 <= NUMBER_MAX;
     let pos = |p: &LogPos| p.term.0 <= NUMBER_MAX && p.index.0 <= NUMBER_MAX;

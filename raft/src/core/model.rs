@@ -1,7 +1,7 @@
-//! What a model checker needs of a core: its state without time and chance, and copies with batches under way.
+//! Model checker support: state hashing, and completing the batches of a cloned core. Requires the `model` feature.
 //!
-//! Two cores of one hash must behave alike as long as time comes to them in the way that [`Core::hash_timeless`] says.
-//! Only with the feature `model`, which is in no shipped build. Must not know: how states are explored.
+//! Two cores with equal hashes must behave the same, provided that time advances as [`Core::hash_timeless`] requires.
+//! This module must not depend on how states are explored.
 
 use super::{Core, Role};
 use crate::error::Violation;
@@ -9,14 +9,12 @@ use crate::log::run::Run;
 use std::hash::{Hash, Hasher};
 
 impl Core {
-    /// Hashes all that decides what the core will do, given that time comes to it in one of two ways only: between any
-    /// two inputs either less than an election timeout passes in all, or more than twice that.
+    /// Hashes all state that determines the core's behaviour, provided that between any two inputs either less than one
+    /// election timeout or more than two pass in total.
     ///
-    /// Then the time that it knows, the bases of its timers and the timeout that it drew at random decide nothing but
-    /// whether a leader was heard within an election timeout, which is hashed instead; and chance decides nothing but the
-    /// timeout drawn. Numbers of batches only tell that batches complete in the order of their sealing, counters of
-    /// dropped messages are for figures, and the configuration is the same in all states of one replica. Every field is
-    /// named here, so that one that is added does not compile before it is decided what it is.
+    /// The clock, the timers and the randomised timeout then matter only for whether the leader was heard within an
+    /// election timeout, which is hashed instead. Batch numbers only enforce order, the drop counter is a statistic,
+    /// and the configuration is constant. Every field is named so that adding one forces a decision here.
     pub fn hash_timeless<H: Hasher>(&self, state: &mut H) {
         let Self {
             config,
@@ -80,11 +78,11 @@ impl Core {
         self.hash_quiesce(quiesce, state);
     }
 
-    /// The oldest batch under way is durable: as [`Core::persisted`], for copies of a core, whose tokens nobody has.
-    /// False if there is none.
+    /// Like [`Core::persisted`] for the oldest batch of a cloned core, which has no tokens. Returns false if no batch
+    /// is in flight.
     ///
     /// # Errors
-    /// As [`Core::persisted`].
+    /// See [`Core::persisted`].
     pub fn persisted_oldest(&mut self) -> Result<bool, Violation> {
         match self.durability.oldest_token() {
             Some(token) => self.persisted(token).map(|()| true),

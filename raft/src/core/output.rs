@@ -1,4 +1,4 @@
-//! What comes out of a core at the end of a group's visit, and what goes with it.
+//! The output of a core's round, and the types that its methods take and return.
 
 use super::Role;
 use super::durability::PersistToken;
@@ -7,37 +7,37 @@ use crate::log::run::{Run, RunBuilder};
 use crate::message::{Forwards, Message, RefusedReason, SnapshotMeta, TransferOutcome};
 use smallvec::SmallVec;
 
-/// All that a core wants done. Reused: [`crate::Core::take_output`] appends.
+/// The actions that the caller must take. Reusable: [`crate::Core::take_output`] appends to it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Output {
-    /// May leave at once: these rest on nothing that is not durable, or claim nothing about it.
+    /// Messages to send at once, because they depend on no pending write.
     pub early: Vec<Message>,
-    /// Leave when `token`'s batch is durable, which is when everything is that this replica had accepted when they were made.
+    /// Messages to send once `token`'s batch is durable, and with it everything accepted before they were created.
     pub held: Vec<Message>,
     /// What to make durable now.
     pub persist: Option<Persist>,
-    /// There if and only if `persist` is or `held` is not empty; an empty batch rides behind those under way.
+    /// Present exactly if `persist` is present or `held` is not empty. An empty batch completes after the earlier ones.
     pub token: Option<PersistToken>,
     /// Entries to apply, contiguous, each handed out once, all committed and durable here.
     pub committed: Vec<Run>,
     /// The log was reset: the state machine, if this is no witness, must recover from this snapshot before it applies any of
     /// `committed`.
     pub install: Option<SnapshotMeta>,
-    /// The state machine must recover from this snapshot before it applies any of `committed`; the log stays as it is, and goes
-    /// on after it. Only under [`crate::Guard::NeedsSnapshot`]. Its record is for the owner to write, like that of a snapshot
-    /// that was saved here.
+    /// The state machine must recover from this snapshot before applying `committed`; the log is kept. Occurs only
+    /// under [`crate::Guard::NeedsSnapshot`]. The caller records it like a locally saved snapshot.
     pub recover: Option<SnapshotMeta>,
-    /// Reads that may be served, or can't be.
+    /// Reads that may be served, or cannot be.
     pub reads: Vec<ReadReady>,
     /// Forwarded proposals that the leader will never append.
     pub refused: Vec<RefusedForward>,
-    /// What a leader said of forwarded proposals that were open for long.
+    /// Replies to [`crate::Core::close_forwards`].
     pub closed: Vec<ClosedForwards>,
-    /// Members that need a snapshot. Said once per need, until [`crate::Core::snapshot_sending`] or `snapshot_finished`.
+    /// Members that need a snapshot. Each is reported once, until [`crate::Core::snapshot_sending`] or
+    /// `snapshot_finished`.
     pub snapshots_wanted: Vec<ReplicaId>,
     /// Cold reads to make, for [`crate::Core::fetched`].
     pub fetches: Vec<Fetch>,
-    /// What happened.
+    /// State changes to report.
     pub events: Vec<Event>,
 }
 
@@ -84,7 +84,7 @@ pub struct Persist {
 pub struct ReadReady {
     /// The number of the request.
     pub context: u64,
-    /// The index that must be applied before reading; `None` if it can't be served: ask again under a new number.
+    /// The index that must be applied before reading; `None` if it cannot be served: ask again under a new number.
     pub index: Option<Index>,
 }
 
@@ -95,12 +95,11 @@ pub struct RefusedForward {
     pub first_sequence: u64,
     /// The number of its entries.
     pub count: u32,
-    /// Why.
+    /// The reason.
     pub reason: RefusedReason,
 }
 
-/// The leader of `term` appends none of these any more: what is not within its log's first `end` entries never will be
-/// committed.
+/// The leader of `term` no longer accepts these proposals. Those not in its log through `end` will never commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClosedForwards {
     /// The leader's term.
@@ -111,7 +110,7 @@ pub struct ClosedForwards {
     pub end: Index,
 }
 
-/// A cold read to make.
+/// A cold read: a request to read evicted entries from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetch {
     /// Names the read in [`crate::Core::fetched`].
@@ -124,12 +123,12 @@ pub struct Fetch {
     pub bytes_max: usize,
 }
 
-/// Why a cold read brought nothing.
+/// The reason why a cold read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unread {
-    /// The entries were compacted meanwhile, or can't be read at present.
+    /// The entries were compacted meanwhile, or cannot be read at present.
     Gone,
-    /// They are damaged on the disk: nothing here brings them back.
+    /// The entries are corrupt on disk and cannot be recovered locally.
     Damaged,
 }
 
@@ -153,26 +152,26 @@ pub enum Event {
     },
     /// A membership took effect: the config entry's index, or the snapshot's change id.
     MembershipChanged(Index),
-    /// A leader transfer ended; see [`crate::Core::transfer_leader`]. Also told of those that a preference began.
+    /// A requested or automatic leader transfer ended; see [`crate::Core::transfer_leader`].
     TransferEnded {
         /// The replica that was to lead.
         to: ReplicaId,
-        /// What became of it.
+        /// The outcome.
         outcome: TransferOutcome,
     },
     /// This replica was removed for good, and will never be needed again: its owner stops it, and may delete its data.
     Removed {
-        /// The membership change by which it is gone, or a later one.
+        /// The index of the change that removed it, or of a later change.
         change: Index,
     },
 }
 
-/// How a proposal may be treated.
+/// Options for a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProposeOptions {
-    /// Whether a replica that does not lead sends it on to the one that does.
+    /// Whether a follower forwards the proposal to the leader. The default is `true`.
     pub forward: bool,
-    /// If given, it is appended in this term or not at all.
+    /// If set, the proposal is appended only in this term.
     pub expected_term: Option<Term>,
 }
 
@@ -182,7 +181,7 @@ impl Default for ProposeOptions {
     }
 }
 
-/// What became of a proposal.
+/// The status of an accepted proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Proposed {
     /// It is in this leader's log.
@@ -201,10 +200,10 @@ pub enum Proposed {
     },
 }
 
-/// A proposal that was not taken. It is certain that it was not.
+/// A rejected proposal, which is guaranteed not to be appended.
 #[derive(Debug)]
 pub struct Refused {
-    /// Why.
+    /// The reason.
     pub reason: RefusedWhy,
     /// The proposal, back; empty for a membership change.
     pub chunk: RunBuilder,
@@ -218,24 +217,24 @@ pub enum RefusedWhy {
     #[error("no leader is known")]
     NoLeader,
     /// This replica does not lead, and the proposal was not to be forwarded.
-    #[error("this replica does not lead")]
+    #[error("this replica is not the leader")]
     NotLeader,
     /// The term is not the one that the proposal was meant for.
-    #[error("the term is {current} now")]
+    #[error("the current term {current} is not the proposal's expected term")]
     TermChanged {
-        /// The term as it is.
+        /// The current term.
         current: Term,
     },
     /// A witness takes no proposals.
-    #[error("this replica is a witness")]
+    #[error("this replica is a witness: propose on another replica")]
     Witness,
     /// Too much is uncommitted.
-    #[error("too much is proposed and not yet applied")]
+    #[error("too many proposals are waiting to be applied: retry later")]
     Busy,
     /// Leadership is being handed over.
-    #[error("leadership is being transferred")]
+    #[error("a leader transfer is in progress: retry after it ends")]
     Transferring,
-    /// The membership change can't be made.
+    /// The membership change cannot be made.
     #[error("membership change refused: {0}")]
     ConfigChange(#[source] crate::changer::ChangeError),
 }

@@ -1,11 +1,11 @@
-//! What a leader knows of one member: how far its log matches, what is under way to it, and whether to send more.
+//! The leader's replication progress and flow control for one member.
 //!
-//! A member is *probed* while the place where its log leaves the leader's is not known: one append at a time. It is
-//! *replicated* to, optimistically and pipelined within bounds, once one append was accepted. It is in *snapshot* while
-//! the entries that it needs are gone and a snapshot is on its way.
+//! In `Probe`, the point where the logs diverge is unknown and one append is sent at a time. After an append is
+//! accepted, `Replicate` pipelines appends within the in-flight limits. In `Snapshot`, the entries that the member
+//! needs are compacted and a snapshot is being sent.
 //!
-//! Invariants: `matched < next`; `matched` only grows (within one leadership); outside of `Snapshot` nothing is pending.
-//! Must not know: the log, the membership, messages.
+//! Invariants: `matched < next`; `matched` never decreases under one leader; no snapshot index is pending outside
+//! `Snapshot`. This module must not depend on the log, the membership or messages.
 
 use crate::ids::{Index, ReplicaId, Time};
 use crate::sometimes;
@@ -25,7 +25,7 @@ pub enum ProgressState {
     },
 }
 
-/// The two bounds of what may be under way to one member.
+/// The limits on in-flight appends to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InflightBounds {
     pub(super) appends: usize,
@@ -71,18 +71,18 @@ pub struct Progress {
     pub(super) state: ProgressState,
     /// The highest commit index that was sent, as far as it can have had an effect.
     pub(super) sent_commit: Index,
-    /// A probe, or as many appends as may be, are under way: wait for an answer or a heartbeat's.
+    /// A probe is in flight or the window is full: wait for an append or heartbeat response.
     pub(super) paused: bool,
     /// The member answered since this was last cleared.
     pub(super) active: bool,
-    /// When entries were last sent, and when news of what was sent last came.
+    /// When entries were last sent, and last newly acknowledged.
     pub(super) sent_at: Time,
     pub(super) acked_at: Time,
-    /// A heartbeat of the timer is out: its answer makes the leader try again what may have been lost.
+    /// A periodic heartbeat is unanswered. Its response makes the leader retry appends that may be lost.
     pub(super) heartbeat_pending: bool,
     /// An append must go out even if there is no entry for it.
     pub(super) owes_empty: bool,
-    /// The member needs a snapshot, and that was said.
+    /// A snapshot for the member has been requested from the caller.
     pub(super) snapshot_wanted: bool,
     /// The entries that it needs are being read.
     pub(super) ticket: Option<u64>,
@@ -94,13 +94,13 @@ pub struct Progress {
     pub(super) outgoing: bool,
     /// It gets stripped runs, and no snapshots but the membership.
     pub(super) witness: bool,
-    /// Its host has no room for entries: it gets none until it says otherwise.
+    /// Its host has no capacity, so it gets no entries until it reports otherwise.
     pub(super) overloaded: bool,
-    /// No snapshot before this index will do: it said so, or this entry can't be read here.
+    /// The lowest useful snapshot index: requested by the member, or that of an entry the leader cannot read.
     pub(super) snapshot_floor: Index,
-    /// It asked for a snapshot as it lost its state, and has its log: entries go on while it waits for one, and while it is sent one.
+    /// It lost its state but not its log, so replication continues while it awaits and receives a snapshot.
     pub(super) keeps_log: bool,
-    /// It is being sent one.
+    /// A snapshot is being sent to it.
     pub(super) is_sent_snapshot: bool,
     inflights: Inflights,
 }
@@ -173,13 +173,13 @@ impl Progress {
         self.keeps_log
     }
 
-    /// Whether the member was heard of lately. `checked`: whether `active` is cleared in every election timeout; if not,
-    /// an unanswered heartbeat tells.
+    /// Whether the member responded recently. `checked` says whether check-quorum clears `active` periodically; if not,
+    /// an unanswered heartbeat decides.
     pub(super) fn is_responsive(&self, checked: bool) -> bool {
         self.active && (checked || !self.heartbeat_pending)
     }
 
-    /// Lets go of room for appends that were acknowledged.
+    /// Releases unused capacity.
     pub(super) fn shed(&mut self) {
         self.inflights.sent.shrink_to_fit();
     }
@@ -193,7 +193,7 @@ impl Progress {
         self.paused = false;
         self.snapshot_wanted = false;
         self.owes_empty = false;
-        // Whatever is being read starts at an index that is not next any more.
+        // Any pending read no longer starts at `next`.
         self.ticket = None;
         self.inflights.clear();
     }
@@ -220,13 +220,13 @@ impl Progress {
         self.sent_commit = pending;
     }
 
-    /// The snapshot failed: what was matched before is all there is.
+    /// Falls back to probing from the last match after a failed snapshot.
     pub(super) fn snapshot_failed(&mut self) {
         self.state = ProgressState::Snapshot { pending: Index::ZERO };
         self.become_probe();
     }
 
-    /// An append of `entries` entries that ends at `last` went out.
+    /// Records that an append was sent.
     pub(super) fn sent(&mut self, entries: u64, bytes: usize, bounds: InflightBounds) {
         match self.state {
             ProgressState::Replicate => {
@@ -239,12 +239,12 @@ impl Progress {
                 self.paused = self.inflights.full(bounds);
             }
             ProgressState::Probe => self.paused |= entries > 0,
-            ProgressState::Snapshot { .. } => unreachable!("nothing is appended while a snapshot is under way"),
+            ProgressState::Snapshot { .. } => unreachable!("nothing is appended while a snapshot is in progress"),
         }
         self.owes_empty = false;
     }
 
-    /// The member's log matches through `index`. Whether that is news.
+    /// Records a match through `index`. Returns whether `matched` advanced.
     pub(super) fn acknowledged(&mut self, index: Index) -> bool {
         if index <= self.matched {
             return false;
@@ -252,12 +252,12 @@ impl Progress {
         self.matched = index;
         self.next = self.next.max(index.next());
         self.paused = false;
-        // One that lost its state acknowledges entries all the same, and needs the snapshot no less.
+        // A member that lost its state acknowledges entries but still needs the snapshot.
         self.snapshot_wanted &= self.keeps_log;
         true
     }
 
-    /// Moves on after an acknowledgement that brought news, or that answered a probe.
+    /// Updates the state after an acknowledgement that advanced `matched` or answered a probe.
     pub(super) fn settle(&mut self, start: Index) {
         match self.state {
             ProgressState::Probe => self.become_replicate(),
@@ -273,11 +273,11 @@ impl Progress {
         }
     }
 
-    /// The append after `rejected` was refused; the logs can agree at `hint` at best. Whether that is news: answers may be
-    /// late or repeated.
+    /// Handles the rejection of the append after `rejected`; the logs match at most through `hint`. Returns false for a
+    /// stale or repeated rejection.
     pub(super) fn rejected(&mut self, rejected: Index, hint: Index) -> bool {
         if self.state == ProgressState::Replicate {
-            // Something at or below what it acknowledged can't be refused by an answer that is not stale.
+            // A rejection at or below the matched index must be stale.
             sometimes!(rejected <= self.matched, "stale-rejection");
             if rejected <= self.matched {
                 return false;

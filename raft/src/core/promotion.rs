@@ -1,11 +1,11 @@
-//! Non-voting members that become voters once they have caught up (thesis section 4.2.1).
+//! Promotes learners to voters once they have caught up (thesis section 4.2.1).
 //!
-//! Which ones, and in whose place, is in the membership: so whichever replica leads carries it out, and one that takes over
-//! goes on. A member is caught up when it received in less than an election timeout all that the leader had at the start of
-//! a *round*: what gathered meanwhile takes it no longer, and adding it holds up commits for less than electing would.
+//! Pending promotions are stored in the membership, so they survive leader changes. A learner has caught up when it
+//! receives, within one election timeout, all entries that the leader had at the start of a *round*. The remainder
+//! takes no longer, so promoting it delays commits less than an election would.
 //!
-//! Invariants: a promotion is proposed like any other change, with none under way, and never twice: until it is in effect it
-//! is under way, and afterwards the membership does not ask for it any more. Must not know: who asked for it.
+//! Invariants: a promotion is proposed like any other change, only when none is pending. It is never proposed twice: it
+//! is pending until it takes effect, which removes it from the membership.
 
 use super::Core;
 use super::progress::ProgressState;
@@ -15,7 +15,7 @@ use crate::membership::changer::{Change, ChangeKind, ConfigChange, Promotion};
 use crate::sometimes;
 use crate::spare::{Emptied, Spare};
 
-/// A member's round: to receive what the leader had at `since`.
+/// A catch-up round: the learner must reach `target`, the leader's last index at `since`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Round {
     learner: ReplicaId,
@@ -23,7 +23,7 @@ pub(super) struct Round {
     since: Time,
 }
 
-/// The rounds of a leader's members that are to become voters. Few groups have one.
+/// The rounds of learners that await promotion. Usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CatchUpRounds(Vec<Round>);
 
@@ -36,7 +36,7 @@ impl Emptied for CatchUpRounds {
 }
 
 impl Core {
-    /// Proposes one promotion that is due. Looked at once per heartbeat.
+    /// Proposes at most one promotion. Called once per heartbeat.
     pub(super) fn promote_caught_up_learner(&mut self) {
         if self.membership.promotions.is_empty() {
             self.rounds = Spare::default();
@@ -76,9 +76,9 @@ impl Core {
     }
 
     fn promote(&mut self, learner: ReplicaId, replaces: Option<ReplicaId>) -> bool {
-        // Where it lives is not said: what is recorded when the change takes effect stays.
+        // An empty location keeps the one recorded when the change takes effect.
         let mut change = ConfigChange::add_voter(learner, Default::default());
-        // Whoever was to be replaced may be gone, or vote no more, by now.
+        // The voter to replace may have been removed or demoted since.
         if let Some(old) = replaces.filter(|old| self.membership.voters.contains(old)) {
             let (kind, promotion) = (ChangeKind::Remove, Promotion::Never);
             change.changes.push(Change { kind, replica: old, member: Default::default(), promotion });
@@ -96,7 +96,7 @@ impl Core {
 
 #[cfg(feature = "model")]
 impl Core {
-    /// As [`Core::hash_timeless`] says: of a round's time only whether it is in time.
+    /// See [`Core::hash_timeless`]. Hashes only whether each round is still within its time limit.
     pub(super) fn hash_rounds<H: std::hash::Hasher>(&self, rounds: &CatchUpRounds, state: &mut H) {
         use std::hash::Hash as _;
         for Round { learner, target, since } in &rounds.0 {

@@ -1,7 +1,7 @@
-//! Proposals: to the log of a leader, from a follower to the leader, or back to who made them.
+//! Appends, forwards or rejects proposals.
 //!
-//! Invariant: one membership change at a time is on its way, and a leader proposes one only with every earlier one in
-//! effect. Whatever is refused was not appended and never will be.
+//! Invariants: a leader proposes a membership change only when all earlier ones are in effect. A rejected proposal was
+//! not appended and never will be.
 
 use super::config::ChangeChecks;
 use super::output::{ProposeOptions, Proposed, Refused, RefusedWhy};
@@ -26,8 +26,8 @@ impl Core {
         options: ProposeOptions,
     ) -> Result<Proposed, Refused> {
         self.wake(now);
-        assert!(!chunk.is_empty(), "proposing nothing");
-        // What is applied here completes requests, and a witness applies nothing.
+        assert!(!chunk.is_empty(), "cannot propose an empty chunk");
+        // Requests complete when they are applied locally, and a witness applies nothing.
         if self.is_witness {
             return Err(Refused { reason: RefusedWhy::Witness, chunk });
         }
@@ -55,7 +55,7 @@ impl Core {
         }
         match self.leader {
             Some(to) => {
-                // The term tells which leader it is meant for; the place in the log is that leader's to give.
+                // The term identifies the intended leader, which assigns the index.
                 let run = chunk.seal(self.term, Index::ZERO, origin);
                 self.send_early(to, Term::ZERO, Body::Forward(run));
                 Ok(Proposed::Forwarded { to })
@@ -67,7 +67,7 @@ impl Core {
     /// Proposes a membership change, like a command of its own.
     ///
     /// # Errors
-    /// When it can't be made now, or at all.
+    /// When it cannot be made now, or at all.
     pub fn propose_change(
         &mut self,
         now: Time,
@@ -97,7 +97,7 @@ impl Core {
         }
     }
 
-    /// Why a proposal can't be treated as it asks to be.
+    /// The reason why the proposal's options cannot be met, if any.
     fn refuses_options(&self, options: ProposeOptions) -> Option<RefusedWhy> {
         if self.role != Role::Leader && !options.forward {
             return Some(RefusedWhy::NotLeader);
@@ -116,8 +116,8 @@ impl Core {
         None
     }
 
-    /// Why this leader takes no membership change at present, whatever it is. A host whose log is full takes those: they
-    /// may be what helps it.
+    /// The reason why this leader currently rejects all membership changes, if any. A full host still accepts them,
+    /// because they may relieve it.
     pub(super) fn refuses_change(&mut self) -> Option<RefusedWhy> {
         if self.transferee.is_some() {
             sometimes!("proposal-during-a-transfer");
@@ -156,7 +156,7 @@ impl Core {
 
     /// Proposals of another replica.
     pub(super) fn on_forward(&mut self, from: ReplicaId, run: &Run) {
-        // Nobody is told of a barred one: whoever asked for the bar knows what it means.
+        // A fenced run needs no rejection: its proposer requested the fence.
         if run.is_stripped() || self.is_fenced_forward(run) {
             self.dropped += 1;
             return;
@@ -194,7 +194,7 @@ impl Core {
         if !run.has_config() {
             return None;
         }
-        // A change travels alone.
+        // A change must be the only entry of its run.
         let entry = run.entries().next().filter(|_| run.count() == 1);
         let change = entry.and_then(|e| ConfigChange::decode(e.payload).ok()).ok_or(ChangeError::Malformed);
         change.and_then(|change| self.check_change(&change)).err().map(RefusedReason::ConfigChange)

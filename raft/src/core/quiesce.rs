@@ -1,32 +1,35 @@
-//! Falling silent while there is nothing to do, and waking.
+//! Quiescing idle groups, and waking them.
 //!
-//! A leader that has been idle for [`crate::CoreConfig::quiesce_after_nanos`], and whose followers all have its log and know its
-//! commit index, asks them to fall silent ([`crate::Body::Quiesce`]). Who agrees stops its election timer. When all have agreed
-//! the leader stops its heartbeats. From then on the group costs nothing, and its *hosts* prove each other's life: whoever owns
-//! a core tells it when the host of its leader is suspected ([`Core::suspect_leader`]), when a replica has stopped
-//! ([`Core::replica_gone`]), and wakes it ([`Core::wake`]) when two hosts differ about who is silent.
+//! A leader that has been idle for [`crate::CoreConfig::quiesce_after_nanos`], and whose followers all have its log and
+//! commit index, sends them [`crate::Body::Quiesce`]. A follower that agrees stops its election timer. When all have
+//! agreed, the leader stops its heartbeats. The group then costs nothing, and failure detection moves to the hosts: the
+//! caller reports a suspected leader host ([`Core::suspect_leader`]) or a stopped replica ([`Core::replica_gone`]), and
+//! calls [`Core::wake`] when two hosts disagree about which replicas are quiesced.
 //!
-//! Why no group is stuck by this. A replica is *awake* or *silent*. Whoever is awake speaks within bounded time, and goes on
-//! until it is heard: a leader heartbeats, a voter that hears no leader asks for votes. And every message that is not an answer
-//! wakes its addressee. So a group can only be stuck with all of its replicas silent, and what remains to be shown is that all
-//! silent ones believe the same, or differ in what their hosts compare:
-//! - A follower falls silent only for the leader of its term, in answer to a question of that leader; a leader only when
-//!   everybody has answered the *same* question, by its number, and nothing happened since: any sign of activity ends the round.
-//! - A question or an answer that was lost leaves the leader asking. It gives up after [`Core::patience`] and heartbeats, which
-//!   wakes those that have agreed.
-//! - A question that arrives late silences a follower of a leader that is awake: its next heartbeat wakes it. An answer that
-//!   arrives late has the number of an earlier round, and does not count.
-//! - A replica that restarts is awake. A leader that is replaced, stops or dies leaves followers silent in its term: then no
-//!   silent leader of that term is at the other side, which is what hosts tell each other by the hash of (group, replica, term,
-//!   leader) of their silent replicas. Members on suspected hosts are not asked: they are *lagging*, and the leader wakes when their
-//!   host is back.
-//! - One that joins, or is no voter, asks for no votes: it is heard by its leader alone, and that one goes on asking for it unless its
-//!   host was suspected or had said that it does not run. Both are taken back by what that host's beats say, again and again.
+//! # Liveness
 //!
-//! Nothing of this touches what raft's safety rests on: a silent replica keeps its term, vote and log. Before anybody falls silent its
-//! commit index is durable, so that an idle group that loses power wakes with all its membership changes in effect.
+//! An awake replica sends within bounded time and retries until it is heard: a leader sends heartbeats, and a voter
+//! without a leader requests votes. Every message other than a response wakes its receiver. A group can therefore be
+//! stuck only if all replicas are quiesced, and those either agree or differ in a way that their hosts detect:
+//! - A follower quiesces only at the request of its term's leader. A leader quiesces only when all have agreed in the
+//!   same numbered round. Any activity ends the round.
+//! - If a request or response is lost, the leader gives up after [`Core::quiesce_timeout_nanos`] and sends heartbeats,
+//!   which wake the followers that agreed.
+//! - A late request may quiesce the follower of an awake leader, whose next heartbeat wakes it. A late response has an
+//!   old round number and is ignored.
+//! - A restarted replica is awake. A leader that is replaced, stops or crashes leaves quiesced followers without a
+//!   quiesced leader of their term. Hosts detect this by comparing a hash of (group, replica, term, leader) over their
+//!   quiesced replicas. Members on suspected hosts are skipped as *lagging*, and the leader wakes when their host is
+//!   reachable again.
+//! - A joining replica or non-voter requests no votes and relies on its leader, which keeps contacting it unless its
+//!   host is suspected or reported it stopped. Periodic host heartbeats clear both conditions.
 //!
-//! Must not know: hosts, beats, who is told what.
+//! # Safety
+//!
+//! A quiesced replica keeps its term, vote and log. It persists its commit index first, so that an idle group restarts
+//! after a power loss with all its membership changes in effect.
+//!
+//! This module must not depend on hosts or host heartbeats.
 
 use super::progress::ProgressState;
 use super::{Core, Guard, Role};
@@ -38,21 +41,21 @@ use crate::plant;
 use crate::sometimes;
 use crate::spare::{Emptied, Spare};
 
-/// How far a replica is on the way to silence.
+/// A replica's phase in quiescing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Timers run.
     #[default]
     Awake,
-    /// Leader: the round's question is out, or waits for the commit index to be durable.
+    /// Leader: the request is sent, or held until the commit index is durable.
     Asking { since: Time },
-    /// Follower: has agreed, and falls silent once its answer may leave.
+    /// Follower: has agreed, and quiesces once its response is released.
     Agreeing,
     /// No timer, no message.
     Quiesced,
 }
 
-/// What a leader compares to tell whether anything has happened.
+/// The values that a leader compares to detect activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Activity {
     last: Index,
@@ -61,7 +64,7 @@ struct Activity {
     reads: u64,
 }
 
-/// Members in whatever way of concern. Of most replicas at most times there are none.
+/// Per-member quiesce state. Usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct PeerLists {
     /// Leader: whom it asked in this round, and whether they have agreed.
@@ -70,7 +73,7 @@ struct PeerLists {
     lagging: Vec<ReplicaId>,
     /// Members on suspected hosts.
     suspected: Vec<ReplicaId>,
-    /// Members that have stopped, by what their hosts said.
+    /// Members that their hosts reported as stopped.
     gone: Vec<ReplicaId>,
 }
 
@@ -83,14 +86,14 @@ impl Emptied for PeerLists {
     }
 }
 
-/// One replica's part in its group's silence.
+/// The quiesce state of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct QuiesceState {
     pub(super) phase: Phase,
-    /// Leader: the number of its newest round. Follower: of the newest that it was asked about. Within one term.
+    /// The latest round in this term that was started (leader) or received (follower).
     round: u64,
     activity: Activity,
-    /// Leader: since when the mark is what it is.
+    /// Leader: when `activity` last changed.
     idle_since: Time,
     lists: Spare<PeerLists>,
     /// The commit index of the newest sealed hard state.
@@ -110,7 +113,7 @@ impl QuiesceState {
         self.save_commit = false;
     }
 
-    /// Another role or term: awake, and rounds are counted anew in a new term.
+    /// Wakes on a change of role or term. Round numbers restart in a new term.
     pub(super) fn reset(&mut self, new_term: bool, now: Time) {
         self.phase = Phase::Awake;
         self.idle_since = now;
@@ -133,36 +136,36 @@ impl QuiesceState {
     }
 }
 
-/// What its owner tells it.
+/// The caller's interface.
 impl Core {
-    /// Whether it has fallen silent: it wants no visit, sends nothing, and wakes by itself for nothing but a message or a request.
+    /// Whether it is quiesced: it has no deadline and sends nothing until a message or request wakes it.
     pub fn is_quiet(&self) -> bool {
         self.quiesce.phase == Phase::Quiesced
     }
 
-    /// Whether it leads and is asking its followers to fall silent: they may have, and it may not yet.
+    /// Whether it has requested or agreed to quiesce, but has not quiesced yet.
     pub fn is_falling_quiet(&self) -> bool {
         matches!(self.quiesce.phase, Phase::Asking { .. } | Phase::Agreeing)
     }
 
-    /// Of a silent leader, the members that were left out, because their hosts were suspected or they had stopped.
+    /// The members that a quiesced leader skipped, because they had stopped or their hosts were suspected.
     pub fn lagging(&self) -> &[ReplicaId] {
         &self.quiesce.lists.lagging
     }
 
-    /// Whether this member has stopped, by what its host said, and was not heard of since.
+    /// Whether this member was reported as stopped and has sent nothing since.
     pub fn is_gone(&self, replica: ReplicaId) -> bool {
         self.quiesce.lists.gone.contains(&replica)
     }
 
-    /// Wakes it, if it is silent: a leader heartbeats at once, a follower arms its election deadline.
+    /// Wakes a quiesced replica: a leader sends heartbeats at once, and a follower restarts its election timer.
     pub fn wake(&mut self, now: Time) {
         self.set_time(now);
         self.unquiesce();
     }
 
-    /// The host of its leader is suspected. It forgets the leader, so that pre-votes pass at once, and campaigns within an
-    /// election timeout, at a moment of its own.
+    /// Reports that the leader's host is suspected. The replica forgets the leader, so that it grants pre-votes at
+    /// once, and campaigns at a random time within one election timeout.
     pub fn suspect_leader(&mut self, now: Time) {
         self.set_time(now);
         if self.role != Role::Follower {
@@ -173,14 +176,14 @@ impl Core {
         if !plant::is("suspected-leader-kept") {
             self.forget_leader();
         }
-        // The leader's host was silent for an election timeout already: what is left to wait is the jitter.
+        // The host has already been unreachable for an election timeout, so wait only for the jitter.
         let base = self.config.election_timeout_nanos;
         self.election_base = self.now;
         self.election_timeout_nanos = self.rng.jittered(base).saturating_sub(base);
     }
 
-    /// The host of a member is suspected, or is not any more. Members on suspected hosts are left out when the group falls silent; a
-    /// leader that has left one out wakes when its host is back.
+    /// Sets whether a member's host is suspected. The group quiesces without such members, and a leader that skipped
+    /// one wakes when the suspicion is cleared.
     pub fn set_suspected(&mut self, now: Time, replica: ReplicaId, suspected: bool) {
         self.set_time(now);
         let at = self.quiesce.lists.suspected.iter().position(|r| *r == replica);
@@ -197,7 +200,7 @@ impl Core {
         }
     }
 
-    /// A member has stopped although its host lives, or so its host says: until it is heard of again the group does without it.
+    /// Reports that a member has stopped on a live host. The group quiesces without it until it sends a message.
     pub fn replica_gone(&mut self, now: Time, replica: ReplicaId) {
         self.set_time(now);
         if replica == self.id || !self.membership.contains(replica) {
@@ -217,7 +220,7 @@ impl Core {
 }
 
 impl Core {
-    /// Something is asked of this replica, or it was told something: if it was silent, or about to be, it is awake now.
+    /// Wakes a replica that is quiesced or about to quiesce.
     pub(super) fn unquiesce(&mut self) {
         let before = std::mem::take(&mut self.quiesce.phase);
         if before == Phase::Awake {
@@ -228,19 +231,18 @@ impl Core {
         self.quiesce.idle_since = self.now;
         self.quiesce.end_round();
         if self.role != Role::Leader {
-            // It has heard nothing for long, and that was agreed on: the timeout starts now.
+            // No heartbeats were expected while quiesced, so the timeout starts now.
             self.election_base = self.now;
             self.election_timeout_nanos = self.rng.jittered(self.config.election_timeout_nanos);
             return;
         }
         if before == Phase::Quiesced {
-            // Nobody was asked for a sign of life meanwhile: whether a majority still follows is known an election timeout
-            // from now, by answers that are yet to come.
+            // No heartbeats were sent while quiesced, so start a fresh check-quorum interval.
             self.election_base = self.now;
             let id = self.id;
             self.peers.iter_mut().for_each(|p| p.active = p.id == id);
         }
-        // Those that have agreed are silent until they hear of this.
+        // Wake the followers that agreed.
         self.heartbeat_base = self.now;
         for at in 0..self.peers.len() {
             self.peers[at].heartbeat_pending = true;
@@ -248,13 +250,13 @@ impl Core {
         }
     }
 
-    /// A message came that makes sense.
+    /// Records a valid message, waking the replica if needed.
     pub(super) fn heard(&mut self, from: ReplicaId, body: &Body) {
         if !self.quiesce.lists.gone.is_empty() {
             self.quiesce.lists.gone.retain(|r| *r != from);
         }
-        // Answers to what was asked before the silence may be late, and ask for nothing. Who sent them is either silent too, or
-        // will say something else. What belongs to the falling silent itself decides on its own whether it wakes.
+        // Late responses need no action: their sender is either quiesced too or will send something else. The handlers
+        // of quiesce messages decide for themselves whether to wake.
         let wakes = !matches!(
             body,
             Body::Quiesce { .. }
@@ -267,7 +269,7 @@ impl Core {
         }
     }
 
-    /// When a replica on the way to silence wants to be called; `None` while it is awake.
+    /// The deadline imposed by quiescing; `None` while the normal timers apply.
     pub(super) fn quiesce_deadline(&self) -> Option<Time> {
         match self.quiesce.phase {
             Phase::Quiesced => Some(Time(u64::MAX)),
@@ -279,13 +281,13 @@ impl Core {
         }
     }
 
-    /// How long a leader waits for everybody's answer. Followers that have not agreed hear nothing meanwhile, so it is well
-    /// below the smallest election timeout; but an answer may have to wait for a disk.
+    /// How long a leader waits for all responses. Well below the minimum election timeout, because followers that have
+    /// not agreed get no heartbeats meanwhile, but long enough for a disk write.
     fn quiesce_timeout_nanos(&self) -> u64 {
         (self.config.election_timeout_nanos / 2).max(self.config.heartbeat_interval_nanos)
     }
 
-    /// A leader's heartbeat is due. Whether none is to be sent, because a round has begun instead or is under way.
+    /// Called when a heartbeat is due. Returns whether a quiesce round replaces it.
     pub(super) fn quiesces_instead(&mut self) -> bool {
         if self.config.quiesce_after_nanos == 0 {
             return false;
@@ -301,7 +303,7 @@ impl Core {
         self.now.nanos_since(self.quiesce.idle_since) >= self.config.quiesce_after_nanos && self.ask_to_quiesce()
     }
 
-    /// A round that is under way for too long is given up.
+    /// Abandons a round that has timed out. Returns whether one was in progress.
     pub(super) fn advance_round(&mut self) -> bool {
         let Phase::Asking { since } = self.quiesce.phase else {
             return false;
@@ -312,7 +314,7 @@ impl Core {
         true
     }
 
-    /// Whether this leader has nothing to do but to be there: no request, change, transfer or entry is on its way.
+    /// Whether this leader has no request, change, transfer or entry in progress.
     fn is_idle(&self) -> bool {
         let last = self.log.last();
         self.role == Role::Leader
@@ -327,7 +329,7 @@ impl Core {
             && !self.has_pending_admin_work()
     }
 
-    /// Whether it is to promote a learner or to hand leadership over, and those whom that concerns are here.
+    /// Whether a promotion or a transfer to the preferred replica is due, and its target is present.
     fn has_pending_admin_work(&self) -> bool {
         let here = |replica: &ReplicaId| !self.quiesce.is_absent(*replica);
         let (id, members) = (self.id, &self.membership);
@@ -375,7 +377,7 @@ impl Core {
             self.quiesce.sealed_commit != self.commit && !plant::is("quiesce-before-commit-durable");
     }
 
-    /// Follower: the leader asks to fall silent.
+    /// Follower: handles the leader's request to quiesce.
     pub(super) fn on_quiesce(
         &mut self,
         from: ReplicaId,
@@ -391,12 +393,12 @@ impl Core {
         }
         self.quiesce.round = round;
         let matches = (last == self.log.last() && commit == self.commit) || plant::is("quiesce-without-match");
-        // Reads whose question or answer was lost are no reason to stay awake: whoever waits for one asks again, and wakes it.
+        // Lost read requests or responses do not prevent quiescing: the caller's retry wakes the replica.
         let settled = self.apply.handed == self.commit
             && self.outbox.cold.install.is_none()
             && !self.asked_to_help
             && self.membership.contains(self.id)
-            // Who has lost something asks for it until it has it.
+            // A replica that lost data must keep requesting a snapshot.
 && self.guard == Guard::None;
         let agreed = matches && settled && self.config.quiesce_after_nanos > 0;
         if !agreed {
@@ -405,7 +407,7 @@ impl Core {
             self.quiesce.phase = Phase::Agreeing;
             self.save_commit();
         }
-        // Held: an agreement rests on what is durable, log and commit index.
+        // Held until the log and the commit index are durable.
         self.send_held(from, Body::QuiesceResponse { round, agreed });
         Ok(())
     }
@@ -420,7 +422,7 @@ impl Core {
             self.peers[at].active = true;
         }
         if !agreed {
-            // It does not match after all, or has a reason of its own: the next heartbeats help it along.
+            // The follower is behind or busy. Heartbeats will bring it up to date.
             return self.unquiesce();
         }
         if let Some(asked) = self.quiesce.lists.asked.iter_mut().find(|a| a.0 == from) {
@@ -429,7 +431,7 @@ impl Core {
         }
     }
 
-    /// Falls silent if all that it waited for has come.
+    /// Quiesces once all responses have arrived and the commit index is durable.
     pub(super) fn maybe_quiesce(&mut self) {
         let ready = match self.quiesce.phase {
             Phase::Asking { .. } => self.quiesce.lists.asked.iter().all(|a| a.1) && self.is_idle(),
@@ -447,8 +449,8 @@ impl Core {
         }
     }
 
-    /// Lets go of memory that only an awake replica needs. Done as it falls silent; what of its log was not known to be applied by
-    /// then goes when its owner, who knows by now, says this again.
+    /// Releases memory that only an awake replica needs. Runs on quiescing; call it again to evict entries that were
+    /// reported applied later.
     pub fn shed(&mut self) {
         self.trim_to(0);
         self.log.shed();
@@ -472,7 +474,7 @@ impl Core {
 
 #[cfg(feature = "model")]
 impl Core {
-    /// As [`Core::hash_timeless`] says: of times only what has passed.
+    /// See [`Core::hash_timeless`]. Hashes only whether each deadline has passed.
     pub(super) fn hash_quiesce<H: std::hash::Hasher>(&self, quiesce: &QuiesceState, state: &mut H) {
         use std::hash::Hash as _;
         let QuiesceState { phase, round, activity, idle_since, lists, sealed_commit, save_commit } = quiesce;

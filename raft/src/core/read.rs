@@ -1,12 +1,12 @@
-//! Linearizable reads by rounds of heartbeats (thesis section 6.4).
+//! Linearizable reads with ReadIndex (thesis section 6.4).
 //!
-//! A leader that a majority still follows after a read arrived may answer it with the commit index of then. Reads are
-//! gathered, and one round of heartbeats confirms all that arrived before it started. Rounds are numbered within a
-//! leadership; answers carry the number, and are of no use in another term, because messages of other terms are.
+//! A leader can serve a read at its commit index once a quorum confirms its leadership after the read arrived. Reads
+//! are batched: one round of heartbeats confirms all that arrived before it started. Responses carry the round number,
+//! which restarts in each term; messages from other terms are dropped.
 //!
-//! Invariants: a read joins only a round that starts after it arrived; a round's index is the commit index at its start,
-//! and no round starts before an entry of the leader's own term is committed: until then the leader does not know which
-//! entries of its predecessors are.
+//! Invariants: a read joins only a round that starts after it arrived; a round's index is the commit index at its
+//! start; no round starts before the leader commits an entry of its own term, because until then it does not know which
+//! earlier entries are committed.
 
 use super::output::ReadReady;
 use super::{Core, Role};
@@ -18,13 +18,13 @@ use crate::sometimes;
 use crate::spare::Emptied;
 use std::collections::VecDeque;
 
-/// Reads that a leader gathers or confirms at once, and a follower waits for; more are answered "ask again".
+/// The most reads that a leader batches or a follower has pending. Further reads are told to retry.
 const READS_MAX: usize = 64 * 1024;
 
-/// Rounds that a leader has under way at once. While no majority answers, what arrives is gathered for the next one.
+/// The most rounds in flight. Beyond that, reads are batched for the next round.
 const ROUNDS_MAX: usize = 256;
 
-/// Who asked: this replica or another one, and under which number.
+/// A read's requester (`None` for this replica) and context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct ReadRequest {
     by: Option<ReplicaId>,
@@ -64,7 +64,7 @@ impl Reads {
         self.gathered.is_empty() && self.rounds.is_empty() && self.sent.is_empty()
     }
 
-    /// Lets go of room for reads that were answered.
+    /// Releases unused capacity.
     pub(super) fn shed(&mut self) {
         self.gathered.shrink_to_fit();
         self.rounds.shrink_to_fit();
@@ -76,15 +76,15 @@ impl Reads {
         self.newest
     }
 
-    /// The newest round that is not confirmed; 0 if there is none. What heartbeats carry.
+    /// The newest unconfirmed round, or 0 if there is none.
     fn open_round(&self) -> u64 {
         self.rounds.back().map_or(0, |r| r.number)
     }
 }
 
 impl Core {
-    /// Asks for an index at which a linearizable read may be made. The answer comes in [`crate::Output::reads`]. A
-    /// context must never be used twice: an answer to an earlier question would be taken for one to a later.
+    /// Requests an index for a linearizable read. The result arrives in [`crate::Output::reads`]. Never reuse a
+    /// context: a stale response would be mistaken for the new one.
     pub fn read_index(&mut self, now: Time, context: u64) {
         self.wake(now);
         // A witness serves nobody, and neither does a replica that has no state to read.
@@ -101,7 +101,7 @@ impl Core {
         }
     }
 
-    /// Nobody waits for the answer to this question any more: its owner has asked again, or lost patience.
+    /// Cancels a read that the caller has retried or timed out.
     pub fn give_up_read(&mut self, context: u64) {
         let Some(Reads { gathered, rounds, sent, .. }) = self.reads.get_mut() else { return };
         sent.retain(|c| *c != context);
@@ -112,7 +112,7 @@ impl Core {
         rounds.retain(|round| !round.reads.is_empty());
     }
 
-    /// Questions of this replica, and of others, that are not answered yet.
+    /// The number of pending local and forwarded reads.
     pub fn open_reads(&self) -> usize {
         let Reads { gathered, rounds, sent, .. } = &*self.reads;
         gathered.len() + sent.len() + rounds.iter().map(|round| round.reads.len()).sum::<usize>()
@@ -127,7 +127,7 @@ impl Core {
     }
 
     pub(super) fn on_read_index_response(&mut self, context: u64, index: Option<Index>) {
-        // An answer that nothing here waits for was given up when the leader changed.
+        // An unknown context belongs to a read that was cancelled or failed by a leader change.
         if let Some(at) = self.reads.sent.iter().position(|c| *c == context) {
             self.reads.sent.swap_remove(at);
             self.outbox.cold.reads.push(ReadReady { context, index });
@@ -168,7 +168,7 @@ impl Core {
         self.confirm_reads();
     }
 
-    /// What heartbeats say of reads.
+    /// The read round to send in heartbeats.
     pub(super) fn open_read_round(&self) -> u64 {
         self.reads.open_round()
     }
@@ -194,11 +194,11 @@ impl Core {
             self.peers.iter().filter(|p| p.outgoing).map(reached),
         );
         while self.reads.rounds.front().is_some_and(|r| r.number <= confirmed.0) {
-            let round = self.reads.rounds.pop_front().expect("just looked at");
+            let round = self.reads.rounds.pop_front().expect("the queue is not empty");
             for read in round.reads {
                 self.answer_read(read, Some(round.index));
             }
-            // There is room for a round of what was gathered meanwhile.
+            // The reads batched meanwhile can now start a round.
             self.dirty |= !self.reads.gathered.is_empty();
         }
     }
@@ -210,7 +210,7 @@ impl Core {
         }
     }
 
-    /// Whatever was asked will not be answered: the leader, here or elsewhere, is another one or none.
+    /// Fails all pending reads after the leader changed or was lost.
     pub(super) fn fail_reads(&mut self) {
         if self.reads.is_idle() {
             drop(self.reads.take());

@@ -1,8 +1,9 @@
-//! The end of a group's visit: committed entries to apply, membership changes into effect, a batch sealed, messages out.
+//! Builds the [`Output`] of a round: hands out committed entries, puts membership changes into effect, seals a batch
+//! and releases messages.
 //!
-//! Invariants kept here: an entry is handed out once, in order, and only when it is both committed and durable here; a
-//! membership change takes effect exactly when its entry is handed out; a held message leaves with a token whose batch
-//! holds, or comes after, all that was accepted when it was made.
+//! Invariants: entries are handed out once, in order, and only when committed and locally durable; a membership change
+//! takes effect exactly when its entry is handed out; a held message is tied to a batch that contains or follows
+//! everything accepted before the message was created.
 
 use super::output::{Event, Fetch, Output, Persist};
 use super::{ApplyCursor, ColdOutput, Core, Guard, Role};
@@ -19,11 +20,11 @@ use crate::spare::Emptied;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// About how many bytes one cold read for the state machine brings.
+/// The approximate size of one cold read for the state machine, in bytes.
 const FETCH_BYTES_MAX: usize = 1 << 20;
 
-/// Moves all messages to the end of another list. The memory goes with them where it can: thousands of cores would each keep
-/// some for the next time, and by then it would have left the processor's caches.
+/// Appends `from` to `to`, moving the allocation if possible. Otherwise thousands of cores would each keep a buffer
+/// that is out of the CPU cache by its next use.
 fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
     if to.is_empty() {
         *to = std::mem::take(from);
@@ -32,12 +33,12 @@ fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
     }
 }
 
-/// Entries that are read from the disk again to be handed out. Few replicas ever do so.
+/// Entries read back from disk to be applied. Rarely used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ColdRead {
-    /// The cold read under way.
+    /// The cold read in progress.
     pub(super) ticket: Option<u64>,
-    /// What such a read brought.
+    /// The result of the read.
     pub(super) fetched: Vec<Run>,
 }
 
@@ -50,9 +51,9 @@ impl Emptied for ColdRead {
 }
 
 impl Core {
-    /// Ends the group's visit in a round: sends what is due, and moves all output to the end of `out`.
+    /// Ends the replica's round: generates the messages that are due and appends all output to `out`.
     ///
-    /// For a group with nothing to say this looks at a few words and returns.
+    /// For an idle replica this only checks a few fields.
     pub fn take_output(&mut self, now: Time, out: &mut Output) {
         self.set_time(now);
         if !self.has_output() {
@@ -77,7 +78,7 @@ impl Core {
             out.snapshots_wanted.append(&mut cold.snapshots_wanted);
             out.fetches.append(&mut cold.fetches);
             out.events.append(&mut cold.events);
-            // Where reads come, the next ones come soon.
+            // Keep the allocation if there were reads, since more are likely.
             if cold.reads.capacity() == 0 {
                 self.outbox.cold.shed();
             }
@@ -114,8 +115,8 @@ impl Core {
         self.commit.min(self.durability.durable())
     }
 
-    /// The entry that the state machine has to apply before more is read from the disk for it: else all of a log that is longer than
-    /// memory would wait there for a state machine that is slower than the disk. Two reads' worth are on their way at most.
+    /// The index that must be applied before the next cold read. This limits outstanding data to two reads, so that a
+    /// slow state machine cannot pull a log larger than memory off the disk.
     pub fn reads_on_when_applied(&self) -> Option<Index> {
         let ApplyCursor { handed, applied, cold_from, .. } = self.apply;
         let is_cold = handed < self.may_hand_out() && handed.next() < self.log.cached_from();
@@ -157,7 +158,7 @@ impl Core {
                 }
                 None
             }
-            Slice::Compacted => unreachable!("only what is applied is compacted, and {lo} is not handed out"),
+            Slice::Compacted => unreachable!("entry {lo} was compacted before it was applied"),
         }
     }
 
@@ -178,8 +179,8 @@ impl Core {
         committed.push(run);
     }
 
-    /// The membership change at `index` takes effect: not before it is committed, as single changes are safe only then
-    /// with the saved commit index, and joint ones either way.
+    /// Puts the committed change at `index` into effect. Single changes are safe only after commit, together with the
+    /// saved commit index; joint changes are safe either way.
     fn put_into_effect(&mut self, change: &ConfigChange, index: Index) {
         let next = self.membership.after(change, index);
         let gone: SmallVec<[ReplicaId; 4]> = self.membership.replicas().filter(|r| !next.contains(*r)).collect();
@@ -199,8 +200,8 @@ impl Core {
         // A new member is probed with the last entry. It counts as active: it had no chance to answer yet.
         self.rebuild_peers(self.log.last().index, true);
         self.maybe_commit();
-        // Whoever follows may be a majority of the new members, and there may be nobody left whose answer would show it. Answers
-        // count as in a round that began now: who gave one after a read had arrived elects nobody else without this leader's knowing.
+        // The responses so far may form a quorum of the new configuration, and no further one may come. They remain
+        // valid: a member that responded after a read arrived elects no other leader without this one knowing.
         self.confirm_reads();
         self.dirty = true;
         self.end_round();
@@ -217,7 +218,7 @@ impl Core {
         }
     }
 
-    /// Whether something was accepted that is in no batch yet: the next output has it.
+    /// Whether there are changes that the next output will seal into a batch.
     pub fn has_unsealed(&self) -> bool {
         self.durability.is_dirty(self.log.last().index, self.ballot())
     }
@@ -237,7 +238,7 @@ impl Core {
         }
         let (unsealed, token) = self.durability.seal(self.now, last, ballot);
         if dirty {
-            let runs = self.log.tail_from(unsealed.append_from).expect("what is not durable stays in memory");
+            let runs = self.log.tail_from(unsealed.append_from).expect("entries stay cached until they are durable");
             let hard_state = self.hard_state();
             self.quiesce.sealed(hard_state.commit);
             out.persist = Some(Persist { hard_state, cut_tail: unsealed.cut_tail, runs, install });
@@ -246,7 +247,7 @@ impl Core {
         move_all(&mut self.outbox.held, &mut out.held);
     }
 
-    /// Planted bugs: messages that leave although what they rest on is not durable.
+    /// Planted bugs: releases messages before the state they depend on is durable.
     #[cfg(feature = "plant")]
     fn let_planted_messages_out(&mut self) {
         let clean = !self.durability.is_dirty(self.log.last().index, self.ballot());

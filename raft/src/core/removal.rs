@@ -1,24 +1,22 @@
-//! Seeing removed replicas off: when one may be told that it will never be needed again.
+//! Decides when a removed replica can be told that it is safe to delete its data.
 //!
-//! A removed replica R may still be needed while somebody who stays does not know that its removal, the change at index c,
-//! is committed: under the configuration that this one knows it may need R's vote, and R may have the longest log. So:
+//! A removed replica R may be needed while a remaining member does not know that the removal is committed: under that
+//! member's configuration R's vote may be required, and R may have the longest log.
 //!
-//! A leader's `Empty` entry has as its sequence number the change id s in effect at the leader when it was appended. In
-//! effect means committed there, so every append that carries this entry k carries a commit index of at least s, and whoever
-//! has k durably saved that commit index with it, or a higher one (the commit index rides in the frame of its entries). That
-//! holds for entries k that came from a later leader too: the first leader after this one that has k got it from this one,
-//! knows that s is committed, and its appends say so; and so on by induction. A snapshot that covers k covers s.
+//! A leader's `Empty` entry k therefore carries, as its sequence number, the change ID s in effect at that leader.
+//! Since s is committed there, every append containing k has a commit index of at least s, and every replica that
+//! persisted k persisted that commit index in the same frame. By induction this also holds when k comes from a later
+//! leader, which itself received k with such a commit index. A snapshot that covers k covers s.
 //!
-//! Once k is committed, a majority of a configuration in which s is in effect has it. Every later leader has k, hence knows
-//! s, and of any majority that is alive the one with the longest log has k, knows s, has it in effect before it campaigns,
-//! and needs no vote of a replica that s or an earlier change removed. So with k committed, all that was removed through s
-//! may go, logs, votes and all.
+//! Once k is committed, a majority of a configuration that includes change s has it, and so does every later leader. In
+//! any live majority the replica with the longest log has k, puts s into effect before campaigning, and needs no vote
+//! from a replica removed at or before s. Those replicas can then delete their logs and votes: s is *confirmed*.
 //!
-//! Every replica learns this by handing k out. A leader that has only entries older than the newest change makes one. It tells
-//! the replicas that it saw removed; whoever was not reached asks, by a pre-vote, as a replica that does not know of its
-//! removal does anyway, and any member that knows answers.
+//! Every replica learns this when it hands out k. A leader with no such entry for the latest change appends one, and
+//! notifies the replicas whose removal it saw. A replica that misses the notice sends a pre-vote, as it would if
+//! unaware of its removal, and any member that knows responds.
 //!
-//! Invariant: nobody is told before such an entry is committed. Must not know: where data is, and how it is deleted.
+//! Invariant: no replica is notified before such an entry is committed. Deleting the data is the caller's job.
 
 use super::output::Event;
 use super::{Core, Role};
@@ -28,26 +26,26 @@ use crate::message::Body;
 use crate::sometimes;
 use crate::spare::Emptied;
 
-/// Removed replicas that are told without having asked; more have to ask.
+/// The most removed replicas that are notified unprompted. Others must ask.
 const LEAVING_MAX: usize = 64;
 
-/// They are told for the last time after so many heartbeats.
+/// The last notice is sent after this many heartbeats.
 const HEARTBEATS_MAX: u32 = 64;
 
-/// What is known of removed replicas, and of being one.
+/// The state of removal notices, sent and received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Removal {
-    /// Whoever was removed through this change may go.
+    /// Replicas removed at or before this change can be deleted.
     confirmed: Index,
     /// The newest change that took effect here by its entry, not with a snapshot.
     seen: Index,
-    /// Removed while this replica looked, and being told.
+    /// Replicas whose removal this replica saw, and which are being notified.
     leaving: Vec<ReplicaId>,
-    /// Heartbeats since they were first told.
+    /// Heartbeats since the first notice.
     heartbeats: u32,
     /// Leader: the change id in its newest own empty entry.
     pub(super) proposed: Index,
-    /// This replica was told.
+    /// This replica has received its own removal notice.
     pub(super) notified: bool,
 }
 
@@ -67,7 +65,7 @@ impl Emptied for Removal {
 }
 
 impl Core {
-    /// A membership took effect: those who are gone from it are to be told, in time.
+    /// Queues notices for the replicas that a membership change removed.
     pub(super) fn record_removed(&mut self, gone: &[ReplicaId]) {
         if !self.membership.removed.is_empty() {
             self.removal.seen = self.membership.change_id;
@@ -79,7 +77,7 @@ impl Core {
         }
     }
 
-    /// A run of one entry is handed out: it may be a leader's empty one, which vouches for a change.
+    /// Checks whether a single-entry run being handed out is an empty entry that confirms a change.
     pub(super) fn learn_confirmed_change(&mut self, run: &Run) {
         if let Some(entry) = run.entries().next()
             && entry.kind == EntryKind::Empty
@@ -91,19 +89,20 @@ impl Core {
         }
     }
 
-    /// Whether this replica will hear that all who were removed so far may go, as it has the last change from the log: the entry that
-    /// says so comes behind. With a snapshot both may have come.
+    /// Whether this replica will see the latest change confirmed: it took the change from the log, so the confirming
+    /// entry follows. A snapshot may have covered both.
     pub fn will_hear_who_may_go(&self) -> bool {
         self.config.see_off_removed && self.removal.seen >= self.membership.change_id
     }
 
-    /// Whether all who were removed so far may go, logs, votes and all: whoever stays knows of it for good. Before that, members who
-    /// have the last change and do not know that it is committed may need a majority of those before it.
+    /// Whether all replicas removed so far can delete their logs and votes. Until then, members that do not know that
+    /// the latest change is committed may need a quorum of the previous configuration.
     pub fn removed_may_go(&self) -> bool {
         self.removal.confirmed >= self.membership.change_id
     }
 
-    /// Leader: tells those who leave, after 0, 1, 2, 4 .. heartbeats: messages get lost, and answers there are none.
+    /// Leader: sends removal notices after 0, 1, 2, 4, ... heartbeats, because they can be lost and are not
+    /// acknowledged.
     fn notify_removed(&mut self) {
         if self.role != Role::Leader || self.removal.leaving.is_empty() || !self.removed_may_go() {
             return;
@@ -124,7 +123,7 @@ impl Core {
         self.outbox.held.last_mut().expect("just pushed").term = Term::ZERO;
     }
 
-    /// A replica asks for a vote. If it was removed and may go, that is the answer, and its term and log are of no concern.
+    /// Answers a vote request with a removal notice if the sender's removal is confirmed, whatever its term and log.
     pub(super) fn notify_if_removed(&mut self, from: ReplicaId) -> bool {
         let goes = self.membership.removed.contains(&from) && self.removed_may_go();
         if goes {
@@ -134,8 +133,8 @@ impl Core {
         goes
     }
 
-    /// Leader: makes the entry after which the removed may go, if the group's last change has none, and tells them. Looked
-    /// at once per heartbeat.
+    /// Leader: appends the entry that confirms the latest change if there is none, and sends notices. Called once per
+    /// heartbeat.
     pub(super) fn confirm_removals(&mut self) {
         let change = self.membership.change_id;
         let due = self.config.see_off_removed
@@ -150,7 +149,7 @@ impl Core {
         self.notify_removed();
     }
 
-    /// Appends an entry that means nothing to state machines and vouches for the membership in effect.
+    /// Appends an empty entry, which confirms the membership in effect.
     pub(super) fn append_empty(&mut self) {
         let change = self.membership.change_id;
         if self.removal.proposed != change {
@@ -161,8 +160,7 @@ impl Core {
         self.append_own(empty, Origin { replica: self.id, start: 0 });
     }
 
-    /// A leader whose own removal took effect hands over, so that the others need not wait for an election timeout: to
-    /// whoever has most of the log.
+    /// Transfers leadership from a removed leader to the voter with the longest log, to save an election timeout.
     pub(super) fn transfer_on_removal(&mut self) {
         if !self.config.see_off_removed {
             return;
@@ -175,16 +173,15 @@ impl Core {
         }
     }
 
-    /// Whether this replica, hearing no leader, asks whether it was removed for good. Those who may campaign do it by that.
+    /// Whether this replica queries its removal when the leader times out. For others, campaigning serves as the query.
     pub(super) fn may_query_removal(&self) -> bool {
         let known = self.membership.voters.iter().any(|v| *v != self.id);
         self.config.see_off_removed && known && !self.removal.notified && (!self.is_voter || self.cannot_lead())
     }
 
-    /// Asks the voters by a pre-vote, which changes nothing there. The answers of interest come from those who know that this
-    /// replica may go. But if it was removed and a majority would vote for it, then the others have no leader, and maybe can't
-    /// elect one of their own: a witness may have entries that this replica sent it before its removal took effect, and nobody
-    /// else. So it leads once more, until they know what is committed.
+    /// Sends a pre-vote, which changes nothing at the voters but prompts a notice if the removal is confirmed. If a
+    /// quorum grants it to a removed replica, the group has no leader and may be unable to elect one: a witness may
+    /// hold entries that only this replica also has. It then leads again until the others know what is committed.
     pub(super) fn query_removal(&mut self) {
         if self.membership.removed.contains(&self.id) && self.could_campaign() {
             self.become_pre_candidate();
@@ -194,7 +191,7 @@ impl Core {
     }
 
     pub(super) fn on_removed(&mut self, change: Index) {
-        // Said of a membership that this replica knows, in which it is a member, it is not true.
+        // The notice contradicts a membership that this replica knows and belongs to.
         if self.membership.contains(self.id) && change <= self.membership.change_id {
             self.dropped += 1;
             return;

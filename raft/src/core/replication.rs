@@ -1,11 +1,11 @@
-//! A leader's side of replication (paper sections 5.3, 5.4.2).
+//! The leader's side of replication (paper sections 5.3, 5.4.2).
 //!
-//! Invariants kept here: a leader only appends to its log; it commits by counting only entries of its own term; what it
-//! counts for a member was acknowledged by that member in this term, and for itself what is durable here.
+//! Invariants: a leader only appends to its log; it commits by counting replicas only for entries of its own term; it
+//! counts a member's entries only if acknowledged in this term, and its own only if durable.
 //!
-//! Every append carries the leader's commit index. A leader proposes a membership change only when every earlier one is
-//! handed out, thus committed; so an append that carries change n + 1 carries a commit index of at least n, and no
-//! replica has two changes in its log that it does not know the first of to be committed.
+//! Every append carries the commit index, and a leader proposes a membership change only when all earlier ones are
+//! committed. An append with change n + 1 therefore commits change n, so no log holds two changes that are not known to
+//! be committed.
 
 use super::output::{Fetch, Unread};
 use super::progress::{Progress, ProgressState};
@@ -39,7 +39,7 @@ impl Core {
                 self.send_due(at);
             }
         }
-        // Its first append told a majority of those who stay what is committed: that was all that it was elected for.
+        // A removed replica leads only until a quorum of the remaining voters knows the commit index.
         if self.helps_out && self.log.term_at(self.commit) == Some(self.term) {
             self.become_follower(self.term, None);
         }
@@ -57,8 +57,8 @@ impl Core {
         }
     }
 
-    /// The snapshot stream ended. The next append waits for the member to be heard of: its acknowledgement if the
-    /// snapshot arrived, a heartbeat's answer if not.
+    /// Reports the end of a snapshot transfer. Appends resume on the member's acknowledgement if it succeeded, or on
+    /// the next heartbeat response if not.
     pub fn snapshot_finished(&mut self, to: ReplicaId, ok: bool) {
         let Some(at) = self.peer(to) else {
             return;
@@ -79,7 +79,7 @@ impl Core {
         peer.paused = true;
     }
 
-    /// Messages to the member are known to be lost: what was in flight is not counted on.
+    /// Reports that messages to the member were lost, so that it is probed again.
     pub fn report_unreachable(&mut self, replica: ReplicaId) {
         if let Some(at) = self.peer(replica)
             && self.peers[at].state == ProgressState::Replicate
@@ -89,7 +89,7 @@ impl Core {
         }
     }
 
-    /// A cold read is done. An answer that is no longer waited for is ignored.
+    /// Completes a cold read. Stale tickets are ignored.
     pub fn fetched(&mut self, ticket: u64, runs: Result<Vec<Run>, Unread>) {
         let damaged = runs == Err(Unread::Damaged);
         let runs = runs.ok().filter(|runs| self.is_of_this_log(runs));
@@ -110,14 +110,14 @@ impl Core {
             Some(_) => sometimes!("fetched-what-is-no-longer-next"),
             None => {
                 sometimes!("fetched-what-was-compacted");
-                // With an older one it would come to the same entry again.
+                // An older snapshot would lead to the same unreadable entry.
                 self.peers[at].snapshot_floor = self.peers[at].snapshot_floor.max(self.peers[at].next);
                 self.want_snapshot(at);
             }
         }
     }
 
-    /// Whether what a cold read brought are entries of this log as it is now: contiguous, readable and of its terms.
+    /// Whether fetched runs still match the log: contiguous, decodable and of the right terms.
     fn is_of_this_log(&self, runs: &[Run]) -> bool {
         !runs.is_empty()
             && runs.windows(2).all(|w| w[0].last().next() == w[1].first())
@@ -141,7 +141,7 @@ impl Core {
     }
 
     pub(super) fn append_own_run(&mut self, run: Run) {
-        assert_eq!(self.role, Role::Leader, "only a leader appends of its own");
+        assert_eq!(self.role, Role::Leader, "only a leader appends new entries");
         self.log.append(run);
         self.dirty = true;
     }
@@ -159,8 +159,8 @@ impl Core {
         }
     }
 
-    /// Whether the leader's own log, once all of it is durable, makes a majority that is not there yet, or is what witnesses wait
-    /// for. Mostly its disk is done before the first follower's answer is here: then there is nothing to be woken for.
+    /// Whether persisting the leader's log would complete a quorum or unblock a witness. The local write usually
+    /// finishes before the first acknowledgement arrives, and then needs no wakeup.
     pub(super) fn own_log_decides(&self) -> bool {
         let reached = |p: &Progress| if p.id == self.id { self.log.last().index } else { p.matched };
         let index = quorum::joint_index(
@@ -170,7 +170,7 @@ impl Core {
         index > self.commit || !self.membership.witnesses.is_empty()
     }
 
-    /// Commits what majorities have.
+    /// Advances the commit index to the quorum's matched index.
     pub(super) fn maybe_commit(&mut self) {
         let index = quorum::joint_index(
             self.peers.iter().filter(|p| p.incoming).map(|p| p.matched),
@@ -181,7 +181,7 @@ impl Core {
         }
         assert!(index <= self.log.last().index, "majority at {index}, log ends at {:?}", self.log.last());
         // An entry of an earlier term may be on a majority and still be overwritten by a leader that never saw it (paper
-        // figure 8). One of the own term can't: whoever is elected later has it. Earlier ones are committed with it.
+        // figure 8). One of the own term cannot: whoever is elected later has it. Earlier ones are committed with it.
         if self.log.term_at(index) == Some(self.term) || plant::is("commit-old-term-by-counting") {
             self.commit_to(index);
             self.dirty = true;
@@ -193,8 +193,8 @@ impl Core {
     /// Sends a member all that it may be sent now.
     fn send_due(&mut self, at: usize) {
         let (last, commit, bounds) = (self.last_for(at), self.commit, self.bounds());
-        // Bounds that are reached stop, and one append may go over them. A member whose turn is cut off by what others were
-        // sent comes first in the next round.
+        // One append may exceed the byte limits. A member that gets nothing because others used up the round's budget
+        // goes first in the next round.
         let before = self.round_bytes;
         loop {
             let spent = self.round_bytes >= self.config.round_bytes_max
@@ -220,7 +220,7 @@ impl Core {
                 continue;
             }
             if commit_due {
-                // What it has of this leader's log it knows by itself: it takes no more of the index than that.
+                // The follower itself limits the commit index to its matched prefix.
                 peer.sent_commit = commit;
                 let to = peer.id;
                 self.send_early(to, self.term, Body::Commit { commit });
@@ -235,9 +235,9 @@ impl Core {
         peer.next <= self.last_for(at) || peer.owes_empty || peer.commit_due(self.commit) || self.helps_out
     }
 
-    /// The last entry that the member may be sent. A witness gets only what is on this disk too. Else, with a leader that crashed
-    /// and forgot it, the witness could hold entries that nobody has the payloads of: no log would be as new as its own, and
-    /// without its vote maybe nobody could be elected any more.
+    /// The last index that can be sent to the member. A witness gets only entries that are durable on the leader.
+    /// Otherwise a leader crash could leave it with entries whose payloads exist nowhere, and it would refuse its vote
+    /// to every candidate.
     fn last_for(&self, at: usize) -> Index {
         let last = self.log.last().index;
         if self.peers[at].witness { last.min(self.durability.durable()) } else { last }
@@ -296,14 +296,14 @@ impl Core {
         self.send_early(to, self.term, Body::Append { prev: LogPos::new(term, index), commit, runs });
     }
 
-    /// The member needs what was compacted. Said once, and only of a member that answers: a dead one gets no snapshots.
+    /// Requests a snapshot for a member that needs compacted entries: once, and only if the member is active.
     fn want_snapshot(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         if peer.witness {
             return self.send_witness_snapshot(at);
         }
         if peer.is_sent_snapshot && peer.keeps_log {
-            // It comes to the end of what it lacks by that.
+            // The snapshot already being sent will cover the gap.
             peer.paused = true;
             return;
         }
@@ -314,11 +314,11 @@ impl Core {
         }
     }
 
-    /// What a witness needs in place of entries that are gone, or of the first membership: where the log goes on, and who the
-    /// members are there. It is a small message and needs no stream; if it is lost, the next probe is refused and it goes again.
+    /// Sends a witness the log position and membership that replace compacted entries or the initial membership. The
+    /// message is small and needs no stream. If it is lost, the next probe is rejected and it is sent again.
     fn send_witness_snapshot(&mut self, at: usize) {
         let index = self.apply.handed;
-        let term = self.log.term_at(index).expect("what was handed out is in the log or just before it");
+        let term = self.log.term_at(index).expect("the last index handed out is in the log or is its start");
         let membership = (*self.membership).clone();
         let peer = &mut self.peers[at];
         peer.become_snapshot(index);
@@ -329,8 +329,8 @@ impl Core {
         self.send_early(to, self.term, Body::WitnessSnapshot(Box::new(meta)));
     }
 
-    /// A member can't go on by its log. It is served like one that is too far behind, unless that is under way already or no
-    /// snapshot could be new enough: it asks again.
+    /// Handles a member's request for a snapshot, unless one is in progress or none could be recent enough. The member
+    /// retries.
     pub(super) fn on_snapshot_needed(&mut self, from: ReplicaId, at_least: Index) {
         let Some(at) = self.peer(from) else {
             self.dropped += 1;
@@ -345,14 +345,13 @@ impl Core {
             return;
         }
         self.want_snapshot(at);
-        // Mostly it lacks nothing but its state. One that lost a part of its log takes no entries before it has the snapshot.
+        // Usually only the state is lost. A member that lost entries ignores appends until it has the snapshot.
         let peer = &mut self.peers[at];
         peer.keeps_log = peer.snapshot_wanted;
     }
 
-    /// The timer's heartbeats. A member to which entries flow and whose acknowledgements flow back needs none: those tell
-    /// each of the other all that a heartbeat and its answer would. When either stops, for whatever reason, one goes out an
-    /// interval later.
+    /// Sends the periodic heartbeats, skipping members with recent appends and acknowledgements, which serve the same
+    /// purpose. If either stops, heartbeats resume one interval later.
     pub(super) fn broadcast_heartbeats(&mut self) {
         let interval = self.config.heartbeat_interval_nanos;
         for at in 0..self.peers.len() {
@@ -388,8 +387,8 @@ impl Core {
             self.dirty = true;
         }
         peer.overloaded = overloaded;
-        // Once per heartbeat of the timer, not for those that confirm reads, take it that whatever was sent before it may
-        // be lost, and ask again: with an empty append if there is nothing new. Its answer tells.
+        // Once per periodic heartbeat (not per read round), assume that earlier appends were lost and send another,
+        // empty if there are no new entries.
         if peer.heartbeat_pending {
             peer.heartbeat_pending = false;
             peer.paused = false;
@@ -413,8 +412,8 @@ impl Core {
         let start = self.log.start().index;
         let peer = &mut self.peers[at];
         peer.active = true;
-        // Only an answer to the append right after what is known brings no news. Others are to appends of an earlier term of this leader's,
-        // and say nothing of what is asked for now.
+        // An unchanged match answers a probe only if the probe started right after it. Otherwise it responds to an
+        // append from an earlier term of this leader.
         let answers = peer.next == matched.next();
         let probe_answered = peer.matched == matched && peer.state == ProgressState::Probe && answers;
         if !peer.acknowledged(matched) && !probe_answered {
@@ -423,16 +422,14 @@ impl Core {
         peer.acked_at = self.now;
         peer.settle(start);
         self.maybe_commit();
-        // Room for more, or a commit index that it may be told of. With nothing due, as when others were faster to
-        // acknowledge and nothing came since, there is no reason for a visit.
+        // The window may have opened or the commit index advanced. If nothing is due, avoid another round.
         self.dirty |= self.is_due(at);
         if self.transferee == Some(from) {
             self.maybe_send_timeout_now();
         }
     }
 
-    /// The member's host has no room for entries: nothing more goes there before it says that it has. What it had is as
-    /// good as acknowledged.
+    /// Acknowledges through `matched`, then pauses replication until the member's host has capacity again.
     pub(super) fn on_paused(&mut self, from: ReplicaId, matched: Index) {
         let dropped = self.dropped;
         self.on_accepted(from, matched);
@@ -453,12 +450,12 @@ impl Core {
             return;
         };
         // The follower's log has `hint.term` at `hint.index` and nothing of that term after it up to `rejected`. Where this
-        // log's term is higher the two can't agree, so each side skips whole terms, not single entries.
+        // log's term is higher the two cannot agree, so each side skips whole terms, not single entries.
         let guess =
             if hint.term > Term::ZERO { self.log.find_conflict(hint.index, hint.term).index } else { hint.index };
         let peer = &mut self.peers[at];
         peer.active = true;
-        // Every log agrees before its first entry. Who refuses that joins, and knows no membership to begin from.
+        // All logs match at index 0, so only a joining replica without a membership rejects it.
         if rejected.is_zero() && peer.state == ProgressState::Probe && peer.matched.is_zero() {
             return self.want_snapshot(at);
         }

@@ -1,6 +1,4 @@
-//! What a core's owner may look at between inputs.
-//!
-//! Invariant: nothing here changes what the core will do. Must not know: what the owner makes of it.
+//! Accessors for a core's state. None of them changes its behaviour.
 
 use super::config::CoreConfig;
 use super::progress::Progress;
@@ -17,7 +15,7 @@ impl Core {
         self.id
     }
 
-    /// What it is at the moment.
+    /// The current role.
     pub fn role(&self) -> Role {
         self.role
     }
@@ -52,7 +50,7 @@ impl Core {
         self.apply.handed
     }
 
-    /// The last index that the state machine said it has applied.
+    /// The applied index reported by the state machine.
     pub fn applied_index(&self) -> Index {
         self.apply.applied
     }
@@ -62,12 +60,12 @@ impl Core {
         self.log.last()
     }
 
-    /// The place just before the first entry of the log.
+    /// The position just before the first entry of the log.
     pub fn start(&self) -> LogPos {
         self.log.start()
     }
 
-    /// Where the log starts once the entries through `to` are gone, and the first entry of every term that it has then, in order.
+    /// The log's start and the first entry of each term, as they would be after compacting through `to`.
     pub fn log_without(&self, to: Index) -> (LogPos, Vec<LogPos>) {
         let (start, terms) = self.log.without(to);
         (start, terms.into_vec())
@@ -88,17 +86,17 @@ impl Core {
         HardState { term: self.term, vote: self.vote, commit: self.commit }
     }
 
-    /// The membership in effect, to be held by others too.
+    /// The membership in effect, for sharing between cores.
     pub fn shared_membership(&self) -> &Arc<Membership> {
         &self.membership
     }
 
-    /// Its settings, without which replica it is and its seed, to be held by others too.
+    /// The settings without replica ID and seed, for sharing between cores.
     pub fn shared_config(&self) -> &Arc<CoreConfig> {
         &self.config
     }
 
-    /// Lets go of its own copies of what others hold as well. What is not equal to its own is not taken.
+    /// Saves memory by replacing its membership and settings with the given ones, where they are equal.
     pub fn share(&mut self, membership: &Arc<Membership>, config: &Arc<CoreConfig>) {
         if *self.membership == **membership {
             self.membership = Arc::clone(membership);
@@ -108,7 +106,7 @@ impl Core {
         }
     }
 
-    /// What a leader knows of a member; `None` for others, and unless this replica leads.
+    /// The leader's view of a member. `None` for non-members, or if this replica is not the leader.
     pub fn progress(&self, replica: ReplicaId) -> Option<&Progress> {
         self.peers.iter().find(|p| p.id == replica)
     }
@@ -118,29 +116,29 @@ impl Core {
         self.is_voter
     }
 
-    /// Whether it is a witness: it has no state machine, and of what it is told to apply only membership changes mean something.
+    /// Whether it is a witness, which has no state machine and applies only membership changes.
     pub fn is_witness(&self) -> bool {
         self.is_witness
     }
 
-    /// What it must not do at present because part of what it had is lost.
+    /// The current restrictions after data loss.
     pub fn guard(&self) -> Guard {
         self.guard
     }
 
-    /// Whom leadership is being handed to.
+    /// The target of the leader transfer in progress.
     pub fn transferee(&self) -> Option<ReplicaId> {
         self.transferee
     }
 
-    /// A snapshot for this member that ends before this index would be of no use to it.
+    /// The lowest index that a snapshot for this member must cover.
     pub fn snapshot_floor(&self, replica: ReplicaId) -> Index {
         let said = self.progress(replica).map_or(Index::ZERO, |p| p.snapshot_floor);
         said.max(self.log.start().index)
     }
 
-    /// Whether a bound of bytes for one round cut off what is due to members: another visit would send more. Without one, the
-    /// next acknowledgement does.
+    /// Whether the per-round byte limit held back entries. They are sent in the next round, or on the next
+    /// acknowledgement.
     pub fn has_more_to_send(&self) -> bool {
         self.role == Role::Leader && self.dirty
     }
@@ -150,8 +148,8 @@ impl Core {
         self.log.cached_bytes()
     }
 
-    /// Of [`Core::cached_bytes`], those that [`Core::trim_to`] leaves whatever its bound: not durable, or not applied as far as the core was
-    /// told.
+    /// The part of [`Core::cached_bytes`] that [`Core::trim_to`] cannot evict: entries not yet durable or reported
+    /// applied.
     pub fn needed_bytes(&self) -> usize {
         self.log.cached_bytes_after(self.needed_after())
     }

@@ -1,10 +1,10 @@
-//! Handing leadership over (thesis section 3.10): because somebody asks for it, or because another replica is preferred.
+//! Leader transfer (thesis section 3.10), on request or to a preferred replica.
 //!
-//! The leader takes no proposals meanwhile, completes the target's log, and tells the target to campaign at once. What
-//! becomes of it is known when the next leader is: a leader that stepped down for its target waits for that.
+//! The leader rejects proposals, brings the target's log up to date and sends it `TimeoutNow`. After stepping down it
+//! waits to see the next leader before it reports the outcome.
 //!
-//! Invariants: one transfer at a time; each that was asked for ends with one [`Event::TransferEnded`]; a preference changes
-//! no vote and no timeout, and waits longer after each attempt. Must not know: who asks, or why.
+//! Invariants: one transfer runs at a time; each requested transfer ends with one [`Event::TransferEnded`]; a
+//! preference affects no vote or timeout, and backs off after each attempt.
 
 use super::output::Event;
 use super::progress::{Progress, ProgressState};
@@ -15,22 +15,22 @@ use crate::plant;
 use crate::sometimes;
 use crate::spare::Emptied;
 
-/// A preferred replica is handed leadership when it lacks at most this many entries: what is missing is sent while
-/// proposals wait, so it must be little.
+/// The most entries by which the target of an automatic transfer may lag. Small, because proposals wait while it
+/// catches up.
 const LAG_ENTRIES_MAX: u64 = 1024;
-/// The wait between two attempts to hand leadership to the preferred replica grows to 2 to this power election timeouts.
+/// The backoff between automatic transfers grows to 2^n election timeouts.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
-/// The state of handing over, besides who the target is.
+/// Leader transfer state, other than the target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TransferState {
     /// The target was told to campaign.
     timeout_now_sent: bool,
-    /// This replica was told to, and waits until then for a membership change to be in effect.
+    /// This replica received `TimeoutNow`, and waits until this time for a membership change to take effect.
     pub(super) deferred_until: Time,
-    /// Nobody asked: the target is the preferred replica.
+    /// The transfer is automatic, not requested.
     by_preference: bool,
-    /// This replica stepped down, maybe for this target: the next leader tells.
+    /// The target of a transfer during which this replica stepped down. The next leader determines the outcome.
     pub(super) awaited: Option<ReplicaId>,
     /// No attempt to hand over by preference before this moment.
     not_before: Time,
@@ -38,7 +38,7 @@ pub(super) struct TransferState {
     attempts: u32,
     /// When the last one began.
     last_attempt: Time,
-    /// Whom it was for, if the own state machine hung.
+    /// The last target chosen because the local state machine was stalled.
     last_successor: ReplicaId,
 }
 
@@ -60,12 +60,12 @@ impl Emptied for TransferState {
 }
 
 impl Core {
-    /// Hands leadership to `to`, a voter, as soon as its log is complete. Proposals are refused meanwhile. Given up after
-    /// one election timeout. [`Event::TransferEnded`] tells what became of it, once; asking again for the same target
-    /// while the transfer is under way begins no other.
+    /// Transfers leadership to the voter `to` once its log is up to date, rejecting proposals meanwhile. Gives up after
+    /// one election timeout. One [`Event::TransferEnded`] reports the outcome. Repeating the request for the same
+    /// target joins the transfer in progress.
     ///
     /// # Errors
-    /// Why it is not begun.
+    /// If the transfer cannot start.
     pub fn transfer_leader(&mut self, now: Time, to: ReplicaId) -> Result<(), TransferRefused> {
         self.wake(now);
         if self.role != Role::Leader {
@@ -85,7 +85,7 @@ impl Core {
                 self.transfer.by_preference = false;
                 return Ok(());
             }
-            // Who asks goes before who is preferred.
+            // A requested transfer overrides an automatic one.
             Some(other) if !self.transfer.by_preference => return Err(TransferRefused::Busy(other)),
             _ => {}
         }
@@ -93,14 +93,13 @@ impl Core {
         Ok(())
     }
 
-    /// Gives up a transfer that is under way, as if its time were over: for an owner that thought better of it, or that
-    /// wants another target.
+    /// Aborts the transfer in progress as if it had timed out, for example to choose another target.
     pub fn give_up_transfer(&mut self, now: Time) {
         self.wake(now);
         self.transfer_times_out();
     }
 
-    /// Which replica is to lead when it can, from now on.
+    /// Sets the preferred leader.
     pub fn set_preferred(&mut self, replica: Option<ReplicaId>) {
         std::sync::Arc::make_mut(&mut self.config).preferred = replica;
         (self.transfer.not_before, self.transfer.attempts) = (self.now, 0);
@@ -140,7 +139,7 @@ impl Core {
         });
     }
 
-    /// The transfer under way, if there is one, came to this.
+    /// Ends the transfer in progress, if any.
     pub(super) fn end_transfer(&mut self, outcome: TransferOutcome) {
         if let Some(to) = self.transferee.take() {
             self.outbox.cold.events.push(Event::TransferEnded { to, outcome });
@@ -150,7 +149,7 @@ impl Core {
     /// This replica stops leading, for a later term or not.
     pub(super) fn transfer_loses_its_leader(&mut self, for_later_term: bool) {
         match self.transferee {
-            // Most likely for its target. Who leads in the later term tells.
+            // Probably deposed by the target. The next leader will show.
             Some(to) if for_later_term => (self.transfer.awaited, self.transferee) = (Some(to), None),
             _ => self.end_transfer(TransferOutcome::LostLeadership),
         }
@@ -188,15 +187,15 @@ impl Core {
         self.membership.voters.contains(&to) && self.peers.iter().any(|p| p.id == to && is_able(p))
     }
 
-    /// Who is to lead while the own state machine hangs: whoever can, each in turn, since others' may hang as well.
+    /// Picks a target while the local state machine is stalled, round-robin because others may be stalled too.
     fn successor(&self) -> Option<ReplicaId> {
         let last = self.transfer.last_successor;
         let able = self.peers.iter().map(|p| p.id).filter(|id| *id != self.id && self.can_take_over(*id));
         able.min_by_key(|id| (*id <= last, *id))
     }
 
-    /// Hands leadership to the preferred replica, or to any if the own state machine hangs, if that one can take it and nothing is under
-    /// way that this would hurt. Looked at once per heartbeat.
+    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is stalled, provided that
+    /// the target is ready and nothing would be disrupted. Called once per heartbeat.
     pub(super) fn maybe_transfer_automatically(&mut self) {
         let to =
             if self.machine_stalled { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
@@ -209,8 +208,8 @@ impl Core {
         if !idle || !self.can_take_over(to) {
             return;
         }
-        // Each attempt that follows soon on another waits twice as long: whatever sent leadership back, a target that does
-        // not win or another's preference, is not helped by trying faster.
+        // Back off exponentially. Retrying faster does not help against a target that loses or a conflicting
+        // preference.
         let timeout = self.config.election_timeout_nanos;
         let transfer = &mut self.transfer;
         if self.now.nanos_since(transfer.last_attempt) > timeout.saturating_mul(4 << BACKOFF_DOUBLINGS_MAX) {

@@ -1,12 +1,12 @@
-//! One replica's log: every term boundary of it, and its newest runs.
+//! A replica's in-memory log: all its term boundaries and its newest runs.
 //!
-//! The log is the entries in `(start, last]`. Of these a suffix is held in memory, as runs; older ones may have been
-//! dropped once they are durable and applied, and then reading them needs a fetch. Terms are known for the whole log:
-//! the first entry of each term is kept, a handful of places however long the log is, so that `term_at` never needs a disk.
+//! The log consists of the entries in `(start, last]`. A suffix is cached as runs. Older runs can be evicted once
+//! durable and applied, and must then be fetched. The first index of each term is always kept, which takes little
+//! space, so `term_at` never reads the disk.
 //!
-//! Invariants: `runs` are contiguous, and end at `last` unless there are none; `terms` ascend strictly in both term and
-//! index, start at `start + 1` and describe every entry; terms never fall along the log.
-//! Must not know: what is committed or durable (its callers pass the bounds), messages, roles.
+//! Invariants: `runs` are contiguous and, unless empty, end at `last`; `terms` ascend strictly in term and index, start
+//! at `start + 1` and cover every entry. This module must not depend on messages, roles, or the commit and durable
+//! indexes; callers pass in those bounds.
 
 pub(crate) mod payload;
 pub mod run;
@@ -18,7 +18,7 @@ use run::{EntryKind, Run};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 
-/// Runs that are looked at one by one, from the newest, before an index is searched for among all.
+/// The number of newest runs to scan before falling back to binary search.
 const NEAR_RUNS: usize = 4;
 
 /// Entries read from the log.
@@ -57,7 +57,7 @@ impl Log {
             return bad("term boundaries do not begin at the log's first entry");
         }
         if terms.last().map_or(start.term, |t| t.term) != last.term {
-            return bad("the last term boundary is not of the last entry's term");
+            return bad("the last term boundary does not match the last entry's term");
         }
         let mut log = Self { start, last, terms: terms.into(), runs: VecDeque::new(), bytes: 0 };
         let contiguous = runs.windows(2).all(|w| w[0].last().next() == w[1].first());
@@ -68,7 +68,7 @@ impl Log {
             // A run may reach back over the log's start; what is below is not looked at.
             let first = run.first().max(start.index.next());
             if log.term_end(first).is_none_or(|(term, end)| term != run.term() || end < run.last()) {
-                return bad("a run's term is not the term boundaries' term");
+                return bad("a run's term does not match the term boundaries");
             }
             if !configs_decode(&run) {
                 return Err(Violation::ConfigEntry { index: run.first() });
@@ -79,18 +79,18 @@ impl Log {
         Ok(log)
     }
 
-    /// The place just before the first entry.
+    /// The position just before the first entry.
     pub(crate) fn start(&self) -> LogPos {
         self.start
     }
 
-    /// The place of the last entry.
+    /// The position of the last entry.
     pub(crate) fn last(&self) -> LogPos {
         self.last
     }
 
-    /// Bytes of the newest run in memory.
-    pub(crate) fn newest_run_bytes(&self) -> usize {
+    /// The number of entries in the newest cached run. Used for prefetching.
+    pub(crate) fn newest_run_count(&self) -> usize {
         self.runs.back().map_or(0, Run::count)
     }
 
@@ -109,9 +109,9 @@ impl Log {
         self.runs.front().map_or(self.last.index.next(), Run::first)
     }
 
-    /// The term of the entry at `index`; the start's place counts as one. `None` outside of the log.
+    /// The term of the entry at `index`; the start position counts as one. `None` outside of the log.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
-        // The two places that nearly all questions are about.
+        // Fast paths for the most common lookups.
         if index == self.last.index {
             return Some(self.last.term);
         }
@@ -131,8 +131,8 @@ impl Log {
         Some((self.terms[after - 1].term, end))
     }
 
-    /// The largest place at or before `index` whose term is at most `term`: the best guess of where two logs agree, when
-    /// one has `term` at `index` (or ends there) and this one does not. Term zero when the place was compacted.
+    /// The largest position at or before `index` whose term is at most `term`: the best guess of where two logs agree, when
+    /// one has `term` at `index` (or ends there) and this one does not. Term zero when the position was compacted.
     pub(crate) fn find_conflict(&self, index: Index, term: Term) -> LogPos {
         let mut at = index.min(self.last.index);
         if at < self.start.index {
@@ -161,7 +161,7 @@ impl Log {
         self.last = LogPos::new(run.term(), run.last());
         self.bytes += run.encoded_len();
         if self.runs.capacity() == 0 {
-            // Room for four would be five times what most silent groups wake for.
+            // The default capacity of four runs is far more than a briefly woken group needs.
             self.runs.reserve_exact(1);
         }
         self.runs.push_back(run);
@@ -173,7 +173,8 @@ impl Log {
         if from > self.last.index {
             return;
         }
-        let term = self.term_at(from.prev()).expect("the place before an entry of the log is in the log or its start");
+        let term =
+            self.term_at(from.prev()).expect("the position before an entry of the log is in the log or its start");
         self.last = LogPos::new(term, from.prev());
         while self.terms.last().is_some_and(|t| t.index >= from) {
             self.terms.pop();
@@ -228,7 +229,7 @@ impl Log {
         });
     }
 
-    /// Lets go of room for runs that are gone.
+    /// Releases unused capacity.
     pub(crate) fn shed(&mut self) {
         self.runs.shrink_to_fit();
         self.terms.shrink_to_fit();
@@ -236,7 +237,7 @@ impl Log {
 
     fn drop_front(&mut self, mut drop: impl FnMut(&Run) -> bool) {
         while self.runs.front().is_some_and(&mut drop) {
-            let run = self.runs.pop_front().expect("just looked at");
+            let run = self.runs.pop_front().expect("the queue is not empty");
             self.bytes -= run.encoded_len();
         }
     }
@@ -293,7 +294,7 @@ impl Log {
         }
     }
 
-    /// Whether a config entry is among `lo..=hi`, or may be, where memory does not say.
+    /// Whether `lo..=hi` may contain a config entry. True if part of it is not cached.
     pub(crate) fn may_have_config(&self, lo: Index, hi: Index) -> bool {
         if lo > hi {
             return false;

@@ -1,12 +1,10 @@
-//! How the payload of an entry is written: the codec byte of its descriptor.
-//!
-//! Must not know: how anything is compressed. That is the business of who proposes and who applies.
+//! The codec byte of an entry's descriptor. Compression itself happens outside this crate, on propose and on apply.
 
-/// How an entry's payload is written. The replica where a command is proposed chooses; all others read what they find.
+/// The encoding of an entry's payload, chosen by the proposing replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum PayloadCodec {
-    /// As it is.
+    /// Uncompressed.
     #[default]
     Plain = 0,
     /// Its length (4 bytes, little-endian), and then an LZ4 block.
@@ -16,7 +14,7 @@ pub enum PayloadCodec {
 }
 
 impl PayloadCodec {
-    /// The codec with this number. Unknown ones are refused: what can't be read can't be applied, and is never skipped.
+    /// Returns `None` for an unknown codec. Such an entry cannot be applied and must never be skipped.
     pub const fn from_u8(codec: u8) -> Option<Self> {
         match codec {
             0 => Some(Self::Plain),

@@ -1,10 +1,10 @@
-//! Client sessions as they stand in a run: who calls, and with which number.
+//! The encoding of client session operations in a run.
 //!
-//! An entry that belongs to a session has [`FLAG_SESSION`] in its descriptor's flags, the operation in the two bits
-//! after it, and one record of [`SESSION_BYTES`] in the run's session side array, in the order of the entries. Entries
-//! without a session cost nothing there.
+//! An entry that belongs to a session has [`FLAG_SESSION`] in its descriptor's flags, the operation in the next two
+//! bits, and a record of [`SESSION_BYTES`] in the run's session side array, in entry order. Other entries take no space
+//! there.
 //!
-//! Must not know: what a table of sessions does with a call. That is replicated state, above this crate.
+//! The session table is replicated state and lives outside this crate.
 
 use crate::ids::{Index, SessionId};
 
@@ -16,7 +16,7 @@ const OP_SHIFT: u32 = 1;
 /// The flags that this build knows. Others are refused: they may change what an entry means.
 const FLAGS_KNOWN: u8 = 0b111;
 
-/// What an entry asks of its group's table of sessions.
+/// An entry's operation on its group's session table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SessionCall {
     /// A command that is applied once, however often it is in the log.
@@ -42,12 +42,12 @@ pub enum SessionCall {
     },
 }
 
-/// Where a session's id has how often its group had been imported: no log gets longer than what is below.
+/// The bit position of the import count in a session ID. Log indexes stay below it.
 const HISTORY_SHIFT: u32 = 48;
 
 impl SessionId {
-    /// The session that the entry at `index` registers. No id is ever given twice: a client of before an import, which comes with its
-    /// old one, must not be taken for a new client.
+    /// The ID of the session registered by the entry at `index`, after `history` imports of the group. An import reuses
+    /// indexes, so the count keeps an old client from being mistaken for a new one.
     pub const fn registered(index: Index, history: u64) -> Self {
         Self(index.0 | history << HISTORY_SHIFT)
     }

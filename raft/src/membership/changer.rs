@@ -1,10 +1,9 @@
-//! Membership changes, and what each makes of a membership (thesis chapter 4).
+//! Membership changes and their effect on a membership (thesis chapter 4).
 //!
-//! [`apply`] is pure and idempotent: adding who is there and removing who is not is no error. Changes of at most one voter
-//! are made directly (two majorities then always meet); more at once go through a joint configuration, in which the
-//! majorities of both voter sets decide. What is allowed when (one change at a time, no removed ids) is decided by those
-//! who propose.
-//! Must not know: the log, the leader, where members live beyond passing it on.
+//! [`apply`] is pure and idempotent: adding an existing member or removing an absent one is not an error. A change of
+//! at most one voter is applied directly, because the old and new majorities always overlap. Larger changes go through
+//! a joint configuration, which needs a majority of both voter sets. The proposer enforces the other rules: one change
+//! at a time, and no reuse of IDs. This module must not depend on the log or the leader.
 
 use super::{DecodeError, Member, Membership, member_of, member_record, pb};
 use crate::ids::{Index, ReplicaId, StoreId};
@@ -40,16 +39,16 @@ pub struct Change {
     pub kind: ChangeKind,
     /// The replica.
     pub replica: ReplicaId,
-    /// Where it lives; of no meaning when it is removed.
+    /// Its host and store. Ignored for a removal.
     pub member: Member,
-    /// For [`ChangeKind::AddLearner`]: what becomes of it. Of no meaning for other kinds.
+    /// Whether to promote it later. Used only with [`ChangeKind::AddLearner`].
     pub promotion: Promotion,
 }
 
-/// What becomes of a non-voting member. Kept in the membership, so that whichever replica leads carries it out.
+/// Whether to promote a non-voting member. Stored in the membership, so that it survives leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Promotion {
-    /// It stays what it is.
+    /// It stays non-voting.
     #[default]
     Never,
     /// The leader makes it a voter as soon as it has caught up.
@@ -79,36 +78,36 @@ pub enum ChangeKind {
     AddLearner = 2,
     /// Removes a member.
     Remove = 3,
-    /// Changes where a member lives.
+    /// Changes a member's host or store.
     Update = 4,
-    /// Adds a witness. No other member becomes one, and it becomes nothing else.
+    /// Adds a witness. An existing member cannot become a witness, and a witness cannot change its role.
     AddWitness = 5,
 }
 
-/// Why a change can't be made.
+/// The reason why a membership change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
     /// An earlier change is not applied yet.
-    #[error("an earlier membership change is not applied yet: try again once it is")]
+    #[error("another membership change is in progress: retry after it is applied")]
     InFlight,
     /// The configuration is joint.
-    #[error("configuration is joint and must be left first")]
+    #[error("the group is in a joint configuration: leave it before making another change")]
     AlreadyJoint,
     /// The configuration is not joint.
-    #[error("configuration is not joint: there is nothing to leave")]
+    #[error("cannot leave a joint configuration: the group is not in one")]
     NotJoint,
     /// More than one voter would change directly.
-    #[error("more than one voter changes without a joint configuration")]
+    #[error("changing more than one voter requires a joint configuration")]
     ManyVoters,
-    /// Nobody could vote.
-    #[error("no voter would be left that can lead")]
+    /// No voter other than witnesses would remain.
+    #[error("the change would leave no voter that can lead: add a voter first")]
     NoVoters,
-    /// Zero is not a replica.
-    #[error("replica id 0 is not allowed")]
+    /// Zero is not a valid replica ID.
+    #[error("replica ID 0 is reserved: use a non-zero ID")]
     ZeroReplica,
-    /// The id was removed once.
-    #[error("replica {0} was removed and can't come back: use a new id")]
+    /// The ID belongs to a removed replica.
+    #[error("replica {0} was removed and its ID cannot be reused: use a new ID")]
     Removed(ReplicaId),
     /// The replica has this role already.
     #[error("replica {0} is already a member in this role")]
@@ -116,30 +115,30 @@ pub enum ChangeError {
     /// No such member.
     #[error("replica {0} is not a member")]
     Unknown(ReplicaId),
-    /// The membership is not the one that the change was meant for.
-    #[error("membership is at change {current}, the change was meant for {asked}")]
+    /// The membership's change ID is not the expected one.
+    #[error("membership change ID is {current}, expected {asked}: read the membership again and retry")]
     ChangeId {
-        /// The change id asked for.
+        /// The expected change ID.
         asked: Index,
-        /// The change id as it is.
+        /// The current change ID.
         current: Index,
     },
-    /// A witness would become something else, or something else a witness.
-    #[error("replica {0} can't become a witness, or cease to be one: remove it and add another under a new id")]
+    /// The change would convert a member to or from a witness.
+    #[error("replica {0} cannot be converted to or from a witness: remove it and add a replica with a new ID")]
     Witness(ReplicaId),
-    /// What is to be replaced does not vote.
-    #[error("replica {0} is not a voter that this one could replace")]
+    /// The replica to replace is not a voter, or is its own replacement.
+    #[error("replica {0} cannot be replaced: it is not a voter, or is its own replacement")]
     NotAVoter(ReplicaId),
     /// Witnesses alone would be a majority.
-    #[error("witnesses would be a majority of the voters")]
+    #[error("witnesses would be a majority of the voters: add a full voter first")]
     ManyWitnesses,
-    /// The change can't be read, or did not travel alone.
-    #[error("membership change can't be read")]
+    /// The change cannot be decoded, or was batched with other entries.
+    #[error("membership change cannot be decoded, or was batched with other entries")]
     Malformed,
 }
 
 impl ChangeError {
-    /// The error as a number and two arguments: how it travels back to a follower.
+    /// Encodes the error as a code and two arguments, for sending to a follower.
     pub fn to_parts(self) -> (u8, u64, u64) {
         match self {
             Self::InFlight => (1, 0, 0),
@@ -159,7 +158,7 @@ impl ChangeError {
         }
     }
 
-    /// The error that [`Self::to_parts`] gave; `None` for a number that is not known.
+    /// The inverse of [`Self::to_parts`]. Returns `None` for an unknown code.
     pub fn from_parts(number: u8, a: u64, b: u64) -> Option<Self> {
         Some(match number {
             1 => Self::InFlight,
@@ -197,7 +196,7 @@ impl ConfigChange {
         Self::one(ChangeKind::AddWitness, replica, member)
     }
 
-    /// Adds `new` as a non-voting member that takes the place of the voter `old` once it has caught up.
+    /// Adds `new` as a non-voting member that takes the position of the voter `old` once it has caught up.
     pub fn replace(old: ReplicaId, new: ReplicaId, member: Member) -> Self {
         let mut change = Self::add_learner(new, member);
         change.changes[0].promotion = Promotion::Replacing(old);
@@ -248,17 +247,17 @@ impl ConfigChange {
         record.encode_to_vec()
     }
 
-    /// The change that a config entry's payload stands for.
+    /// Decodes the payload of a config entry.
     ///
     /// # Errors
-    /// When it stands for none.
+    /// If the payload is not a valid encoding.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let record = pb::ConfigChange::decode(bytes).map_err(|e| DecodeError(e.to_string()))?;
         let transition = match record.transition {
             0 => Transition::Auto,
             1 => Transition::JointImplicit,
             2 => Transition::JointExplicit,
-            n => return Err(DecodeError(format!("transition {n}"))),
+            n => return Err(DecodeError(format!("unknown transition {n}"))),
         };
         let changes = record.changes.iter().map(|c| {
             let kind = match c.kind {
@@ -267,7 +266,7 @@ impl ConfigChange {
                 3 => ChangeKind::Remove,
                 4 => ChangeKind::Update,
                 5 => ChangeKind::AddWitness,
-                n => return Err(DecodeError(format!("kind of change {n}"))),
+                n => return Err(DecodeError(format!("unknown change kind {n}"))),
             };
             let member = c.member.as_ref().ok_or_else(|| DecodeError("change without a member".to_owned()))?;
             let (replica, member) = member_of(member)?;
@@ -275,7 +274,7 @@ impl ConfigChange {
                 0 => Promotion::Never,
                 1 => Promotion::WhenCaughtUp,
                 2 => Promotion::Replacing(ReplicaId(c.replaces)),
-                n => return Err(DecodeError(format!("promotion {n}"))),
+                n => return Err(DecodeError(format!("unknown promotion {n}"))),
             };
             Ok(Change { kind, replica, member, promotion })
         });
@@ -307,7 +306,7 @@ pub fn simple(membership: &Membership, changes: &[Change]) -> Result<Membership,
     }
     let mut next = membership.clone();
     make(membership, &mut next, changes)?;
-    // Two configurations that differ by one voter have no majorities that do not meet; by two they may.
+    // Majorities always overlap if the configurations differ by one voter, but not if they differ by two.
     if membership.voters.symmetric_difference(&next.voters).count() > 1 {
         return Err(ChangeError::ManyVoters);
     }
@@ -352,7 +351,7 @@ pub fn leave_joint(membership: &Membership) -> Result<Membership, ChangeError> {
 fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Result<(), ChangeError> {
     for change in changes.iter().filter(|c| !c.replica.is_zero()) {
         let id = change.replica;
-        // A witness has no payloads to go on from as something else, and what has a state machine would lose it.
+        // A witness lacks the payloads for any other role, and a full replica would lose its state machine.
         match change.kind {
             ChangeKind::AddVoter | ChangeKind::AddLearner if next.is_witness(id) => {
                 return Err(ChangeError::Witness(id));
@@ -373,7 +372,7 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
                 next.learners_next.remove(&id);
                 next.promotions.remove(&id);
                 next.voters.insert(id);
-                // What the change does not say stays as it is recorded: whoever asked may know less of the member.
+                // Keep recorded fields that the change omits: the proposer may not know them.
                 let known = next.hosts.get(&id).copied();
                 next.hosts.insert(id, completed(change.member, known));
             }
@@ -403,8 +402,8 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
     if witnesses == next.voters.len() {
         return Err(ChangeError::NoVoters);
     }
-    // What a majority of witnesses has, with a leader that is gone or was never counted, nobody has the payloads of. So
-    // every majority needs a full voter.
+    // Every majority needs a full voter. Otherwise witnesses alone could commit entries whose payloads exist only on a
+    // leader that fails.
     if witnesses > next.voters.len() / 2 {
         return Err(ChangeError::ManyWitnesses);
     }
@@ -412,7 +411,7 @@ fn make(before: &Membership, next: &mut Membership, changes: &[Change]) -> Resul
     Ok(())
 }
 
-/// A member's record by what a change says of it and what was known before. A store belongs to one host.
+/// Fills in a member's omitted fields from its existing record. The store is kept only if the host is unchanged.
 fn completed(said: Member, known: Option<Member>) -> Member {
     match known {
         Some(known) if said.host.is_zero() || (said.host == known.host && said.store == StoreId::ZERO) => known,

@@ -1,4 +1,4 @@
-//! Who the members of a group are, in what role, and how that changes (paper section 6, thesis chapter 4).
+//! Group membership: members, their roles, and membership changes (paper section 6, thesis chapter 4).
 
 pub mod changer;
 mod pb;
@@ -9,11 +9,12 @@ use changer::{Change, ChangeError, ChangeKind, ConfigChange, Promotion};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The members of a group. While `outgoing` is not empty the configuration is joint: both majorities decide.
+/// The members of a group. While `outgoing` is not empty the configuration is joint, and decisions need a majority of
+/// both voter sets.
 ///
-/// Invariants: a replica has one role; `outgoing` replicas that are not in `voters` may be in `learners_next`;
-/// ids in `removed` are in no other set and never come back; a witness is a voter and was one from the start;
-/// `promotions` names non-voting members only.
+/// Invariants: each replica has one role; only `outgoing` replicas that are not in `voters` can be in `learners_next`;
+/// IDs in `removed` are in no other set and are never reused; a witness is a voter that joined as a witness; the keys
+/// of `promotions` are non-voting members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Membership {
     /// The voters, or the incoming voters of a joint configuration.
@@ -26,57 +27,57 @@ pub struct Membership {
     pub learners_next: BTreeSet<ReplicaId>,
     /// Whether the joint configuration is left as soon as it is applied.
     pub auto_leave: bool,
-    /// Those of the voters that keep no payloads and have no state machine.
+    /// The voters that store no payloads and have no state machine.
     pub witnesses: BTreeSet<ReplicaId>,
-    /// Non-voting members that the leader makes voters once they have caught up, and the voter that each replaces.
+    /// Non-voting members to promote once they have caught up, each with the voter that it replaces, if any.
     pub promotions: BTreeMap<ReplicaId, Option<ReplicaId>>,
-    /// Where each member lives.
+    /// The host and store of each member.
     pub hosts: BTreeMap<ReplicaId, Member>,
-    /// Ids that were removed, for ever.
+    /// The IDs of removed replicas, which cannot be reused.
     pub removed: BTreeSet<ReplicaId>,
     /// The index of the last applied config entry; 0 for the bootstrap membership.
     pub change_id: Index,
 }
 
-/// Where a member lives.
+/// A member's location.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Member {
     /// The host that holds the replica.
     pub host: HostId,
-    /// The store that the host had when it joined; zero while unknown.
+    /// The host's store ID when the member joined; zero while unknown.
     pub store: StoreId,
 }
 
-/// What a member is.
+/// A member's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicaKind {
     /// Votes, and has a state machine.
     Voter,
-    /// Receives the log and is not counted.
+    /// Receives the log, but does not vote or count towards a quorum.
     NonVoting,
-    /// Votes and acknowledges, keeps no payloads but those of membership changes, and has no state machine.
+    /// Votes and acknowledges entries, but has no state machine and stores only the payloads of membership changes.
     Witness,
 }
 
-/// Bytes are not a record of the expected kind.
+/// A membership or membership change could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("membership record can't be decoded: {0}")]
+#[error("cannot decode membership record: {0}")]
 pub struct DecodeError(String);
 
 impl Membership {
-    /// A membership of voters alone.
+    /// Creates a membership that has only voters.
     pub fn from_voters(voters: impl IntoIterator<Item = (ReplicaId, Member)>) -> Self {
         let hosts: BTreeMap<ReplicaId, Member> = voters.into_iter().collect();
         Self { voters: hosts.keys().copied().collect(), hosts, ..Self::default() }
     }
 
-    /// Whether two majorities decide.
+    /// Whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether this can be a group's membership: somebody votes, nobody has two roles, and no removed id is back. What a
-    /// message or a file brings may not be one; of an empty set of voters nobody is a majority, and everything commits.
+    /// Whether there is at least one voter, no replica has two roles, and no removed ID is a member. Check this for a
+    /// membership from a message or file: with no voters, every entry would commit.
     pub fn is_consistent(&self) -> bool {
         let zero = ReplicaId::ZERO;
         let members = [&self.voters, &self.outgoing, &self.learners, &self.learners_next];
@@ -97,7 +98,7 @@ impl Membership {
         self.is_voter(replica) || self.learners.contains(&replica)
     }
 
-    /// What the replica is; `None` for one that is no member.
+    /// The replica's role, or `None` if it is not a member.
     pub fn kind(&self, replica: ReplicaId) -> Option<ReplicaKind> {
         if self.is_voter(replica) {
             Some(if self.is_witness(replica) { ReplicaKind::Witness } else { ReplicaKind::Voter })
@@ -111,7 +112,7 @@ impl Membership {
         self.witnesses.contains(&replica)
     }
 
-    /// The host on which the replica lives, if that is known.
+    /// The replica's host, if known.
     pub fn host_of(&self, replica: ReplicaId) -> Option<HostId> {
         self.hosts.get(&replica).map(|m| m.host)
     }
@@ -126,10 +127,10 @@ impl Membership {
         self.voters.union(&self.outgoing).copied()
     }
 
-    /// Whether `change` may be made to this membership now: what a leader asks before it proposes one.
+    /// Validates `change` against this membership, as a leader does before proposing it.
     ///
     /// # Errors
-    /// Why not.
+    /// If the change is not allowed.
     pub fn check(&self, change: &ConfigChange) -> Result<(), ChangeError> {
         if let Some(after) = change.after
             && after != self.change_id
@@ -152,7 +153,7 @@ impl Membership {
             ChangeKind::AddWitness => self.is_witness(replica),
             _ if self.is_witness(replica) => return Err(ChangeError::Witness(replica)),
             ChangeKind::AddVoter => self.voters.contains(&replica),
-            // A non-voting member may be told anew when it is to become a voter.
+            // Adding a learner again can change its promotion.
             ChangeKind::AddLearner => {
                 self.learners.contains(&replica) && self.promotions.get(&replica).copied() == step.promotion.recorded()
             }
@@ -166,15 +167,15 @@ impl Membership {
         }
     }
 
-    /// This membership after a committed change, the config entry at `index`.
+    /// Returns the membership after the committed change at `index`.
     ///
-    /// A change that can't be made leaves the members as they are, on every replica alike: all decide by the same
-    /// committed history. An id that was removed is not added again.
+    /// An invalid change leaves the members unchanged. All replicas agree on this, because they apply the same history.
+    /// A removed ID is never added again.
     #[must_use]
     pub fn after(&self, change: &ConfigChange, index: Index) -> Self {
         let mut allowed = change.clone();
         allowed.changes.retain(|c| c.kind == ChangeKind::Remove || !self.removed.contains(&c.replica));
-        // A change of which nothing is left is not one that leaves a joint configuration.
+        // A change whose steps were all filtered out must not be mistaken for leaving a joint configuration.
         let changed = if allowed.leaves_joint() && !change.leaves_joint() {
             Err(ChangeError::Malformed)
         } else {
@@ -187,7 +188,7 @@ impl Membership {
         next
     }
 
-    /// The membership as bytes.
+    /// Encodes the membership as protobuf.
     pub fn encode(&self) -> Vec<u8> {
         let ids = |set: &BTreeSet<ReplicaId>| set.iter().map(|r| r.0).collect();
         let record = pb::Membership {
@@ -205,10 +206,10 @@ impl Membership {
         record.encode_to_vec()
     }
 
-    /// The membership that these bytes stand for.
+    /// Decodes a membership written by [`Self::encode`].
     ///
     /// # Errors
-    /// When they stand for none.
+    /// If the bytes are not a valid encoding.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let record = pb::Membership::decode(bytes).map_err(|e| DecodeError(e.to_string()))?;
         let ids = |list: Vec<u64>| list.into_iter().map(ReplicaId).collect();
@@ -245,7 +246,7 @@ fn member_of(record: &pb::Member) -> Result<(ReplicaId, Member), DecodeError> {
     let store = match record.store.len() {
         0 => StoreId::ZERO,
         16 => StoreId(u128::from_le_bytes(record.store[..].try_into().expect("sixteen bytes"))),
-        n => return Err(DecodeError(format!("store id of {n} bytes"))),
+        n => return Err(DecodeError(format!("store ID has {n} bytes, expected 16"))),
     };
     Ok((ReplicaId(record.replica), Member { host: HostId(record.host), store }))
 }

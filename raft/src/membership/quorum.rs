@@ -1,19 +1,18 @@
-//! What a majority, or two, have agreed on: commit indexes and votes (paper section 5, thesis section 4.3).
+//! Quorum arithmetic for commit indexes and votes (paper section 5, thesis section 4.3).
 //!
-//! Pure functions over what each voter said. A configuration is joint when it has two sets of voters; then both
-//! majorities decide. An empty set of voters agrees to everything, so that a configuration that is not joint can be given
-//! as one whose second half is empty.
+//! All functions are pure. A joint configuration needs a majority of both voter sets. An empty set agrees to
+//! everything, so a simple configuration can be passed as a joint one with an empty second half.
 
 use crate::ids::Index;
 use crate::plant;
 use smallvec::SmallVec;
 
-/// What a vote has come to.
+/// The result of a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteResult {
     /// Not decided yet.
     Pending,
-    /// A majority was against, or can't be reached any more.
+    /// A majority was against, or cannot be reached any more.
     Lost,
     /// A majority was for it.
     Won,
@@ -23,8 +22,7 @@ pub enum VoteResult {
 ///
 /// `Index(u64::MAX)` for no voters at all.
 pub fn majority_index(reached: impl IntoIterator<Item = Index>) -> Index {
-    // Sorting all of them is the obvious way and the right one: configurations are small, and a cleverer scan once
-    // committed with two of five elsewhere.
+    // Configurations are small, so just sort. An optimised scan in another implementation committed with two of five.
     let mut reached: SmallVec<[Index; 8]> = reached.into_iter().collect();
     if reached.is_empty() {
         return Index(u64::MAX);
@@ -43,7 +41,7 @@ pub fn joint_index(incoming: impl IntoIterator<Item = Index>, outgoing: impl Int
     majority_index(incoming).min(majority_index(outgoing))
 }
 
-/// What the votes of one set of voters come to; `None` for a voter that has not answered.
+/// Tallies the votes of one voter set. `None` is a voter that has not responded.
 pub fn majority_vote(votes: impl IntoIterator<Item = Option<bool>>) -> VoteResult {
     let (mut voters, mut yes, mut missing) = (0usize, 0usize, 0usize);
     for vote in votes {
@@ -67,7 +65,7 @@ pub fn majority_vote(votes: impl IntoIterator<Item = Option<bool>>) -> VoteResul
     }
 }
 
-/// What the votes of both halves of a configuration come to: won needs both, losing one is enough to lose.
+/// Tallies a joint vote, which is won if both halves are won and lost if either is lost.
 pub fn joint_vote(
     incoming: impl IntoIterator<Item = Option<bool>>,
     outgoing: impl IntoIterator<Item = Option<bool>>,

@@ -1,12 +1,12 @@
-//! Points that a search through chance must come past: rare states in which bugs hide.
+//! Coverage points: rare states that randomised testing must reach.
 //!
-//! `sometimes!("name")` stands where such a state is met. The simulator counts how often, and a campaign that leaves one of them
-//! out has not looked there, however many seeds it ran. Names are checked when the code is compiled. Without the feature
-//! `sometimes` nothing is counted, and nothing is in the build.
+//! `sometimes!("name")` marks such a state, and the simulator counts the hits. A campaign that misses a point has not
+//! tested it, however many seeds it ran. Names are checked at compile time. Without the `sometimes` feature the points
+//! are compiled out.
 
 /// Every point: its name, and what happens there.
 pub const ALL: &[(&str, &str)] = &[
-    ("leader-with-a-hung-disk-makes-way", "a leader whose disk hangs steps down for others who can elect"),
+    ("leader-with-a-hung-disk-makes-way", "a leader with a stalled disk steps down"),
     ("leader-misses-its-quorum", "a leader finds that no majority answered for an election timeout"),
     ("campaign-waits-for-a-change", "a replica may not campaign: a committed membership change is not in effect here"),
     ("pre-vote-lost", "a majority would not vote for a replica that asked first"),
@@ -20,7 +20,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("stale-leader-is-told-the-term", "a leader of an earlier term speaks to one of a later"),
     ("vote-refused-for-an-older-log", "a candidate's log is older than the voter's"),
     ("vote-refused-for-another", "the vote of this term is given to somebody else"),
-    ("non-voter-helps-out", "one that votes no more is to campaign for those who need its log"),
+    ("non-voter-helps-out", "a former voter campaigns because the others need its log"),
     ("transfer-target-campaigns", "a replica is told to campaign at once"),
     ("append-of-what-is-committed", "an append is late, or sent again"),
     ("joined-after-an-import", "a replica that joins hears that its group was imported"),
@@ -29,33 +29,33 @@ pub const ALL: &[(&str, &str)] = &[
     ("append-after-a-conflict", "an append follows an entry of another term"),
     ("append-without-room", "a follower has no memory for an append"),
     ("conflicting-tail-cut", "a follower removes entries that are not its leader's"),
-    ("tail-cut-while-being-written", "a tail is cut while a write is under way"),
+    ("tail-cut-while-being-written", "a tail is cut while a write is in progress"),
     ("commit-beyond-the-verified", "a leader's commit index goes beyond what is known to be its log"),
-    ("stale-snapshot", "a snapshot comes of what is committed already"),
-    ("snapshot-of-what-the-log-has", "a snapshot comes of what the log has uncommitted"),
+    ("stale-snapshot", "a snapshot covers only committed entries"),
+    ("snapshot-of-what-the-log-has", "a snapshot ends at an uncommitted local entry"),
     ("install-of-a-joint-configuration", "a snapshot with a joint configuration is installed"),
     ("install-while-writes-are-under-way", "a snapshot replaces a log of which a part is being written"),
     ("install-over-a-log", "a snapshot replaces a log that is not empty"),
     ("written-entries-overwritten-since", "a write completes of entries that were overwritten meanwhile"),
-    ("woken-from-silence", "a silent replica wakes"),
-    ("woken-while-falling-silent", "a replica wakes that was asking or had agreed to fall silent"),
-    ("leaders-host-suspected-in-silence", "a silent replica hears that its leader's host is suspected"),
-    ("one-left-behind-is-back", "the host returns of a member that was left out when the group fell silent"),
+    ("woken-from-silence", "a quiesced replica wakes"),
+    ("woken-while-falling-silent", "a replica wakes that was asking or had agreed to quiesce"),
+    ("leaders-host-suspected-in-silence", "a quiesced replica hears that its leader's host is suspected"),
+    ("one-left-behind-is-back", "the host returns of a member that was left out when the group quiesced"),
     ("fetched-what-is-no-longer-next", "entries read for a follower start where it does not stand any more"),
     ("fetched-what-was-compacted", "entries to be read for a follower are gone"),
     ("follower-fed-from-disk", "a follower needs entries that are not in memory"),
     ("earlier-terms-entries-wait", "a majority has entries of an earlier term only"),
     ("follower-has-room-again", "a follower that had no memory has some"),
     ("follower-needs-its-snapshot-no-more", "a follower that is being sent a snapshot is brought up to date otherwise"),
-    ("stale-rejection", "a rejection comes of what was acknowledged since"),
+    ("stale-rejection", "a rejection arrives for entries acknowledged since"),
     ("read-before-the-terms-first-commit", "a read reaches a leader that committed nothing in its term"),
     ("read-round-cut-short", "a leader stops leading with reads to confirm"),
-    ("forwarded-read-given-up", "a follower's question for an index loses its leader"),
+    ("forwarded-read-given-up", "the leader changes during a forwarded read"),
     ("transfer-timed-out", "a transfer takes longer than an election timeout"),
     ("preferred-replica-takes-over", "leadership is handed to the preferred replica"),
     ("proposal-during-a-transfer", "a proposal reaches a leader that hands over"),
-    ("forwarded-proposals-refused", "forwarded proposals reach one that can't take them"),
-    ("change-refused-while-another-is-under-way", "a membership change is proposed while another is under way"),
+    ("forwarded-proposals-refused", "forwarded proposals reach one that cannot take them"),
+    ("change-refused-while-another-is-under-way", "a membership change is proposed while another is in progress"),
     ("leader-enters-a-joint-configuration", "a joint configuration takes effect at a leader"),
     ("leader-removed", "a leader's own removal takes effect"),
     ("learner-promoted-by-itself", "a leader promotes a member that caught up"),
@@ -65,12 +65,12 @@ pub const ALL: &[(&str, &str)] = &[
     ("forwarded-chunk-lost", "a leader goes on leading without what was forwarded to it, and the clients are told"),
     ("forwarded-chunk-outlived-by-a-term", "an entry of a later term is committed before forwarded proposals are"),
     ("chunk-covered-by-an-install", "a snapshot is installed over proposals whose clients wait"),
-    ("chunk-cut-by-a-later-term", "a later term's entry is committed before the place where a client's was"),
+    ("chunk-cut-by-a-later-term", "a later term's entry is committed before the position where a client's was"),
     ("chunk-overwritten-by-another-term", "another term's entry is committed where a client's was"),
     ("proposals-wait-for-the-disk", "a host takes no proposals before its disk is done with those that it has"),
     ("log-longer-than-memory-at-a-start", "a replica starts with more log to apply than its host has memory for"),
-    ("newest-words-sealed-again", "a silent group's newest words are written again, so that their segment may go"),
-    ("uncommitted-tail-sealed-again", "entries that are not committed are written again, so that their segment may go"),
+    ("newest-words-sealed-again", "a quiesced group's hard state and log tail are rewritten, to free their segment"),
+    ("uncommitted-tail-sealed-again", "entries that are not committed are written again, to free their segment"),
     ("save-overtaken-by-an-install", "a save ends behind a snapshot that was installed meanwhile"),
     ("payload-unpacked", "a compressed command is applied"),
     ("command-of-an-evicted-session", "a client sends a command again whose session is not known any more"),
@@ -82,7 +82,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("host-with-another-store", "a host comes back with another store than it had"),
     (
         "restarted-host-is-asked-what-it-has",
-        "a host that starts anew is not believed before it shows that it has what it had",
+        "a restarted host is fenced until it proves that its store was not rolled back",
     ),
     ("host-rolled-back", "a host learns that its directory is an older copy"),
     ("host-wiped", "a host comes back with an empty directory"),
@@ -101,26 +101,26 @@ pub const ALL: &[(&str, &str)] = &[
     ("rotten-host-opened", "a store is opened whose journal is damaged where nothing needs it"),
     ("disk-has-little-room", "a host refuses clients' commands because its disk is nearly full"),
     ("disk-has-no-room-for-entries", "a host refuses other leaders' entries because its disk is nearly full"),
-    ("woken-by-a-digest", "two hosts find that they are silent differently"),
-    ("leaders-host-started-anew", "a silent follower hears that its leader's host was started anew"),
+    ("woken-by-a-digest", "two hosts disagree about which replicas are quiesced"),
+    ("leaders-host-started-anew", "a quiesced follower hears that its leader's host was started anew"),
     ("told-that-a-replica-is-gone", "a host tells that a replica does not run there"),
     ("reopened-at-a-torn-record", "a journal's last record is torn"),
     ("reopened-at-a-torn-footer", "a journal's last footer is torn"),
     ("reopened-with-a-prepared-segment", "a journal is reopened whose next segment had its header already"),
     ("recycled-segment-replayed", "a journal is reopened of a file that had been used before"),
-    ("segment-of-two-openings-replayed", "a segment holds records of several openings of the store"),
+    ("segment-of-two-openings-replayed", "a segment holds records of several incarnations of the store"),
     ("segment-file-recycled-often", "a journal's files have been used over and over"),
     ("batch-split-over-records", "a batch is too large for one record"),
-    ("settling-interrupted-by-a-crash", "a process ends in the middle of a pass of settling"),
+    ("settling-interrupted-by-a-crash", "a process crashes in the middle of a checkpoint"),
     ("settled-in-place", "entries are kept where they are in the journal"),
-    ("several-segments-settled-at-once", "a pass settles more than one segment"),
+    ("several-segments-settled-at-once", "a checkpoint covers more than one segment"),
     ("clock-set-on", "a host's clock jumps on"),
     ("clock-set-back", "a host's clock stands still because it was set back"),
     ("process-suspended", "all threads of a host stop for a while"),
     ("connection-reset-in-mid-frame", "frames are lost because their connection breaks"),
     ("slow-link-has-no-room", "a slow link's queue is full"),
-    ("process-ended-midway", "a process ends in the middle of a change of its disk"),
-    ("process-ended-while-starting", "a process ends so while it opens its store and starts its replicas"),
+    ("process-ended-midway", "a process crashes in the middle of a change of its disk"),
+    ("process-ended-while-starting", "a process crashes while it opens its store and starts its replicas"),
     ("host-closed-in-order", "a host is closed, and its store is sealed"),
     ("import-left-half-way", "an import dies and is not made again, and the group goes on without it"),
     ("import-rolled-back", "an import takes back what was acknowledged after the export"),
@@ -130,8 +130,8 @@ pub const ALL: &[(&str, &str)] = &[
     ("connection-given-up-as-nothing-gets-through", "nothing that a host writes arrives for seconds"),
     ("clients-refused-for-memory", "a host's memory is full of log, and its clients are refused"),
     ("appends-refused-for-memory", "a host's memory is full of log, and leaders elsewhere are refused"),
-    ("entry-damaged-when-read", "an entry that was durable can't be read when somebody needs it"),
-    ("snapshot-lost-on-the-disk", "the disk can't read a snapshot"),
+    ("entry-damaged-when-read", "an entry that was durable cannot be read when somebody needs it"),
+    ("snapshot-lost-on-the-disk", "the disk cannot read a snapshot"),
     ("archived-segments-freed", "segments that were kept are needed no more"),
     ("all-replicas-compared", "all members of a group are compared at one index"),
 ];
@@ -145,7 +145,7 @@ pub const fn number(name: &str) -> usize {
         }
         at += 1;
     }
-    panic!("no such point");
+    panic!("coverage point is not listed in sometimes::ALL");
 }
 
 const fn equal(a: &[u8], b: &[u8]) -> bool {
@@ -162,7 +162,7 @@ pub const COUNTED: bool = cfg!(feature = "sometimes");
 #[cfg(feature = "sometimes")]
 static COUNTS: [std::sync::atomic::AtomicU64; ALL.len()] = [const { std::sync::atomic::AtomicU64::new(0) }; ALL.len()];
 
-/// A point is met.
+/// Counts a hit.
 #[inline(always)]
 pub fn met(number: usize) {
     #[cfg(feature = "sometimes")]

@@ -1,5 +1,4 @@
-//! Messages that anybody might send, out of a fuzzer's bytes: numbers are near those of the core that gets them, mostly. Also for the tests
-//! of whole hosts.
+//! Builds arbitrary messages from fuzzer input, mostly with numbers close to the receiver's. Also used by host tests.
 
 use longboat_raft::*;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Messages that make no sense are dropped and counted; contradictions come back as violations; nothing panics.
+//! Invalid messages are dropped and counted, invariant violations are returned as errors, and nothing panics.
 
 use crate::cluster::*;
 use longboat_raft::*;

@@ -1,4 +1,4 @@
-//! A group of cores on a table: nothing happens that a test does not ask for.
+//! A deterministic test cluster: messages, disk writes and time advance only when a test says so.
 
 use longboat_raft::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,4 +1,4 @@
-//! Bytes that are to be a run: refused, or all that is done with runs works on it.
+//! Arbitrary bytes either fail to decode or yield a run on which every operation works.
 
 use bytes::{Bytes, BytesMut};
 use longboat_raft::{Index, Run, Term};

@@ -1,5 +1,4 @@
-//! The borders of what a replica does: the first moment that is too late, the second time that is once too often, the member
-//! that is not meant.
+//! Edge cases: exact deadlines, repeated inputs, and messages about the wrong member.
 
 use crate::cluster::*;
 use crate::quiesce::silent_group;

@@ -1,4 +1,4 @@
-//! How far rules reach: what is just beyond one is left alone, and bounds are where they are said to be.
+//! Limits apply exactly at their documented values, and rules do not apply beyond their scope.
 
 use crate::cluster::*;
 use crate::quiesce::*;

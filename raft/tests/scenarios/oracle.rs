@@ -1,5 +1,4 @@
-//! A leader's decisions against the obvious way to make them, over random answers: which index is committed, whether a vote
-//! is won, which reads are answered. The obvious way asks of each index and each read whether majorities stand behind it.
+//! Compares a leader's commit, vote and read decisions with a naive quorum count, over random responses.
 
 use crate::cluster::*;
 use longboat_raft::*;

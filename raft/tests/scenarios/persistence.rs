@@ -1,4 +1,4 @@
-//! What waits for the disk, what comes back from it, and what a restart may forget.
+//! Ordering between disk writes and messages, and recovery after a restart.
 
 use crate::cluster::*;
 use longboat_raft::*;

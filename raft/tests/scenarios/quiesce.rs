@@ -1,4 +1,4 @@
-//! Falling silent and waking: nobody is silent while somebody else believes something that nothing would ever correct.
+//! Quiescing and waking: replicas never stay quiesced while they disagree.
 
 use crate::cluster::*;
 use longboat_raft::*;

@@ -1,4 +1,4 @@
-//! What is not waited for for ever: a leader that is not heard, a disk that hangs, an answer that does not come.
+//! Timeouts: unreachable leaders, stalled disks and state machines, and missing responses.
 
 use crate::cluster::*;
 use longboat_raft::*;

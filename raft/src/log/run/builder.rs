@@ -1,8 +1,7 @@
-//! Making runs: the open chunk, and what fills in a run's head.
+//! Builds runs from chunks of entries.
 //!
-//! A host of thousands of groups seals very many runs of one small entry. So a chunk of one keeps that within itself, as the
-//! run does that it becomes, and neither takes an allocation. A sealed run that is somewhat larger is one: nothing but
-//! the bytes and their count of owners.
+//! A host with thousands of groups seals many runs of one small entry. Both the chunk and the run store such an entry
+//! inline, without allocating. A somewhat larger run takes one allocation for its bytes and reference count.
 
 use super::memory::{Memory, SMALL_BYTES};
 use super::{
@@ -17,23 +16,23 @@ use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 use std::cell::RefCell;
 
-/// Descriptors that a chunk holds within itself.
+/// Descriptors that a chunk stores inline.
 const INLINE_ENTRIES: usize = 1;
-/// Entries that a chunk has room for once its descriptors have an allocation: where there are two, more are to be expected,
-/// and what a chunk did not use is gone when it is sealed.
+/// The descriptor capacity reserved at the second entry. More are likely then, and sealing frees unused capacity.
 const FIRST_ENTRIES: usize = 16;
-/// Payload bytes that there is room for where a first entry is written.
+/// The initial capacity for a first entry's payload, in bytes.
 const FIRST_PAYLOAD_BYTES: usize = 128;
-/// Payload bytes that a chunk has room for from its second entry on, for the same reason.
+/// The payload capacity reserved at the second entry, in bytes.
 const MANY_PAYLOAD_BYTES: usize = 512;
-/// Bytes that a thread keeps room for in its place for the payloads of first entries.
+/// The most capacity that the thread-local scratch buffer retains, in bytes.
 const KEPT_BYTES_MAX: usize = 4096;
-/// Payload bytes up to which a sealed run has its head and payload in one allocation: to copy so few again is cheaper
-/// than to keep one more allocation, and the room that a chunk did not use, for as long as the run lives.
+/// The payload size up to which head and payload share one allocation. Copying this much is cheaper than keeping a
+/// second allocation, with its unused capacity, for the run's lifetime.
 pub(super) const TOGETHER_BYTES_MAX: usize = 1024;
-/// Payload bytes that a chunk holds within itself, while it has one entry: those of a small run.
+/// Payload bytes that a single-entry chunk stores inline.
 const FEW_BYTES: usize = SMALL_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
-/// Lengths of runs that lie beside the count of their owners: with that, and the allocator's own word, powers of two.
+/// Size classes of runs stored next to their reference count. With that and the allocator's header, each is a power of
+/// two.
 const MEDIUM_BYTES: usize = 228;
 const LARGE_BYTES: usize = 484;
 
@@ -50,7 +49,7 @@ impl<const N: usize> AsRef<[u8]> for Together<N> {
 }
 
 thread_local! {
-    /// Where the payload of a chunk's first entry is written, since nobody knows before how long it is.
+    /// Scratch buffer for a chunk's first payload, whose length is not known in advance.
     static FIRST: RefCell<BytesMut> = RefCell::default();
 }
 
@@ -103,7 +102,7 @@ impl Payloads {
             many.put_slice(self.as_slice());
             *self = Self::Many(many);
         }
-        let Self::Many(many) = self else { unreachable!("just made so") };
+        let Self::Many(many) = self else { unreachable!("converted above") };
         many
     }
 }
@@ -153,8 +152,8 @@ impl RunBuilder {
         header + self.descriptors.len() * DESCRIPTOR_BYTES + self.sessions.len() + self.payload_bytes()
     }
 
-    /// Tells that so many more entries like the last one follow. Makes room for all of them at once, as far as the chunk stays
-    /// within `encoded_bytes_max`: a chunk that grows by doubling copies its payloads once more, and takes twice the memory.
+    /// Reserves capacity for `entries` more entries like the last one, up to `encoded_bytes_max`. Growing by doubling
+    /// would copy the payloads again and take twice the memory.
     pub fn expect_more(&mut self, entries: usize, encoded_bytes_max: usize) {
         let Some(last) = self.descriptors.last() else { return };
         let len = le32(last, 4) as usize;
@@ -190,11 +189,11 @@ impl RunBuilder {
         self.push_entry(kind, (None, PayloadCodec::Plain), sequence, bytes_max, write)
     }
 
-    /// Adds a command, of a session or not, whose payload is written like this already.
+    /// Adds a command, with or without a session, whose payload is already encoded with `codec`.
     pub fn push_coded(&mut self, call: Option<SessionCall>, codec: PayloadCodec, sequence: u64, payload: &[u8]) {
         let write = |out: &mut BytesMut| out.put_slice(payload);
         let pushed = self.push_entry(EntryKind::Command, (call, codec), sequence, RUN_PAYLOAD_BYTES_MAX, write);
-        assert!(pushed.is_ok(), "payload of {} bytes", payload.len());
+        assert!(pushed.is_ok(), "payload too large: {} bytes", payload.len());
     }
 
     /// Adds a command that belongs to a session. See [`RunBuilder::push_with`].
@@ -219,7 +218,7 @@ impl RunBuilder {
         bytes_max: usize,
         write: impl FnOnce(&mut BytesMut),
     ) -> Result<usize, usize> {
-        assert!(self.count() < RUN_ENTRIES_MAX, "chunk of {} entries", self.count());
+        assert!(self.count() < RUN_ENTRIES_MAX, "chunk is full: {} entries", self.count());
         let len = match &mut self.payloads {
             Payloads::Few { .. } if self.descriptors.is_empty() => self.write_first(bytes_max, write)?,
             payloads => {
@@ -234,7 +233,7 @@ impl RunBuilder {
                 len
             }
         };
-        assert!(self.payload_bytes() <= RUN_PAYLOAD_BYTES_MAX, "chunk of {} payload bytes", self.payload_bytes());
+        assert!(self.payload_bytes() <= RUN_PAYLOAD_BYTES_MAX, "chunk too large: {} bytes", self.payload_bytes());
         if let Some(call) = call {
             self.sessions.put_slice(&call.encode());
         }
@@ -245,7 +244,7 @@ impl RunBuilder {
     /// Adds the descriptor of an entry whose payload is there already, so long.
     #[inline]
     fn describe(&mut self, kind: EntryKind, (flags, codec): (u8, PayloadCodec), sequence: u64, len: usize) {
-        // Put together as one number: to copy what was written byte by byte would wait for all the bytes.
+        // Assembled as one integer: copying after bytewise writes would stall store forwarding.
         let front = u64::from(kind as u8) | u64::from(flags) << 8 | u64::from(codec as u8) << 16 | (len as u64) << 32;
         let d = (u128::from(front) | u128::from(sequence) << 64).to_le_bytes();
         if self.descriptors.len() == INLINE_ENTRIES && !self.descriptors.spilled() {
@@ -291,12 +290,12 @@ impl RunBuilder {
             }
         }
         let pushed = self.push_with(kind, sequence, RUN_PAYLOAD_BYTES_MAX, |out| out.put_slice(payload));
-        assert!(pushed.is_ok(), "payload of {} bytes", payload.len());
+        assert!(pushed.is_ok(), "payload too large: {} bytes", payload.len());
     }
 
     /// Cuts the chunk back to its first `count` entries, whose payloads have `payload_bytes` in all.
     pub fn truncate(&mut self, count: usize, payload_bytes: usize) {
-        assert!(count <= self.count() && payload_bytes <= self.payload_bytes(), "truncating to more than there is");
+        assert!(count <= self.count() && payload_bytes <= self.payload_bytes(), "cannot truncate past the chunk's end");
         if count < self.count() {
             self.descriptors.truncate(count);
             if !self.sessions.is_empty() {
@@ -312,7 +311,7 @@ impl RunBuilder {
         self.payloads.as_slice().len()
     }
 
-    /// Bytes of payloads that there is room for without memory being taken.
+    /// The payload capacity, in bytes.
     #[cfg(test)]
     pub(super) fn payload_room(&self) -> usize {
         match &self.payloads {
@@ -321,9 +320,9 @@ impl RunBuilder {
         }
     }
 
-    /// Gives the entries their place in the log, and leaves the chunk without any. Panics if there are none.
+    /// Assigns the entries their log position and empties the chunk. Panics if it is already empty.
     ///
-    /// By reference: to hand on a chunk that was just filled would wait until it has left the processor's own buffers.
+    /// Takes a reference, because moving a freshly written chunk would stall store forwarding.
     pub fn seal(&mut self, term: Term, first: Index, origin: Origin) -> Run {
         assert!(!self.is_empty(), "sealing an empty chunk");
         if let (Payloads::Few { len, bytes }, [descriptor], true) =
@@ -376,8 +375,8 @@ fn fill_together(bytes: &mut [u8], parts: [&[u8]; 3], first: LogPos, origin: Ori
     (at, has_config)
 }
 
-/// The run of one small entry. It is put together out of numbers at fixed places: what is copied in larger pieces than it was
-/// written, or read so, has to wait until it has left the processor's own buffers.
+/// Builds the run of one small entry from whole words at fixed offsets. Reading in larger pieces than were written
+/// would stall store forwarding.
 fn one([front, sequence]: [u64; 2], payload: &[u8; FEW_BYTES], len: usize, first: LogPos, origin: Origin) -> Run {
     const HEAD_BYTES: usize = RUN_HEADER_BYTES + DESCRIPTOR_BYTES;
     const { assert!(FEW_BYTES == 21, "two words, half of one, and a byte") };
@@ -433,11 +432,11 @@ pub(super) fn finish(mut head: BytesMut, sessions: &[u8], first: LogPos, origin:
 /// array, which is so long. Returns whether a config entry is among them.
 fn fill_in(head: &mut [u8], session_bytes: usize, first: LogPos, origin: Origin, payload: &[u8]) -> bool {
     let LogPos { term, index: first } = first;
-    let (h, rest) = head.split_first_chunk_mut::<RUN_HEADER_BYTES>().expect("it has room for the header");
+    let (h, rest) = head.split_first_chunk_mut::<RUN_HEADER_BYTES>().expect("the head includes the header");
     let descriptors = &rest[..rest.len() - session_bytes];
     let count = (descriptors.len() / DESCRIPTOR_BYTES) as u32;
     let has_config = descriptors.chunks_exact(DESCRIPTOR_BYTES).any(|d| d[0] == EntryKind::Config as u8);
-    // Word by word where it stays: who reads it next reads words.
+    // Written in place as words, because it is next read as words.
     let fields = [
         u64::from(RUN_VERSION) | u64::from(h[1]) << 8 | u64::from(count) << 32,
         term.0,

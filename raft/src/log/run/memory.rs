@@ -1,27 +1,27 @@
-//! Where the bytes of a run are: within the run itself if they are few, else in memory that is shared.
+//! Storage for a run's bytes: inline if small, otherwise reference-counted.
 //!
-//! Hosts of thousands of groups pass very many runs of one small entry around. Such a run is cheaper to copy than the count of
-//! its owners would be to change, and nobody has to find room for it, nor to free that, on whichever thread is the last.
+//! Hosts with thousands of groups pass around many runs of one small entry. Copying such a run is cheaper than updating
+//! a reference count, and needs no allocation or cross-thread free.
 //!
-//! Must not know: what the bytes mean, but for the few fields of the header that are asked for all the time.
+//! This module interprets only the few header fields that are read constantly.
 
 use super::{RUN_HEADER_BYTES, le32, le64};
 use crate::ids::{Index, LogPos, Term};
 use bytes::Bytes;
 
-/// Bytes up to which a run is within itself: as many as fit where a larger run has its handles.
+/// The most bytes stored inline: as many as fit in the space of a larger run's handles.
 pub(super) const SMALL_BYTES: usize = 93;
 
 /// The bytes of a run: the head, and behind it, or apart, the payload area.
 #[derive(Clone)]
 pub(super) enum Memory {
-    /// All of it, here.
+    /// Stored inline.
     Small(Small),
     /// In memory that clones share.
     Shared(Shared),
 }
 
-/// The bytes come first: a word of them is a word in memory.
+/// The bytes come first, so that their words are aligned.
 #[derive(Clone)]
 #[repr(C)]
 pub(super) struct Small {
@@ -30,13 +30,13 @@ pub(super) struct Small {
     has_config: bool,
 }
 
-/// What it ends with has values that are none of its own: there it is told from a small one, which has all that is before.
+/// The last field provides the niche for `Memory`'s discriminant, which leaves all earlier bytes to `Small`.
 #[derive(Clone)]
 #[repr(C)]
 pub(super) struct Shared {
     term: Term,
     first: Index,
-    /// The head, and behind it the payload area if that is not apart: one count of owners for both.
+    /// The head, followed by the payload area unless that is in `apart`.
     bytes: Bytes,
     /// The payload area if that has memory of its own; else nothing.
     apart: Bytes,
@@ -79,7 +79,7 @@ impl Memory {
         }
     }
 
-    /// The place of the first entry.
+    /// The position of the first entry.
     #[inline]
     pub(super) fn place(&self) -> LogPos {
         match self {

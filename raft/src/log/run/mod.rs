@@ -1,9 +1,8 @@
 //! Runs: contiguous spans of log entries of one term, encoded once.
 //!
-//! The bytes of a run are the wire payload, the journal frame, what followers keep in memory and what the
-//! state machine is given. A run is two byte strings: the *head* (header, one fixed descriptor per entry,
-//! session side array) and the *payload area*. Both have a CRC of their own, so that a witness can be sent
-//! heads without payloads.
+//! The same bytes are sent on the wire, written to the journal, cached by followers and given to the state machine. A
+//! run has two parts: the *head* (header, one fixed-size descriptor per entry, session side array) and the *payload
+//! area*. Each has its own CRC, so that a witness can be sent heads without payloads.
 //!
 //! Layout of the head, little-endian:
 //!
@@ -25,14 +24,14 @@
 //! | | | session side array |
 //!
 //! A descriptor: kind (1), flags (1), codec (1), zero (1), payload length (4), sequence number at the origin (8).
-//! The flags and the side array are those of [`crate::session`], the codec is a [`PayloadCodec`]; only commands have another than 0.
-//! The kind is an [`EntryKind`]; a check has its run for itself.
+//! The flags and the side array are described in [`crate::session`]. The codec is a [`PayloadCodec`], and is 0 except
+//! for commands. The kind is an [`EntryKind`]; a check is always the only entry of its run.
 //!
-//! A stripped run is what a witness gets, keeps and reads back: its descriptors are as they were, and its payload area has the
-//! payloads of membership changes and no others. It must not be sent on, nor be given to a state machine.
+//! Witnesses receive and store *stripped* runs, which keep all descriptors but only the payloads of membership changes.
+//! A stripped run must not be replicated further or given to a state machine.
 //!
-//! Invariant: a `Run` that exists has a consistent head: the descriptors' lengths add up to the payload's length, and the
-//! side array has one valid record for each descriptor that is flagged.
+//! Invariant: every `Run` has a consistent head. The descriptors' lengths add up to the payload's length, and the side
+//! array has one valid record for each flagged descriptor.
 
 mod builder;
 mod memory;
@@ -63,25 +62,26 @@ const STRIPPED: u8 = 1;
 pub const RUN_ENTRIES_MAX: usize = 64 * 1024;
 /// The most payload bytes that one run may hold, in bytes: a batch is at most 4 MiB, one large entry may fill more.
 pub const RUN_PAYLOAD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A run that is adopted shares payloads of at least this size with whoever sent it, in bytes.
+/// The payload size in bytes from which [`Run::rebase`] shares the buffer instead of copying.
 const SHARED_BYTES_MIN: usize = 64 << 10;
 
-/// What an entry means to the replicas that apply it.
+/// The type of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Nothing: a new leader's first entry (paper section 8).
+    /// A no-op, such as a new leader's first entry (paper section 8).
     Empty = 0,
     /// A command for the state machine.
     Command = 1,
     /// A membership change: the payload is an encoded [`crate::ConfigChange`].
     Config = 2,
-    /// Changes nothing: whoever applies it takes the hash of its state there, to be compared with the others'. Alone in its run.
+    /// A consistency check: each replica hashes its state at this index for comparison. Always the only entry of its
+    /// run.
     Check = 3,
 }
 
 impl EntryKind {
-    /// The kind with this number. Unknown kinds are refused: an unknown entry stops the replica, it is never skipped.
+    /// Returns `None` for an unknown kind. An unknown entry stops the replica and is never skipped.
     pub const fn from_u8(kind: u8) -> Option<Self> {
         match kind {
             0 => Some(Self::Empty),
@@ -93,9 +93,9 @@ impl EntryKind {
     }
 }
 
-/// Who proposed a run: a replica and the random number that its process drew at start.
+/// The replica incarnation that proposed a run.
 ///
-/// Together with an entry's sequence number this names a proposal for ever.
+/// Together with an entry's sequence number, it identifies a proposal uniquely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Origin {
     /// The replica where the proposal was made.
@@ -104,7 +104,7 @@ pub struct Origin {
     pub start: u64,
 }
 
-/// Why bytes are not a run.
+/// The reason why a run cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
@@ -120,7 +120,7 @@ pub enum RunError {
     #[error("run version {0} is not supported")]
     Version(u8),
     /// An entry kind that this build does not know.
-    #[error("entry kind {0} is not known")]
+    #[error("unknown entry kind {0}")]
     Kind(u8),
     /// A count or length above its bound, or lengths that do not add up.
     #[error("run is malformed: {0}")]
@@ -244,7 +244,7 @@ impl Run {
         self.memory.payload()
     }
 
-    /// The memory that has the payload area, and where it begins there; nothing for a small run, which is nobody else's.
+    /// The buffer that holds the payload area, and its offset there. `None` for a run stored inline.
     pub fn payload_memory(&self) -> Option<(&Bytes, usize)> {
         self.memory.shared_payload()
     }
@@ -336,8 +336,8 @@ impl Run {
         Ok(needed)
     }
 
-    /// Makes the checksums right of what the lengths at the front say, if it is there: for whoever tests what they guard. Returns the
-    /// run's length in bytes.
+    /// Recomputes the checksums of the run at the front of `bytes`, so that tests can reach the checks behind them.
+    /// Returns its length in bytes, or `None` if its lengths are invalid.
     #[doc(hidden)]
     pub fn make_sums(bytes: &mut [u8]) -> Option<usize> {
         let (head_len, payload_len) = Self::measure(bytes).ok()?;
@@ -372,7 +372,7 @@ impl Run {
     /// Panics if the range is empty or reaches outside of the run: a caller's mistake.
     pub fn slice(&self, range: RangeInclusive<Index>) -> Self {
         let (lo, hi) = (*range.start(), *range.end());
-        assert!(self.first() <= lo && lo <= hi && hi <= self.last(), "slice {lo}..={hi} of run {self:?}");
+        assert!(self.first() <= lo && lo <= hi && hi <= self.last(), "{lo}..={hi} is not within {self:?}");
         if lo == self.first() && hi == self.last() {
             return self.clone();
         }
@@ -390,8 +390,8 @@ impl Run {
         finish(head, sessions, LogPos::new(self.term(), lo), self.origin(), payload)
     }
 
-    /// The same entries at another place of the log: how a leader adopts a run that was forwarded to it. Of a large one the payloads'
-    /// memory is shared; of others they are copied, since their memory may be a receive buffer with much else in it.
+    /// Returns the same entries at another log position, for a leader that appends a forwarded run. Large payloads are
+    /// shared. Others are copied, so that they do not pin a whole receive buffer.
     pub fn rebase(&self, term: Term, first: Index) -> Self {
         let place = |head: &mut [u8]| {
             head[8..16].copy_from_slice(&term.0.to_le_bytes());
@@ -402,7 +402,7 @@ impl Run {
         let head_len = self.head().len();
         let Some((payload, at)) = self.payload_memory() else {
             let mut memory = self.memory.clone();
-            place(&mut memory.small_mut().expect("it has no memory of its own")[..head_len]);
+            place(&mut memory.small_mut().expect("a run without a shared buffer is inline")[..head_len]);
             return Self { memory };
         };
         let mut head = BytesMut::from(self.head());
@@ -443,7 +443,7 @@ impl fmt::Debug for Run {
 /// The entries of a run, in order.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
-    /// The place of the next one.
+    /// The position of the next one.
     next: LogPos,
     is_stripped: bool,
     /// From that of the next one on.
@@ -501,7 +501,7 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
         return Err(RunError::Checksum("payload"));
     }
     if head[1] & !STRIPPED != 0 {
-        return Err(RunError::Malformed("flags that are not known"));
+        return Err(RunError::Malformed("unknown run flags"));
     }
     let count = le32(head, 4);
     if le64(head, 16).checked_add(u64::from(count)).is_none() {
@@ -512,21 +512,21 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
     for d in descriptors.chunks_exact(DESCRIPTOR_BYTES) {
         let Some(kind) = EntryKind::from_u8(d[0]) else { return Err(RunError::Kind(d[0])) };
         if kind == EntryKind::Check && count != 1 {
-            return Err(RunError::Malformed("a check beside other entries"));
+            return Err(RunError::Malformed("a check entry shares its run with other entries"));
         }
         has_config |= kind == EntryKind::Config;
         total += if head[1] & STRIPPED != 0 && kind != EntryKind::Config { 0 } else { le32(d, 4) as usize };
         if !session::are_known(d[1]) {
-            return Err(RunError::Malformed("unknown flags of an entry"));
+            return Err(RunError::Malformed("unknown entry flags"));
         }
         if (d[2], d[3]) != (0, 0) && (kind != EntryKind::Command || PayloadCodec::from_u8(d[2]).is_none() || d[3] != 0)
         {
-            return Err(RunError::Malformed("codec of an entry"));
+            return Err(RunError::Malformed("invalid entry codec"));
         }
         if d[1] & FLAG_SESSION != 0 {
             let record = sessions.next().filter(|_| kind == EntryKind::Command);
             if record.and_then(|r| SessionCall::decode(d[1], r)).is_none() {
-                return Err(RunError::Malformed("session of an entry"));
+                return Err(RunError::Malformed("invalid session record"));
             }
         }
     }
