@@ -1,7 +1,7 @@
-//! `longboat`: what an operator does with snapshots while no host runs on a directory, or with exports anywhere.
+//! `longboat`: offline tools for exported snapshots and the data directories of stopped hosts.
 //!
-//! Invariant: whatever is refused leaves all that was there as it was, and says why on the standard error; the exit code is 0 only
-//! when all that was asked for is done. Must not know: how snapshots are laid out. Every step is a call of the library's.
+//! Invariant: a rejected command changes nothing and prints the reason to stderr. The exit code is 0 only if everything
+//! succeeded. This crate uses only the public API and does not know the snapshot format.
 
 mod members;
 mod show;
@@ -12,7 +12,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Tools for the data of Longboat hosts.
+/// Offline tools for Longboat data directories and snapshots.
 #[derive(Debug, Parser)]
 #[command(name = "longboat", version)]
 struct Options {
@@ -22,86 +22,86 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Tool {
-    /// Exported snapshots: looks at them, checks them, makes them from a directory, brings them into one.
+    /// Export, inspect, verify and import snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
 }
 
 #[derive(Debug, Subcommand)]
 enum Snapshot {
-    /// Exports the newest snapshot of a group from the data directory of a host that does not run.
+    /// Export a group's latest snapshot from a stopped host.
     ///
-    /// What the log has behind that snapshot is not in it: a host that runs exports all that it has applied, by
-    /// `request_snapshot` with `SnapshotOptions::export_to`. Snapshots of on-disk state machines hold no state and can
-    /// only be exported like that.
+    /// Log entries after the snapshot are not included. To export all applied entries, call `request_snapshot` with
+    /// `SnapshotOptions::export_to` on a running host. On-disk state machines can only be exported that way, because
+    /// their local snapshots contain no state.
     Export {
         #[command(flatten)]
         host: Host,
-        /// The group.
+        /// ID of the group to export.
         #[arg(long)]
         group: u64,
-        /// An existing directory; the export becomes a directory of its own in it.
+        /// Existing directory in which to create the export's directory.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
         /// Print one line of JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Says what exported snapshots hold; reads and checks every byte of them.
+    /// Verify exported snapshots and print their metadata.
     Inspect {
-        /// The exports' own directories.
+        /// Export directories.
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Print a line of JSON for each.
+        /// Print one line of JSON per snapshot.
         #[arg(long)]
         json: bool,
     },
-    /// Checks every byte of exported snapshots. Fails if one of them is damaged.
+    /// Verify the checksums of exported snapshots; fail if any is corrupt.
     Verify {
-        /// The exports' own directories.
+        /// Export directories.
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Print a line of JSON for each.
+        /// Print one line of JSON per snapshot.
         #[arg(long)]
         json: bool,
     },
-    /// Brings exported snapshots into the data directory of a host that does not run, for groups that lost their quorum.
+    /// Import snapshots into a stopped host to restore groups that lost their quorum.
     ///
-    /// Run it with the same exports and members on the host of every member, then start the hosts. What the directory had of the
-    /// groups is replaced; replicas of the former members that come back are refused. All of the exports are
-    /// imported, or none. After a crash in between, the same command finishes it.
+    /// Run this with the same exports and members on every member's host, then start the hosts. It replaces the groups'
+    /// local data, so writes made after the export are lost. Replicas of the old membership are rejected if they
+    /// return. Either all exports are imported or none is. If the command is interrupted, run it again.
     Import {
         #[command(flatten)]
         host: Host,
-        /// The replica that this host is to have of each group.
+        /// This host's replica ID in each group.
         #[arg(long)]
         replica: u64,
-        /// The members that the groups go on with; new ids for replicas on other hosts than before.
+        /// New members of the groups. A replica that moves to another host needs a new ID.
         #[arg(long, value_name = "ID=HOST[:witness|:non-voting],..", value_parser = members::parse)]
         members: FirstMembers,
-        /// The epoch to go on in, the same on every host; a greater one each time when the same export is imported again
-        /// [default: the one after the export's]
+        /// New epoch, the same on every host. Increase it each time you restore from the same export [default: the
+        /// export's epoch + 1]
         #[arg(long)]
         epoch: Option<u64>,
-        /// The exports' own directories.
+        /// Export directories.
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Print a line of JSON for each.
+        /// Print one line of JSON per snapshot.
         #[arg(long)]
         json: bool,
     },
 }
 
-/// Whose data directory it is.
+/// Identifies a stopped host.
 #[derive(Debug, Args)]
 struct Host {
     /// The host's data directory.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Its journal, if that is not in the data directory.
+    /// The host's journal directory, if it is outside the data directory.
     #[arg(long, value_name = "DIR")]
     journal_dir: Option<PathBuf>,
-    /// The host's id.
+    /// The host's ID.
     #[arg(long)]
     host_id: u64,
 }
@@ -129,7 +129,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether all was well.
+/// Runs a subcommand and returns whether every snapshot was valid.
 fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
     match snapshot {
         Snapshot::Export { host, group, to, json } => {
@@ -157,7 +157,7 @@ fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
     }
 }
 
-/// Does all, and tells whether all was well.
+/// Checks every directory, even after a failure, and returns whether all passed.
 fn each(dirs: &[PathBuf], look: impl Fn(&PathBuf) -> Result<(), ()>) -> bool {
     dirs.iter().filter(|dir| look(dir).is_err()).count() == 0
 }

@@ -1,4 +1,4 @@
-//! The members of a group as they are written on the command line.
+//! Parser for `--members`.
 
 use longboat::{FirstMembers, HostId, ReplicaId};
 use std::collections::BTreeSet;
@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 pub(crate) fn parse(text: &str) -> Result<FirstMembers, String> {
     let mut seen = BTreeSet::new();
     text.split(',').try_fold(FirstMembers::default(), |members, one| {
-        let wrong = || format!("'{one}' is not ID=HOST, ID=HOST:witness or ID=HOST:non-voting");
+        let wrong = || format!("'{one}' is not ID=HOST, ID=HOST:witness or ID=HOST:non-voting with nonzero IDs");
         let (place, kind) = one.split_once(':').unwrap_or((one, ""));
         let (replica, host) = place.split_once('=').ok_or_else(wrong)?;
         let number = |text: &str| text.trim().parse::<u64>().ok().filter(|n| *n > 0).ok_or_else(wrong);
         let (replica, host) = (ReplicaId(number(replica)?), HostId(number(host)?));
         if !seen.insert(replica) {
-            return Err(format!("replica {replica} is there twice"));
+            return Err(format!("replica {replica} is listed twice"));
         }
         match kind {
             "" => Ok(members.and_voter(replica, host)),
@@ -41,6 +41,6 @@ mod tests {
         for wrong in ["", "1", "1=", "=1", "0=1", "1=0", "1=1:leader", "1=1,,2=2", "a=1"] {
             assert!(parse(wrong).is_err_and(|e| e.contains("is not ID=HOST")), "{wrong}");
         }
-        assert_eq!(parse("1=1,1=2"), Err("replica 1 is there twice".to_owned()));
+        assert_eq!(parse("1=1,1=2"), Err("replica 1 is listed twice".to_owned()));
     }
 }

@@ -1,4 +1,4 @@
-//! What is printed, for people and as JSON.
+//! Text and JSON output.
 
 use longboat::{Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo};
 use serde_json::{Value, json};
@@ -44,14 +44,14 @@ fn fields(dir: &Path, info: &SnapshotInfo) -> Value {
     })
 }
 
-/// All that an export holds.
+/// Prints an export's metadata.
 pub(crate) fn inspected(dir: &Path, info: &SnapshotInfo, json: bool) {
     if json {
         return println!("{}", fields(dir, info));
     }
     println!("{}", dir.display());
     println!("  group           {}, in epoch {}", info.group, info.epoch);
-    println!("  place           index {}, term {}", info.meta.pos.index, info.meta.pos.term);
+    println!("  position        index {}, term {}", info.meta.pos.index, info.meta.pos.term);
     let joint = if info.meta.membership.is_joint() { ", joint" } else { "" };
     println!("  membership      change {}{joint}", info.meta.membership.change_id);
     for member in info.members() {
@@ -59,22 +59,22 @@ pub(crate) fn inspected(dir: &Path, info: &SnapshotInfo, json: bool) {
     }
     println!("  state machine   {}", machine_of(info.kind));
     println!("  sessions        {}", info.sessions);
-    println!("  size            {} bytes of state in {} ({})", info.state_bytes, info.file_bytes, info.compression);
+    println!("  size            {} bytes, {} on disk ({})", info.state_bytes, info.file_bytes, info.compression);
     for (id, bytes) in &info.files {
         println!("  file {id:<10} {bytes} bytes");
     }
 }
 
-/// That an export is whole.
+/// Reports a valid export.
 pub(crate) fn verified(dir: &Path, info: &SnapshotInfo, json: bool) {
     if json {
         let (group, index) = (info.group.0, info.meta.pos.index.0);
         return println!("{}", json!({ "dir": dir, "ok": true, "group": group, "index": index }));
     }
-    println!("{}: good, group {} at index {}", dir.display(), info.group, info.meta.pos.index);
+    println!("{}: ok, group {} at index {}", dir.display(), info.group, info.meta.pos.index);
 }
 
-/// What is wrong with an export.
+/// Reports an invalid export.
 pub(crate) fn damaged(dir: &Path, error: &SnapshotError, json: bool) {
     if json {
         println!("{}", json!({ "dir": dir, "ok": false, "error": error.to_string() }));
@@ -83,7 +83,7 @@ pub(crate) fn damaged(dir: &Path, error: &SnapshotError, json: bool) {
     }
 }
 
-/// What was imported.
+/// Reports an imported replica.
 pub(crate) fn imported(imported: &Imported, json: bool) {
     let Imported { group, replica, index, epoch, was_done, .. } = imported;
     if json {
@@ -91,6 +91,6 @@ pub(crate) fn imported(imported: &Imported, json: bool) {
             json!({ "group": group.0, "replica": replica.0, "index": index.0, "epoch": epoch.0, "was_done": was_done });
         return println!("{line}");
     }
-    let done = if *was_done { "was imported before" } else { "imported" };
-    println!("group {group}: replica {replica} {done}, at index {index}, in epoch {epoch}");
+    let done = if *was_done { "already imported" } else { "imported" };
+    println!("group {group}: replica {replica} {done} at index {index} in epoch {epoch}");
 }

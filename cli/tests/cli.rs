@@ -1,4 +1,4 @@
-//! The binary as its users run it.
+//! Runs the `longboat` binary against real data directories.
 #![allow(clippy::unwrap_used)]
 
 #[path = "cli/config.rs"]
@@ -95,14 +95,14 @@ fn a_snapshot_is_exported_looked_at_checked_and_imported_elsewhere() {
         said(&inspected)
     );
     let verified = longboat(&["verify", dir]);
-    assert!(verified.status.success() && said(&verified).contains("good, group 3"), "{}", said(&verified));
+    assert!(verified.status.success() && said(&verified).contains("ok, group 3"), "{}", said(&verified));
 
     let into = other.path().to_str().unwrap();
     let import = ["import", "--data-dir", into, "--host-id", "2", "--replica", "2", "--members", "2=2", dir];
     let imported = longboat(&import);
     assert!(imported.status.success() && said(&imported).contains("in epoch 2"), "{}", said(&imported));
     let again = longboat(&import);
-    assert!(again.status.success() && said(&again).contains("imported before"), "{}", said(&again));
+    assert!(again.status.success() && said(&again).contains("already imported"), "{}", said(&again));
     let host = host(other.path(), 2);
     let group = start(&host, ReplicaStart::Restart, 2);
     assert_eq!(group.read((), PATIENCE).unwrap().wait(), Ok(42), "what the snapshot stands for");
@@ -124,7 +124,11 @@ fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
     for data in [empty.path().to_owned(), empty.path().join("mistyped")] {
         let data = data.to_str().unwrap();
         let refused = longboat(&["export", "--data-dir", data, "--host-id", "1", "--group", "3", "--to", to]);
-        assert!(!refused.status.success() && said(&refused).contains("no host's data directory"), "{}", said(&refused));
+        assert!(
+            !refused.status.success() && said(&refused).contains("not a Longboat data directory"),
+            "{}",
+            said(&refused)
+        );
     }
     assert_eq!((names(empty.path()), names(Path::new(to))), (0, 0), "nothing is made");
 }
@@ -142,7 +146,7 @@ fn damage_and_mistakes_are_refused_and_named() {
     };
     let refused = import("2=5");
     assert!(
-        !refused.status.success() && said(&refused).contains("do not name replica 2 on host 2"),
+        !refused.status.success() && said(&refused).contains("does not include replica 2 on host 2"),
         "{}",
         said(&refused)
     );

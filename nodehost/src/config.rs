@@ -1,4 +1,4 @@
-//! Configuration of a host and of a replica, with limits that are checked.
+//! Host and replica configuration: defaults and validation.
 
 use longboat_engine::{EngineConfig, ReplicaConfig, StartError};
 use longboat_raft::{GroupId, HostId, ReplicaId};
@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-/// A field of a configuration is out of its limits.
+/// The error returned when a configuration field has an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}: {limit}")]
 pub struct ConfigError {
-    /// The field.
+    /// The name of the field.
     pub field: &'static str,
-    /// What it is.
+    /// The rejected value.
     pub value: String,
-    /// What it must be.
+    /// The constraint that the value violates.
     pub limit: String,
 }
 
@@ -28,88 +28,104 @@ fn within(field: &'static str, value: u64, low: u64, high: u64) -> Result<(), Co
     check((low..=high).contains(&value), field, value, format!("must be from {low} to {high}"))
 }
 
-/// Which thread runs which worker.
+/// How a host assigns its workers to threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Threads {
-    /// By the number of cores.
+    /// [`Compact`](Self::Compact) with fewer than 4 cores, otherwise [`Separate`](Self::Separate).
     #[default]
     Auto,
-    /// A thread for each worker, and one for the sockets.
+    /// One thread per worker, plus one that polls the sockets.
     Separate,
-    /// One thread polls sockets, steps groups and applies in turn; the log writer has its own.
+    /// One thread polls the sockets, steps groups and applies entries in turn. The log writer has its own thread.
     Compact,
 }
 
-/// Configuration of a host.
+/// Configuration of a [`NodeHost`](crate::NodeHost).
+///
+/// Only `data_dir` and `host_id` are required. All ranges are inclusive and checked by [`validate`](Self::validate).
+/// When deserializing, missing fields take their defaults and unknown fields are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeHostConfig {
-    /// Where everything durable goes. Made when it does not exist; used by one host at a time.
+    /// The directory for all durable state. It is created if missing, and locked while the host is open. Required.
     pub data_dir: PathBuf,
-    /// Where the journal goes, if not under `data_dir`.
+    /// A separate directory for the journal (the write-ahead log). Default: `None`, which keeps it under `data_dir`.
     pub journal_dir: Option<PathBuf>,
-    /// This host's id, for ever; not zero.
+    /// This host's ID, which is permanently bound to the data directory. Required; must not be 0.
     #[serde(with = "crate::ids_serde::host")]
     pub host_id: HostId,
-    /// Hosts of another deployment are refused.
+    /// The cluster's ID. Connections from hosts with a different value are rejected. Default: 0. Any value is valid.
     pub deployment_id: u64,
-    /// Where the other hosts reach this one. Port 0 takes a free one.
+    /// The address on which to accept connections from peers. Port 0 picks a free port. Default: `127.0.0.1:0`.
     pub listen_address: SocketAddr,
-    /// The addresses of the other hosts. Can be changed live with [`crate::NodeHost::set_peer_address`].
+    /// The addresses of the other hosts. Use [`set_peer_address`](crate::NodeHost::set_peer_address) to change them at
+    /// runtime. Default: empty. Host IDs and ports must not be 0.
     #[serde(with = "crate::ids_serde::peers")]
     pub peers: BTreeMap<HostId, SocketAddr>,
-    /// Threads that step groups; 0 for a default by cores.
+    /// The number of workers that run Raft. Default: 0, meaning one per 4 cores and at least one. Maximum: 256.
     pub step_workers: usize,
-    /// Threads that run state machines; 0 for a default by cores.
+    /// The number of workers that apply entries. Default: 0, meaning one per 4 cores and at least one. Maximum: 256.
     pub apply_workers: usize,
-    /// Threads that save, recover and stream snapshots; 0 for one more than `snapshot_saves_max`, and no fewer than 4.
+    /// The number of threads that save, recover and stream snapshots.
+    /// Default: 0, meaning `snapshot_saves_max + 1` and at least 4. Maximum: 256.
     pub snapshot_workers: usize,
-    /// Which thread runs which worker.
+    /// How workers are assigned to threads. Default: [`Threads::Auto`].
     pub threads: Threads,
-    /// The largest proposal, in bytes.
+    /// The maximum size of one proposal.
+    /// Default: 4 MiB. Range: 1 byte to a quarter of `journal_segment_bytes`, and at most 15 MiB.
     pub payload_bytes_max: usize,
-    /// Proposals that may wait in the queue of one group; past it proposals are refused as busy.
+    /// The maximum number of queued proposals per group. Further proposals fail with
+    /// [`Busy`](crate::RequestError::Busy). Default: 65,536. Range: 1 to 2^30.
     pub queue_entries_max: usize,
-    /// Bytes of proposals that may wait in the queue of one group.
+    /// The maximum total size of queued proposals per group. Default: 64 MiB. Range: `payload_bytes_max` to 1 TiB.
     pub queue_bytes_max: usize,
-    /// Reads that may wait in the queue of one group.
+    /// The maximum number of queued reads per group. Default: 65,536. Range: 1 to 2^30.
     pub queue_reads_max: usize,
-    /// The size of a journal segment, in bytes.
+    /// The size of one journal segment. Default: 64 MiB. Range: 1 MiB to 1 GiB, in multiples of 4,096 bytes.
     pub journal_segment_bytes: u64,
-    /// What the journal should not outgrow, in bytes.
+    /// A soft limit on the size of the journal. Default: 1 GiB. Range: twice `journal_segment_bytes` to 1 TiB.
     pub journal_bytes_max: u64,
-    /// Bytes of log that each replica keeps in memory although they are durable and applied, for followers that lag a little.
+    /// The size of each replica's cache of durable, applied entries, which serves slightly lagging followers.
+    /// Default: 1 MiB. Range: 0 to 1 GiB.
     pub log_cache_bytes_max: usize,
-    /// Bytes of log that all replicas of the host may hold in memory. Beyond it proposals are refused as busy, and beyond twice
-    /// as much leaders on other hosts are told to send no more entries.
+    /// The memory limit for the log entries of all replicas on the host. Above it, proposals fail with
+    /// [`Busy`](crate::RequestError::Busy). Above twice the limit, remote leaders are told to stop sending entries.
+    /// Default: 1 GiB. Range: 1 MiB to 1 TiB.
     pub log_memory_bytes_max: u64,
-    /// Bytes that must stay free on the disk of the log: with less, clients' commands are refused with
-    /// [`DiskFull`](crate::RequestError::DiskFull), and with less than half of it other leaders' entries too, while reads, snapshots and
-    /// membership changes go on. At least four journal segments, whatever is said here; 0 for no reserve: then a full disk fails the host.
+    /// The space to keep free on the log's disk. Below it, proposals fail with
+    /// [`DiskFull`](crate::RequestError::DiskFull). Below half of it, entries from remote leaders are rejected too.
+    /// Reads, snapshots and membership changes continue.
+    ///
+    /// Default: 256 MiB. Maximum: 1 PiB. A nonzero value is raised to at least four journal segments. 0 disables the
+    /// reserve, so a full disk fails the host.
     pub disk_reserve_bytes: u64,
-    /// Automatic snapshots that are saved at once; those go first that free most of the log. Requested ones do not wait.
+    /// The maximum number of concurrent automatic snapshots. Those that free the most log run first. Requested
+    /// snapshots do not wait for this limit. Default: 4. Range: 1 to 1,024.
     pub snapshot_saves_max: usize,
-    /// Snapshot streams to other hosts at once.
+    /// The maximum number of concurrent outgoing snapshot transfers. Default: 8. Range: 1 to 1,024.
     pub snapshot_sends_max: usize,
-    /// Snapshot streams from other hosts at once.
+    /// The maximum number of concurrent incoming snapshot transfers. Default: 8. Range: 1 to 1,024.
     pub snapshot_receives_max: usize,
-    /// Bytes of snapshots that are written a second, saved and exported ones together; 0 for no limit. Each snapshot's syncs count as
-    /// 256 KiB, which also limits the rate of small snapshots. A state machine with exclusive access applies nothing while it is saved.
+    /// The combined rate limit for saving and exporting snapshots. Default: 128 MiB/s. 0 means unlimited.
+    ///
+    /// Each snapshot is charged 256 KiB for its syncs, which also limits the rate of small snapshots. A
+    /// [`StateMachine`](crate::StateMachine) applies no entries while it is being saved.
     pub snapshot_save_bytes_per_s: u64,
-    /// Bytes of snapshots that are sent a second, by all streams together; 0 for no limit.
+    /// The combined rate limit for outgoing snapshot transfers. Default: 128 MiB/s. 0 means unlimited.
     pub snapshot_send_bytes_per_s: u64,
-    /// Bytes of snapshots that are received a second, by all streams together; 0 for no limit.
+    /// The combined rate limit for incoming snapshot transfers. Default: 128 MiB/s. 0 means unlimited.
     pub snapshot_receive_bytes_per_s: u64,
-    /// How long nothing may be heard of another host before it is suspected, and the groups that it led look for other leaders;
-    /// 0 for the smallest election timeout of the replicas here. In milliseconds.
+    /// How long a peer may be unreachable before it is suspected to have failed and the groups it led hold elections.
+    /// Default: 0, meaning the smallest election timeout on this host. Maximum: 600,000 ms.
     pub suspect_after_ms: u64,
-    /// How long a call of a state machine may last before it is said to be stalled, and its worker's other groups go on without
-    /// it: on a spare thread, of which the host has four. In milliseconds.
+    /// How long a state machine call may run before it is reported as stalled. The worker's other groups then move to
+    /// one of the host's four spare threads. Default: 1,000 ms. Range: 10 to 600,000 ms.
     pub apply_stall_ms: u64,
-    /// How long a state machine may be in one place while it is saved, recovered or sent, neither writing nor reading, before it is said
-    /// to be stalled, and others are saved and recovered on a spare thread, of which the host has four. In milliseconds.
+    /// How long a state machine may go without reading or writing, while it saves, recovers or sends a snapshot, before
+    /// it is reported as stalled. Other snapshot jobs then run on one of four spare threads.
+    /// Default: 5,000 ms. Range: 10 to 600,000 ms.
     pub snapshot_stall_ms: u64,
 }
 
@@ -148,20 +164,19 @@ impl Default for NodeHostConfig {
     }
 }
 
-/// The default limit of each of the things that are done with snapshots: a small part of what a disk and a processor can, so that
-/// requests hardly notice.
+/// The default snapshot rate limit: a small share of disk and CPU capacity, so that request latency barely changes.
 const SNAPSHOT_BYTES_PER_S: u64 = 128 << 20;
 
-/// Workers that a host may have of one kind.
+/// The maximum number of workers of each kind.
 const WORKERS_MAX: u64 = 256;
-/// The largest proposal that can be allowed: an entry is less than a quarter of a segment of 64 MB.
+/// The upper bound of `payload_bytes_max`: an entry must be smaller than a quarter of a 64 MiB segment.
 const PAYLOAD_BYTES_LIMIT: u64 = 15 << 20;
 
 impl NodeHostConfig {
-    /// Checks every field against its limits.
+    /// Checks every field against its documented limits. Opening a host does this automatically.
     ///
     /// # Errors
-    /// The first field that is out of its limits.
+    /// Returns an error for the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check(!self.data_dir.as_os_str().is_empty(), "data_dir", "empty", "must name a directory")?;
         check(!self.host_id.is_zero(), "host_id", 0, "must not be zero")?;
@@ -227,7 +242,7 @@ impl NodeHostConfig {
             snapshot_receive_bytes_per_s: self.snapshot_receive_bytes_per_s,
             log_cache_bytes_max: self.log_cache_bytes_max,
             log_memory_bytes_max: self.log_memory_bytes_max,
-            // The log needs room for whole segments.
+            // The journal allocates whole segments.
             disk_reserve_bytes: match self.disk_reserve_bytes {
                 0 => 0,
                 bytes => bytes.max(4 * self.journal_segment_bytes),
@@ -242,54 +257,67 @@ impl NodeHostConfig {
 }
 
 /// Configuration of one replica.
+///
+/// Only `group` and `replica` are required, but most applications should also set `snapshot_entries`. All ranges are
+/// inclusive. When deserializing, missing fields take their defaults and unknown fields are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GroupConfig {
-    /// The group; not zero.
+    /// The group's ID. Required; must not be 0.
     #[serde(with = "crate::ids_serde::group")]
     pub group: GroupId,
-    /// The replica on this host; not zero, and never used again in its group.
+    /// The local replica's ID, which must never be reused within the group. Required; must not be 0.
     #[serde(with = "crate::ids_serde::replica")]
     pub replica: ReplicaId,
-    /// The smallest election timeout, in milliseconds; each is random in once to twice this.
+    /// The minimum election timeout. Each actual timeout is random, between this value and twice this value.
+    /// Default: 1,000 ms. Range: `heartbeat_interval_ms + 1` to 600,000 ms.
     pub election_timeout_ms: u64,
-    /// Time between a leader's heartbeats, in milliseconds. They also tell when messages were lost, and are sent only where no
-    /// entries flow. A quarter of the election timeout leaves room for three that are lost or late; with thousands
-    /// of awake groups, more of them cost processor time and tell nothing new.
+    /// The interval between a leader's heartbeats. Default: 250 ms. Range: 1 to 60,000 ms.
+    ///
+    /// Heartbeats also detect lost messages, and are sent only to followers that are not receiving entries. A quarter
+    /// of the election timeout tolerates three lost or late heartbeats. With thousands of active groups, a shorter
+    /// interval costs CPU time for no benefit.
     pub heartbeat_interval_ms: u64,
-    /// Bytes of log in memory that are not applied yet, beyond which the group's proposals are refused as busy.
+    /// The maximum size of unapplied entries in memory. Above it, the group's proposals fail with
+    /// [`Busy`](crate::RequestError::Busy). Default: 64 MiB. Range: 64 KiB to 1 GiB.
     pub unapplied_bytes_max: usize,
-    /// Applied entries between automatic snapshots. 0, the default, for none: then the log grows without bound, unless snapshots are
-    /// requested.
+    /// The number of applied entries between automatic snapshots. No maximum.
+    /// Default: 0, which disables them: **the log then grows without bound** unless you request snapshots.
     pub snapshot_entries: u64,
-    /// How snapshots are compressed, on disk and on their way to followers.
+    /// The compression of snapshots, on disk and in transit. Default: [`Compression::None`].
     #[serde(with = "crate::ids_serde::compression")]
     pub snapshot_compression: Compression,
-    /// How the commands that are proposed at this replica are compressed, in the log and on their way to the others, whatever those
-    /// have here. Commands that do not get smaller stay as they are. Costs processor time where they are proposed and
-    /// wherever they are applied.
+    /// The compression of commands proposed at this replica, in the log and in transit. Default: [`Compression::None`].
+    ///
+    /// Members may use different settings. Commands that do not shrink are stored uncompressed. Compression costs CPU
+    /// time at the proposer and at every replica that applies the command.
     #[serde(with = "crate::ids_serde::compression")]
     pub entry_compression: Compression,
-    /// Entries that are kept in the log behind a snapshot, so that slow followers need no install.
+    /// The number of entries to retain before a snapshot's index, so that slow followers can catch up from the log.
+    /// Default: 1,000. No maximum.
     pub compaction_overhead: u64,
-    /// Snapshots let the log go only on request: with [`crate::Replica::request_compaction`], or by what one request for a
-    /// snapshot says.
+    /// Whether to compact the log only on request, through [`request_compaction`](crate::Replica::request_compaction)
+    /// or the options of a snapshot request. Default: `false`.
     pub disable_auto_compaction: bool,
-    /// Snapshots that are kept, so that a damaged one can be done without. The log reaches back to the oldest of them.
+    /// The number of snapshots to retain. Older snapshots are a fallback if the newest is corrupt, so the log is
+    /// retained back to the oldest one. Default: 1. Range: 1 to 64.
     pub snapshots_kept: u32,
-    /// Ask whether votes would be given before campaigning (thesis section 9.6), so that a replica that was cut off does not disturb its group.
+    /// Whether to run a pre-vote before each election, so that a partitioned replica does not disrupt its group (Raft
+    /// thesis, section 9.6). Default: `true`.
     pub pre_vote: bool,
-    /// A leader that does not hear from a quorum steps down (thesis section 6.2).
+    /// Whether a leader steps down when it loses contact with a quorum (Raft thesis, section 6.2). Default: `true`.
     pub check_quorum: bool,
-    /// A group that had nothing to do for this long falls silent: until it is used again it sends no messages, and a replica takes
-    /// about 3.4 KiB of memory. 0 for never. In milliseconds; the same for all members, since one that never does keeps the others
-    /// awake.
+    /// How long a group must be idle before it quiesces. A quiesced replica sends no messages and uses about 3.4 KiB of
+    /// memory. Use the same value for all members: one that never quiesces keeps the others active.
+    /// Default: 5,000 ms. Range: `heartbeat_interval_ms` to 86,400,000 ms (one day), or 0 to never quiesce.
     pub quiesce_after_ms: u64,
-    /// The replica that is to lead when it can; nobody when zero. See [`crate::Replica::set_preferred_leader`].
+    /// The replica that should lead whenever it can; see
+    /// [`set_preferred_leader`](crate::Replica::set_preferred_leader). Default: 0, meaning no preference.
     #[serde(with = "crate::ids_serde::replica")]
     pub preferred_leader: ReplicaId,
-    /// Client sessions that the group keeps. It goes into the log with each session that is registered here; beyond it the one
-    /// that was not used for longest is evicted. Well above the number of clients that are active at a time.
+    /// The maximum number of client sessions in the group. Above it, the least recently used session is evicted, so set
+    /// it well above the number of concurrent clients. The value is replicated with each session that is registered at
+    /// this replica. Default: 4,096. Range: 1 to 65,536.
     pub sessions_max: u32,
 }
 
@@ -317,10 +345,10 @@ impl Default for GroupConfig {
 }
 
 impl GroupConfig {
-    /// Checks every field against its limits.
+    /// Checks every field against its documented limits. Starting a replica does this automatically.
     ///
     /// # Errors
-    /// The first field that is out of its limits.
+    /// Returns an error for the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check(!self.group.is_zero(), "group", 0, "must not be zero")?;
         check(!self.replica.is_zero(), "replica", 0, "must not be zero")?;
@@ -342,7 +370,7 @@ impl GroupConfig {
         within("quiesce_after_ms", self.quiesce_after_ms, self.heartbeat_interval_ms, 86_400_000)
     }
 
-    /// The engine's form of it, once it is within its limits.
+    /// Validates the configuration and converts it for the engine.
     pub(crate) fn checked(&self) -> Result<ReplicaConfig, StartError> {
         self.validate().map_err(|e| StartError::Config(e.to_string()))?;
         Ok(ReplicaConfig {

@@ -1,4 +1,4 @@
-//! Listeners: told what happens, on a thread of their own.
+//! Event listeners and the thread that calls them.
 
 use longboat_engine::{HostEvent, HostShared, ReplicaEvent};
 use longboat_raft::{GroupId, Membership, ReplicaId, Term};
@@ -6,60 +6,62 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-/// Another leader of a group is known at a replica of this host, or none.
+/// Reports that a local replica has learned of a new leader or lost its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderChange {
-    /// The group.
+    /// The group's ID.
     pub group: GroupId,
-    /// The replica on this host.
+    /// The local replica's ID.
     pub replica: ReplicaId,
     /// The leader, if one is known.
     pub leader: Option<ReplicaId>,
-    /// The term.
+    /// The term in which the change was observed.
     pub term: Term,
 }
 
-/// A membership took effect at a replica of this host.
+/// Reports that a new membership took effect at a local replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipChange {
-    /// The group.
+    /// The group's ID.
     pub group: GroupId,
-    /// The replica on this host.
+    /// The local replica's ID.
     pub replica: ReplicaId,
-    /// The membership.
+    /// The new membership.
     pub membership: Arc<Membership>,
 }
 
-/// Is told of leaders and memberships.
+/// Receives leader and membership changes.
 ///
-/// Called on one thread, which is none of the host's workers: a slow listener delays other events and nothing else. Events
-/// that find too many waiting are dropped and counted ([`crate::HostInfo::events_dropped`]), but for [`HostEvent::LogFailed`] and
-/// [`HostEvent::RolledBack`], which always find room.
+/// All listeners run on one dedicated thread, so a slow listener delays only other events. When the event queue is
+/// full, events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped).
+/// [`HostEvent::LogFailed`] and [`HostEvent::RolledBack`] are never dropped. A panic in a listener is caught and
+/// logged.
 pub trait RaftEventListener: Send + Sync + 'static {
-    /// Another leader is known, or none.
+    /// Called when a local replica learns of a new leader or loses its leader.
     fn leader_changed(&self, change: &LeaderChange) {
         let _ = change;
     }
 
-    /// A membership took effect.
+    /// Called when a new membership takes effect at a local replica.
     fn membership_changed(&self, change: &MembershipChange) {
         let _ = change;
     }
 }
 
-/// Is told of everything else: replicas that start, stop, are removed or fail, snapshots, hosts, the log store. See
-/// [`RaftEventListener`] for when and where.
+/// Receives events about the replica lifecycle, snapshots, peers and the log store.
+///
+/// Leader and membership changes go to [`RaftEventListener`], which also describes how events are delivered.
 pub trait SystemEventListener: Send + Sync + 'static {
-    /// Something happened.
+    /// Called for each event.
     fn event(&self, event: &HostEvent);
 }
 
-/// Who listens to a host.
+/// The event listeners passed to [`NodeHost::open_with`](crate::NodeHost::open_with). The default has none.
 #[derive(Clone, Default)]
 pub struct Listeners {
-    /// Is told of leaders and memberships.
+    /// Receives leader and membership changes.
     pub raft: Option<Arc<dyn RaftEventListener>>,
-    /// Is told of everything else.
+    /// Receives all other events.
     pub system: Option<Arc<dyn SystemEventListener>>,
 }
 
@@ -71,7 +73,7 @@ impl std::fmt::Debug for Listeners {
 }
 
 impl Listeners {
-    /// Starts the thread that calls them; none when nobody listens.
+    /// Spawns the listener thread, unless there are no listeners.
     pub(crate) fn start(self, shared: &Arc<HostShared>) -> std::io::Result<Option<JoinHandle<()>>> {
         if self.raft.is_none() && self.system.is_none() {
             return Ok(None);
@@ -88,7 +90,7 @@ impl Listeners {
         let name = format!("lb{}-events", shared.config.host);
         let thread = std::thread::Builder::new().name(name).spawn(move || {
             while let Some(event) = shared.events.next() {
-                // What a listener does wrong is its own business.
+                // A panicking listener must not stop event delivery.
                 if std::panic::catch_unwind(AssertUnwindSafe(|| self.tell(&event))).is_err() {
                     tracing::error!(?event, "an event listener panicked");
                 }

@@ -1,4 +1,4 @@
-//! A group as its clients hold it: typed, cheap to clone, usable from any thread.
+//! `Group`: the typed handle for proposals and reads.
 
 use crate::replica::Replica;
 use longboat_engine::GroupShared;
@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often a thread gives way to the one that is about to say that an entry is applied.
+/// How many times `local_read` yields while waiting for the apply worker to publish the applied index.
 const RESULT_YIELDS: usize = 100;
 
-/// A group with a replica on this host, and the state machine `S`. What does not depend on the state machine is in
-/// [`Replica`], and can be called on this too.
+/// A handle for proposing to and reading from a group whose state machine is `S`.
+///
+/// The handle is cheap to clone and can be shared between threads. It dereferences to [`Replica`], which has the
+/// operations that do not depend on `S`.
 pub struct Group<S: Machine> {
     replica: Replica,
     machine: PhantomData<fn() -> S>,
@@ -45,21 +47,25 @@ impl<S: Machine> Group<S> {
         Self { replica: Replica { shared }, machine: PhantomData }
     }
 
-    /// Proposes a command. Works on any replica: it is forwarded to the leader. The result is the state machine's,
-    /// from this host's replica; when it is there, the command is durable on a majority and applied here.
+    /// Proposes a command. A follower forwards it to the leader.
+    ///
+    /// Resolves to the local state machine's output once the command is durable on a quorum and applied locally. A
+    /// command that times out may still be applied; see [`RetryingClient`](crate::RetryingClient) for safe retries.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] at once when the group's queue is full; or that the replica takes no more requests.
+    /// Returns [`RequestError::Busy`] if the group's queue is full. Also fails if the replica is not accepting
+    /// requests.
     pub fn propose(&self, command: S::Command, timeout: Duration) -> Result<Pending<S::Output>, RequestError> {
         self.propose_with(command, ProposeOptions::default(), timeout)
     }
 
-    /// As [`Group::propose`], for databases that evaluate a command on the leader: it may be refused where it would be
-    /// forwarded ([`RequestError::NotLeader`]), or appended in another term than the one that it was evaluated in
-    /// ([`RequestError::TermChanged`]). Then it was not applied and never will be.
+    /// Proposes a command with preconditions, for databases that evaluate commands on the leader.
+    ///
+    /// Depending on `options`, the proposal fails with [`RequestError::NotLeader`] instead of being forwarded, or with
+    /// [`RequestError::TermChanged`] instead of being appended in a different term. In both cases it is never applied.
     ///
     /// # Errors
-    /// As [`Group::propose`].
+    /// See [`Group::propose`].
     pub fn propose_with(
         &self,
         command: S::Command,
@@ -72,10 +78,10 @@ impl<S: Machine> Group<S> {
         Ok(Pending::new(completion, slots.start))
     }
 
-    /// Proposes many commands with one completion. They keep their order. All are taken or none.
+    /// Proposes several commands in order, with a single pending result. Either all are enqueued or none is.
     ///
     /// # Errors
-    /// As [`Group::propose`]; [`RequestError::TooMany`] for more than a group's queue ever holds.
+    /// Returns [`RequestError::TooMany`] if the batch exceeds the queue's capacity. See also [`Group::propose`].
     pub fn propose_batch<I>(&self, commands: I, timeout: Duration) -> Result<PendingBatch<S::Output>, RequestError>
     where
         I: IntoIterator<Item = S::Command>,
@@ -84,10 +90,10 @@ impl<S: Machine> Group<S> {
         self.propose_batch_with(commands, ProposeOptions::default(), timeout)
     }
 
-    /// As [`Group::propose_batch`], with the options of [`Group::propose_with`] for each of the commands.
+    /// Proposes a batch, applying `options` to each command as [`Group::propose_with`] does.
     ///
     /// # Errors
-    /// As [`Group::propose`].
+    /// See [`Group::propose_batch`].
     pub fn propose_batch_with<I>(
         &self,
         commands: I,
@@ -102,20 +108,20 @@ impl<S: Machine> Group<S> {
         self.shared.enqueue::<S>(commands.into_iter(), options, deadline).map(PendingBatch::new)
     }
 
-    /// Reads linearizably: the answer reflects every proposal that was completed before this call. Works on any replica.
+    /// Performs a linearizable read on any replica. The answer reflects every proposal that completed before this call.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] at once when too many reads wait; or that the replica takes no more requests.
+    /// Returns [`RequestError::Busy`] if the read queue is full. Also fails if the replica is not accepting requests.
     pub fn read(&self, query: S::Query, timeout: Duration) -> Result<Pending<S::Answer>, RequestError> {
         let deadline = self.shared.deadline_after(timeout);
         let (completion, slots) = self.shared.enqueue_reads::<S>(std::iter::once(query), deadline)?;
         Ok(Pending::new(completion, slots.start))
     }
 
-    /// Reads many queries at one applied index, with one completion. See [`Group::read`].
+    /// Performs several linearizable reads at the same applied index, with a single pending result.
     ///
     /// # Errors
-    /// As [`Group::read`]; [`RequestError::TooMany`] for more than a group's queue ever holds.
+    /// Returns [`RequestError::TooMany`] if the batch exceeds the queue's capacity. See also [`Group::read`].
     pub fn read_batch<I>(&self, queries: I, timeout: Duration) -> Result<PendingBatch<S::Answer>, RequestError>
     where
         I: IntoIterator<Item = S::Query>,
@@ -125,15 +131,16 @@ impl<S: Machine> Group<S> {
         self.shared.enqueue_reads::<S>(queries.into_iter(), deadline).map(|part| PendingBatch::new(vec![part]))
     }
 
-    /// Reads this replica's state, which reflects everything through `at`: an index from [`Replica::read_index`], or one
-    /// at which something was seen to be applied. Runs on the calling thread, and may wait: see [`Group::stale_read`].
+    /// Queries the local state machine, provided that it has applied the log through `at`.
+    ///
+    /// Pass an index from [`Replica::read_index`], or one that you have seen applied. The query runs on the calling
+    /// thread and may block like [`Group::stale_read`].
     ///
     /// # Errors
-    /// [`RequestError::NotApplied`] when this replica is not there yet, the state machine's, or that the replica takes no
-    /// more requests.
+    /// Returns [`RequestError::NotApplied`] if `at` has not been applied yet. See also [`Group::stale_read`].
     pub fn local_read(&self, at: Index, query: S::Query) -> Result<S::Answer, RequestError> {
         let applied = || Index(self.shared.published.applied.load(Ordering::Acquire));
-        // The result of an entry is told a moment before it counts as applied.
+        // An entry's result is delivered just before the applied index is published.
         let is_committed = || at.0 <= self.shared.published.commit.load(Ordering::Relaxed);
         if applied() < at && is_committed() {
             (0..RESULT_YIELDS).take_while(|_| applied() < at).for_each(|_| std::thread::yield_now());
@@ -145,14 +152,14 @@ impl<S: Machine> Group<S> {
         self.stale_read(query)
     }
 
-    /// Reads this replica's state as it is: it may lag behind, by any amount. Runs on the calling thread.
+    /// Queries the local state machine on the calling thread. The answer may be arbitrarily stale.
     ///
-    /// A [`StateMachine`](crate::StateMachine) is asked when it does nothing else: this blocks, without a timeout, while commands are
-    /// applied and while a snapshot is saved or recovered, which may take long. [`Concurrent`](crate::Concurrent) and
-    /// [`OnDisk`](crate::OnDisk) ones answer meanwhile.
+    /// With a [`StateMachine`](crate::StateMachine), this blocks without a timeout while commands are applied or a
+    /// snapshot is saved or recovered, which can take a long time. [`Concurrent`](crate::Concurrent) and
+    /// [`OnDisk`](crate::OnDisk) state machines answer concurrently.
     ///
     /// # Errors
-    /// The state machine's, or that the replica takes no more requests.
+    /// Fails if the lookup fails or the replica is not accepting requests.
     pub fn stale_read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.shared.check_open()?;
         let mut reads = Reads::<S>::new();

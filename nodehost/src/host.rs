@@ -1,4 +1,4 @@
-//! `NodeHost`: one per process, owner of all groups on this host.
+//! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
 
 mod close;
 
@@ -28,135 +28,140 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Why a host was not opened.
+/// The error returned by [`NodeHost::open`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// A field of the configuration is out of its limits.
-    #[error("configuration: {0}")]
+    /// The configuration is invalid.
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// The data directory can't be used.
+    /// The data directory could not be opened.
     #[error(transparent)]
     Log(#[from] longboat_logdb::OpenError),
-    /// The address can't be listened on.
+    /// The listen address could not be bound.
     #[error(transparent)]
     Bind(#[from] longboat_transport::BindError),
-    /// The operating system gave no threads.
-    #[error("threads can't be started: {0}")]
+    /// A thread could not be spawned.
+    #[error("cannot spawn the host's threads: {0}")]
     Threads(#[from] std::io::Error),
 }
 
-/// One replica to start: how, with what settings, and its empty state machine.
+/// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.
 pub type ReplicaSpec<S> = (ReplicaStart, GroupConfig, S);
 
-/// A state machine that is in a call for long.
+/// A state machine call that has exceeded its stall threshold. See [`HostInfo::stalled`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StalledMachine {
-    /// Its group.
+    /// The group's ID.
     pub group: GroupId,
-    /// Its replica on this host.
+    /// The local replica's ID.
     pub replica: ReplicaId,
-    /// How long the call has lasted.
+    /// The time elapsed in the call so far.
     pub lasts: Duration,
-    /// The groups that share its worker go on, on a spare thread. Else all spares are taken, and they wait.
+    /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If `false`, all spare
+    /// threads are in use and those groups are blocked.
     pub others_go_on: bool,
-    /// It hangs in a save, a recovery, or while it is sent to a follower: `others_go_on` is then about what others save and recover.
+    /// Whether the call saves, recovers or sends a snapshot. If so, `others_go_on` refers to other snapshot jobs.
     pub in_snapshot: bool,
 }
 
-/// Figures of a host.
+/// The status and statistics of a host, returned by [`NodeHost::info`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct HostInfo {
-    /// The host.
+    /// The host's ID.
     pub host: HostId,
-    /// Its data directory's id.
+    /// The store ID, which identifies the data directory.
     pub store: StoreId,
-    /// Running replicas.
+    /// The number of running replicas.
     pub groups: usize,
-    /// Of these, leaders.
+    /// The number of running replicas that are leaders.
     pub leaders: usize,
-    /// Of these, silent: each takes about 3.4 KiB of memory, and no processor time until it is used.
+    /// The number of quiesced replicas. Each uses about 3.4 KiB of memory and no CPU time.
     pub silent: u64,
-    /// Other hosts of which nothing was heard for too long.
+    /// Peers that have been unreachable for longer than [`NodeHostConfig::suspect_after_ms`].
     pub suspected_hosts: Vec<HostId>,
-    /// The log store's figures.
+    /// Log store statistics.
     pub log: LogStats,
-    /// The transport's figures.
+    /// Transport statistics.
     pub transport: TransportStats,
-    /// Messages for groups or replicas that are not here.
+    /// The number of messages dropped because their group or replica is not on this host.
     pub dropped_unknown: u64,
-    /// Messages of replicas whose hosts lost the stores that they spoke from.
+    /// The number of messages dropped because the sender is fenced: its host lost the store that held the replica.
     pub dropped_fenced: u64,
-    /// Messages of another epoch of their group than its replica here is in: one of the two hosts missed an import.
+    /// The number of messages dropped for a group epoch mismatch, which means that one of the hosts missed an import.
     pub dropped_epoch: u64,
-    /// Malformed frames.
+    /// The number of malformed frames received.
     pub bad_frames: u64,
-    /// Groups of which a part of what they had made durable here is damaged: they do not run, and are to be replaced under new ids.
+    /// Replicas whose durable state is corrupt. They cannot run and must be replaced under new replica IDs.
     pub quarantined: Vec<QuarantinedReplica>,
-    /// Replicas stopped because of a contradiction in what they were told.
+    /// The number of replicas stopped by a Raft invariant violation.
     pub violations: u64,
-    /// Replicas stopped because their state machine failed.
+    /// The number of replicas stopped by a state machine failure.
     pub machine_failures: u64,
-    /// State machines that are in a call for longer than [`NodeHostConfig::apply_stall_ms`], then those that hang in a snapshot for
-    /// longer than [`NodeHostConfig::snapshot_stall_ms`]; of each those that began first first.
+    /// Stalled state machines: first those over [`NodeHostConfig::apply_stall_ms`], then those over
+    /// [`NodeHostConfig::snapshot_stall_ms`], each ordered oldest first.
     pub stalled: Vec<StalledMachine>,
-    /// Bytes of log that its replicas hold in memory.
+    /// The total size of the log entries that replicas hold in memory.
     pub log_memory_bytes: u64,
-    /// How often threads that step, apply or write the log were woken, by others or by sockets.
+    /// The number of times a step, apply or log writer thread was woken by another thread or a socket.
     pub thread_wakes: u64,
-    /// Events that a slow listener had no room for. There always is some for [`HostEvent::LogFailed`](crate::HostEvent::LogFailed) and
-    /// [`HostEvent::RolledBack`](crate::HostEvent::RolledBack).
+    /// The number of events dropped because a listener was too slow. [`LogFailed`](crate::HostEvent::LogFailed) and
+    /// [`RolledBack`](crate::HostEvent::RolledBack) are never dropped.
     pub events_dropped: u64,
-    /// Why the host serves no more, if its log store failed.
+    /// The reason the host stopped serving, if its log store failed.
     pub failed: Option<String>,
 }
 
 struct Inner {
     shared: Arc<HostShared>,
-    /// Gone when the host is closed: it holds on to the log store, and so to the directory's lock.
+    /// `None` after close, because the starter holds the log store and therefore the directory lock.
     starter: Mutex<Option<Arc<Starter>>>,
     writer: Arc<WriterInbox>,
     transport: Arc<TcpTransport>,
     registry: Arc<StaticRegistry>,
     store: StoreId,
-    /// For snapshots, and for housekeeping.
+    /// The snapshot pool and the housekeeping pool.
     pools: [RayonSpawner; 2],
     snapshots: SnapshotStore,
     threads: Mutex<Option<Threads>>,
     listener: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// A host: owns all replicas of this process, their log store, transport and threads. Cheap to clone.
+/// A handle to a host, which owns a set of replicas and their log store, transport and threads.
 ///
-/// Dropping the last clone closes it; [`NodeHost::close`] also tells whether it closed in order.
+/// The handle is cheap to clone. Dropping the last clone closes the host; call [`close`](Self::close) to find out
+/// whether the shutdown was clean. See the [crate documentation](crate) for an example.
 #[derive(Clone)]
 pub struct NodeHost {
     inner: Arc<Inner>,
 }
 
-/// Threads that work on snapshots, unless configured: more than it takes to keep a processor busy, as they wait for disks and limits.
+/// The minimum default size of the snapshot pool. Its threads mostly wait for disks and rate limits.
 const SNAPSHOT_THREADS: usize = 4;
-/// Threads that settle the journal and read what is not in memory. They mostly wait for the disk.
+/// Threads that checkpoint the journal and read uncached entries. They mostly wait for the disk.
 const HOUSEKEEPING_THREADS: usize = 2;
 
 impl NodeHost {
-    /// Opens the data directory, or makes it, and starts the host's threads. Replicas are started one by one or with
-    /// [`NodeHost::start_replicas`]. The process may have as many files open from then on as the system allows it at most: a journal
-    /// and connections have many, and want of them stops a host.
+    /// Opens or creates the data directory and starts the host's threads, blocking until that is done.
+    ///
+    /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next.
+    ///
+    /// This raises the process's open file limit to the system's maximum, because the journal and connections need many
+    /// file descriptors and running out of them stops the host.
     ///
     /// # Errors
-    /// A configuration out of its limits, a data directory that is another host's, in use, damaged or of another
-    /// format, or an address that can't be bound.
+    /// Fails if the configuration is invalid, the address cannot be bound, or the data directory belongs to another
+    /// host, is in use, is corrupt or has an unsupported format.
     pub fn open(config: NodeHostConfig) -> Result<Self, OpenError> {
         Self::open_with(config, Listeners::default())
     }
 
-    /// As [`NodeHost::open`], with listeners that are told what happens.
+    /// Opens a host that reports events to `listeners`.
     ///
     /// # Errors
-    /// As [`NodeHost::open`].
+    /// See [`NodeHost::open`].
     pub fn open_with(config: NodeHostConfig, listeners: Listeners) -> Result<Self, OpenError> {
         config.validate()?;
         longboat_io::allow_open_files();
@@ -182,7 +187,7 @@ impl NodeHost {
         let engine = config.engine(incarnation ^ config.host_id.0.rotate_left(48), incarnation);
         let layout = layout(&config);
         let notifiers = layout.notifiers(&engine);
-        // Saves wait for their limit with a thread each: one more is for those who are sent snapshots, or recover.
+        // Each rate-limited save occupies a thread, so keep one more for transfers and recovery.
         let enough = SNAPSHOT_THREADS.max(config.snapshot_saves_max + 1);
         let snapshot_threads = if config.snapshot_workers > 0 { config.snapshot_workers } else { enough };
         let spawner = RayonSpawner::new(&format!("lb{}-snap", config.host_id), snapshot_threads)?;
@@ -228,10 +233,10 @@ impl NodeHost {
         })
     }
 
-    /// Starts one replica.
+    /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
     ///
     /// # Errors
-    /// When its configuration is out of limits, it runs already, or what the data directory holds of it does not fit.
+    /// Fails if `config` is invalid, the replica is already running, or the arguments do not match its stored state.
     pub fn start_replica<S: Machine>(
         &self,
         start: ReplicaStart,
@@ -242,13 +247,14 @@ impl NodeHost {
         Ok(started.pop().expect("one was started"))
     }
 
-    /// Starts many replicas with one journal batch. Either all start or none, with one exception: a replica that restarts or joins and
-    /// whose state machine can't open its storage on the disk stops with
-    /// [`ReplicaEvent::MachineFailed`](crate::ReplicaEvent::MachineFailed), and the others start. Started alone, or when its group is
-    /// new, it fails with [`StartError::Machine`].
+    /// Starts several replicas with one journal batch.
+    ///
+    /// Either all replicas start or none does, with one exception. If an on-disk state machine cannot open its storage
+    /// during a restart or join, its replica stops with [`MachineFailed`](crate::ReplicaEvent::MachineFailed) and the
+    /// others start. If that replica is the only one, or its group is new, the call fails with [`StartError::Machine`].
     ///
     /// # Errors
-    /// Of the first replica that can't be started.
+    /// Returns the error of the first replica that cannot be started.
     pub fn start_replicas<S: Machine>(
         &self,
         replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
@@ -266,11 +272,12 @@ impl NodeHost {
         Ok(self.start(specs)?.into_iter().map(Group::new).collect())
     }
 
-    /// Starts a witness: a voter without a state machine, that keeps no commands, never leads and sends no snapshots. It
-    /// must be one in its group's membership.
+    /// Starts a witness: a voter that has no state machine, stores no commands, never leads and sends no snapshots.
+    ///
+    /// The group's membership must list the replica as a witness.
     ///
     /// # Errors
-    /// As [`NodeHost::start_replica`].
+    /// See [`NodeHost::start_replica`].
     pub fn start_witness(&self, start: ReplicaStart, config: GroupConfig) -> Result<Replica, StartError> {
         let config = ReplicaConfig { witness: true, ..config.checked()? };
         let spec = StartSpec {
@@ -283,7 +290,7 @@ impl NodeHost {
         Ok(Replica { shared: started.pop().expect("one was started") })
     }
 
-    /// Each on its own: one that can't be started keeps no other from it.
+    /// Starts each replica separately, so that one failure does not affect the others.
     pub(crate) fn start_each<S: Machine>(
         &self,
         replicas: Vec<ReplicaSpec<S>>,
@@ -296,7 +303,7 @@ impl NodeHost {
     fn engine_start(&self, start: ReplicaStart, config: &ReplicaConfig) -> Result<Start, StartError> {
         let (group, replica) = (config.group, config.replica);
         Ok(match start {
-            // Each once in memory, whoever starts thousands of them.
+            // Interned, because thousands of groups often have the same members.
             ReplicaStart::Bootstrap(first) => {
                 Start::Bootstrap(self.inner.shared.pool.membership(Arc::new(*first.membership)))
             }
@@ -327,19 +334,19 @@ impl NodeHost {
         starter.start(specs)
     }
 
-    /// The group's replica on this host, whatever its state machine; a witness too.
+    /// Returns an untyped handle to the local replica of `group`, which may be a witness.
     ///
     /// # Errors
-    /// [`RequestError::NotHere`] when no replica of the group runs here.
+    /// Returns [`RequestError::NotHere`] if the group is not running on this host.
     pub fn replica(&self, group: GroupId) -> Result<Replica, RequestError> {
         Ok(Replica { shared: self.shared(group)? })
     }
 
-    /// The group's replica on this host.
+    /// Returns a typed handle to the local replica of `group`.
     ///
     /// # Errors
-    /// [`RequestError::NotHere`] when no replica of the group runs here, [`RequestError::OtherMachine`] when it was started
-    /// with another state machine than `S`.
+    /// Returns [`RequestError::NotHere`] if the group is not running on this host, or [`RequestError::OtherMachine`] if
+    /// its state machine is not an `S`.
     pub fn group<S: Machine>(&self, group: GroupId) -> Result<Group<S>, RequestError> {
         let shared = self.shared(group)?;
         if shared.machine_type != TypeId::of::<S>() {
@@ -352,77 +359,81 @@ impl NodeHost {
         self.inner.shared.group(group).ok_or(RequestError::NotHere(group))
     }
 
-    /// Stops the group's replica on this host; its data stays. Does not wait.
+    /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop.
     ///
     /// # Errors
-    /// [`RequestError::NotHere`] when it does not run here.
+    /// Returns [`RequestError::NotHere`] if the group is not running on this host.
     pub fn stop_replica(&self, group: GroupId) -> Result<(), RequestError> {
         if self.inner.starter().is_some_and(|s| s.stop(group)) { Ok(()) } else { Err(RequestError::NotHere(group)) }
     }
 
-    /// Removes all that the data directory has of the group's replica, which must have been stopped or removed: waits until
-    /// it is unloaded, makes it durable that it is gone, deletes its files. Its replica id can't be used here again; the
-    /// group may come back under another one.
+    /// Deletes all local data of a stopped or removed replica.
+    ///
+    /// The request waits for the replica to unload, writes a durable tombstone and deletes the files. The replica ID
+    /// cannot be used on this host again, but the group can return under a new replica ID.
     ///
     /// # Errors
-    /// [`RequestError::StillRunning`] when it runs and was not asked to stop, [`RequestError::NotHere`] when there is nothing
-    /// of it. The pending result is [`RequestError::MachineHangs`] when a state machine on disk has not let go of its storage, because a
-    /// call of it hangs: ask again when that has returned.
+    /// Returns [`RequestError::StillRunning`] if the replica has not been asked to stop, or [`RequestError::NotHere`]
+    /// if the host has no data for it. Resolves to [`RequestError::MachineHangs`] if a stalled on-disk state machine
+    /// still holds its storage; retry after the stalled call returns.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         self.inner.starter().ok_or(RequestError::Stopped)?.remove_data(group)
     }
 
-    /// Groups whose replica is in the data directory and not running, those in [`HostInfo::quarantined`] included.
+    /// Returns the groups that have a stored replica that is not running, including
+    /// [quarantined](HostInfo::quarantined) ones.
     pub fn stopped_groups(&self) -> Vec<GroupId> {
         self.inner.starter().map_or_else(Vec::new, |s| s.stopped())
     }
 
-    /// As [`NodeHost::stopped_groups`], with the replicas.
+    /// Returns the same groups as [`NodeHost::stopped_groups`], each with its replica ID.
     pub fn stopped_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
         self.inner.starter().map_or_else(Vec::new, |s| s.stopped_replicas())
     }
 
-    /// Makes a host known, or says that it lives at another address from now on. It is not kept when this host is opened again: put it
-    /// into [`NodeHostConfig::peers`] too.
+    /// Adds a peer or changes its address. The change is not persisted, so also update [`NodeHostConfig::peers`].
     ///
-    /// To add a host, call this for it on every running host, and open it with all others in its own `peers`: hosts that do not know each
-    /// other refuse each other. Start replicas there with [`ReplicaStart::Join`], and have their groups take them, with
-    /// [`Replica::add_voter`] or [`Replica::replace_replica`].
+    /// Hosts reject connections from unknown peers. To add a host to a cluster:
+    ///
+    /// 1. Call this method on every running host.
+    /// 2. Open the new host with all other hosts in its `peers`.
+    /// 3. Start its replicas with [`ReplicaStart::Join`].
+    /// 4. Add them to their groups with [`Replica::add_voter`] or [`Replica::replace_replica`].
     pub fn set_peer_address(&self, host: HostId, address: SocketAddr) {
         self.inner.registry.set_peer_address(host, address);
         self.inner.transport.connect(host);
     }
 
-    /// Forgets a host that has no replicas any more: connections to it end, and it is neither called nor let in.
+    /// Removes a peer that no longer has replicas. Its connections are closed, and no new ones are made or accepted.
     pub fn remove_peer(&self, host: HostId) {
         self.inner.registry.remove_peer(host);
     }
 
-    /// The store that this host knows another one to have; nothing if that one has never connected.
+    /// Returns the last known store ID of a peer, or `None` if it has never connected.
     ///
-    /// When a host has lost its directory, compare this with its [`HostInfo::store`] before [`Replica::replace_replica`] or
-    /// [`Replica::add_voter`], and ask where they are the same. A member that is added where the lost store is still known is recorded with
-    /// that one, and never believed.
+    /// After a peer loses its data directory, call [`Replica::replace_replica`] or [`Replica::add_voter`] only on a
+    /// host where this value equals the peer's new [`HostInfo::store`]. Otherwise the new member is recorded with the
+    /// lost store ID and is permanently fenced.
     pub fn peer_store(&self, host: HostId) -> Option<StoreId> {
         self.inner.shared.stores.standing(host).map(|standing| standing.store)
     }
 
-    /// How many snapshots are saved at once.
+    /// Returns the maximum number of concurrent snapshot saves.
     pub(crate) fn saves_at_once(&self) -> usize {
         self.inner.shared.config.snapshot_saves_max.max(1)
     }
 
-    /// Where this host listens.
+    /// Returns the address on which this host listens for peers.
     pub fn local_address(&self) -> SocketAddr {
         self.inner.transport.local_address()
     }
 
-    /// Snapshots that are on their way to or from other hosts, those that began first first.
+    /// Returns the incoming and outgoing snapshot transfers in progress, oldest first.
     pub fn snapshot_transfers(&self) -> Vec<TransferInfo> {
         self.inner.shared.transfers.list()
     }
 
-    /// Figures of this host, without asking any worker.
+    /// Returns the host's status and statistics, without waiting for any worker.
     pub fn info(&self) -> HostInfo {
         let shared = &self.inner.shared;
         let groups = self.shared_groups();
@@ -464,24 +475,26 @@ impl NodeHost {
         shared.stalls.list().into_iter().chain(shared.pool_calls.list()).map(public).collect()
     }
 
-    /// Closes the host: refuses new requests, lets those under way end until `deadline`, ends the rest, seals the log,
-    /// joins every thread. Only the first call does so, and only its result counts: any other returns `Ok` at once.
+    /// Shuts the host down, blocking until it has stopped.
     ///
-    /// When it has closed in order, its directory and its address can be opened again at once. Otherwise whatever the error names
-    /// may hold the directory until it ends.
+    /// New requests are rejected. In-flight requests have until `deadline` to complete and then fail. The host then
+    /// seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
+    ///
+    /// After a clean shutdown, the data directory and listen address can be reused immediately.
     ///
     /// # Errors
-    /// When the log could not be sealed or a thread, or a call of another thread, did not end in time. The host is closed all the same.
+    /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is
+    /// closed regardless, but that thread or call may hold the data directory lock until it finishes.
     pub fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         self.inner.close(deadline)
     }
 }
 
 fn closed() -> StartError {
-    StartError::Closed("it is closed".to_owned())
+    StartError::Closed("NodeHost::close was called".to_owned())
 }
 
-/// Copies an export to where the snapshots of a new group's replica are, and says what the replica begins with.
+/// Copies an export into the snapshot store as the initial state of a new group's replica.
 fn begin_from(
     snapshots: &SnapshotStore,
     dir: &Path,
@@ -492,7 +505,7 @@ fn begin_from(
         return Err(StartError::NotAMember { group, replica, host });
     }
     if !members.is_consistent() || members.hosts.values().any(|m| m.host.is_zero()) {
-        return Err(StartError::Config("the members need a voter, and ids and hosts that are not zero".to_owned()));
+        return Err(StartError::Config("members must include a voter and use nonzero replica and host IDs".to_owned()));
     }
     let change = |header: &mut SnapshotHeader| {
         header.group = group;
@@ -520,7 +533,7 @@ impl Inner {
     }
 }
 
-/// On few cores, threads beyond the cores cost more than they hide.
+/// Chooses the thread layout. With few cores, extra threads cost more than the latency they hide.
 fn layout(config: &NodeHostConfig) -> ThreadLayout {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     match config.threads {

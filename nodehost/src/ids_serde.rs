@@ -1,4 +1,4 @@
-//! Ids in configuration files are plain numbers, and compressions are names.
+//! Serde adapters for configuration files: IDs as numbers, compression as a name.
 
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::Compression;
@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// A module for the attribute `with` of fields that are such an id.
+/// Defines a `#[serde(with)]` module for an ID type.
 macro_rules! plain {
     ($module:ident, $id:ident) => {
         pub(crate) mod $module {

@@ -1,12 +1,13 @@
-//! Repairing groups that lost their quorum, offline: exported snapshots become the whole of their replicas' state.
+//! Offline recovery from quorum loss: an exported snapshot replaces a replica's entire state.
 //!
-//! Every member of the new membership is imported, each on its own host, from the same export. The group goes on in a later
-//! *epoch*: replicas of the former membership that come back are refused by it, and stop.
+//! Every new member imports the same export on its own host. The group continues in a later *epoch*, so replicas of the
+//! old membership are rejected and stop if they return.
 //!
-//! Invariants: nothing of what a data directory holds of a group changes before every file of the whole call was read,
-//! checked and written; a crash after that leaves each replica as it was, or one that decides nothing, or the import as it was asked for, and
-//! the same call finishes it unless the host was opened meanwhile; what a state machine has in storage of its own is marked as of the
-//! former history before any record begins the next one.
+//! Invariants:
+//! - No group's stored state changes until every export of the call has been verified and staged.
+//! - A later crash leaves each replica unchanged, empty and without members, or fully imported. Repeating the call
+//!   completes the import, unless the host was opened in between.
+//! - An on-disk state machine's storage is marked stale before any record of the new epoch is written.
 
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::members::{self, FirstMembers, MemberInfo};
@@ -25,12 +26,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Groups whose records are written together.
+/// The number of groups per journal batch.
 const BATCH_GROUPS: usize = 256;
-/// What a log store writes last when it is made (docs/log-format.md): a directory without it has none.
+/// The last file written when a log store is created (docs/log-format.md). Without it, there is no store.
 const STORE_FILE: &str = "store";
 
-/// One replica to import on this host.
+/// A replica to restore with [`import_snapshots`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
     dir: PathBuf,
@@ -40,154 +41,156 @@ pub struct Import {
 }
 
 impl Import {
-    /// The highest epoch: ids of client sessions have room for no more.
+    /// The highest group epoch, 65,535. Client session IDs contain the epoch and cannot hold a larger one.
     pub const EPOCH_MAX: u64 = longboat_engine::EPOCH_MAX.0;
 
-    /// The replica of this host, from an exported snapshot, in a group of these members. The members and the export are the
-    /// same on every host.
+    /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
     pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: FirstMembers) -> Self {
         Self { dir: dir.into(), replica, members, epoch: None }
     }
 
-    /// The epoch in which the group goes on, the same on every host, above any that it was ever in. Without this it is the one
-    /// after that of the export, which is right unless the group was imported from the same or an earlier one before.
+    /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
+    ///
+    /// The default is the export's epoch plus one. Set this if an earlier import has already used that epoch.
     #[must_use]
     pub fn in_epoch(self, epoch: GroupEpoch) -> Self {
         Self { epoch: Some(epoch), ..self }
     }
 }
 
-/// A replica that was imported.
+/// A replica restored by [`import_snapshots`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Imported {
-    /// The group.
+    /// The group's ID.
     pub group: GroupId,
-    /// The replica on this host.
+    /// The local replica's ID.
     pub replica: ReplicaId,
-    /// The index that it stands at.
+    /// The log index of the imported snapshot.
     pub index: Index,
-    /// The epoch that the group goes on in.
+    /// The group's new epoch.
     pub epoch: GroupEpoch,
-    /// An earlier call had done it already.
+    /// Whether an earlier call had already imported this replica.
     pub was_done: bool,
 }
 
-/// Why nothing was imported; or, if it is [`ImportError::CutShort`], not all.
+/// The error returned by [`import_snapshots`]. See [`CutShort`](Self::CutShort) for partial imports.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// A field of the host's configuration is out of its limits.
-    #[error("configuration: {0}")]
+    /// The host configuration is invalid.
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// The data directory can't be used. It is in use as long as its host runs.
+    /// The data directory could not be opened, for example because its host is running.
     #[error(transparent)]
     Log(#[from] longboat_logdb::OpenError),
-    /// An export is damaged, of another version, or holds no state; or its copy can't be written.
-    #[error("{}: {source}", dir.display())]
+    /// An export is corrupt, has an unsupported version, contains no state, or could not be copied.
+    #[error("cannot import {}: {source}", dir.display())]
     Snapshot {
-        /// The export.
+        /// The export's directory.
         dir: PathBuf,
-        /// What is wrong.
+        /// The underlying error.
         source: SnapshotError,
     },
-    /// The member list does not name the replica on this host.
-    #[error("group {group}: the members do not name replica {replica} on host {host}")]
+    /// The member list does not place the replica on this host.
+    #[error("group {group}: the member list does not include replica {replica} on host {host}")]
     NotAMember {
-        /// The group.
+        /// The group's ID.
         group: GroupId,
-        /// The replica.
+        /// The replica being imported.
         replica: ReplicaId,
-        /// This host.
+        /// This host's ID.
         host: HostId,
     },
-    /// The member list can't be a group's membership, or contradicts what its members were.
+    /// The member list is invalid or conflicts with the membership in the export.
     #[error("group {group}: {why}")]
     Members {
-        /// The group.
+        /// The group's ID.
         group: GroupId,
-        /// What is wrong with it.
+        /// A description of the problem.
         why: String,
     },
-    /// The replica was removed from its group, or its data from this host: its id is never used again.
-    #[error("replica {replica} of group {group} was removed and can't come back, use a new id")]
+    /// The replica was removed from its group, or its data was deleted from this host. Its ID cannot be reused.
+    #[error("replica {replica} of group {group} was removed; use a new replica ID")]
     Removed {
-        /// The group.
+        /// The group's ID.
         group: GroupId,
-        /// The replica.
+        /// The removed replica.
         replica: ReplicaId,
     },
-    /// The group was in this epoch before, or in a later one. If an earlier import has brought it there, and it runs since, it needs no other
-    /// one: leave it out. What it has acknowledged since is lost when it is imported in a later epoch.
+    /// The group has already reached the requested epoch.
+    ///
+    /// If the group has been running since an earlier import, omit it. Importing it again in a later epoch loses all
+    /// writes acknowledged since then.
     #[error(
-        "group {group} was in epoch {found} on this host already: leave it out if it runs since an earlier import, or import it in a later one than {asked}, on every host{}",
+        "group {group} cannot be imported in epoch {asked}: it has already reached epoch {found}; omit it if it has run since an earlier import, or use a later epoch on every host{}",
         also(others)
     )]
     EpochTaken {
-        /// The group.
+        /// The group's ID.
         group: GroupId,
-        /// What it was in.
+        /// The epoch that the group has reached.
         found: GroupEpoch,
-        /// What it was to be in.
+        /// The requested epoch.
         asked: GroupEpoch,
-        /// Other groups of the call of which the same is true.
+        /// Other groups in the call that have the same problem.
         others: Vec<GroupId>,
     },
     /// The epoch is above [`Import::EPOCH_MAX`].
-    #[error("group {group} can't go on in epoch {asked}, which is above {}", Import::EPOCH_MAX)]
+    #[error("group {group} cannot be imported in epoch {asked}: the maximum is {}", Import::EPOCH_MAX)]
     EpochTooHigh {
-        /// The group.
+        /// The group's ID.
         group: GroupId,
-        /// What it was to be in.
+        /// The requested epoch.
         asked: GroupEpoch,
     },
-    /// The group is quarantined here: a damaged disk took a part of what it had promised. Open the host, remove the group's
-    /// data, and import it under a new replica id.
-    #[error(
-        "group {0} is quarantined in this data directory: remove its data first, and import it under a new replica id"
-    )]
+    /// The local replica is quarantined because its durable state is corrupt. Open the host, call
+    /// [`remove_data`](crate::NodeHost::remove_data), then import the group under a new replica ID.
+    #[error("group {0} is quarantined on this host; remove its data, then import it under a new replica ID")]
     Quarantined(GroupId),
-    /// Two of the imports are of one group.
-    #[error("group {0} is to be imported twice")]
+    /// Two exports belong to the same group.
+    #[error("group {0} appears in more than one export; import only one of them")]
     Twice(GroupId),
-    /// Writing the records failed.
+    /// Writing to the log store failed.
     #[error(transparent)]
     Write(#[from] LogError),
-    /// Every export was good, and the import began; then writing failed. Some of the groups may be imported, some as they were, and some
-    /// may have lost what they had and not got the export yet.
-    #[error("the import was cut short, make the same call again before the host is opened: {0}")]
+    /// A write failure interrupted the import after all exports were verified. Each group may be imported, unchanged or
+    /// empty. Repeat the same call before opening the host.
+    #[error("import interrupted: {0}; repeat the same import before opening the host")]
     CutShort(#[source] Box<ImportError>),
 }
 
 fn also(others: &[GroupId]) -> String {
-    if others.is_empty() { String::new() } else { format!("; so were {} others of this call", others.len()) }
+    if others.is_empty() { String::new() } else { format!(" (other groups affected: {})", others.len()) }
 }
 
-/// An import whose refusals were all considered.
+/// A validated import.
 struct Planned {
     dir: PathBuf,
     record: SnapshotRecord,
     bootstrap: Bootstrap,
-    /// What a replica that was begun and cut short may have promised meanwhile.
+    /// The term and vote that the replica may have persisted after an interrupted import.
     promised: HardState,
-    /// Its file, which nothing names yet.
+    /// The copied snapshot file, which no record references yet.
     staged: Option<StagedImport>,
     group: GroupId,
     witness: bool,
     was_done: bool,
-    /// The replica that it takes the place of, if that is another one.
+    /// The local replica being replaced, if its ID differs.
     former: Option<ReplicaId>,
 }
 
-/// Imports replicas into the data directory of a host that does not run: for groups that lost their quorum. Whatever the
-/// directory has of these groups is replaced. One opening of the store serves any number of them; they are started as any
-/// replica that is here already, with [`crate::ReplicaStart::Restart`] or [`crate::NodeHost::resume_all`].
+/// Restores groups that have lost their quorum by importing snapshots into a stopped host's data directory.
 ///
-/// All are imported or none, but for a failure while records are written: then the same call, made again, finishes it.
-/// What was acknowledged after the export is lost: discard anything clients were told after that point.
+/// This replaces all local state of those groups. **Writes acknowledged after the export are lost**, so clients must
+/// discard any results they received after that point.
+///
+/// The call blocks, and opens the store once for all imports. Afterwards, start the replicas with
+/// [`ReplicaStart::Restart`](crate::ReplicaStart::Restart) or [`NodeHost::resume_all`](crate::NodeHost::resume_all).
 ///
 /// # Errors
-/// [`ImportError`] says which export, group or replica is refused, and why.
+/// If any export, group or replica is rejected, nothing is imported. After a write failure, repeat the same call to
+/// complete the import.
 pub fn import_snapshots(
     config: &NodeHostConfig,
     imports: impl IntoIterator<Item = Import>,
@@ -203,7 +206,7 @@ fn import_on(
     config.validate()?;
     let imports: Vec<Import> = imports.into_iter().collect();
     if !has_store(&disk, config) {
-        // What is refused is to leave no store behind: it would be this host's for ever, whichever was meant.
+        // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
         consider(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
     }
     let opened = open_store(config, &disk)?;
@@ -211,10 +214,10 @@ fn import_on(
     import_into(opened, &store, &disk, config.host_id, imports)
 }
 
-/// Imports into what is open. Not of the public API: the simulator has stores and disks of its own.
+/// Imports into an open store. The simulator calls this with its own stores and disks.
 ///
 /// # Errors
-/// As [`import_snapshots`].
+/// See [`import_snapshots`].
 pub fn import_into(
     opened: Opened<SharedLog>,
     store: &SnapshotStore,
@@ -231,19 +234,19 @@ pub fn import_into(
             staged => staged?,
         }
     }
-    // From here on things change. Every byte was checked, and is on the disk.
+    // Every export is verified and staged. Stored state changes from here on.
     for plans in planned.chunks_mut(BATCH_GROUPS) {
         write(&mut log, plans).map_err(|error| ImportError::CutShort(Box::new(error)))?;
     }
     log.close()?;
     for p in &planned {
         let (group, replica, index) = (p.group, p.bootstrap.replica, p.record.meta.pos.index);
-        tracing::info!(%group, %replica, %index, epoch = %p.bootstrap.epoch, "imported");
+        tracing::info!(%group, %replica, %index, epoch = %p.bootstrap.epoch, "snapshot imported");
     }
     Ok(planned.iter().map(Planned::done).collect())
 }
 
-/// Considers every reason against these imports that their headers and what is here already can give.
+/// Validates the imports against their headers and the stored state.
 fn consider(
     disk: &SharedDisk,
     host: HostId,
@@ -268,7 +271,7 @@ fn consider(
     taken.map_or(Ok(planned), Err)
 }
 
-/// Whether the data directory has a log store. Opening one makes it where there is none.
+/// Returns whether the data directory has a log store. Opening it to find out would create one.
 fn has_store(disk: &SharedDisk, config: &NodeHostConfig) -> bool {
     disk.exists(&config.data_dir.join(STORE_FILE))
 }
@@ -280,14 +283,14 @@ pub(crate) fn open_store(
     SharedLog::open(Arc::clone(disk), config.log())
 }
 
-/// What an export says of itself. Its bytes are checked when they are copied, before anything is replaced.
+/// Reads an export's header. The body is verified during staging, before anything is replaced.
 fn look(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, ImportError> {
     let opened = longboat_rsm::snapshot::open_export(disk, dir);
     let reader = opened.map_err(|source| ImportError::Snapshot { dir: dir.to_owned(), source })?;
     Ok(reader.header().clone())
 }
 
-/// Considers every reason against an import.
+/// Validates one import.
 fn plan(
     import: Import,
     header: &SnapshotHeader,
@@ -320,7 +323,7 @@ fn plan(
             && s.snapshot.as_ref().map(|s| &s.meta) == Some(&meta)
     });
     if let Some(state) = found.filter(|s| !s.removed && !was_done) {
-        // One that was begun in this epoch and has nothing in it was cut short.
+        // An empty replica in this epoch is left over from an interrupted import.
         let begun = state.bootstrap.replica == replica && state.snapshot.is_none() && state.last.index.is_zero();
         let taken = state.bootstrap.epoch > epoch || (state.bootstrap.epoch == epoch && !begun);
         if taken && !plant::is("import-epoch-not-raised") {
@@ -342,19 +345,19 @@ fn plan(
     if epoch <= header.epoch && !plant::is("import-epoch-not-raised") {
         return Err(ImportError::EpochTaken { group, found: header.epoch, asked: epoch, others: Vec::new() });
     }
-    // Without members it decides nothing before its snapshot's record is there.
+    // With no members, the replica cannot elect a leader or commit before its snapshot record is written.
     let bootstrap = Bootstrap { replica, epoch, membership: Membership::default(), gone };
     let record = SnapshotRecord { meta, bytes: 0, resets_log: true };
     Ok(Planned { dir, record, bootstrap, promised, staged: None, group, witness, was_done, former })
 }
 
-/// The members that the group goes on with. Those that it had and has no more never come back.
+/// Builds the new membership. Old members that it omits are removed permanently.
 fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<Membership, ImportError> {
     let wrong = |why: String| ImportError::Members { group, why };
     let mut membership = new.clone();
     membership.change_id = old.change_id;
     membership.removed = old.removed.clone();
-    // On stores that others may not have seen yet, or that were made just for this.
+    // The members' stores may be new, or not yet known to their peers.
     membership.hosts.values_mut().for_each(|member| member.store = STORE_NOT_KNOWN);
     let returns = |r: &ReplicaId| old.removed.contains(r) && !plant::is("import-removed-id");
     if let Some(replica) = new.replicas().find(returns) {
@@ -369,27 +372,27 @@ fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<
         if was != is && !plant::is("import-moved-id") {
             let on = |host: Option<HostId>| host.unwrap_or_default();
             let why =
-                format!("replica {replica} was on host {} and can't be on host {}: use a new id", on(was), on(is));
+                format!("replica {replica} cannot move from host {} to host {}; use a new replica ID", on(was), on(is));
             return Err(wrong(why));
         }
         if old.is_witness(replica) != new.is_witness(replica) {
-            return Err(wrong(format!("replica {replica} can't become a witness, or stop being one: use a new id")));
+            return Err(wrong(format!("replica {replica} cannot change to or from a witness; use a new replica ID")));
         }
     }
     if membership.hosts.values().any(|m| m.host.is_zero()) || !membership.is_consistent() {
-        return Err(wrong("the members need a voter, and ids and hosts that are not zero".to_owned()));
+        return Err(wrong("members must include a voter and use nonzero replica and host IDs".to_owned()));
     }
     if membership.voters.is_subset(&membership.witnesses) {
-        return Err(wrong("a voter that is no witness is needed: somebody must lead".to_owned()));
+        return Err(wrong("all voters are witnesses, which cannot lead; add a full voter".to_owned()));
     }
     Ok(membership)
 }
 
-/// Makes the snapshot's file, which counts for nothing yet.
+/// Verifies and copies the snapshot file without publishing it.
 fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result<(), ImportError> {
     let failed = |source| ImportError::Snapshot { dir: plan.dir.clone(), source };
     if plan.witness {
-        // It keeps the place alone; but what it vouches for must be whole.
+        // A witness stores only the log position, but must not vouch for a corrupt export.
         verify_export(disk, &plan.dir).map_err(failed)?;
         return Ok(());
     }
@@ -402,8 +405,8 @@ fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result
     Ok(())
 }
 
-/// Each replica of some groups is begun anew, with storage that counts for nothing, gets its snapshot, and stands there then. A file that has the name of one of before takes
-/// its place when no record names that any more.
+/// Marks on-disk state as stale, resets each replica, then publishes and records its snapshot. In this order, a file
+/// replaces an older one of the same name only after no record references the older one.
 fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError> {
     let distrust = |planned: &[Planned]| {
         planned.iter().try_for_each(|plan| {
@@ -417,8 +420,8 @@ fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError
     }
     let plans = || planned.iter().filter(|p| !p.was_done);
     let update = |p: &Planned, record| Update { group: p.group, record: Some(Box::new(record)), ..Update::default() };
-    // Whoever was here is removed in so many words: the store takes a group whose one frame is damaged for that of the replica
-    // before it, unless that was removed.
+    // Tombstone the previous replica explicitly. Otherwise, if the group's only new frame is corrupt, the store
+    // attributes the group to that replica.
     let removed = plans().filter_map(|p| Some(update(p, Record::Removed { replica: p.former? })));
     let begun = plans().map(|p| Update { hard_state: p.promised, ..update(p, Record::Bootstrap(p.bootstrap.clone())) });
     submit(log, removed.chain(begun).collect())?;
@@ -445,14 +448,14 @@ fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError
     Ok(submit(log, stands.collect())?)
 }
 
-/// Returns when all of it is durable.
+/// Writes `batch` and blocks until it is durable.
 fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
     if batch.is_empty() {
         return Ok(());
     }
     let seq = log.submit(batch);
     while log.poll()?.durable_through < seq {}
-    // What fills the journal is settled here: nobody else drives this store.
+    // Run checkpoints inline: no host is driving this store.
     while let Some(mut job) = log.background_job() {
         while job.step(usize::MAX) != longboat_io::JobState::Done {
             std::thread::yield_now();
@@ -474,7 +477,7 @@ impl Planned {
 }
 
 impl NodeHostConfig {
-    /// The log store's part.
+    /// Returns the log store's configuration.
     pub(crate) fn log(&self) -> SharedLogConfig {
         SharedLogConfig {
             journal_dir: self.journal_dir.clone(),
@@ -485,41 +488,41 @@ impl NodeHostConfig {
     }
 }
 
-/// What is in an exported snapshot.
+/// A description of an exported snapshot, returned by [`inspect_snapshot`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotInfo {
-    /// The group.
+    /// The group's ID.
     pub group: GroupId,
-    /// The epoch of the group's history.
+    /// The group's epoch when the snapshot was taken.
     pub epoch: GroupEpoch,
-    /// What it stands for: its place in the log, and the members there.
+    /// The snapshot's log position and the membership at that position.
     pub meta: SnapshotMeta,
-    /// The kind of state machine that wrote it.
+    /// The kind of state machine that wrote the snapshot.
     pub kind: longboat_rsm::MachineKind,
-    /// How its blocks are compressed: `none`, `lz4`, `zstd`.
+    /// The block compression: `none`, `lz4` or `zstd`.
     pub compression: &'static str,
-    /// The size of its file.
+    /// The size of the snapshot file.
     pub file_bytes: u64,
-    /// The size of what is in it, decompressed.
+    /// The uncompressed size of the state.
     pub state_bytes: u64,
-    /// Client sessions in it.
+    /// The number of client sessions.
     pub sessions: usize,
-    /// The files that the state machine has added, and their sizes.
+    /// The ID and size in bytes of each file that the state machine attached.
     pub files: Vec<(u64, u64)>,
 }
 
 impl SnapshotInfo {
-    /// The members of the group there, sorted by replica.
+    /// Returns the group's members at the snapshot's index, sorted by replica ID.
     pub fn members(&self) -> Vec<MemberInfo> {
         members::infos(&self.meta.membership)
     }
 }
 
-/// Reads an exported snapshot, checks every byte of it, and says what is in it.
+/// Verifies and describes the exported snapshot in `dir`. Blocks while it reads the entire snapshot.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the export is unreadable, is corrupt or has an unsupported version.
 pub fn inspect_snapshot(dir: &Path) -> Result<SnapshotInfo, SnapshotError> {
     let disk: SharedDisk = Arc::new(RealDisk);
     let found = inspect_export(&disk, dir)?;
@@ -541,36 +544,37 @@ pub fn inspect_snapshot(dir: &Path) -> Result<SnapshotInfo, SnapshotError> {
     })
 }
 
-/// Why no snapshot was exported from a data directory.
+/// The error returned by [`export_snapshot`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExportError {
-    /// A field of the host's configuration is out of its limits.
-    #[error("configuration: {0}")]
+    /// The host configuration is invalid.
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// The data directory can't be used. It is in use as long as its host runs: ask the host then.
+    /// The data directory could not be opened. If its host is running, export through the host instead.
     #[error(transparent)]
     Log(#[from] longboat_logdb::OpenError),
-    /// The directory is no host's, or not there.
-    #[error("{} is no host's data directory: it has no log store", dir.display())]
+    /// The directory does not exist or contains no log store.
+    #[error("{} is not a Longboat data directory: no log store found; check the path", dir.display())]
     NoStore {
-        /// What is configured as the data directory.
+        /// The configured data directory.
         dir: PathBuf,
     },
-    /// The directory has no replica of the group, or one without a snapshot.
+    /// The host has no replica of the group, or the replica has no snapshot.
     #[error("group {0} has no snapshot in this data directory")]
     NoSnapshot(GroupId),
-    /// The snapshot is damaged or holds no state, or the export can't be written.
+    /// The snapshot is corrupt or contains no state, or the export could not be written.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
 }
 
-/// Exports the newest snapshot of a group from the data directory of a host that does not run, and returns the export's own
-/// directory in `to`. What is in the log behind the snapshot is not in it: a running replica exports all that it has applied, with
-/// [`crate::Replica::request_snapshot`].
+/// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
+///
+/// The call blocks. Log entries after the snapshot are not included; to export all applied entries, call
+/// [`request_snapshot`](crate::Replica::request_snapshot) on a running replica.
 ///
 /// # Errors
-/// [`ExportError`] says why there is none.
+/// Fails if the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
 pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
     config.validate()?;
     let disk: SharedDisk = Arc::new(RealDisk);
@@ -583,9 +587,9 @@ pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Re
     let newest = state.and_then(|s| Some((s.bootstrap.replica, s.snapshot?.meta.pos.index)));
     let (replica, index) = newest.ok_or(ExportError::NoSnapshot(group))?;
     let exported = store.export((group, replica), index, to)?;
-    // Nothing was written: a store that can't be sealed is not this call's affair.
+    // The export wrote nothing to the store, so a failure to seal it does not fail the export.
     if let Err(error) = log.close() {
-        tracing::warn!(%error, "the log store was not sealed");
+        tracing::warn!(%error, "failed to seal the log store after the export");
     }
     Ok(exported)
 }

@@ -1,7 +1,13 @@
-//! A multi-group Raft engine: one [`NodeHost`] in a process runs thousands of replicated state machines.
+//! A multi-group Raft engine that runs thousands of replicated state machines in one process.
 //!
-//! Implement [`StateMachine`], open a [`NodeHost`], start a replica of each group, then propose commands and read answers through
-//! its [`Group`]. A request returns a [`Pending`] result: await it, or block on it with [`Pending::wait`].
+//! A *group* is one Raft cluster with its own log and state machine. Each member of a group is a *replica*, and runs on
+//! a *host*. A [`NodeHost`] runs at most one replica per group, and shares one log store, one transport and a few
+//! threads among all of them. Idle groups *quiesce*: they send no messages until they are used again.
+//!
+//! # Getting started
+//!
+//! Implement [`StateMachine`], open a [`NodeHost`] and start a replica. Then propose commands and run queries through
+//! the returned [`Group`].
 //!
 //! ```
 //! use longboat::{GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart, StateMachine};
@@ -47,14 +53,25 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! | for | see |
+//! # Requests and errors
+//!
+//! Requests do not block. Each returns a [`Pending`] result that you can `.await` on any executor or block on with
+//! [`Pending::wait`]. A request can therefore fail in two places: the call fails if the request is not accepted, and
+//! the `Pending` resolves to an error if an accepted request does not succeed.
+//!
+//! A proposal that times out may still be applied. Use [`RetryingClient`] to retry without applying a command twice.
+//!
+//! # Where to go next
+//!
+//! | Topic | See |
 //! | --- | --- |
-//! | state machines with concurrent lookups, or with storage of their own | [`ConcurrentMachine`], [`DiskMachine`] |
-//! | members and leaders | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
-//! | retries that apply a command once | [`RetryingClient`], [`Group::register_session`] |
-//! | snapshots, exports and repair | [`Replica::request_snapshot`], [`import_snapshots`] |
-//! | all replicas of a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
-//! | events | [`Listeners`] |
+//! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`] |
+//! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
+//! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
+//! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
+//! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
+//! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
+//! | Monitoring | [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 mod config;
 mod events;
@@ -69,7 +86,7 @@ mod replica;
 mod retrying;
 mod session;
 
-/// What [`Codec`] writes to.
+/// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
 pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
@@ -78,7 +95,7 @@ pub use host::{HostInfo, NodeHost, OpenError, ReplicaSpec, StalledMachine};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,
 };
-/// What the simulator drives, on stores and disks of its own. Not of the public API.
+/// Internals for the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
     pub use crate::import::import_into;
@@ -91,7 +108,7 @@ pub use longboat_engine::{
     Transferred, Verdict,
 };
 pub use longboat_logdb::{LogError, LogStats, OpenError as StoreError, ReadError};
-/// For tests of programs that check this one.
+/// Planted bugs, for testing the checkers. Not part of the public API.
 #[cfg(feature = "plant")]
 #[doc(hidden)]
 pub use longboat_raft::plant;
@@ -113,12 +130,12 @@ pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{GaveUp, RetryingClient};
 pub use session::PendingSession;
 
-/// Has the examples of the README compiled and run.
+/// Runs the README's examples as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
-/// The moment at which `timeout` is over; of one that is too long for that, a moment that never comes.
+/// Returns the deadline `timeout` from now, capped so that `Duration::MAX` does not overflow.
 pub(crate) fn after(timeout: std::time::Duration) -> std::time::Instant {
     const NEVER: std::time::Duration = std::time::Duration::from_secs(1 << 32);
     let now = std::time::Instant::now();

@@ -1,4 +1,4 @@
-//! The life of many replicas at once: what is here, restarting it, waiting until it serves.
+//! Operations on many replicas of a host: listing, restarting, waiting for readiness and exporting.
 
 use crate::after;
 use crate::config::GroupConfig;
@@ -14,48 +14,49 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Time between looks at replicas that are not ready yet.
+/// The polling interval of `wait_ready`.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// A replica that is on this host, running or not.
+/// The status of a running or stopped replica, returned by [`NodeHost::replicas`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplicaInfo {
-    /// The group.
+    /// The group's ID.
     pub group: GroupId,
-    /// The replica.
+    /// The replica's ID.
     pub replica: ReplicaId,
-    /// What it is in its group. Of one that does not run, what its snapshot or first membership says: a voter may be a
-    /// non-voting member meanwhile, or the other way round. Nothing for one that was to join and has heard of nobody yet.
+    /// The replica's role, or `None` if it is joining and has not yet heard from its group. For a stopped replica this
+    /// comes from its snapshot or initial membership, so it may miss a later promotion or demotion.
     pub kind: Option<ReplicaKind>,
-    /// The kind of its state machine, while it runs.
+    /// The kind of state machine, or `None` for a witness or a stopped replica.
     pub machine: Option<MachineKind>,
-    /// Through where its state machine has applied; of one that does not run, the index of its newest snapshot.
+    /// The applied index or, for a stopped replica, the index of its latest snapshot.
     pub applied: Index,
-    /// The leader that it knows, while it runs.
+    /// The leader, if the replica is running and knows one.
     pub leader: Option<ReplicaId>,
-    /// Whether it runs.
+    /// Whether the replica is running.
     pub running: bool,
 }
 
-/// What came of restarting replicas.
+/// The result of [`NodeHost::resume_all`] and [`NodeHost::resume_with`].
 #[derive(Debug)]
 pub struct Resumed<S: Machine> {
-    /// Those that have a state machine.
+    /// The restarted replicas that have a state machine.
     pub groups: Vec<Group<S>>,
-    /// Witnesses.
+    /// The restarted witnesses.
     pub witnesses: Vec<Replica>,
-    /// Those that were not started, and why.
+    /// The groups that failed to start, with their errors.
     pub failed: Vec<(GroupId, StartError)>,
-    /// Those that were to join and have heard of nobody yet, so that nothing says what they are: start them with
-    /// [`ReplicaStart::Join`] again.
+    /// Groups whose replica was still joining and never learned its role. Start them again with [`ReplicaStart::Join`].
     pub unknown: Vec<GroupId>,
 }
 
 impl NodeHost {
-    /// Every replica on this host, running or not, sorted by group; quarantined ones are in
-    /// [`HostInfo::quarantined`](crate::HostInfo::quarantined) instead. Asks no worker, but may read the disk: only the log says
-    /// what a replica is that joined, has no snapshot yet and does not run.
+    /// Returns the running and stopped replicas on this host, sorted by group ID.
+    ///
+    /// Quarantined replicas are listed in [`HostInfo::quarantined`](crate::HostInfo::quarantined) instead. This waits
+    /// for no worker, but may block reading the log to find the role of a stopped replica that joined and has no
+    /// snapshot.
     pub fn replicas(&self) -> Vec<ReplicaInfo> {
         let running = self.running().into_iter().map(|r| {
             let info = r.info();
@@ -85,15 +86,15 @@ impl NodeHost {
         all
     }
 
-    /// Whether a replica of the group is on this host, running, stopped or quarantined.
+    /// Returns `true` if this host has a running, stopped or quarantined replica of `group`.
     pub fn has_replica(&self, group: GroupId) -> bool {
         self.replica(group).is_ok() || self.starter().is_some_and(|s| s.has_stored(group))
     }
 
-    /// Restarts every replica that is in the data directory and does not run, each as what it was: voter, non-voting member
-    /// or witness. `template` has the settings of all of them; `machine` makes the empty state machine of each but the witnesses.
+    /// Restarts every stopped replica in its stored role: voter, non-voting member or witness.
     ///
-    /// One that can't be started keeps no other from it.
+    /// Each replica uses `template` with its own group and replica IDs. `machine` creates an empty state machine for
+    /// each replica except witnesses. A replica that fails to start does not affect the others.
     pub fn resume_all<S: Machine>(
         &self,
         template: &GroupConfig,
@@ -106,8 +107,9 @@ impl NodeHost {
         })
     }
 
-    /// As [`NodeHost::resume_all`], with settings for each; what `choose` returns nothing for stays as it is. A witness needs
-    /// no state machine, and one that is given for it is not used.
+    /// Restarts stopped replicas like [`NodeHost::resume_all`], with a separate configuration for each.
+    ///
+    /// If `choose` returns `None`, the replica stays stopped. A state machine returned for a witness is ignored.
     pub fn resume_with<S: Machine>(
         &self,
         mut choose: impl FnMut(&StoredReplica, ReplicaKind) -> Option<(GroupConfig, Option<S>)>,
@@ -143,11 +145,13 @@ impl NodeHost {
         resumed
     }
 
-    /// Blocks until every running replica knows a leader and has applied the commit index that it knew at that moment. One that has
-    /// just joined is not ready before it has heard who the members are.
+    /// Blocks until every running replica is ready.
+    ///
+    /// A replica is ready when it knows a leader and has applied the commit index it had at that moment. A joining
+    /// replica must also have learned the membership.
     ///
     /// # Errors
-    /// The groups that are not ready when `timeout` is over.
+    /// Returns the groups that are not ready when `timeout` elapses.
     pub fn wait_ready(&self, timeout: Duration) -> Result<(), Vec<GroupId>> {
         let until = after(timeout);
         let mut waiting: Vec<(Replica, Option<Index>)> = self.running().into_iter().map(|r| (r, None)).collect();
@@ -171,15 +175,16 @@ impl NodeHost {
         }
     }
 
-    /// Exports snapshots of these groups' replicas here, each to a directory of its own in `dir`, and waits until all are done or
-    /// `timeout` is over. The outcomes are in the order of the groups.
+    /// Exports a snapshot of each group to its own subdirectory of `dir`.
     ///
-    /// An export has what the replica here has applied, which may lack what was acknowledged elsewhere: for all that was acknowledged
-    /// before, await [`Replica::read_index`] of each group first. A group without a quorum answers no such question, and is exported as
-    /// far as it has come here.
+    /// Blocks until all exports finish or `timeout` elapses, and returns the results in the order of `groups`.
     ///
-    /// No more are asked for at once than are saved at once (`NodeHostConfig::snapshot_saves_max`): a group whose
-    /// [`StateMachine`](crate::StateMachine) waits for its turn would stand still.
+    /// An export contains what the local replica has applied. To include every acknowledged write, first await
+    /// [`Replica::read_index`] on each group. A group without a quorum cannot serve that read, but can still be
+    /// exported.
+    ///
+    /// At most [`snapshot_saves_max`](crate::NodeHostConfig::snapshot_saves_max) exports are requested at a time,
+    /// because a [`StateMachine`](crate::StateMachine) applies nothing while its export is queued.
     pub fn export_groups(
         &self,
         groups: impl IntoIterator<Item = GroupId>,
@@ -190,7 +195,7 @@ impl NodeHost {
         let ask = |group| -> Result<Pending<SnapshotOutcome>, RequestError> {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                // What was asked for would be carried out, though nobody waits for it.
+                // A submitted export would still run after its timeout.
                 return Err(RequestError::Timeout { stage: Stage::Queue, may_have_applied: false });
             }
             self.replica(group)?.request_snapshot(SnapshotOptions::export_to(dir), left)

@@ -1,4 +1,4 @@
-//! A replica's log as its users see it.
+//! Reading, pinning and compacting a replica's log.
 
 use crate::replica::Replica;
 use longboat_engine::{Compacted, EntryLimits, LogEntries, LogInfo, LogPin, LogRequest, Rare};
@@ -8,14 +8,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 impl Replica {
-    /// Reads committed entries of this replica's log, from the first of `range` on: as many as it keeps of the range and as
-    /// the limits allow. Ask again from [`LogEntries::next`] for more.
-    ///
-    /// [`RequestError::LogRange`] when the range begins before the first entry that is kept, or after the last one that is
-    /// committed.
+    /// Reads committed entries in `range` from the local log, up to `limits`. Continue from [`LogEntries::next`].
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when too many such requests wait; or that the replica takes no more requests.
+    /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting
+    /// requests. Resolves to [`RequestError::LogRange`] if `range` starts before the first retained entry or after the
+    /// last committed one.
     pub fn query_entries(
         &self,
         range: Range<Index>,
@@ -26,35 +24,36 @@ impl Replica {
         self.shared.request(deadline, |reply| Rare::Log(LogRequest::Query(range, limits, reply)))
     }
 
-    /// Holds this replica's log: what is at `index` and after it stays readable until `lease` has passed from now, or the
-    /// pin is dropped. A leader's snapshot replaces the log all the same, and no pin survives a restart.
+    /// Prevents compaction of the local log from `index` onwards, until `lease` elapses or the pin is dropped.
     ///
-    /// [`RequestError::LogRange`] when the entry is gone, or about to go.
+    /// A snapshot from the leader still replaces the log. Pins do not survive a restart.
     ///
     /// # Errors
-    /// As [`Replica::query_entries`].
+    /// Resolves to [`RequestError::LogRange`] if the entry has been compacted or is about to be. See also
+    /// [`Replica::query_entries`].
     pub fn pin_log(&self, index: Index, lease: Duration, timeout: Duration) -> Result<Pending<LogPin>, RequestError> {
         let (until, deadline) = (self.shared.deadline_after(lease), self.shared.deadline_after(timeout));
         self.shared.request(deadline, |reply| Rare::Log(LogRequest::Pin(index, until, reply)))
     }
 
-    /// What this replica's log holds, who uses it, and why it is not truncated any further.
+    /// Reports the extent of the local log, its readers, and what prevents further compaction.
     ///
     /// # Errors
-    /// As [`Replica::query_entries`].
+    /// See [`Replica::query_entries`].
     pub fn log_info(&self, timeout: Duration) -> Result<Pending<LogInfo>, RequestError> {
         let deadline = self.shared.deadline_after(timeout);
         self.shared.request(deadline, |reply| Rare::Log(LogRequest::Info(reply)))
     }
 
-    /// Truncates this replica's log through `through`, or, without it, as far as [`crate::GroupConfig::compaction_overhead`]
-    /// lets it go behind the newest snapshot. Resolves when the space of what went is free. What is pinned, or needed by
-    /// an older snapshot that is kept, stays, and goes when it is not any more.
+    /// Compacts the local log up to and including `through`, and resolves when the space has been freed.
     ///
-    /// [`RequestError::SnapshotRefused`] when the newest snapshot does not reach `through`.
+    /// With `None`, compacts to the latest snapshot minus
+    /// [`compaction_overhead`](crate::GroupConfig::compaction_overhead). Entries that a pin or an older retained
+    /// snapshot needs are compacted later, when they are released.
     ///
     /// # Errors
-    /// As [`Replica::query_entries`].
+    /// Resolves to [`RequestError::SnapshotRefused`] if the latest snapshot does not cover `through`. See also
+    /// [`Replica::query_entries`].
     pub fn request_compaction(
         &self,
         through: Option<Index>,

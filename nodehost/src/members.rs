@@ -1,4 +1,4 @@
-//! Membership: how a change is put together, and what the first members of a group are.
+//! Initial membership, start modes and membership changes.
 
 use longboat_raft as raft;
 use longboat_raft::{HostId, Index, Member, Membership, Promotion, ReplicaId, ReplicaKind, StoreId, Transition};
@@ -8,11 +8,11 @@ use std::path::PathBuf;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberInfo {
-    /// The replica.
+    /// The member's replica ID.
     pub replica: ReplicaId,
-    /// What it is.
+    /// The member's role.
     pub kind: ReplicaKind,
-    /// The host that it lives on.
+    /// The member's host.
     pub host: HostId,
 }
 
@@ -27,22 +27,21 @@ pub(crate) fn infos(membership: &Membership) -> Vec<MemberInfo> {
     infos
 }
 
-/// How a replica comes to be on this host.
+/// How to start a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaStart {
-    /// With the group's first members, the same on every host. Continues a replica that is here already.
+    /// Creates a group with these members, which must be the same on all hosts. Restarts the replica if it exists.
     ///
-    /// Never on a host that lost its directory: the replica would begin anew under an id that has voted, and a majority of such hosts
-    /// would serve an empty group. Start one under a new id there, with [`ReplicaStart::Join`], and have the group take it in place
-    /// of the lost one ([`Replica::replace_replica`](crate::Replica::replace_replica)).
+    /// **Never bootstrap on a host that has lost its data directory.** The replica would start empty under an ID that
+    /// has already voted, and a majority of such hosts would serve an empty group. Instead, [`Join`](Self::Join) under
+    /// a new replica ID and call [`replace_replica`](crate::Replica::replace_replica).
     Bootstrap(FirstMembers),
-    /// Joins a group that has added it.
+    /// Joins an existing group, which must add the replica through a membership change.
     Join,
-    /// Continues a replica that is here already.
+    /// Restarts a replica that is stored on this host.
     Restart,
-    /// Begins a new group from an exported snapshot, with these members, on the host of each of them. See
-    /// [`ReplicaStart::from_snapshot`].
+    /// Creates a group from an exported snapshot. See [`ReplicaStart::from_snapshot`].
     FromSnapshot {
         /// The export's directory.
         dir: PathBuf,
@@ -51,19 +50,19 @@ pub enum ReplicaStart {
     },
 }
 
-/// The members that a group begins with, or goes on with after an import.
+/// The members of a new or imported group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirstMembers {
     pub(crate) membership: Box<Membership>,
 }
 
 impl FirstMembers {
-    /// Voters: which replica lives on which host.
+    /// Creates a membership of voters from `(replica, host)` pairs.
     pub fn voters(members: impl IntoIterator<Item = (ReplicaId, HostId)>) -> Self {
         members.into_iter().fold(Self::default(), |all, (id, host)| all.and_voter(id, host))
     }
 
-    /// One more voter.
+    /// Adds a voter.
     #[must_use]
     pub fn and_voter(self, replica: ReplicaId, host: HostId) -> Self {
         self.and(replica, host, |m| {
@@ -71,7 +70,7 @@ impl FirstMembers {
         })
     }
 
-    /// A witness: it votes and acknowledges, and has no state machine.
+    /// Adds a witness, which votes and acknowledges entries but has no state machine.
     #[must_use]
     pub fn and_witness(self, replica: ReplicaId, host: HostId) -> Self {
         self.and(replica, host, |m| {
@@ -80,7 +79,7 @@ impl FirstMembers {
         })
     }
 
-    /// A non-voting member.
+    /// Adds a non-voting member.
     #[must_use]
     pub fn and_non_voting(self, replica: ReplicaId, host: HostId) -> Self {
         self.and(replica, host, |m| {
@@ -96,38 +95,37 @@ impl FirstMembers {
 }
 
 impl ReplicaStart {
-    /// The first members of a new group, all voters: which replica lives on which host. Not for a host that lost its directory: see
-    /// [`ReplicaStart::Bootstrap`].
+    /// Creates a group of voters from `(replica, host)` pairs. See the warning on [`ReplicaStart::Bootstrap`].
     pub fn bootstrap(members: impl IntoIterator<Item = (ReplicaId, HostId)>) -> Self {
         Self::Bootstrap(FirstMembers::voters(members))
     }
 
-    /// Begins a *new* group, under an id of its own, from an exported snapshot of another one: for databases that split a
-    /// group. Each member is started like this, from the same export. The new group goes on from the export's place in the
-    /// log and has its client sessions. Copies and checks the export before it returns. Continues a replica that is here already.
+    /// Creates a group with a *new* group ID from another group's exported snapshot, for example to split a shard.
+    ///
+    /// Start every member from the same export. The new group inherits its log position and client sessions. Starting
+    /// the replica blocks while the export is copied and verified. If the replica already exists, it is restarted.
     pub fn from_snapshot(dir: impl Into<PathBuf>, members: FirstMembers) -> Self {
         Self::FromSnapshot { dir: dir.into(), members }
     }
 
-    /// One more voter among the first members.
+    /// Adds a voter to the initial members. Has no effect on `Join` or `Restart`.
     #[must_use]
     pub fn and_voter(self, replica: ReplicaId, host: HostId) -> Self {
         self.with(|members| members.and_voter(replica, host))
     }
 
-    /// A witness among the first members: it votes and acknowledges, and has no state machine.
+    /// Adds a witness to the initial members. Has no effect on `Join` or `Restart`.
     #[must_use]
     pub fn and_witness(self, replica: ReplicaId, host: HostId) -> Self {
         self.with(|members| members.and_witness(replica, host))
     }
 
-    /// A non-voting replica among the first members.
+    /// Adds a non-voting member to the initial members. Has no effect on `Join` or `Restart`.
     #[must_use]
     pub fn and_non_voting(self, replica: ReplicaId, host: HostId) -> Self {
         self.with(|members| members.and_non_voting(replica, host))
     }
 
-    /// Of no effect on a replica that joins or restarts: the group tells it its members.
     fn with(self, add: impl FnOnce(FirstMembers) -> FirstMembers) -> Self {
         match self {
             Self::Bootstrap(members) => Self::Bootstrap(add(members)),
@@ -141,14 +139,16 @@ pub(crate) fn member(host: HostId) -> Member {
     Member { host, store: StoreId::ZERO }
 }
 
-/// A membership change: one step, or several that are made together by joint consensus.
+/// A membership change for [`Replica::change_membership`](crate::Replica::change_membership).
+///
+/// Multiple steps take effect atomically, through joint consensus.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigChange {
     inner: raft::ConfigChange,
 }
 
 impl ConfigChange {
-    /// No steps yet.
+    /// Creates an empty change.
     pub fn new() -> Self {
         Self::default()
     }
@@ -158,19 +158,19 @@ impl ConfigChange {
         Self { inner: raft::ConfigChange::leave_joint() }
     }
 
-    /// Adds a voter, or makes a non-voting member one.
+    /// Adds a voter, or promotes a non-voting member.
     #[must_use]
     pub fn add_voter(self, replica: ReplicaId, host: HostId) -> Self {
         self.with(raft::ConfigChange::add_voter(replica, member(host)))
     }
 
-    /// Adds a non-voting member, or makes a voter one.
+    /// Adds a non-voting member, or demotes a voter.
     #[must_use]
     pub fn add_non_voting(self, replica: ReplicaId, host: HostId) -> Self {
         self.with(raft::ConfigChange::add_learner(replica, member(host)))
     }
 
-    /// Adds a non-voting member that the leader makes a voter as soon as it has caught up.
+    /// Adds a non-voting member that the leader promotes once it has caught up.
     #[must_use]
     pub fn add_and_promote(self, replica: ReplicaId, host: HostId) -> Self {
         let mut change = raft::ConfigChange::add_learner(replica, member(host));
@@ -178,27 +178,28 @@ impl ConfigChange {
         self.with(change)
     }
 
-    /// Adds a witness. No member becomes one, and it becomes nothing else.
+    /// Adds a witness. An existing member cannot become a witness, and a witness cannot change its role.
     #[must_use]
     pub fn add_witness(self, replica: ReplicaId, host: HostId) -> Self {
         self.with(raft::ConfigChange::add_witness(replica, member(host)))
     }
 
-    /// Removes a member. Its id is never used again.
+    /// Removes a member. Its replica ID cannot be reused.
     #[must_use]
     pub fn remove(self, replica: ReplicaId) -> Self {
         self.with(raft::ConfigChange::remove(replica))
     }
 
-    /// Makes the steps by joint consensus even where one change would do, and stays in the joint configuration until
-    /// [`ConfigChange::leave_joint`]. Else it is entered where it is needed and left by itself.
+    /// Always enters a joint configuration, and stays in it until [`ConfigChange::leave_joint`].
+    ///
+    /// By default, a joint configuration is entered only when needed and is left automatically.
     #[must_use]
     pub fn explicit(mut self) -> Self {
         self.inner.transition = Transition::JointExplicit;
         self
     }
 
-    /// Refused unless the membership's change id is this: no other change came between.
+    /// Makes the change conditional: it is rejected unless [`Membership::change_id`] still equals `change_id`.
     #[must_use]
     pub fn after(mut self, change_id: Index) -> Self {
         self.inner.after = Some(change_id);

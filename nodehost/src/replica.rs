@@ -1,4 +1,4 @@
-//! A replica of this host as its clients hold it, whatever its state machine: leadership, membership, figures.
+//! `Replica`: the untyped handle for snapshots, leadership, membership and status.
 
 use crate::members::{self, ConfigChange, MemberInfo};
 use longboat_engine::{
@@ -10,46 +10,48 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The leader of a group, as this replica knows it.
+/// A group's leader, as known to the local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// The leader.
+    /// The leader's replica ID.
     pub replica: ReplicaId,
-    /// Its term.
+    /// The leader's term.
     pub term: Term,
 }
 
-/// Figures of one replica.
+/// The status and statistics of a running replica, returned by [`Replica::info`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupInfo {
-    /// The group.
+    /// The group's ID.
     pub group: GroupId,
-    /// The replica on this host.
+    /// The local replica's ID.
     pub replica: ReplicaId,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// The leader that it knows.
+    /// The leader, if one is known.
     pub leader: Option<ReplicaId>,
-    /// Its commit index.
+    /// The commit index.
     pub commit: Index,
-    /// Through where its state machine has applied.
+    /// The index of the last applied entry.
     pub applied: Index,
-    /// The first entry that its log keeps.
+    /// The index of the first entry retained in the log.
     pub first_index: Index,
-    /// The last entry of its log.
+    /// The index of the last entry in the log.
     pub last_index: Index,
-    /// The index of its newest snapshot; zero if it has none.
+    /// The index of the latest snapshot, or 0 if there is none.
     pub snapshot_index: Index,
-    /// Snapshots saved since it started.
+    /// The number of snapshots saved since the replica started.
     pub snapshots_saved: u64,
-    /// Snapshots installed from a leader since it started.
+    /// The number of snapshots installed from a leader since the replica started.
     pub snapshots_installed: u64,
-    /// Entries truncated from its log since it started.
+    /// The number of log entries compacted since the replica started.
     pub entries_truncated: u64,
 }
 
-/// A replica on this host. Cheap to clone, usable from any thread. [`crate::Group`] is one whose state machine is known.
+/// A handle to a local replica, for operations that do not depend on its state machine type.
+///
+/// The handle is cheap to clone and can be shared between threads. Use [`Group`](crate::Group) to propose and read.
 #[derive(Clone)]
 pub struct Replica {
     pub(crate) shared: Arc<GroupShared>,
@@ -63,47 +65,47 @@ impl std::fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// The group's id.
+    /// Returns the group's ID.
     pub fn id(&self) -> GroupId {
         self.shared.group
     }
 
-    /// The replica on this host.
+    /// Returns the local replica's ID.
     pub fn replica(&self) -> ReplicaId {
         self.shared.replica
     }
 
-    /// Asks for an index at which a linearizable read may be made here, any number of times, with
-    /// [`crate::Group::local_read`]. Resolves when this replica has applied that index.
+    /// Requests a read index, and resolves to it once this replica has applied it.
+    ///
+    /// Pass the index to [`Group::local_read`](crate::Group::local_read) for any number of reads that are linearizable
+    /// as of this call.
     ///
     /// # Errors
-    /// As [`crate::Group::read`].
+    /// See [`Group::read`](crate::Group::read).
     pub fn read_index(&self, timeout: Duration) -> Result<Pending<Index>, RequestError> {
         self.shared.enqueue_read_index(self.shared.deadline_after(timeout))
     }
 
-    /// Waits until this replica has applied `index`, which may be one that no entry has yet. Resolves with how far it
-    /// has applied.
+    /// Resolves to the applied index once it has reached `index`, which may be beyond the current end of the log.
     ///
     /// # Errors
-    /// As [`crate::Group::read`].
+    /// See [`Group::read`](crate::Group::read).
     pub fn wait_applied(&self, index: Index, timeout: Duration) -> Result<Pending<Index>, RequestError> {
         self.shared.enqueue_wait(index, self.shared.deadline_after(timeout))
     }
 
-    /// Asks for a snapshot of this replica: one of its own, behind which the log is truncated, or one that is exported to a
-    /// directory, to be carried away. A timeout ends the waiting; the save goes on.
+    /// Saves a snapshot so that the log can be compacted, or exports one to a directory.
     ///
-    /// [`RequestError::SnapshotRefused`] says why none is begun. A request while nothing new was applied, or while another save is under
-    /// way, is [`SnapshotOutcome::Ignored`]: if an index must be covered, ask again until [`GroupInfo::snapshot_index`] has reached it.
-    /// An export is never ignored.
+    /// The snapshot contains what this replica has applied. To include every acknowledged write, first await
+    /// [`Replica::read_index`]. A timeout does not cancel the save.
     ///
-    /// A snapshot has what this replica has applied, which may lack what was acknowledged elsewhere: for all that was acknowledged before,
-    /// await [`Replica::read_index`] first.
+    /// Resolves to [`SnapshotOutcome::Ignored`] if nothing was applied since the last snapshot or another save is in
+    /// progress. To cover a specific index, retry until [`GroupInfo::snapshot_index`] reaches it. Exports are never
+    /// ignored.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when a request waits already; options that do not go together; or that the replica takes no
-    /// more requests.
+    /// Returns [`RequestError::Busy`] if another request is queued. Also fails if the options conflict or the replica
+    /// is not accepting requests. [`RequestError::SnapshotRefused`] gives the reason if the snapshot cannot be started.
     pub fn request_snapshot(
         &self,
         options: SnapshotOptions,
@@ -112,59 +114,63 @@ impl Replica {
         self.shared.enqueue_snapshot(options, self.shared.deadline_after(timeout))
     }
 
-    /// Aborts the snapshots of this replica that are asked for or under way, exports and automatic ones too. They end at the
-    /// next block, with [`RequestError::SnapshotAborted`] and without a trace, unless they are done before. Returns whether
-    /// there was any.
+    /// Aborts this replica's queued and running snapshots, and returns `true` if there were any.
+    ///
+    /// This includes exports and automatic snapshots. Unless it finishes first, each stops at its next block, deletes
+    /// its files and fails with [`RequestError::SnapshotAborted`].
     pub fn abort_snapshots(&self) -> bool {
         self.shared.abort_snapshots()
     }
 
-    /// Compares the state of all the group's replicas, wherever they are, at exactly one index, also while the group is written to.
-    /// Works on any replica but a witness, and takes an entry of the log, which changes nothing. Resolves when every member has said what there is
-    /// to say, or at the timeout with what is known by then: [`Verdict::not_compared`] names the others, and why.
+    /// Checks that all replicas have the same state at one log index. Writes can continue during the check.
     ///
-    /// It costs each replica one call of its state machine's `state_hash`, between two applies. A replica that applies the entry again
-    /// after a restart hashes again. All hosts must run a version that knows such entries: an older one takes nothing after one.
+    /// This appends an entry at which each replica calls its state machine's `state_hash`, and does so again if it
+    /// replays the entry after a restart. Resolves when all members have reported, or at the timeout with a partial
+    /// report whose [`not_compared`](Verdict::not_compared) lists the remaining members and the reasons.
     ///
-    /// [`RequestError::Timeout`] means that the entry was not committed in time.
+    /// All hosts must run a version that supports this entry type. An older host accepts no entries after it.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when too much waits; [`RequestError::LookupFailed`] at a witness; or that the replica takes no more
-    /// requests.
+    /// Returns [`RequestError::Busy`] if the queue is full, or [`RequestError::LookupFailed`] on a witness. Also fails
+    /// if the replica is not accepting requests. Resolves to [`RequestError::Timeout`] if the entry is not committed in
+    /// time.
     pub fn verify(&self, timeout: Duration) -> Result<Pending<Verdict>, RequestError> {
         self.shared.enqueue_check(self.shared.deadline_after(timeout))
     }
 
     // ---- leadership ---------------------------------------------------------------------------------------------
 
-    /// The leader that this replica knows, without asking anybody.
+    /// Returns the leader known to this replica. This reads local state, which may be stale.
     pub fn leader(&self) -> Option<Leader> {
         self.shared.leader().map(|(term, replica)| Leader { replica, term })
     }
 
-    /// Whether this replica takes itself for the leader.
+    /// Returns `true` if this replica considers itself the leader.
     pub fn is_leader(&self) -> bool {
         self.shared.leader().is_some_and(|(_, replica)| replica == self.shared.replica)
     }
 
-    /// Hands leadership to the voter `to`. Works on any replica: the leader is asked. Proposals made at the leader
-    /// meanwhile wait; the target is given an election timeout to take over. Resolves when it leads, at once if it does.
+    /// Transfers leadership to the voter `to`. A follower forwards the request to the leader.
     ///
-    /// [`RequestError::TransferFailed`] says why it does not: not a voter, a witness, too far behind, not won in time. After
-    /// [`RequestError::Timeout`] it may still come to lead.
+    /// The target has one election timeout to take over, during which proposals at the leader wait. Resolves when the
+    /// target is the leader, or immediately if it already is.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when too many such requests wait; or that the replica takes no more requests.
+    /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting
+    /// requests. Resolves to [`RequestError::TransferFailed`] if the target is not a voter, is a witness, lags too far
+    /// or does not win in time. After [`RequestError::Timeout`], the transfer may still succeed.
     pub fn transfer_leader(&self, to: ReplicaId, timeout: Duration) -> Result<Pending<Transferred>, RequestError> {
         self.shared.request(self.shared.deadline_after(timeout), |reply| Rare::Transfer(to, reply))
     }
 
-    /// Names the replica that is to lead when it can, or nobody. While this replica leads it hands leadership over to the
-    /// preferred one as soon as that has caught up; votes and timeouts are the same for all. Known to this replica until it
-    /// stops: tell every replica, or set [`crate::GroupConfig::preferred_leader`].
+    /// Sets or clears the preferred leader.
+    ///
+    /// Whenever this replica leads, it transfers leadership to the preferred replica once that has caught up. Voting
+    /// and election timeouts are unaffected. The setting is local and lasts until the replica stops, so set it on every
+    /// replica or use [`GroupConfig::preferred_leader`](crate::GroupConfig::preferred_leader).
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// Fails if too many admin requests are queued or the replica is not accepting requests.
     pub fn set_preferred_leader(&self, replica: Option<ReplicaId>) -> Result<Pending<()>, RequestError> {
         let never = raft::Time(u64::MAX);
         self.shared.request(never, |reply| Rare::Prefer(replica, reply))
@@ -172,32 +178,33 @@ impl Replica {
 
     // ---- membership ---------------------------------------------------------------------------------------------
 
-    /// The membership in effect at this replica, joint part and change id included, without asking anybody.
+    /// Returns the membership in effect at this replica, including any joint configuration and the change ID.
     pub fn membership(&self) -> Arc<Membership> {
         Arc::clone(&self.shared.membership.lock())
     }
 
-    /// The members as this replica knows them, sorted by replica.
+    /// Returns the members known to this replica, sorted by replica ID.
     pub fn members(&self) -> Vec<MemberInfo> {
         members::infos(&self.membership())
     }
 
-    /// Changes the membership. Works on any replica: it is forwarded to the leader. Resolves when the change is in effect
-    /// here; one through a joint configuration that is left by itself, when that is left.
+    /// Changes the group's membership. A follower forwards the request to the leader.
     ///
-    /// [`RequestError::ConfigRefused`] carries the leader's reason. One change at a time is on its way.
+    /// Resolves when the change is in effect locally, including the automatic exit from a joint configuration. Only one
+    /// change can be in progress at a time.
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting
+    /// requests. Resolves to [`RequestError::ConfigRefused`] if the leader rejects the change.
     pub fn change_membership(&self, change: ConfigChange, timeout: Duration) -> Result<Pending<Changed>, RequestError> {
         let change = change.into_inner();
         self.shared.request(self.shared.deadline_after(timeout), |reply| Rare::Change(change, reply))
     }
 
-    /// Adds a voter. Its replica is started there with [`crate::ReplicaStart::Join`].
+    /// Adds a voter. Start it on `host` with [`ReplicaStart::Join`](crate::ReplicaStart::Join).
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// See [`Replica::change_membership`].
     pub fn add_voter(
         &self,
         replica: ReplicaId,
@@ -207,10 +214,10 @@ impl Replica {
         self.change_membership(ConfigChange::new().add_voter(replica, host), timeout)
     }
 
-    /// Adds a member that receives the log and is not counted.
+    /// Adds a non-voting member (a learner), which receives the log but does not count towards a quorum.
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// See [`Replica::change_membership`].
     pub fn add_non_voting(
         &self,
         replica: ReplicaId,
@@ -220,10 +227,10 @@ impl Replica {
         self.change_membership(ConfigChange::new().add_non_voting(replica, host), timeout)
     }
 
-    /// Adds a witness. It is started there with [`crate::NodeHost::start_witness`].
+    /// Adds a witness. Start it on `host` with [`NodeHost::start_witness`](crate::NodeHost::start_witness).
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// See [`Replica::change_membership`].
     pub fn add_witness(
         &self,
         replica: ReplicaId,
@@ -233,39 +240,41 @@ impl Replica {
         self.change_membership(ConfigChange::new().add_witness(replica, host), timeout)
     }
 
-    /// Makes a non-voting member a voter, where it lives.
+    /// Promotes a non-voting member to a voter.
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`], and at once when this replica knows no such member.
+    /// Fails immediately if this replica knows no such member. See also [`Replica::change_membership`].
     pub fn promote(&self, replica: ReplicaId, timeout: Duration) -> Result<Pending<Changed>, RequestError> {
         if !self.membership().contains(replica) {
             return Err(RequestError::ConfigRefused(ChangeError::Unknown(replica)));
         }
-        // Where it lives is not said: what is recorded when the change takes effect stays, which may be newer than what is known here.
+        // Host 0 keeps the host recorded when the change takes effect, which may be newer than the local view.
         self.add_voter(replica, HostId::ZERO, timeout)
     }
 
-    /// Removes a member, for ever. It is told, and stops.
+    /// Removes a member permanently. The removed replica is notified and stops.
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// See [`Replica::change_membership`].
     pub fn remove(&self, replica: ReplicaId, timeout: Duration) -> Result<Pending<Changed>, RequestError> {
         self.change_membership(ConfigChange::new().remove(replica), timeout)
     }
 
-    /// Puts `new`, on `host`, in the place of the voter `old`: adds it, lets it catch up, makes it a voter and removes the
-    /// old one in one change. The intent is part of the membership, so whichever replica leads carries it out, also when
-    /// whoever called this is gone. Calling it again with the same arguments, at any replica, waits for the same thing, or
-    /// says that it is done; contradicting ones are refused. Resolves when `new` is a voter, `old` is no member any more, and
-    /// those who stay know that for good: from then on the group survives the loss of any minority, and `old` is not needed. So
-    /// hosts can be taken away one by one, each when this has resolved for all of its replicas.
+    /// Replaces the voter `old` with the replica `new` on `host`.
     ///
-    /// When the host has lost its directory and comes back with an empty one, ask where [`NodeHost::peer_store`](crate::NodeHost::peer_store)
-    /// is the [`HostInfo::store`](crate::HostInfo::store) that it has now: a member that is added where the lost store is still known is
-    /// recorded with that one, and never believed. It then has to be removed, for one more replacement under another id.
+    /// The leader adds `new`, waits for it to catch up, then promotes it and removes `old` in one change. The intent is
+    /// stored in the membership, so it survives leader changes and the loss of the caller. Repeating the call at any
+    /// replica waits for the same replacement or reports that it is complete. Conflicting arguments are rejected.
+    ///
+    /// Resolves when the remaining members durably know that `new` is a voter and `old` is removed. The group then
+    /// tolerates the loss of any minority without `old`, so a host can be retired once all its replicas are replaced.
+    ///
+    /// If `host` has lost its data directory, first check that [`peer_store`](crate::NodeHost::peer_store) returns its
+    /// new [store ID](crate::HostInfo::store). Otherwise `new` is recorded with the lost store ID and is fenced; you
+    /// must then remove it and repeat the replacement with another replica ID.
     ///
     /// # Errors
-    /// As [`Replica::transfer_leader`].
+    /// See [`Replica::change_membership`].
     pub fn replace_replica(
         &self,
         old: ReplicaId,
@@ -277,9 +286,9 @@ impl Replica {
         self.shared.request(self.shared.deadline_after(timeout), |reply| Rare::Replace(what, reply))
     }
 
-    // ---- figures ------------------------------------------------------------------------------------------------
+    // ---- status -------------------------------------------------------------------------------------------------
 
-    /// Figures of this replica, without asking anybody. They are read one after the other, not at one moment.
+    /// Returns this replica's status and statistics from local state. The fields are not read atomically as a set.
     pub fn info(&self) -> GroupInfo {
         let p = &self.shared.published;
         let index = |cell: &AtomicU64| Index(cell.load(Ordering::Acquire));

@@ -1,7 +1,7 @@
-//! A client that tries again, and never applies a command twice.
+//! A blocking client that retries commands without applying them twice.
 //!
-//! Invariant: a command of which an attempt may have been applied is sent again only under its own number in the session of
-//! that attempt. Which failure allows what is decided by `Attempts`; here is only where to send, and how long to wait.
+//! Invariant: a command that may have been applied is retried only with the same session and series number. `Attempts`
+//! decides which failures can be retried; this module chooses the host and waits.
 
 use crate::after;
 use crate::group::Group;
@@ -12,42 +12,41 @@ use longboat_rsm::{Machine, Pending, RequestError};
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
 
-/// How long one attempt may take, as long as nobody says otherwise: longer than an election with the default settings.
+/// The default timeout per attempt, which is longer than an election with the default settings.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a command was given up.
+/// The error returned when a [`RetryingClient`] stops retrying.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("given up after {attempts} attempts ({}): {last}", if *may_have_applied { "it may have been applied" } else { "it was not applied and will not be" })]
+#[error("request failed after {attempts} attempts ({}): {last}", if *may_have_applied { "it may have been applied" } else { "it was not applied and will not be" })]
 #[non_exhaustive]
 pub struct GaveUp {
-    /// Whether one of the attempts may have been, or may still be, applied. If not, the command may be sent anew.
+    /// Whether the command may have been applied, or may still be. If `false`, it is safe to submit it again.
     pub may_have_applied: bool,
-    /// How often it was sent.
+    /// The number of attempts made.
     pub attempts: u32,
-    /// How the last attempt failed.
+    /// The error of the last attempt.
     #[source]
     pub last: RequestError,
 }
 
-/// Sends commands to a group, one at a time, and sends them again as long as that is safe. It waits on the calling thread:
-/// make one for each thread that needs one.
+/// A blocking client that sends one command at a time and retries while that is safe. Use one per thread.
 ///
-/// With [`RetryingClient::new`] it works in a session, which it registers when it is first needed and again when it was
-/// evicted: then a command is applied exactly once, unless it is given up. With [`RetryingClient::without_session`] a
-/// command is sent again only while no attempt may have been applied: at most once.
+/// A client from [`new`](Self::new) applies each successful command exactly once. It registers a session on first use,
+/// and again after an eviction. A client from [`without_session`](Self::without_session) applies each command at most
+/// once: it retries only while no earlier attempt can have been applied.
 #[derive(Debug)]
 pub struct RetryingClient<S: Machine> {
-    /// Where the group has replicas, in this process.
+    /// The hosts in this process that have a replica of the group.
     hosts: Vec<NodeHost>,
     group: GroupId,
-    /// Which host is asked next.
+    /// The index of the host to try next.
     at: usize,
     session: Option<ClientSession>,
     attempt_timeout: Duration,
     machine: PhantomData<fn() -> S>,
 }
 
-/// One command on its way.
+/// The retry state of one command.
 struct Course {
     attempts: Attempts,
     sent: u32,
@@ -55,13 +54,13 @@ struct Course {
 }
 
 impl Course {
-    /// What is to be done after this failure: waits and returns, or gives up.
+    /// Records a failed attempt, then backs off or gives up.
     fn failed(&mut self, error: RequestError) -> Result<(), GaveUp> {
         let next = self.attempts.failed(&error);
         self.go_on(next, error)
     }
 
-    /// As [`Course::failed`], of an attempt that was not taken.
+    /// Like `failed`, for an attempt that was never enqueued.
     fn refused(&mut self, error: RequestError) -> Result<(), GaveUp> {
         let next = self.attempts.refused(&error);
         self.go_on(next, error)
@@ -85,40 +84,40 @@ impl<S: Machine> RetryingClient<S>
 where
     S::Command: Clone,
 {
-    /// A client with a session, of the group with replicas on these hosts of this process; mostly one.
+    /// Creates a client that uses a session. It tries `hosts` in turn; most processes have only one.
     ///
     /// # Panics
-    /// Without a host.
+    /// Panics if `hosts` is empty.
     pub fn new(hosts: impl IntoIterator<Item = NodeHost>, group: GroupId) -> Self {
         let hosts: Vec<_> = hosts.into_iter().collect();
-        assert!(!hosts.is_empty(), "a client of group {group} needs a host to ask");
+        assert!(!hosts.is_empty(), "RetryingClient for group {group} requires at least one host");
         Self { hosts, group, at: 0, session: None, attempt_timeout: ATTEMPT_TIMEOUT, machine: PhantomData }
     }
 
-    /// A client without a session.
+    /// Creates a client that does not use a session.
     ///
     /// # Panics
-    /// Without a host.
+    /// Panics if `hosts` is empty.
     pub fn without_session(hosts: impl IntoIterator<Item = NodeHost>, group: GroupId) -> Self {
         Self { session: Some(ClientSession::noop()), ..Self::new(hosts, group) }
     }
 
-    /// How long one attempt may take before the next is made.
+    /// Sets the timeout of each attempt. The default is 3 seconds.
     #[must_use]
     pub fn attempt_timeout(self, timeout: Duration) -> Self {
         Self { attempt_timeout: timeout, ..self }
     }
 
-    /// The session that it works in, if it has one now.
+    /// Returns the current session, if there is one.
     pub fn session(&self) -> Option<&ClientSession> {
         self.session.as_ref()
     }
 
-    /// Has the command applied, and returns its result.
+    /// Proposes `command`, blocks until it is applied, and returns its output.
     ///
     /// # Errors
-    /// [`GaveUp`] when `timeout` is over or the failure is one that does not pass. It says whether the command may have been
-    /// applied.
+    /// Fails if `timeout` elapses or an error cannot be retried. Check [`GaveUp::may_have_applied`] before
+    /// resubmitting.
     pub fn execute(&mut self, command: &S::Command, timeout: Duration) -> Result<S::Output, GaveUp> {
         let until = after(timeout);
         let mut course = Course { attempts: Attempts::in_session(), sent: 0, until };
@@ -130,10 +129,10 @@ where
             course.attempts = session.attempts();
             let series = session.begin().expect("one command at a time is within any window");
             let done = self.send(&session, series, command, &mut course);
-            // It is not sent again, under this number: whatever of it is still on its way is not applied any more.
+            // Retire the series number, so that attempts still in flight are no longer applied.
             session.end(series);
             match done {
-                // Nothing of it was applied in a session that is gone: in another it is a first attempt.
+                // The session expired before any attempt was applied, so start again in a new session.
                 Err(GaveUp { may_have_applied: false, last: RequestError::SessionExpired, .. })
                     if Instant::now() < until => {}
                 done => {
@@ -145,10 +144,10 @@ where
         }
     }
 
-    /// Closes the session, if there is one. One that is left open is evicted in time.
+    /// Closes the session, if there is one. A session that is left open is eventually evicted.
     ///
     /// # Errors
-    /// When that did not succeed within `timeout`.
+    /// Fails if the session cannot be closed within `timeout`.
     pub fn close(mut self, timeout: Duration) -> Result<(), GaveUp> {
         let Some(session) = self.session.take().filter(|s| !s.is_noop()) else { return Ok(()) };
         let mut course = Course { attempts: Attempts::in_session(), sent: 0, until: after(timeout) };
@@ -162,8 +161,7 @@ where
     }
 
     fn register(&mut self, course: &mut Course) -> Result<ClientSession, GaveUp> {
-        // A registration without an answer leaves a session that nobody uses: trying again is harmless, and no attempt of
-        // the command itself was made.
+        // Retrying is safe: a lost registration only leaves an unused session, and the command has not been sent.
         course.attempts = Attempts::in_session();
         loop {
             match self.route(course).and_then(|(group, left)| group.register_session(left)?.wait()) {
@@ -196,7 +194,7 @@ where
         }
     }
 
-    /// The replica to ask, and how long it may take.
+    /// Returns the replica and timeout for the next attempt.
     fn route(&self, course: &Course) -> Result<(Group<S>, Duration), RequestError> {
         let left = course.until.saturating_duration_since(Instant::now()).min(self.attempt_timeout);
         Ok((self.hosts[self.at].group::<S>(self.group)?, left))
@@ -206,7 +204,7 @@ where
         self.at = (self.at + 1) % self.hosts.len();
     }
 
-    /// An attempt failed: another host may fare better.
+    /// Records a failed attempt and moves to the next host.
     fn after(&mut self, error: RequestError, course: &mut Course) -> Result<(), GaveUp> {
         self.turn();
         course.failed(error)

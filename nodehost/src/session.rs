@@ -1,4 +1,4 @@
-//! Client sessions of a group: a command that is sent again is applied once. `docs/sessions.md` says when that is needed.
+//! Client sessions, which deduplicate retried commands. See `docs/sessions.md`.
 
 use crate::group::Group;
 use longboat_raft::{SessionCall, SessionId};
@@ -9,8 +9,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A session that is being registered or closed: as [`Pending`], a future and something to wait for.
-#[must_use = "a request's outcome is known only to who waits for it"]
+/// The pending result of registering or closing a session. Like [`Pending`], it can be awaited or blocked on.
+#[must_use = "the request may fail; `.await` or `wait()` for its result"]
 #[derive(Debug)]
 pub struct PendingSession<T> {
     pending: Pending<SessionAnswer>,
@@ -21,16 +21,16 @@ impl<T> PendingSession<T> {
     /// Blocks until the request is resolved.
     ///
     /// # Errors
-    /// Why it did not complete.
+    /// Returns the error with which the request failed.
     pub fn wait(self) -> Result<T, RequestError> {
         let read = self.read;
         told(self.pending.wait(), read)
     }
 
-    /// Blocks for at most `timeout`; gives itself back when nothing came by then.
+    /// Blocks until the request is resolved or `timeout` elapses.
     ///
     /// # Errors
-    /// `self`, when nothing came in time.
+    /// Returns `self` if the request is still pending, so that you can wait again.
     pub fn wait_timeout(self, timeout: Duration) -> Result<Result<T, RequestError>, Self> {
         let read = self.read;
         match self.pending.wait_timeout(timeout) {
@@ -49,7 +49,7 @@ impl<T> Future for PendingSession<T> {
     }
 }
 
-/// An answer to another question than the one that was asked would be a bug here: it tells nothing of what was done.
+/// Extracts the expected answer. An answer of another kind would be a bug, and leaves the outcome unknown.
 fn told<T>(
     answer: Result<SessionAnswer, RequestError>,
     read: fn(SessionAnswer) -> Option<T>,
@@ -58,14 +58,15 @@ fn told<T>(
 }
 
 impl<S: Machine> Group<S> {
-    /// Registers a client session. The group keeps [`crate::GroupConfig::sessions_max`] of them and evicts the one that was
-    /// not used for longest. An attempt that fails may have registered one that nobody uses: it is evicted in time, and
-    /// registering may be tried again at will.
+    /// Registers a client session.
+    ///
+    /// The group keeps up to [`sessions_max`](crate::GroupConfig::sessions_max) sessions and evicts the least recently
+    /// used. Retrying is safe: a failed attempt at worst leaves an unused session that is eventually evicted.
     ///
     /// # Errors
-    /// As [`Group::propose`]; [`RequestError::NoLeader`] at a replica that has just joined and heard nobody yet;
-    /// [`RequestError::SessionsUnsupported`] where the state machine has no sessions: one on disk, or
-    /// one that does not say how results are kept.
+    /// Returns [`RequestError::NoLeader`] if the replica is joining and has not heard from its group, or
+    /// [`RequestError::SessionsUnsupported`] if the state machine is on-disk or provides no
+    /// [`OutputCodec`](crate::OutputCodec). See also [`Group::propose`].
     pub fn register_session(&self, timeout: Duration) -> Result<PendingSession<ClientSession>, RequestError> {
         let call = self.shared.registration()?;
         let read = |answer| match answer {
@@ -75,15 +76,15 @@ impl<S: Machine> Group<S> {
         self.session_call(call, read, timeout)
     }
 
-    /// Proposes a command of a session: the first attempt and any retry of `series` alike, at whichever replica of the
-    /// group. However many attempts are in the log, the command is applied once, and each attempt is answered with the
-    /// result of that. Without a session ([`ClientSession::noop`]) this is [`Group::propose`].
+    /// Proposes or retries the command numbered `series` in a session, at any replica.
     ///
-    /// When a result has arrived, or the client gives up, it says so with [`ClientSession::end`].
+    /// The command is applied once however many attempts reach the log, and each attempt receives the same result. Call
+    /// [`ClientSession::end`] when you have the result or stop retrying. With [`ClientSession::noop`], this is
+    /// equivalent to [`Group::propose`].
     ///
     /// # Errors
-    /// As [`Group::propose`], and [`RequestError::SessionsUnsupported`] as for [`Group::register_session`]. The pending
-    /// result is [`RequestError::SessionExpired`] when the session was closed or evicted: then this attempt was not applied.
+    /// Resolves to [`RequestError::SessionExpired`] if the session was closed or evicted; this attempt was then not
+    /// applied. See also [`Group::propose`], and [`Group::register_session`] for [`RequestError::SessionsUnsupported`].
     pub fn propose_in(
         &self,
         session: &ClientSession,
@@ -97,11 +98,12 @@ impl<S: Machine> Group<S> {
         Ok(Pending::new(completion, slots.start))
     }
 
-    /// Closes a session; resolves with whether the group had it. Commands of it that are still on their way are refused with
-    /// [`RequestError::SessionExpired`]. May be tried again at will.
+    /// Closes a session, and resolves to `true` if it existed.
+    ///
+    /// The session's in-flight commands fail with [`RequestError::SessionExpired`]. Retrying this call is safe.
     ///
     /// # Errors
-    /// As [`Group::register_session`].
+    /// See [`Group::register_session`].
     pub fn close_session(&self, session: SessionId, timeout: Duration) -> Result<PendingSession<bool>, RequestError> {
         let read = |answer| match answer {
             SessionAnswer::Closed { existed } => Some(existed),

@@ -1,4 +1,4 @@
-//! Configurations as their users keep them in files: whatever is in one, it is refused, or checked. Tested here, where JSON is read.
+//! Parses and validates configuration files, including mutated ones. These tests are here because they need JSON.
 
 use longboat::{Compression, GroupConfig, GroupId, HostId, NodeHostConfig, ReplicaId};
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! Closing a host: first its requests end, then its threads, its jobs, and calls of other threads.
+//! Host shutdown: drains requests, then waits for threads, pool jobs and concurrent API calls.
 //!
-//! Invariant: when it has closed in order none of these holds the log store, and so the directory's lock.
+//! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock.
 
 use super::Inner;
 use crate::after;
@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long dropping the last handle waits for work under way.
+/// How long dropping the last handle waits for in-flight requests.
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
-/// How long threads have beyond the deadline of a closing host's requests, and the last steps of jobs beyond that.
+/// Extra time for threads to exit after the request deadline, and again for jobs to finish their last step.
 const GRACE: Duration = Duration::from_secs(1);
 
 impl Inner {
@@ -32,7 +32,7 @@ impl Inner {
         }
         let deadline = deadline.max(Instant::now()) + GRACE;
         let closed = threads.close(deadline);
-        // Jobs hold the log store, and so the directory's lock. They end at their next step.
+        // Jobs hold the log store and its directory lock. They stop at their next step.
         wait_until(deadline, || !self.has_jobs());
         let closed = closed.and_then(|()| self.machines_returned());
         let closed = closed.and(self.drop_jobs());
@@ -50,7 +50,7 @@ impl Inner {
         self.pools.iter().any(|pool| pool.running() > 0)
     }
 
-    /// A job that still runs, though it was told to stop, hangs in the state machine of whoever waits for it.
+    /// Reports a stalled state machine if a job is still running after being told to stop.
     fn machines_returned(&self) -> Result<(), CloseError> {
         if !self.has_jobs() {
             return Ok(());
@@ -59,8 +59,8 @@ impl Inner {
         in_use.map_or(Ok(()), |(group, replica)| Err(CloseError::Machine { group, replica }))
     }
 
-    /// Drops the jobs that are left, each when it waits for its next step: behind one that hangs they would hold the store for ever. A
-    /// step that does not end may hold it, too, so that is an error.
+    /// Drops the remaining jobs between steps; queued behind a stalled job, they would hold the store forever. A step
+    /// that does not finish may also hold the store, so it is an error.
     fn drop_jobs(&self) -> Result<(), CloseError> {
         self.pools.iter().for_each(RayonSpawner::close);
         wait_until(after(GRACE), || !self.has_jobs());
@@ -68,13 +68,13 @@ impl Inner {
         busy.map_or(Ok(()), |pool| Err(CloseError::Hung(pool.name().to_owned())))
     }
 
-    /// Nothing waits and nothing is under way.
+    /// Returns whether no request is queued or in flight.
     fn drained(&self) -> bool {
         self.shared.has_failed.load(Ordering::SeqCst)
             || self.shared.groups.read().values().all(|g| {
                 let queued = g.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
                 let queued = queued || g.rare_waiting.load(Ordering::SeqCst) > 0;
-                // Looked at last: workers count what they take before they take it.
+                // Read last: workers count a request as in flight before they dequeue it.
                 !queued && g.published.under_way.load(Ordering::SeqCst) == 0
             })
     }
@@ -83,12 +83,12 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         if let Err(error) = self.close(DROP_DEADLINE) {
-            tracing::error!(%error, "host did not close in order");
+            tracing::error!(%error, "host did not shut down cleanly");
         }
     }
 }
 
-/// Calls of other threads hold the starter, and with it the store. They end first, so that the directory is free when this returns.
+/// Waits for concurrent API calls to release the starter, which holds the store and its directory lock.
 fn drop_last(starter: Arc<Starter>, deadline: Instant) -> Result<(), CloseError> {
     let is_last = || Arc::strong_count(&starter) == 1;
     wait_until(deadline, is_last);
@@ -101,11 +101,11 @@ fn wait_until(deadline: Instant, is_so: impl Fn() -> bool) {
     }
 }
 
-/// A listener that hangs, or that closes the host itself, is left behind.
+/// Joins the listener thread, or detaches it if it is stalled or is the thread closing the host.
 fn join_listener(listener: JoinHandle<()>, deadline: Instant) {
     let own = listener.thread().id() == std::thread::current().id();
     wait_until(deadline, || own || listener.is_finished());
     if !own && listener.is_finished() && listener.join().is_err() {
-        tracing::error!("the thread of event listeners panicked");
+        tracing::error!("the event listener thread panicked");
     }
 }

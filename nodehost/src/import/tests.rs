@@ -1,4 +1,4 @@
-//! An import that dies at every step, and is made again.
+//! Crashes an import at every step and checks that repeating it completes it.
 
 use super::*;
 use crate::{GroupConfig, NodeHost, ReplicaStart, SnapshotOptions, SnapshotOutcome};
