@@ -16,9 +16,7 @@ use longboat_io::{RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
 };
-use longboat_raft::{
-    GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta, plant,
-};
+use longboat_raft::{GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta};
 use longboat_rsm::snapshot::{
     SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, inspect_export, verify_export,
 };
@@ -229,10 +227,7 @@ pub fn import_into(
     let found: BTreeMap<GroupId, GroupState> = groups.into_iter().map(|s| (s.group, s)).collect();
     let mut planned = consider(disk, host, &found, imports)?;
     for plan in planned.iter_mut().filter(|p| !p.was_done) {
-        match stage(store, disk, plan) {
-            Err(_) if plant::is("damaged-import-left-out") => plan.was_done = true,
-            staged => staged?,
-        }
+        stage(store, disk, plan)?;
     }
     // Every export is verified and staged. Stored state changes from here on.
     for plans in planned.chunks_mut(BATCH_GROUPS) {
@@ -300,7 +295,7 @@ fn plan(
     let Import { dir, replica, members, epoch } = import;
     let group = header.group;
     let membership = new_membership(group, &members.membership, &header.meta.membership)?;
-    if membership.host_of(replica) != Some(host) && !plant::is("import-not-here") {
+    if membership.host_of(replica) != Some(host) {
         return Err(ImportError::NotAMember { group, replica, host });
     }
     if found.is_some_and(|s| s.quarantined.is_some()) {
@@ -326,7 +321,7 @@ fn plan(
         // An empty replica in this epoch is left over from an interrupted import.
         let begun = state.bootstrap.replica == replica && state.snapshot.is_none() && state.last.index.is_zero();
         let taken = state.bootstrap.epoch > epoch || (state.bootstrap.epoch == epoch && !begun);
-        if taken && !plant::is("import-epoch-not-raised") {
+        if taken {
             return Err(ImportError::EpochTaken {
                 group,
                 found: state.bootstrap.epoch,
@@ -334,7 +329,7 @@ fn plan(
                 others: Vec::new(),
             });
         }
-        if begun && !plant::is("vote-forgotten-by-an-import") {
+        if begun {
             promised = HardState { commit: Index::ZERO, ..state.hard_state };
         }
         if state.bootstrap.replica != replica {
@@ -342,7 +337,7 @@ fn plan(
             former = Some(state.bootstrap.replica);
         }
     }
-    if epoch <= header.epoch && !plant::is("import-epoch-not-raised") {
+    if epoch <= header.epoch {
         return Err(ImportError::EpochTaken { group, found: header.epoch, asked: epoch, others: Vec::new() });
     }
     // With no members, the replica cannot elect a leader or commit before its snapshot record is written.
@@ -359,8 +354,7 @@ fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<
     membership.removed = old.removed.clone();
     // The members' stores may be new, or not yet known to their peers.
     membership.hosts.values_mut().for_each(|member| member.store = STORE_NOT_KNOWN);
-    let returns = |r: &ReplicaId| old.removed.contains(r) && !plant::is("import-removed-id");
-    if let Some(replica) = new.replicas().find(returns) {
+    if let Some(replica) = new.replicas().find(|r| old.removed.contains(r)) {
         return Err(ImportError::Removed { group, replica });
     }
     for replica in old.replicas() {
@@ -369,7 +363,7 @@ fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<
             continue;
         }
         let (was, is) = (old.host_of(replica), new.host_of(replica));
-        if was != is && !plant::is("import-moved-id") {
+        if was != is {
             let on = |host: Option<HostId>| host.unwrap_or_default();
             let why =
                 format!("replica {replica} cannot move from host {} to host {}; use a new replica ID", on(was), on(is));
@@ -408,15 +402,9 @@ fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result
 /// Marks on-disk state as stale, resets each replica, then publishes and records its snapshot. In this order, a file
 /// replaces an older one of the same name only after no record references the older one.
 fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError> {
-    let distrust = |planned: &[Planned]| {
-        planned.iter().try_for_each(|plan| {
-            let noted = plan.staged.as_ref().map_or(Ok(()), StagedImport::distrust_storage);
-            noted.map_err(|source| ImportError::Snapshot { dir: plan.dir.clone(), source })
-        })
-    };
-    let late = plant::is("storage-distrusted-late");
-    if !late {
-        distrust(planned)?;
+    for plan in planned.iter() {
+        let marked = plan.staged.as_ref().map_or(Ok(()), StagedImport::distrust_storage);
+        marked.map_err(|source| ImportError::Snapshot { dir: plan.dir.clone(), source })?;
     }
     let plans = || planned.iter().filter(|p| !p.was_done);
     let update = |p: &Planned, record| Update { group: p.group, record: Some(Box::new(record)), ..Update::default() };
@@ -425,9 +413,6 @@ fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError
     let removed = plans().filter_map(|p| Some(update(p, Record::Removed { replica: p.former? })));
     let begun = plans().map(|p| Update { hard_state: p.promised, ..update(p, Record::Bootstrap(p.bootstrap.clone())) });
     submit(log, removed.chain(begun).collect())?;
-    if late {
-        distrust(planned)?;
-    }
     for plan in planned.iter_mut() {
         let Some(staged) = plan.staged.take() else { continue };
         let published = staged.publish();

@@ -6,7 +6,6 @@ use super::Inner;
 use crate::after;
 use longboat_engine::{CloseError, Starter};
 use longboat_io::RayonSpawner;
-use longboat_raft::plant;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -64,7 +63,7 @@ impl Inner {
     fn drop_jobs(&self) -> Result<(), CloseError> {
         self.pools.iter().for_each(RayonSpawner::close);
         wait_until(after(GRACE), || !self.has_jobs());
-        let busy = self.pools.iter().find(|pool| pool.running() > 0 && !plant::is("closed-beside-a-job"));
+        let busy = self.pools.iter().find(|pool| pool.running() > 0);
         busy.map_or(Ok(()), |pool| Err(CloseError::Hung(pool.name().to_owned())))
     }
 

@@ -1,5 +1,4 @@
-//! A host that has closed in order holds neither its directory nor its port. Run as they are by `hosts`, and with each bug planted,
-//! when they must fail, by `plants`.
+//! A cleanly closed host holds neither its directory nor its port.
 
 use crate::forked::Forked;
 use longboat::*;
@@ -9,28 +8,12 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use tempfile::TempDir;
 
-pub(crate) const GUARDS: &[(&str, fn())] = &[
-    ("lock-left-to-a-child", a_host_is_opened_again_while_a_child_process_is_being_started),
-    ("socket-left-to-a-child", a_host_is_opened_again_while_a_child_process_is_being_started),
-    ("closed-beside-a-job", a_host_does_not_close_in_order_while_a_job_hangs),
-];
-
 const PATIENCE: Duration = Duration::from_secs(60);
-
-#[test]
-fn every_guard_of_closing_holds() {
-    for (name, scenario) in GUARDS {
-        eprintln!("the scenario for {name}");
-        scenario();
-    }
-}
 
 fn config(dir: &TempDir) -> NodeHostConfig {
     NodeHostConfig {
         data_dir: dir.path().to_owned(),
         host_id: HostId(1),
-        // An address of loopback that no other test has: nobody takes the port while the host is closed.
-        listen_address: SocketAddr::from(([127, 0, 7, 1], 0)),
         journal_segment_bytes: 4 << 20,
         journal_bytes_max: 16 << 20,
         payload_bytes_max: 1 << 20,
@@ -38,9 +21,12 @@ fn config(dir: &TempDir) -> NodeHostConfig {
     }
 }
 
+#[test]
 fn a_host_is_opened_again_while_a_child_process_is_being_started() {
     let dir = TempDir::new().unwrap();
-    let mut host = NodeHost::open(config(&dir)).unwrap();
+    // No other test uses this loopback address, so the port stays free while the host is closed.
+    let listen_address = SocketAddr::from(([127, 0, 7, 1], 0));
+    let mut host = NodeHost::open(NodeHostConfig { listen_address, ..config(&dir) }).unwrap();
     let same = NodeHostConfig { listen_address: host.local_address(), ..config(&dir) };
     // Twice: the kernel lets go of a port that it has chosen in another way than of one that was asked for.
     for _ in 0..2 {
@@ -89,6 +75,7 @@ impl StateMachine for Lingers {
     }
 }
 
+#[test]
 fn a_host_does_not_close_in_order_while_a_job_hangs() {
     // On a slow machine another thread may be late as well, and is named first.
     let another_is_late = |closed: &_| matches!(closed, Err(CloseError::Hung(name)) if name != "lb1-snap");

@@ -1,5 +1,4 @@
-//! For each guard of an import, a scenario that fails when the guard is gone. Run as they are by `hosts`, and with each bug
-//! planted, when they must fail, by `plants`.
+//! One regression test for each safety check of an import.
 
 use crate::machine::List;
 use longboat::*;
@@ -14,26 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 
-pub(crate) const GUARDS: &[(&str, fn())] = &[
-    ("import-not-here", a_replica_is_imported_where_the_members_name_it),
-    ("import-removed-id", an_id_that_was_removed_is_not_imported),
-    ("import-moved-id", a_replica_keeps_its_host),
-    ("import-epoch-not-raised", an_import_goes_on_in_a_later_epoch),
-    ("directory-taken-while-in-use", a_directory_in_use_is_not_imported_into),
-    ("storage-distrusted-late", an_import_that_is_cut_short_leaves_no_storage_of_before_that_is_trusted),
-    ("vote-forgotten-by-an-import", an_import_that_is_made_again_keeps_the_vote_of_meanwhile),
-    ("damaged-import-left-out", a_damaged_export_keeps_all_others_out),
-];
-
 const PATIENCE: Duration = Duration::from_secs(60);
-
-#[test]
-fn every_guard_of_an_import_holds() {
-    for (name, scenario) in GUARDS {
-        eprintln!("the scenario for {name}");
-        scenario();
-    }
-}
 
 /// What is left of a host: its directory, and an export of each of its two groups. Group 1 had a member 2, which was removed,
 /// and has a non-voting member 3 on host 3.
@@ -136,6 +116,7 @@ impl Left {
     }
 }
 
+#[test]
 fn a_replica_is_imported_where_the_members_name_it() {
     let left = Left::new();
     let elsewhere = FirstMembers::voters([(ReplicaId(4), HostId(4))]);
@@ -143,6 +124,7 @@ fn a_replica_is_imported_where_the_members_name_it() {
     left.goes_on();
 }
 
+#[test]
 fn an_id_that_was_removed_is_not_imported() {
     let left = Left::new();
     let back = Left::members().and_voter(ReplicaId(2), HostId(2));
@@ -151,6 +133,7 @@ fn an_id_that_was_removed_is_not_imported() {
     left.goes_on();
 }
 
+#[test]
 fn a_replica_keeps_its_host() {
     let left = Left::new();
     let moved = Left::members().and_voter(ReplicaId(3), HostId(7));
@@ -159,6 +142,7 @@ fn a_replica_keeps_its_host() {
     left.goes_on();
 }
 
+#[test]
 fn an_import_goes_on_in_a_later_epoch() {
     let left = Left::new();
     let asked = left.import(1, Left::members()).in_epoch(GroupEpoch(1));
@@ -172,6 +156,7 @@ fn an_import_goes_on_in_a_later_epoch() {
 }
 
 /// Its own snapshot of the first group, at the very place of the export, is what the host goes on from.
+#[test]
 fn a_damaged_export_keeps_all_others_out() {
     let left = Left::new();
     let file = left.exports[1].join("snapshot.bin");
@@ -258,6 +243,7 @@ fn exported_from_disk(dir: &Path) -> PathBuf {
 }
 
 /// Wherever the call dies: once the group is in its next history, what its state machine has stored is known to be of the one before.
+#[test]
 fn an_import_that_is_cut_short_leaves_no_storage_of_before_that_is_trusted() {
     let dir = TempDir::new().unwrap();
     let export = exported_from_disk(dir.path());
@@ -297,6 +283,7 @@ fn an_import_that_is_cut_short_leaves_no_storage_of_before_that_is_trusted() {
 }
 
 /// The first call died between its two records. The host was opened all the same, and its replica voted.
+#[test]
 fn an_import_that_is_made_again_keeps_the_vote_of_meanwhile() {
     let left = Left::new();
     let config = config(left.dir.path());
@@ -321,6 +308,7 @@ fn an_import_that_is_made_again_keeps_the_vote_of_meanwhile() {
     assert_eq!((found.term, found.vote), (voted.term, voted.vote));
 }
 
+#[test]
 fn a_directory_in_use_is_not_imported_into() {
     let left = Left::new();
     let host = NodeHost::open(config(left.dir.path())).expect("opens");
