@@ -3,11 +3,13 @@
 //! Invariant: a rejected command changes nothing and prints the reason to stderr. The exit code is 0 only if everything
 //! succeeded. This crate uses only the public API and does not know the snapshot format.
 
+#![forbid(unsafe_code)]
+
 mod members;
 mod show;
 
 use clap::{Args, Parser, Subcommand};
-use longboat::{FirstMembers, GroupEpoch, GroupId, HostId, Import, NodeHostConfig, ReplicaId};
+use longboat::{GroupEpoch, GroupId, HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
 use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -78,7 +80,7 @@ enum Snapshot {
         replica: u64,
         /// New members of the groups. A replica that moves to another host needs a new ID.
         #[arg(long, value_name = "ID=HOST[:witness|:non-voting],..", value_parser = members::parse)]
-        members: FirstMembers,
+        members: InitialMembers,
         /// New epoch, the same on every host. Increase it each time you restore from the same export [default: the
         /// export's epoch + 1]
         #[arg(long)]

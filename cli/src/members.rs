@@ -1,12 +1,12 @@
 //! Parser for `--members`.
 
-use longboat::{FirstMembers, HostId, ReplicaId};
+use longboat::{HostId, InitialMembers, ReplicaId};
 use std::collections::BTreeSet;
 
 /// Reads `ID=HOST[:witness|:non-voting],..`.
-pub(crate) fn parse(text: &str) -> Result<FirstMembers, String> {
+pub(crate) fn parse(text: &str) -> Result<InitialMembers, String> {
     let mut seen = BTreeSet::new();
-    text.split(',').try_fold(FirstMembers::default(), |members, one| {
+    text.split(',').try_fold(InitialMembers::default(), |members, one| {
         let wrong = || format!("'{one}' is not ID=HOST, ID=HOST:witness or ID=HOST:non-voting with nonzero IDs");
         let (place, kind) = one.split_once(':').unwrap_or((one, ""));
         let (replica, host) = place.split_once('=').ok_or_else(wrong)?;
@@ -30,7 +30,7 @@ mod tests {
 
     #[test]
     fn members_are_read_with_their_kinds() {
-        let expected = FirstMembers::voters([(ReplicaId(1), HostId(1)), (ReplicaId(4), HostId(7))])
+        let expected = InitialMembers::voters([(ReplicaId(1), HostId(1)), (ReplicaId(4), HostId(7))])
             .and_witness(ReplicaId(5), HostId(2))
             .and_non_voting(ReplicaId(6), HostId(3));
         assert_eq!(parse("1=1,4=7,5=2:witness,6=3:non-voting"), Ok(expected));

@@ -10,7 +10,7 @@
 //! - An on-disk state machine's storage is marked stale before any record of the new epoch is written.
 
 use crate::config::{ConfigError, NodeHostConfig};
-use crate::members::{self, FirstMembers, MemberInfo};
+use crate::members::{self, InitialMembers, MemberInfo};
 use longboat_engine::STORE_NOT_KNOWN;
 use longboat_io::{RealDisk, SharedDisk};
 use longboat_logdb::{
@@ -34,7 +34,7 @@ const STORE_FILE: &str = "store";
 pub struct Import {
     dir: PathBuf,
     replica: ReplicaId,
-    members: FirstMembers,
+    members: InitialMembers,
     epoch: Option<GroupEpoch>,
 }
 
@@ -43,7 +43,7 @@ impl Import {
     pub const EPOCH_MAX: u64 = longboat_engine::EPOCH_MAX.0;
 
     /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
-    pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: FirstMembers) -> Self {
+    pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: InitialMembers) -> Self {
         Self { dir: dir.into(), replica, members, epoch: None }
     }
 
@@ -205,7 +205,7 @@ fn import_on(
     let imports: Vec<Import> = imports.into_iter().collect();
     if !has_store(&disk, config) {
         // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
-        consider(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
+        plan_all(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
     }
     let opened = open_store(config, &disk)?;
     let store = SnapshotStore::new(Arc::clone(&disk), config.data_dir.join("snapshots"));
@@ -225,7 +225,7 @@ pub fn import_into(
 ) -> Result<Vec<Imported>, ImportError> {
     let Opened { mut log, groups, .. } = opened;
     let found: BTreeMap<GroupId, GroupState> = groups.into_iter().map(|s| (s.group, s)).collect();
-    let mut planned = consider(disk, host, &found, imports)?;
+    let mut planned = plan_all(disk, host, &found, imports)?;
     for plan in planned.iter_mut().filter(|p| !p.was_done) {
         stage(store, disk, plan)?;
     }
@@ -242,7 +242,7 @@ pub fn import_into(
 }
 
 /// Validates the imports against their headers and the stored state.
-fn consider(
+fn plan_all(
     disk: &SharedDisk,
     host: HostId,
     found: &BTreeMap<GroupId, GroupState>,
@@ -251,7 +251,7 @@ fn consider(
     let mut planned: Vec<Planned> = Vec::new();
     let (mut asked, mut taken) = (BTreeSet::new(), None);
     for import in imports {
-        let header = look(disk, &import.dir)?;
+        let header = read_header(disk, &import.dir)?;
         if !asked.insert(header.group) {
             return Err(ImportError::Twice(header.group));
         }
@@ -279,7 +279,7 @@ pub(crate) fn open_store(
 }
 
 /// Reads an export's header. The body is verified during staging, before anything is replaced.
-fn look(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, ImportError> {
+fn read_header(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, ImportError> {
     let opened = longboat_rsm::snapshot::open_export(disk, dir);
     let reader = opened.map_err(|source| ImportError::Snapshot { dir: dir.to_owned(), source })?;
     Ok(reader.header().clone())

@@ -73,6 +73,8 @@
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
 //! | Monitoring | [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
+#![forbid(unsafe_code)]
+
 mod config;
 mod events;
 mod group;
@@ -99,6 +101,7 @@ pub use import::{
 #[doc(hidden)]
 pub mod driven {
     pub use crate::import::import_into;
+    pub use longboat_raft::Rng;
 }
 pub use lifecycle::{ReplicaInfo, Resumed};
 pub use longboat_engine::transfers::{Direction, TransferInfo};
@@ -125,10 +128,14 @@ pub use longboat_rsm::{
     SnapshotFiles, SnapshotRefusal, Stage, StateMachine, StopSignal, TransferError,
 };
 pub use longboat_transport::{BindError, TransportStats};
-pub use members::{ConfigChange, FirstMembers, MemberInfo, ReplicaStart};
+pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
 pub use replica::{GroupInfo, Leader, Replica};
-pub use retrying::{GaveUp, RetryingClient};
+pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;
+
+// Each of these types has two public names, and both are stable.
+#[doc(no_inline)]
+pub use self::{InitialMembers as FirstMembers, RetryError as GaveUp, Verdict as ConsistencyReport};
 
 /// Runs the README's examples as doctests.
 #[cfg(doctest)]

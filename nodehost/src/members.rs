@@ -36,7 +36,7 @@ pub enum ReplicaStart {
     /// **Never bootstrap on a host that has lost its data directory.** The replica would start empty under an ID that
     /// has already voted, and a majority of such hosts would serve an empty group. Instead, [`Join`](Self::Join) under
     /// a new replica ID and call [`replace_replica`](crate::Replica::replace_replica).
-    Bootstrap(FirstMembers),
+    Bootstrap(InitialMembers),
     /// Joins an existing group, which must add the replica through a membership change.
     Join,
     /// Restarts a replica that is stored on this host.
@@ -46,17 +46,17 @@ pub enum ReplicaStart {
         /// The export's directory.
         dir: PathBuf,
         /// The members of the new group.
-        members: FirstMembers,
+        members: InitialMembers,
     },
 }
 
 /// The members of a new or imported group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FirstMembers {
+pub struct InitialMembers {
     pub(crate) membership: Box<Membership>,
 }
 
-impl FirstMembers {
+impl InitialMembers {
     /// Creates a membership of voters from `(replica, host)` pairs.
     pub fn voters(members: impl IntoIterator<Item = (ReplicaId, HostId)>) -> Self {
         members.into_iter().fold(Self::default(), |all, (id, host)| all.and_voter(id, host))
@@ -97,14 +97,14 @@ impl FirstMembers {
 impl ReplicaStart {
     /// Creates a group of voters from `(replica, host)` pairs. See the warning on [`ReplicaStart::Bootstrap`].
     pub fn bootstrap(members: impl IntoIterator<Item = (ReplicaId, HostId)>) -> Self {
-        Self::Bootstrap(FirstMembers::voters(members))
+        Self::Bootstrap(InitialMembers::voters(members))
     }
 
     /// Creates a group with a *new* group ID from another group's exported snapshot, for example to split a shard.
     ///
     /// Start every member from the same export. The new group inherits its log position and client sessions. Starting
     /// the replica blocks while the export is copied and verified. If the replica already exists, it is restarted.
-    pub fn from_snapshot(dir: impl Into<PathBuf>, members: FirstMembers) -> Self {
+    pub fn from_snapshot(dir: impl Into<PathBuf>, members: InitialMembers) -> Self {
         Self::FromSnapshot { dir: dir.into(), members }
     }
 
@@ -126,7 +126,7 @@ impl ReplicaStart {
         self.with(|members| members.and_non_voting(replica, host))
     }
 
-    fn with(self, add: impl FnOnce(FirstMembers) -> FirstMembers) -> Self {
+    fn with(self, add: impl FnOnce(InitialMembers) -> InitialMembers) -> Self {
         match self {
             Self::Bootstrap(members) => Self::Bootstrap(add(members)),
             Self::FromSnapshot { dir, members } => Self::FromSnapshot { dir, members: add(members) },

@@ -19,7 +19,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("request failed after {attempts} attempts ({}): {last}", if *may_have_applied { "it may have been applied" } else { "it was not applied and will not be" })]
 #[non_exhaustive]
-pub struct GaveUp {
+pub struct RetryError {
     /// Whether the command may have been applied, or may still be. If `false`, it is safe to submit it again.
     pub may_have_applied: bool,
     /// The number of attempts made.
@@ -47,26 +47,26 @@ pub struct RetryingClient<S: Machine> {
 }
 
 /// The retry state of one command.
-struct Course {
+struct Retry {
     attempts: Attempts,
     sent: u32,
     until: Instant,
 }
 
-impl Course {
+impl Retry {
     /// Records a failed attempt, then backs off or gives up.
-    fn failed(&mut self, error: RequestError) -> Result<(), GaveUp> {
+    fn failed(&mut self, error: RequestError) -> Result<(), RetryError> {
         let next = self.attempts.failed(&error);
-        self.go_on(next, error)
+        self.back_off(next, error)
     }
 
     /// Like `failed`, for an attempt that was never enqueued.
-    fn refused(&mut self, error: RequestError) -> Result<(), GaveUp> {
+    fn refused(&mut self, error: RequestError) -> Result<(), RetryError> {
         let next = self.attempts.refused(&error);
-        self.go_on(next, error)
+        self.back_off(next, error)
     }
 
-    fn go_on(&mut self, mut next: NextStep, error: RequestError) -> Result<(), GaveUp> {
+    fn back_off(&mut self, mut next: NextStep, error: RequestError) -> Result<(), RetryError> {
         self.sent += 1;
         if let NextStep::Retry { after_ms } = next {
             let left = self.until.saturating_duration_since(Instant::now());
@@ -76,7 +76,7 @@ impl Course {
             }
             next = self.attempts.give_up();
         }
-        Err(GaveUp { may_have_applied: next == NextStep::Unknown, attempts: self.sent, last: error })
+        Err(RetryError { may_have_applied: next == NextStep::Unknown, attempts: self.sent, last: error })
     }
 }
 
@@ -116,24 +116,24 @@ where
     /// Proposes `command`, blocks until it is applied, and returns its output.
     ///
     /// # Errors
-    /// Fails if `timeout` elapses or an error cannot be retried. Check [`GaveUp::may_have_applied`] before
+    /// Fails if `timeout` elapses or an error cannot be retried. Check [`RetryError::may_have_applied`] before
     /// resubmitting.
-    pub fn execute(&mut self, command: &S::Command, timeout: Duration) -> Result<S::Output, GaveUp> {
+    pub fn execute(&mut self, command: &S::Command, timeout: Duration) -> Result<S::Output, RetryError> {
         let until = after(timeout);
-        let mut course = Course { attempts: Attempts::in_session(), sent: 0, until };
+        let mut retry = Retry { attempts: Attempts::in_session(), sent: 0, until };
         loop {
             let mut session = match self.session.take() {
                 Some(session) => session,
-                None => self.register(&mut course)?,
+                None => self.register(&mut retry)?,
             };
-            course.attempts = session.attempts();
+            retry.attempts = session.attempts();
             let series = session.begin().expect("one command at a time is within any window");
-            let done = self.send(&session, series, command, &mut course);
+            let done = self.send(&session, series, command, &mut retry);
             // Retire the series number, so that attempts still in flight are no longer applied.
             session.end(series);
             match done {
                 // The session expired before any attempt was applied, so start again in a new session.
-                Err(GaveUp { may_have_applied: false, last: RequestError::SessionExpired, .. })
+                Err(RetryError { may_have_applied: false, last: RequestError::SessionExpired, .. })
                     if Instant::now() < until => {}
                 done => {
                     let expired = matches!(&done, Err(e) if e.last == RequestError::SessionExpired);
@@ -148,26 +148,26 @@ where
     ///
     /// # Errors
     /// Fails if the session cannot be closed within `timeout`.
-    pub fn close(mut self, timeout: Duration) -> Result<(), GaveUp> {
+    pub fn close(mut self, timeout: Duration) -> Result<(), RetryError> {
         let Some(session) = self.session.take().filter(|s| !s.is_noop()) else { return Ok(()) };
-        let mut course = Course { attempts: Attempts::in_session(), sent: 0, until: after(timeout) };
+        let mut retry = Retry { attempts: Attempts::in_session(), sent: 0, until: after(timeout) };
         loop {
-            let closed = self.route(&course).and_then(|(group, left)| group.close_session(session.id(), left)?.wait());
+            let closed = self.route(&retry).and_then(|(group, left)| group.close_session(session.id(), left)?.wait());
             match closed {
                 Ok(_) => return Ok(()),
-                Err(error) => self.after(error, &mut course)?,
+                Err(error) => self.after(error, &mut retry)?,
             }
         }
     }
 
-    fn register(&mut self, course: &mut Course) -> Result<ClientSession, GaveUp> {
+    fn register(&mut self, retry: &mut Retry) -> Result<ClientSession, RetryError> {
         // Retrying is safe: a lost registration only leaves an unused session, and the command has not been sent.
-        course.attempts = Attempts::in_session();
+        retry.attempts = Attempts::in_session();
         loop {
-            match self.route(course).and_then(|(group, left)| group.register_session(left)?.wait()) {
+            match self.route(retry).and_then(|(group, left)| group.register_session(left)?.wait()) {
                 Ok(session) => return Ok(session),
                 Err(error) => {
-                    self.after(error, course).map_err(|gave_up| GaveUp { may_have_applied: false, ..gave_up })?;
+                    self.after(error, retry).map_err(|error| RetryError { may_have_applied: false, ..error })?;
                 }
             }
         }
@@ -178,35 +178,35 @@ where
         session: &ClientSession,
         series: Series,
         command: &S::Command,
-        course: &mut Course,
-    ) -> Result<S::Output, GaveUp> {
+        retry: &mut Retry,
+    ) -> Result<S::Output, RetryError> {
         loop {
             let taken =
-                self.route(course).and_then(|(group, left)| group.propose_in(session, series, command.clone(), left));
+                self.route(retry).and_then(|(group, left)| group.propose_in(session, series, command.clone(), left));
             match taken.map(Pending::wait) {
                 Ok(Ok(output)) => return Ok(output),
-                Ok(Err(error)) => self.after(error, course)?,
+                Ok(Err(error)) => self.after(error, retry)?,
                 Err(error) => {
-                    self.turn();
-                    course.refused(error)?;
+                    self.next_host();
+                    retry.refused(error)?;
                 }
             }
         }
     }
 
     /// Returns the replica and timeout for the next attempt.
-    fn route(&self, course: &Course) -> Result<(Group<S>, Duration), RequestError> {
-        let left = course.until.saturating_duration_since(Instant::now()).min(self.attempt_timeout);
+    fn route(&self, retry: &Retry) -> Result<(Group<S>, Duration), RequestError> {
+        let left = retry.until.saturating_duration_since(Instant::now()).min(self.attempt_timeout);
         Ok((self.hosts[self.at].group::<S>(self.group)?, left))
     }
 
-    fn turn(&mut self) {
+    fn next_host(&mut self) {
         self.at = (self.at + 1) % self.hosts.len();
     }
 
     /// Records a failed attempt and moves to the next host.
-    fn after(&mut self, error: RequestError, course: &mut Course) -> Result<(), GaveUp> {
-        self.turn();
-        course.failed(error)
+    fn after(&mut self, error: RequestError, retry: &mut Retry) -> Result<(), RetryError> {
+        self.next_host();
+        retry.failed(error)
     }
 }

@@ -24,7 +24,7 @@ impl<T> PendingSession<T> {
     /// Returns the error with which the request failed.
     pub fn wait(self) -> Result<T, RequestError> {
         let read = self.read;
-        told(self.pending.wait(), read)
+        extract(self.pending.wait(), read)
     }
 
     /// Blocks until the request is resolved or `timeout` elapses.
@@ -34,7 +34,7 @@ impl<T> PendingSession<T> {
     pub fn wait_timeout(self, timeout: Duration) -> Result<Result<T, RequestError>, Self> {
         let read = self.read;
         match self.pending.wait_timeout(timeout) {
-            Ok(answer) => Ok(told(answer, read)),
+            Ok(answer) => Ok(extract(answer, read)),
             Err(pending) => Err(Self { pending, read }),
         }
     }
@@ -45,12 +45,12 @@ impl<T> Future for PendingSession<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let read = self.read;
-        Pin::new(&mut self.pending).poll(cx).map(|answer| told(answer, read))
+        Pin::new(&mut self.pending).poll(cx).map(|answer| extract(answer, read))
     }
 }
 
 /// Extracts the expected answer. An answer of another kind would be a bug, and leaves the outcome unknown.
-fn told<T>(
+fn extract<T>(
     answer: Result<SessionAnswer, RequestError>,
     read: fn(SessionAnswer) -> Option<T>,
 ) -> Result<T, RequestError> {

@@ -108,7 +108,7 @@ fn assert_imported(config: &NodeHostConfig, imported: &[Imported], context: &str
 fn an_import_that_died_at_any_step_is_finished_by_the_same_call() {
     let dir = TempDir::new().expect("a directory");
     let exports = prepared(dir.path());
-    let members = || FirstMembers::voters([(ReplicaId(1), HostId(1))]);
+    let members = || InitialMembers::voters([(ReplicaId(1), HostId(1))]);
     let imports = || exports.iter().map(|dir| Import::new(dir, ReplicaId(1), members()));
     let mut steps = 0;
     for changes in 0.. {
@@ -174,7 +174,7 @@ fn open_simulated(disk: &SharedDisk) -> Result<Opened<SharedLog>, longboat_logdb
 fn import_simulated(disk: &SimDisk, exports: &[PathBuf], epoch: u64) -> Result<Vec<Imported>, ImportError> {
     let process = disk.process();
     let store = SnapshotStore::new(Arc::clone(&process), "/data/snapshots".into());
-    let members = FirstMembers::voters([(ReplicaId(1), HostId(1))]);
+    let members = InitialMembers::voters([(ReplicaId(1), HostId(1))]);
     let import = |dir| Import::new(dir, ReplicaId(1), members.clone()).in_epoch(GroupEpoch(epoch));
     import_into(open_simulated(&process)?, &store, &process, HostId(1), exports.iter().map(import))
 }
