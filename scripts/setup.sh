@@ -1,14 +1,11 @@
 #!/usr/bin/env bash
-# Makes this machine and checkout ready to build. Does nothing, and needs no rights, when nothing is missing.
+# setup.sh [rust_linters|script_linters|git|jq|python3]...: installs what a build needs, then the named extras.
+# Does nothing, and needs no privileges, when nothing is missing.
 #
-#  - the machine: a C++ compiler for RocksDB, libclang and clang's own headers for its bindings
-#  - the checkout: `target` becomes a link into the user's cache, so that a new clone finds RocksDB compiled
-set -euo pipefail
-cd "$(dirname "$0")/.."
-PATH="$PATH:${HOME:-/}/.cargo/bin"
+# A build needs a C++ compiler for RocksDB, and libclang with its headers for the bindings. `target` becomes a link into
+# the user's cache, so that a new clone finds RocksDB compiled.
+source "$(dirname "$0")/common.sh"
 
-say() { printf 'setup: %s\n' "$*" >&2; }
-die() { say "$@"; exit 1; }
 any() { compgen -G "$1" >/dev/null; }
 
 have_cxx() { printf '#include <cstdint>\n' | "${CXX:-c++}" -x c++ -fsyntax-only - >/dev/null 2>&1; }
@@ -33,13 +30,13 @@ have_clang_headers() {
 install_packages() {
     local root=()
     command -v apt-get >/dev/null ||
-        die "this machine lacks: $*. There is no apt-get here: install a C++ compiler, make and libclang with its headers, then run this again."
+        die "missing Debian packages: $*. apt-get was not found: install their equivalents, then try again."
     if [ "$(id -u)" != 0 ]; then
-        # Without a terminal nobody can type a password.
+        # sudo needs a terminal to ask for a password.
         if command -v sudo >/dev/null && { sudo -n true 2>/dev/null || [ -t 0 ]; }; then
             root=(sudo)
         else
-            die "this machine lacks: $*. Run this as root, then try again: apt-get install -y $*"
+            die "missing packages: $*. Run this as root, then try again: apt-get install -y $*"
         fi
     fi
     say "installing $* with apt-get"
@@ -50,7 +47,7 @@ install_packages() {
 }
 
 machine() {
-    command -v cargo >/dev/null || die "cargo is not here. Install Rust (https://rustup.rs), then try again."
+    command -v cargo >/dev/null || die "cargo was not found. Install Rust (https://rustup.rs), then try again."
     local missing=()
     have_cxx || missing+=(g++)
     { have_libclang && have_clang_headers; } || missing+=(libclang-dev)
@@ -58,20 +55,46 @@ machine() {
     [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
 }
 
-# A `target` that is there, or a directory that the user chose, is left alone.
+# An existing `target` directory and CARGO_TARGET_DIR are left alone.
 target() {
     if [ -n "${CARGO_TARGET_DIR:-}" ]; then
         return
     elif [ -L target ]; then
         mkdir -p "$(readlink -m target)"
     elif [ ! -e target ]; then
-        local cache="${XDG_CACHE_HOME:-${HOME:-}/.cache}/longboat/target"
-        if mkdir -p "$cache" 2>/dev/null && [ -w "$cache" ]; then
-            ln -s "$cache" target
-            say "target is a link to $cache, which other clones share"
+        if mkdir -p "$cache/target" 2>/dev/null && [ -w "$cache/target" ]; then
+            ln -s "$cache/target" target
+            say "target is a link to $cache/target, which other clones share"
         fi
     fi
 }
 
+program() { command -v "$1" >/dev/null || install_packages "$1"; }
+
+component() {
+    cargo "$1" --version >/dev/null 2>&1 && return
+    command -v rustup >/dev/null || die "cargo $1 was not found. Install $2 for your Rust toolchain, then try again."
+    rustup component add "$2"
+}
+
+script_linters() {
+    program shellcheck
+    program python3
+    cmp -s scripts/requirements.txt "$venv/requirements.txt" && [ -x "$venv/bin/python3" ] && return
+    python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
+    say "installing ruff and mypy into $venv"
+    python3 -m venv --clear "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check --requirement scripts/requirements.txt
+    cp scripts/requirements.txt "$venv"
+}
+
 machine
 target
+for extra in "$@"; do
+    case $extra in
+        rust_linters) component fmt rustfmt; component clippy clippy ;;
+        script_linters) script_linters ;;
+        git | jq | python3) program "$extra" ;;
+        *) die "unknown extra: $extra" ;;
+    esac
+done

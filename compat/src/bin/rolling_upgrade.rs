@@ -1,0 +1,190 @@
+//! `rolling_upgrade OLD NEW` upgrades three `sharded_kv` processes from one binary to the other under load.
+//!
+//! Each step kills a host, keeps it down until it needs snapshots, restarts it with the other binary and makes it the
+//! leader of every group. So votes, appends, forwarded requests and snapshots cross versions in both directions. After
+//! each step, every acknowledged write is read through every host.
+#![forbid(unsafe_code)]
+
+use longboat_examples::client::{Client, Reply};
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const HOSTS: usize = 3;
+const GROUPS: usize = 4;
+const CLIENTS_PER_HOST: usize = 4;
+/// Writes per host and phase: many times the snapshot interval of all groups.
+const WRITES: usize = 1_000;
+/// Turns a hang into a failure.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().collect();
+    let outcome = match &args[1..] {
+        [old, new] => run(old, new),
+        _ => Err("usage: rolling_upgrade OLD_SHARDED_KV NEW_SHARDED_KV".into()),
+    };
+    outcome.inspect_err(|error| eprintln!("rolling_upgrade: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+fn run(old: &str, new: &str) -> Result {
+    let read = |path| std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"));
+    if read(old)? == read(new)? {
+        return Err(format!("{old} and {new} are the same binary").into());
+    }
+    let dir = tempfile::tempdir()?;
+    let listeners = (0..2 * HOSTS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
+    let addresses = listeners.into_iter().map(|l| l.local_addr()).collect::<std::io::Result<Vec<_>>>()?;
+    let (raft, resp) = addresses.split_at(HOSTS);
+    let spawn = |host: usize, binary: &str| Process::spawn(binary, dir.path(), host, raft, resp[host]);
+    let load = Load::default();
+    let roll = || -> Result {
+        let mut processes = (0..HOSTS).map(|host| spawn(host, old)).collect::<Result<Vec<_>>>()?;
+        load.wait_for_writes(None)?;
+        for (host, binary) in [(0, new), (1, new), (0, old), (2, new), (0, new)] {
+            drop(processes.remove(host));
+            load.wait_for_writes(Some(host))?;
+            processes.insert(host, spawn(host, binary)?);
+            let id = (host + 1).to_string();
+            retry(&format!("host {id} to install a snapshot"), || match counter(resp[host], "snapshots_installed")? {
+                0 => Err("none installed".into()),
+                _ => Ok(()),
+            })?;
+            for group in 1..=GROUPS {
+                let transfer = ["LONGBOAT", "TRANSFER", &group.to_string(), &id];
+                retry(&format!("host {id} to lead group {group}"), || ask(resp[host], &transfer))?;
+            }
+            load.wait_for_writes(None)?;
+            let keys = load.acknowledged.lock().expect("not poisoned").concat();
+            resp.iter().try_for_each(|&address| verify(address, &keys))?;
+            let version = if binary == old { "old" } else { "new" };
+            println!("host {id} runs the {version} binary: all {} acknowledged writes are on every host", keys.len());
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        for client in 0..HOSTS * CLIENTS_PER_HOST {
+            let load = &load;
+            scope.spawn(move || load.run_client(client, resp[client % HOSTS]));
+        }
+        let outcome = roll();
+        load.stop.store(true, Ordering::Relaxed);
+        outcome
+    })
+}
+
+/// A server process, killed with SIGKILL when dropped.
+struct Process(Child);
+
+impl Process {
+    fn spawn(binary: &str, dir: &Path, host: usize, raft: &[SocketAddr], resp: SocketAddr) -> Result<Self> {
+        let peers: Vec<_> = raft.iter().zip(1..).map(|(address, id)| format!("{id}={address}")).collect();
+        let id = (host + 1).to_string();
+        let child = Command::new(binary)
+            .args(["--host-id", &id, "--peers", &peers.join(","), "--resp", &resp.to_string()])
+            .args(["--groups", &GROUPS.to_string(), "--snapshot-entries", "100", "--compaction-overhead", "20"])
+            .args(["--die-with-parent", "--data"])
+            .arg(dir.join(id))
+            .stdout(Stdio::null())
+            .spawn()?;
+        Ok(Self(child))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
+            eprintln!("cannot kill process {}: {error}", self.0.id());
+        }
+    }
+}
+
+/// Clients that write unique keys, each with itself as the value.
+#[derive(Default)]
+struct Load {
+    /// Keys, by the host that acknowledged them.
+    acknowledged: Mutex<[Vec<String>; HOSTS]>,
+    stop: AtomicBool,
+}
+
+impl Load {
+    fn run_client(&self, client: usize, address: SocketAddr) {
+        let mut connection = None;
+        for n in (0u64..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
+            let key = format!("{client}:{n}");
+            connection = connection.or_else(|| Client::connect(address, TIMEOUT).ok());
+            let reply = connection.as_mut().map(|c: &mut Client| c.ask(&[b"SET", key.as_bytes(), key.as_bytes()]));
+            if matches!(reply, Some(Ok(Reply::Simple(ok))) if ok == "OK") {
+                self.acknowledged.lock().expect("not poisoned")[client % HOSTS].push(key);
+            } else {
+                connection = None;
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        }
+    }
+
+    /// Waits until every host except `down` has acknowledged [`WRITES`] more writes.
+    fn wait_for_writes(&self, down: Option<usize>) -> Result {
+        let counts = || self.acknowledged.lock().expect("not poisoned").each_ref().map(Vec::len);
+        let before = counts();
+        (0..HOSTS).filter(|&host| Some(host) != down).try_for_each(|host| {
+            retry(&format!("host {} to serve writes", host + 1), || match counts()[host] - before[host] {
+                WRITES.. => Ok(()),
+                count => Err(format!("{count} of {WRITES} acknowledged").into()),
+            })
+        })
+    }
+}
+
+/// Checks that a host has all `keys` and has accepted every frame from its peers.
+fn verify(address: SocketAddr, keys: &[String]) -> Result {
+    for keys in keys.chunks(500) {
+        let command: Vec<_> = ["MGET"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+        let values = retry(&format!("a read at {address}"), || match ask(address, &command)? {
+            Reply::Array(values) if values.len() == keys.len() => Ok(values),
+            other => Err(format!("unexpected reply {other:?}").into()),
+        })?;
+        for (key, value) in keys.iter().zip(values) {
+            if value != Reply::Bulk(Some(key.clone().into_bytes())) {
+                return Err(format!("acknowledged write {key} is lost: {address} returned {value:?}").into());
+            }
+        }
+    }
+    match counter(address, "frames_refused")? {
+        0 => Ok(()),
+        count => Err(format!("{address} refused {count} frames from its peers").into()),
+    }
+}
+
+fn counter(address: SocketAddr, name: &str) -> Result<u64> {
+    let Reply::Bulk(Some(text)) = ask(address, &["INFO", "longboat"])? else { return Err("INFO is not text".into()) };
+    let text = String::from_utf8(text)?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    Ok(value.ok_or_else(|| format!("INFO has no field {name}"))?.parse()?)
+}
+
+fn ask(address: SocketAddr, command: &[&str]) -> Result<Reply> {
+    let args: Vec<_> = command.iter().map(|word| word.as_bytes()).collect();
+    match Client::connect(address, TIMEOUT)?.ask(&args)? {
+        Reply::Error(error) => Err(error.into()),
+        reply => Ok(reply),
+    }
+}
+
+fn retry<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return Ok(value),
+            Err(error) if start.elapsed() > TIMEOUT => {
+                return Err(format!("timed out waiting for {what}: {error}").into());
+            }
+            Err(_) => std::thread::sleep(Duration::from_millis(50)),
+        }
+    }
+}

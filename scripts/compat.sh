@@ -1,0 +1,85 @@
+#!/usr/bin/env bash
+# compat.sh: checks this checkout against the release.
+# compat.sh fixture COMMIT: builds the fixture generator against COMMIT and writes compat/fixtures/COMMIT.tar.gz.
+source "$(dirname "$0")/common.sh"
+scripts/setup.sh git python3
+
+release=de78fd6
+root=$PWD
+target_dir=$(readlink -m "$target_dir")
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+
+# Unpacks a commit once and sets `old` to its directory. The path is stable because it is part of the build hash.
+unpack() {
+    old=$cache/releases/$1
+    [ ! -d "$old" ] || return 0
+    git cat-file -e "$1^{commit}" || die "commit $1 is not in this clone. If it is shallow, run: git fetch --unshallow"
+    mkdir -p "$old.tmp"
+    git archive "$1" | tar -x -C "$old.tmp"
+    mv "$old.tmp" "$old"
+}
+
+# cargo_in SOURCE OUTPUT ARGS...: intermediate files, RocksDB among them, are shared with all other builds (from cargo
+# 1.91 on). Binaries and documentation go to OUTPUT alone, so those of two versions never have the same path.
+# The options are those of scripts/cargo.sh.
+cargo_in() (
+    cd "$1"
+    CARGO_BUILD_BUILD_DIR=$target_dir with_progress cargo "${@:3}" --locked --release --workspace --examples --target-dir "$2"
+)
+
+write_api() { RUSTDOC=$root/scripts/rustdoc-json.sh cargo_in "$1" "$2" doc --no-deps --lib; }
+
+write_fixture() {
+    local commit
+    commit=$(git rev-parse --verify --short=7 "$1^{commit}")
+    unpack "$commit"
+    # A name of its own, since later commits have a write_fixture already.
+    generator=$old/examples/src/bin/fixture_generator
+    trap 'rm -rf "$scratch" "$generator"' EXIT
+    cp -RT compat/src/bin/write_fixture "$generator"
+    cargo_in "$old" "$scratch" build --bin fixture_generator
+    mkdir "$scratch/data"
+    (cd "$scratch/data" && ../release/fixture_generator "$PWD")
+    # RocksDB's diagnostic logs describe the machine, and nothing reads them.
+    tar -c -C "$scratch/data" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@1000000000 --exclude='LOG*' . |
+        gzip -9 >"compat/fixtures/$commit.tar.gz"
+    say "wrote compat/fixtures/$commit.tar.gz"
+}
+
+check_release() {
+    step "build release $release"
+    unpack "$release"
+    if [ ! -e "$old/out/built" ]; then
+        cargo_in "$old" "$old/out" build --bins
+        touch "$old/out/built"
+    fi
+    # The JSON format depends on the toolchain.
+    if [ "$(cat "$old/out/documented" 2>/dev/null)" != "$(rustdoc --version)" ]; then
+        write_api "$old" "$old/out"
+        rustdoc --version >"$old/out/documented"
+    fi
+
+    step "public API"
+    write_api . "$scratch"
+    python3 compat/check_api.py "$old/out/doc" "$scratch/doc"
+
+    step "command lines"
+    cargo_in . "$scratch" build --bins
+    python3 compat/check_cli.py "$old/out/release" "$scratch/release" \
+        chaos demo disk_kv longboat longboat-bench longboat-sim sharded_kv
+
+    step "stored data"
+    scripts/cargo.sh test --test fixtures
+
+    step "rolling upgrade"
+    "$scratch/release/rolling_upgrade" "$old/out/release/sharded_kv" "$scratch/release/sharded_kv"
+
+    step "compatible with $release"
+}
+
+case "$# ${1:-}" in
+    "0 ") check_release ;;
+    "2 fixture") write_fixture "$2" ;;
+    *) die "usage: scripts/compat.sh [fixture COMMIT]" ;;
+esac
