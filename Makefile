@@ -1,44 +1,65 @@
-# `make` lists what there is. Every target does its own set-up.
+# `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair chaos test lint bench bench-report fuzz fmt setup
+.PHONY: help demo demo-repair check test verify plants models compat chaos fuzz lint fmt bench bench-report setup
+.NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
-help: ## this list
+MINUTES = 10
+SECONDS = 60
+STATES = 3000000
+BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
+
+help: ## list the targets
 	@echo "Longboat: a multi-group Raft engine. The first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: setup ## three hosts, 64 groups, hosts killed under load: shows that nothing acknowledged is lost
-	@scripts/cargo.sh build --release -p longboat-examples
-	@cargo run --quiet --release -p longboat-examples --bin demo
+demo: setup ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost
+	@scripts/cargo.sh build --bin demo --bin sharded_kv
+	@$(BIN)/demo
 
-demo-repair: setup ## two of three hosts are lost: their groups go on from exported snapshots, and nothing of before is lost
-	@scripts/cargo.sh build --release -p longboat-examples
-	@cargo run --quiet --release -p longboat-examples --bin demo -- --repair --groups 16
+demo-repair: setup ## lose two of three hosts and restore their groups from exported snapshots
+	@scripts/cargo.sh build --bin demo --bin sharded_kv
+	@$(BIN)/demo --repair --groups 16
 
-chaos: setup ## processes killed, stopped, cut off and without room for MINUTES (default 10), and clients' histories checked
-	@scripts/cargo.sh build --release -p longboat-examples
-	@cargo run --quiet --release -p longboat-examples --bin chaos -- --minutes $(or $(MINUTES),10)
+check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
+	@scripts/check.sh $(BASE)
 
-test: ## everything that CI checks: format, lints, documentation, simulator seeds, all tests
-	@.ci/run
+test: lint ## what CI runs: lint, then every ordinary test, including 200 simulator seeds
+	@python3 -B -m unittest discover --start-directory compat
+	@scripts/cargo.sh test --no-run
+	@scripts/cargo.sh test --no-fail-fast
 
-lint: setup ## clippy with warnings as errors, and the format
-	@cargo fmt --all --check
-	@scripts/clippy.sh --release --workspace --all-targets
+verify: plants models compat chaos fuzz ## the long checks: the next five targets
 
-bench: setup ## what this machine can do, then every scenario of load: under six minutes
-	@scripts/cargo.sh build --release -p longboat-bench
-	@cargo run --quiet --release -p longboat-bench -- all
+plants: setup ## check that the simulator, models, interleaving tests and chaos run catch the planted bugs
+	@scripts/cargo.sh test --features plant --test plants --test interleavings
+
+models: setup ## model-check every configuration to STATES states (default 3000000)
+	@scripts/cargo.sh build --bin longboat-sim
+	@$(BIN)/longboat-sim model --states $(STATES)
+
+compat: ## compare with the release: public API, command lines, stored data, a rolling upgrade under load
+	@scripts/compat.sh
+
+chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability
+	@scripts/cargo.sh build --bin chaos --bin sharded_kv
+	@$(BIN)/chaos --minutes $(MINUTES)
+
+fuzz: setup ## run each fuzz target for SECONDS (default 60)
+	@scripts/fuzz.sh all $(SECONDS)
+
+lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff and mypy, with warnings as errors
+	@scripts/lint.sh
+
+fmt: ## format the Rust and Python code
+	@scripts/lint.sh format
+
+# Built with -p on purpose: a workspace build enables the simulator's coverage counters in the engine.
+bench: setup ## measure this machine, then run every load scenario: under six minutes
+	@cargo run --locked --release -p longboat-bench -- all
 
 bench-report: setup ## the same, written to docs/bench with a plot
-	@scripts/cargo.sh build --release -p longboat-bench
-	@cargo run --quiet --release -p longboat-bench -- all --out docs/bench
-
-fuzz: ## fuzz targets, each for SECONDS (default 60): whatever bytes bring, no assertion fails
-	@scripts/fuzz.sh all $(or $(SECONDS),60)
-
-fmt: ## formats the code
-	@cargo fmt --all
+	@cargo run --locked --release -p longboat-bench -- all --out docs/bench
 
 setup:
 	@scripts/setup.sh

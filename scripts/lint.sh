@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# lint.sh: every format and lint check. lint.sh format: formats the code instead.
+source "$(dirname "$0")/common.sh"
+scripts/setup.sh rust_linters script_linters
+export RUFF_NO_CACHE=true
+
+if [ "${1:-}" = format ]; then
+    cargo fmt --all
+    cargo fmt --manifest-path fuzz/Cargo.toml
+    exec "$venv/bin/ruff" format compat
+fi
+
+step "format"
+cargo fmt --all --check
+cargo fmt --manifest-path fuzz/Cargo.toml --check
+"$venv/bin/ruff" format --check compat
+
+step "scripts"
+shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
+"$venv/bin/ruff" check compat
+"$venv/bin/mypy" --strict --cache-dir "$cache/mypy" compat
+
+step "clippy"
+with_progress scripts/clippy.sh --locked --release --workspace --all-targets
+
+step "clippy, with planted bugs and fuzzing hooks"
+scripts/clippy.sh --locked --release --workspace --all-features --lib --bins --test plants --test interleavings
+
+step "clippy, fuzz targets"
+scripts/clippy.sh --locked --manifest-path fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
+
+step "rustdoc"
+# Two runs, because some binaries have the name of a library and share its output directory.
+for targets in --bins --lib; do
+    RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps "$targets"
+done
+
+step "lints passed"
