@@ -18,7 +18,7 @@ use crate::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, Footer
 use crate::kv::{ARCHIVED_KEYS, ArchivedRow, Kv, KvBatch, KvResult, Table, archived_key, use_of_archived_key};
 use crate::segment::{LostBlocks, Sealed, Segment};
 use crate::{OpenError, shared::Shared};
-use longboat_raft::{plant, sometimes};
+use longboat_raft::sometimes;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl Archive {
             segment.file.keep_open();
             if open.len() > OPEN_FILES_MAX { open.pop_front() } else { None }
         };
-        if let Some(oldest) = oldest.filter(|_| !plant::is("archived-files-stay-open"))
+        if let Some(oldest) = oldest
             && let Some(archived) = self.segments.read().get(&oldest)
         {
             archived.segment.file.let_go();
@@ -192,9 +192,6 @@ impl Changes {
 
 /// The row of an archived segment.
 pub(crate) fn put_row(segment: &Segment, live_bytes: u64, batch: &mut KvBatch) {
-    if plant::is("archived-segment-lost-from-list") {
-        return;
-    }
     let footer_offset = segment.sealed.get().expect("only sealed segments are archived").offset;
     let row = ArchivedRow { use_id: segment.use_id, footer_offset, live_bytes };
     batch.put(Table::State, archived_key(segment.use_number), row.encode());
@@ -205,10 +202,8 @@ pub(crate) fn free_dead(shared: &Shared) -> KvResult<()> {
     if !shared.archive.has_dead() {
         return Ok(());
     }
-    if !plant::is("archive-recycled-before-flush") {
-        // A crash now may come back to the batch before, and then the references are there again.
-        shared.kv.flush()?;
-    }
+    // A crash now may come back to the batch before, and then the references are there again.
+    shared.kv.flush()?;
     let dead = shared.archive.take_dead();
     sometimes!("archived-segments-freed");
     tracing::debug!(segments = dead.len(), "archived segments are free");

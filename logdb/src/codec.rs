@@ -7,7 +7,6 @@ use crate::{Bootstrap, GroupState, Record, SnapshotRecord};
 use bytes::{Buf, BufMut, TryGetError};
 use longboat_raft::{
     GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Member, Membership, ReplicaId, SnapshotMeta, StoreId, Term,
-    plant,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,8 +92,7 @@ fn take_record(input: &mut &[u8]) -> Decoded<Record> {
 
 pub(crate) fn group_row(state: &GroupState, rows: Rows) -> Vec<u8> {
     let mut out = Vec::with_capacity(160);
-    let quarantined = state.quarantined.filter(|_| !plant::is("quarantine-lost-on-recycle"));
-    out.put_u8(if quarantined.is_some() { ROW_VERSION_QUARANTINED } else { ROW_VERSION });
+    out.put_u8(if state.quarantined.is_some() { ROW_VERSION_QUARANTINED } else { ROW_VERSION });
     out.put_u8(u8::from(state.removed) | u8::from(state.snapshot.is_some()) << 1);
     put_bootstrap(&mut out, &state.bootstrap);
     out.put_u64_le(state.hard_state.term.0);
@@ -111,7 +109,7 @@ pub(crate) fn group_row(state: &GroupState, rows: Rows) -> Vec<u8> {
     if let Some(s) = &state.snapshot {
         put_snapshot(&mut out, s);
     }
-    if let Some(record) = quarantined {
+    if let Some(record) = state.quarantined {
         out.put_u64_le(record);
     }
     out

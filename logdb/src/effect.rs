@@ -15,7 +15,7 @@ use crate::codec::{Malformed, put_record, whole_record};
 use crate::frame::Frame;
 use crate::{Record, Update};
 use bytes::Buf;
-use longboat_raft::{HardState, Index, LogPos, ReplicaId, Run, Term, plant};
+use longboat_raft::{HardState, Index, LogPos, ReplicaId, Run, Term};
 use smallvec::SmallVec;
 
 /// Bytes of the fixed part, at most what a frame's is.
@@ -54,7 +54,7 @@ impl Effect {
     /// Entries may move before a compaction: that goes no further than the entries that were there, and takes from the front
     /// what it took. Of several compactions the furthest has done what the others did.
     fn takes(&self, record: bool, cut: bool) -> bool {
-        !(self.record.is_some() || record || cut) || plant::is("effects-joined-over-a-cut")
+        !(self.record.is_some() || record || cut)
     }
 
     /// Joins one that it takes.

@@ -5,7 +5,7 @@
 use crate::codec::Rows;
 use crate::effect::{Effect, TermSpan};
 use crate::{Bootstrap, GroupState, REPLICA_NOT_KNOWN, Record};
-use longboat_raft::{GroupId, HardState, Index, LogPos, Membership, ReplicaId, plant};
+use longboat_raft::{GroupId, HardState, Index, LogPos, Membership, ReplicaId};
 
 /// A group's state as of some sequence, with the log rows that the key-value store has of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Folded {
 
     fn apply_record(&mut self, record: &Record) {
         let state = &mut self.state;
-        if state.is_void() && matches!(record, Record::Snapshot(_)) && !plant::is("snapshot-revives-the-removed") {
+        if state.is_void() && matches!(record, Record::Snapshot(_)) {
             // Frames of a group that has no replica here mean nothing until a bootstrap.
             return;
         }
@@ -72,9 +72,7 @@ impl Folded {
                 let group = state.group;
                 // Every replica of the group that was ever removed from this host stays known.
                 let mut gone = std::mem::take(&mut state.bootstrap.gone);
-                if !plant::is("removed-id-forgotten") {
-                    gone.insert(*replica);
-                }
+                gone.insert(*replica);
                 *state = GroupState { group, removed: true, hard_state: HardState::default(), ..GroupState::default() };
                 state.bootstrap.replica = *replica;
                 state.bootstrap.gone = gone;
@@ -98,7 +96,7 @@ impl Folded {
 /// Whether a removal of `removed` comes after its group was begun anew here as another replica. It would take from that one
 /// its log and its vote, which others count on; so its frame means nothing. The writing side, the index and the fold agree on this.
 pub(crate) fn is_overtaken(here: ReplicaId, removed: ReplicaId) -> bool {
-    !here.is_zero() && here != removed && !plant::is("late-removal-takes-the-next")
+    !here.is_zero() && here != removed
 }
 
 fn cut(state: &mut GroupState, from: Index) {

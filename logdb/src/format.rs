@@ -9,7 +9,7 @@
 
 use bytes::{Buf, BufMut};
 use longboat_raft::crc::crc32c;
-use longboat_raft::{GroupId, HostId, Index, StoreId, plant};
+use longboat_raft::{GroupId, HostId, Index, StoreId};
 
 /// Records and footers start on a multiple of this many bytes and are padded to it, so that no write touches a block
 /// that holds durable bytes.
@@ -46,9 +46,6 @@ pub(crate) fn crc(seed: u32, bytes: &[u8]) -> u32 {
 /// A checksum of given bytes is another one for every seed, so bytes of two openings are taken for each other only
 /// if their seeds are equal.
 pub(crate) fn body_seed(seed: u32, opening: u64) -> u32 {
-    if plant::is("sums-without-opening") {
-        return seed;
-    }
     crc(seed, &opening.to_le_bytes())
 }
 
@@ -77,9 +74,6 @@ pub(crate) struct SegmentHeader {
 impl SegmentHeader {
     /// What every checksum of a header in this use starts from.
     pub(crate) fn seed(&self) -> u32 {
-        if plant::is("sums-without-use") {
-            return 0;
-        }
         crc(0, &self.use_id.to_le_bytes())
     }
 

@@ -12,7 +12,7 @@ use crate::format::crc;
 use crate::{Record, Update};
 use bytes::{Buf, Bytes};
 use longboat_raft::run::{DESCRIPTOR_BYTES, RUN_HEADER_BYTES, RunError};
-use longboat_raft::{GroupId, HardState, Index, LogPos, ReplicaId, Run, Term, plant};
+use longboat_raft::{GroupId, HardState, Index, LogPos, ReplicaId, Run, Term};
 use smallvec::SmallVec;
 
 /// Bytes of a frame's fixed part.
@@ -162,7 +162,7 @@ impl Frame {
         fixed[..4].copy_from_slice(&seed.to_le_bytes());
         let summed = crc(crc(0, &fixed), &bytes[FRAME_HEADER_BYTES..runs_at]);
         let (runs, summed) = walk_runs(bytes, runs_at, run_count, summed)?;
-        if summed != sum && !plant::is("frame-sum-ignored") {
+        if summed != sum {
             return Err(FrameFault::Damaged("frame: checksum mismatch"));
         }
         if flags & !KNOWN_FLAGS != 0 {

@@ -7,7 +7,7 @@ use crate::OpenError;
 use bytes::{Buf, BufMut};
 use longboat_io::{SharedDisk, random};
 use longboat_raft::crc::crc32c;
-use longboat_raft::{HostId, StoreId, plant};
+use longboat_raft::{HostId, StoreId};
 use std::io;
 use std::path::Path;
 
@@ -47,7 +47,7 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
         return Err(OpenError::Corrupt(format!("{}: checksum mismatch", path.display())));
     }
     let (found, store) = (HostId(b.get_u64_le()), StoreId(b.get_u128_le()));
-    if found != host && !plant::is("directory-of-another-host-taken") {
+    if found != host {
         return Err(OpenError::OtherHost { expected: host, found });
     }
     // Seen here is not yet durable: the process before may have died between renaming and syncing.

@@ -34,12 +34,12 @@ use crate::frame::{self, Frame, FrameFault};
 use crate::identity::{LOCK, LOST_AND_FOUND};
 use crate::index::{Change, LogIndex};
 use crate::kv::{ArchivedRow, Settled};
-use crate::rot::{self, Rot};
+use crate::rot::Rot;
 use crate::segment::{LostBlocks, Sealed, Segment, SegmentFile, Window};
 use crate::shared::Files;
 use crate::{GroupState, OpenError, Update};
 use longboat_io::SharedDisk;
-use longboat_raft::{GroupId, HostId, StoreId, plant, sometimes};
+use longboat_raft::{GroupId, HostId, StoreId, sometimes};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -70,13 +70,6 @@ pub(crate) struct Found {
     next_number: u64,
 }
 
-/// What was under way when the process or the power went, and is there in part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Torn {
-    Record,
-    Footer,
-}
-
 /// A journal, replayed.
 #[derive(Debug)]
 pub(crate) struct Replayed {
@@ -95,7 +88,7 @@ pub(crate) struct Replayed {
     /// What the records of the segment that is being written come to.
     pub(crate) tallies: Tallies,
     /// What the block at `position` holds the header of, if that is torn.
-    pub(crate) torn: Option<Torn>,
+    pub(crate) torn: bool,
     /// Files that the journal has no use for.
     pub(crate) surplus: Vec<PathBuf>,
     /// What must be durable before the store is anybody's: which groups are quarantined since this opening.
@@ -132,7 +125,6 @@ fn header(file: &SegmentFile, owner: Owner) -> Result<Option<SegmentHeader>, Ope
     let path = file.path.display();
     match SegmentHeader::decode(&front) {
         Ok(header) if (header.store, header.host) == (owner.store, owner.host) => Ok(Some(header)),
-        Ok(header) if plant::is("segment-of-another-store-taken") => Ok(Some(header)),
         Ok(header) => {
             let why = format!("{path} belongs to store {} of host {}", header.store, header.host);
             Err(OpenError::Format(why))
@@ -197,7 +189,6 @@ pub(crate) fn take_archived(found: &mut Found, rows: Vec<(u64, ArchivedRow)>) ->
     let take = |(use_number, row): (u64, ArchivedRow)| {
         let at = found.candidates.partition_point(|c| c.header.use_number < use_number);
         let is_it = |c: &Candidate| (c.header.use_number, c.header.use_id) == (use_number, row.use_id);
-        let is_it = |c: &Candidate| is_it(c) || plant::is("archived-use-not-compared");
         if !found.candidates.get(at).is_some_and(is_it) {
             return Err(OpenError::Corrupt(format!("archived segment {use_number} is missing or damaged")));
         }
@@ -218,8 +209,7 @@ pub(crate) fn replay(
     let mut replay = Replay::new(rows, settled.seq);
     let mut unused: BTreeMap<u64, Candidate> = found.candidates.into_iter().map(|c| (c.header.use_number, c)).collect();
     let use_number_max = unused.last_key_value().map_or(0, |(n, _)| *n);
-    let is_use = |c: &Candidate| c.header.use_id == settled.next_use_id || plant::is("journal-begins-by-sequence");
-    let is_first = |c: &&Candidate| is_use(c) && c.header.first_seq == settled.seq + 1;
+    let is_first = |c: &&Candidate| c.header.use_id == settled.next_use_id && c.header.first_seq == settled.seq + 1;
     let first = unused.values().find(is_first).map(|c| c.header.use_number);
     let Some(first) = first else {
         return Err(OpenError::Corrupt(format!(
@@ -248,19 +238,17 @@ pub(crate) fn replay(
             OpenError::Corrupt(format!("the segment after record {} is missing or damaged", replay.last_seq))
         })?;
         // Segments are found again by the numbers of their uses, which ascend.
-        if candidate.header.use_number <= header.use_number && !plant::is("uses-in-any-order") {
+        if candidate.header.use_number <= header.use_number {
             let why = format!("use {} of a segment comes after use {}", candidate.header.use_number, header.use_number);
             return Err(OpenError::Corrupt(why));
         }
-        if candidate.header.first_seq != replay.last_seq + 1 && !plant::is("segment-after-any-record") {
+        if candidate.header.first_seq != replay.last_seq + 1 {
             let why = format!("a segment starts at {}, after record {}", candidate.header.first_seq, replay.last_seq);
             return Err(OpenError::Corrupt(why));
         }
     };
     replay.check_later(&header, unused.values())?;
-    if !plant::is("missing-entries-not-seen") {
-        replay.index.check().map_err(OpenError::Corrupt)?;
-    }
+    replay.index.check().map_err(OpenError::Corrupt)?;
     replay.rot.check_footers()?;
     let mut files = Files { next_number: found.next_number, bytes, ..Files::default() };
     let (blank, surplus) = keep_one(found.blank, segment_bytes);
@@ -305,7 +293,7 @@ struct Replay {
     /// What the records of the segment come to.
     tallies: Tallies,
     /// A header is at `position`, but not all that it speaks of.
-    torn: Option<Torn>,
+    torn: bool,
     rot: Rot,
 }
 
@@ -324,7 +312,7 @@ impl Replay {
         for folded in groups.values() {
             index.load(&folded.state, folded.rows);
         }
-        let (last_written, tallies, torn) = (Vec::new(), Tallies::default(), None);
+        let (last_written, tallies, torn) = (Vec::new(), Tallies::default(), false);
         let groups = groups.into_values().collect();
         Self { index, groups, last_seq: settled, position: BLOCK, last_written, tallies, torn, rot: Rot::default() }
     }
@@ -336,7 +324,7 @@ impl Replay {
         self.tallies.clear();
         let mut window = Window::new(&file, READ_BYTES);
         // Until a record comes, the front block and the footer before it are what was written last.
-        self.last_written.retain(|w| w.offset != 0 && !plant::is("footer-not-written-again"));
+        self.last_written.retain(|w| w.offset != 0);
         self.last_written.drain(..self.last_written.len().saturating_sub(1));
         self.last_written.push(LastWritten { file: Arc::clone(&file), offset: 0, length: BLOCK });
         self.position = BLOCK;
@@ -377,11 +365,8 @@ impl Replay {
     fn record(&mut self, segment: &Segment, record: Record) -> Result<(), OpenError> {
         let seq = record.header.seq;
         let damaged = |why: String| OpenError::Corrupt(format!("record {seq}: {why}"));
-        for (at, (item, frame)) in record.frames.iter().enumerate() {
-            let group = match frame {
-                Some(_) => item.group,
-                None => rot::owner(&record.frames, at),
-            };
+        for (item, frame) in &record.frames {
+            let group = item.group;
             let slot = self.index.slot_or_insert(group);
             if slot as usize == self.groups.len() {
                 self.groups.push(Folded::new(group));
@@ -389,7 +374,6 @@ impl Replay {
             let folded = &mut self.groups[slot as usize];
             let (effect, change) = match frame {
                 Some(frame) => (Effect::from(frame), Change::from(frame)),
-                None if plant::is("rotten-frame-passed-over") => continue,
                 None => {
                     let effect = self.rot.meet(&folded.state, seq);
                     let change = Change::of_record(effect.record.as_deref());
@@ -415,7 +399,7 @@ impl Replay {
         let Some(front) = window.bytes(self.position, FOOTER_HEADER_BYTES as u64)? else { return Ok(None) };
         let Some(footer) = FooterHeader::decode(front, segment.seed) else { return Ok(None) };
         let damaged = |why: &str| OpenError::Corrupt(format!("footer after record {}: {why}", self.last_seq));
-        if footer.last_seq != self.last_seq && !plant::is("footer-after-any-record") {
+        if footer.last_seq != self.last_seq {
             return Err(damaged("it names another last record"));
         }
         if footer.length != footer.bytes() {
@@ -433,11 +417,11 @@ impl Replay {
                 return Err(damaged("the disk can't read all of it"));
             }
             sometimes!("reopened-at-a-torn-footer");
-            self.torn = Some(Torn::Footer);
+            self.torn = true;
             return Ok(None);
         }
         let found = &bytes[FOOTER_HEADER_BYTES..];
-        if found != expected && !plant::is("footer-not-compared") {
+        if found != expected {
             let other = self.rot.other_footer(&self.index, (&footer, found), (&body, &expected));
             body = other.map_err(|why| damaged(&why))?;
         }
@@ -472,7 +456,7 @@ impl Replay {
     /// The journal ends before what is at the current position.
     fn end_torn(&mut self, why: &str) {
         if why != "no header" {
-            self.torn = Some(Torn::Record);
+            self.torn = true;
         }
         sometimes!(why != "no header", "reopened-at-a-torn-record");
         tracing::debug!(after = self.last_seq, why, "journal ends here");
@@ -485,9 +469,6 @@ impl Replay {
         others: impl Iterator<Item = &'a Candidate>,
     ) -> Result<(), OpenError> {
         for Candidate { header, file } in others.filter(|c| c.header.use_number > active.use_number) {
-            if plant::is("later-segments-vouch-for-nothing") {
-                break;
-            }
             sometimes!("reopened-with-a-prepared-segment");
             let mut first = [0; RECORD_HEADER_BYTES];
             file.read_left(&mut first, BLOCK, &mut LostBlocks::default())?;
@@ -506,9 +487,6 @@ impl Replay {
 /// was durable.
 fn vouched(window: &mut Window<'_>, mut at: u64, seed: u32) -> Result<bool, OpenError> {
     while let Some(front) = window.bytes(at, RECORD_HEADER_BYTES as u64)? {
-        if plant::is("later-records-vouch-for-nothing") {
-            break;
-        }
         if RecordHeader::decode(front, seed).is_some() || FooterHeader::decode(front, seed).is_some() {
             return Ok(true);
         }
@@ -529,14 +507,13 @@ fn read_record(
         return not_told(window, position..position + BLOCK, seq, "no header");
     };
     let seed = body_seed(seed, header.opening);
-    let is_next = header.seq == seq || plant::is("record-in-any-place");
-    if !is_next || header.front_bytes() > header.length {
+    if header.seq != seq || header.front_bytes() > header.length {
         return Err(OpenError::Corrupt(format!("record {seq}: its header is one of record {}", header.seq)));
     }
     let corrupt = |why: &str| OpenError::Corrupt(format!("record {seq}: {why}"));
     let bytes = window.bytes(position, header.length)?.ok_or_else(|| corrupt("it reaches beyond its file"))?;
     let directory = &bytes[RECORD_HEADER_BYTES..header.front_bytes() as usize];
-    if crc(seed, directory) != header.directory_crc && !plant::is("directory-sum-ignored") {
+    if crc(seed, directory) != header.directory_crc {
         return not_told(window, position..position + header.front_bytes(), seq, "directory checksum mismatch");
     }
     let mut frames = Vec::with_capacity(header.frames as usize);
@@ -547,19 +524,14 @@ fn read_record(
             return Err(corrupt("a frame reaches beyond it"));
         }
         let bytes = &bytes[item.offset as usize..end as usize];
-        let frame = Frame::decode(bytes, seed).and_then(|frame| {
-            if !plant::is("payloads-not-checked") {
-                frame::check_runs(&frame, bytes)?;
-            }
-            Ok(frame)
-        });
+        let frame = Frame::decode(bytes, seed).and_then(|frame| frame::check_runs(&frame, bytes).map(|()| frame));
         match frame {
             Ok(frame) if frame.group == item.group => frames.push((item, Some(frame))),
             Ok(_) => return Err(corrupt("a frame of another group")),
-            Err(FrameFault::NotUnderstood(why)) if !plant::is("unknown-taken-for-torn") => {
+            Err(FrameFault::NotUnderstood(why)) => {
                 return Err(OpenError::Format(format!("record {seq}: {why}")));
             }
-            Err(FrameFault::Damaged(why) | FrameFault::NotUnderstood(why)) => {
+            Err(FrameFault::Damaged(why)) => {
                 damage = damage.or(Some(why));
                 frames.push((item, None));
             }

@@ -23,10 +23,10 @@
 //! than the records do, and for no others.
 
 use crate::effect::Effect;
-use crate::format::{DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterGroup, FooterHeader};
+use crate::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterGroup, FooterHeader};
 use crate::index::{FooterBody, LogIndex};
 use crate::{GroupState, OpenError, REPLICA_NOT_KNOWN, Record, Update};
-use longboat_raft::{GroupId, ReplicaId, plant, sometimes};
+use longboat_raft::{GroupId, ReplicaId, sometimes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a replay has met of it.
@@ -43,8 +43,7 @@ pub(crate) struct Rot {
 /// The replica that was here when a frame of its group was found damaged.
 fn who_was_here(state: &GroupState) -> ReplicaId {
     let empty = state.snapshot.is_none() && state.last.index.is_zero() && state.bootstrap.membership.voters.is_empty();
-    let known = !(state.is_void() || empty) || plant::is("quarantined-under-any-id");
-    if known { state.bootstrap.replica } else { REPLICA_NOT_KNOWN }
+    if state.is_void() || empty { REPLICA_NOT_KNOWN } else { state.bootstrap.replica }
 }
 
 impl Rot {
@@ -111,7 +110,6 @@ impl Rot {
     pub(crate) fn check_footers(&self) -> Result<(), OpenError> {
         match self.doubtful.iter().find(|(group, _)| !self.hit.contains(group)) {
             None => Ok(()),
-            Some(_) if plant::is("footers-of-others-differ") => Ok(()),
             Some((group, seq)) => Err(OpenError::Corrupt(format!(
                 "footer after record {seq}: it does not list what the records hold of group {group}"
             ))),
@@ -125,14 +123,8 @@ impl Rot {
             let record = Record::Quarantined { replica: s.bootstrap.replica, record: s.quarantined? };
             Some(Update { group: s.group, record: Some(Box::new(record)), ..Update::default() })
         };
-        unmarked.filter_map(mark).filter(|_| !plant::is("quarantine-not-marked")).collect()
+        unmarked.filter_map(mark).collect()
     }
-}
-
-/// Whose frame a damaged one is taken for.
-pub(crate) fn owner<F>(frames: &[(DirectoryItem, F)], at: usize) -> GroupId {
-    let at = if plant::is("neighbour-quarantined") { (at + 1) % frames.len() } else { at };
-    frames[at].0.group
 }
 
 /// What a footer says, by group.

@@ -7,7 +7,6 @@ use crate::ReadError;
 use crate::format::{BLOCK, FOOTER_HEADER_BYTES, FooterHeader, FooterOpening, SegmentHeader, body_seed, crc, padded};
 use bytes::Bytes;
 use longboat_io::{DiskFile, SharedDisk, is_lost_on_disk};
-use longboat_raft::plant;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -53,8 +52,7 @@ pub(crate) struct LostBlocks(BTreeSet<u64>);
 impl LostBlocks {
     /// Whether any of these bytes is lost.
     pub(crate) fn hit(&self, bytes: Range<u64>) -> bool {
-        let mut hit = self.0.range(bytes.start / BLOCK * BLOCK..bytes.end);
-        hit.next().is_some() && !plant::is("lost-block-taken-for-torn")
+        self.0.range(bytes.start / BLOCK * BLOCK..bytes.end).next().is_some()
     }
 
     /// What is left of these blocks, in stretches.
@@ -191,7 +189,7 @@ impl SegmentFile {
     /// What may be read a little later, and a disk that has lost more than some blocks.
     pub(crate) fn read_left(&self, buf: &mut [u8], offset: u64, lost: &mut LostBlocks) -> io::Result<()> {
         match self.read_into(buf, offset) {
-            Err(e) if is_lost_on_disk(&e) && !plant::is("lost-block-refuses-the-host") => {}
+            Err(e) if is_lost_on_disk(&e) => {}
             read => return read,
         }
         let (mut rest, mut at) = (buf, offset);
@@ -294,7 +292,7 @@ impl Segment {
     /// Makes sure, once for as long as the segment is known, that its footer's list of frames is what was written. A list that
     /// is wrong can lead to a frame that was overwritten, whose own checksums are right.
     pub(crate) fn check_list(&self) -> Result<(), ReadError> {
-        if self.list_checked.get().is_none() && !plant::is("archived-list-not-checked") {
+        if self.list_checked.get().is_none() {
             self.footer_body()?;
         }
         Ok(())

@@ -256,7 +256,7 @@ impl SettleJob {
             // A group that is not recognised here would be settled with entries that are not committed.
             let footer = segment.footer_body().map_err(|e| Failed(format!("settling: {e}")))?;
             let look = self.look(&segment, &footer);
-            if look.pinned.is_empty() || plant::is("uncommitted-settled") {
+            if look.pinned.is_empty() {
                 let large_spans = look.live_bytes / look.spans.max(1) >= self.shared.archive_span_bytes_min;
                 let keep = look.spans > 0 && large_spans && !is_little(look.live_bytes, &segment);
                 self.segments.push(Settling { segment, footer, keep, referred: 0 });

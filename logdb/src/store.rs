@@ -7,7 +7,7 @@ use crate::format::{BLOCK, SegmentHeader, crc};
 use crate::identity::{self, Ids};
 use crate::kv::{KEY_IDENTITY, KEY_SETTLED, KEY_SETTLING, Kv, KvBatch, MemKv, Settled, Table, group_of_key};
 use crate::reader::SharedReader;
-use crate::recover::{self, LastWritten, Owner, Replayed, Torn};
+use crate::recover::{self, LastWritten, Owner, Replayed};
 use crate::segment::{LostBlocks, SegmentFile};
 use crate::shared::{Countdown, Files, Pins, Shared};
 use crate::writer::{Active, Place, Writer, open_active};
@@ -42,7 +42,7 @@ impl SharedLog {
         let ids = config.seed.map_or(Ids::Random, Ids::Seeded);
         let dir = &config.data_dir;
         disk.create_dir_all(dir)?;
-        let mut locks = Vec::from_iter(lock(&disk, dir)?);
+        let mut locks = vec![lock(&disk, dir)?];
         let (store, kv) = match identity::read(&disk, dir, config.host_id)? {
             Some(store) => {
                 lock_journal(&disk, &config, &mut locks)?;
@@ -51,7 +51,7 @@ impl SharedLog {
             None => make(&disk, &config, ids, &mut locks)?,
         };
         let rows_of = kv.get(Table::State, KEY_IDENTITY)?;
-        if rows_of.as_deref() != Some(&store.0.to_le_bytes()[..]) && !plant::is("rows-of-another-store-taken") {
+        if rows_of.as_deref() != Some(&store.0.to_le_bytes()[..]) {
             return Err(OpenError::Corrupt(format!("the key-value store under {} is another store's", dir.display())));
         }
         recover_store(disk, &config, ids, store, kv, locks)
@@ -68,9 +68,6 @@ impl SharedLog {
     fn latch(&mut self, result: io::Result<()>) -> Result<(), LogError> {
         result.map_err(|e| {
             tracing::error!(error = %e, "journal write failed, the store takes no more");
-            if plant::is("failed-write-tried-again") {
-                return LogError::Write(Arc::new(e));
-            }
             self.failed.get_or_insert(LogError::Write(Arc::new(e))).clone()
         })
     }
@@ -164,11 +161,10 @@ impl LogDb for SharedLog {
     }
 }
 
-fn lock(disk: &SharedDisk, dir: &Path) -> Result<Option<Box<dyn DiskLock>>, OpenError> {
+fn lock(disk: &SharedDisk, dir: &Path) -> Result<Box<dyn DiskLock>, OpenError> {
     match disk.lock_dir(dir) {
-        Ok(lock) => Ok(Some(lock)),
+        Ok(lock) => Ok(lock),
         Err(e) if e.kind() != io::ErrorKind::WouldBlock => Err(OpenError::Io(e)),
-        Err(_) if plant::is("directory-taken-while-in-use") => Ok(None),
         Err(_) => Err(OpenError::Locked(dir.to_path_buf())),
     }
 }
@@ -181,7 +177,7 @@ fn lock_journal(
 ) -> Result<(), OpenError> {
     let journal = config.journal_dir();
     if journal != config.data_dir.join(JOURNAL) {
-        locks.extend(lock(disk, &journal)?);
+        locks.push(lock(disk, &journal)?);
     }
     Ok(())
 }
@@ -210,7 +206,7 @@ fn make(
     }
     disk.create_dir_all(&journal)?;
     lock_journal(disk, config, locks)?;
-    if recover::holds_records(disk, &journal)? && !plant::is("journal-without-identity-taken") {
+    if recover::holds_records(disk, &journal)? {
         return Err(OpenError::Corrupt(format!("{} holds a journal, but its identity is gone", dir.display())));
     }
     let kv = open_kv(disk, config)?;
@@ -219,7 +215,7 @@ fn make(
         rows += usize::from(group_of_key(key).is_some());
         true
     })?;
-    if rows > 0 && !plant::is("rows-without-identity-taken") {
+    if rows > 0 {
         return Err(OpenError::Corrupt(format!("{} holds groups, but its identity is gone", dir.display())));
     }
     // An interrupted attempt has its identity there before it makes a segment: by it we know those that are its own.
@@ -331,14 +327,9 @@ fn recover_store(
         }
     }
     let mut active = Active { segment, position, ..active };
-    let stays = match torn {
-        None => true,
-        // A later footer here has the same list, perhaps, but goes on elsewhere: the old header must not come back.
-        Some(Torn::Footer) => plant::is("torn-footer-kept"),
-        // A later record may have the same runs in the same place: with them this one would be whole.
-        Some(Torn::Record) => plant::is("torn-record-kept"),
-    };
-    if !stays {
+    if torn {
+        // The torn header must not become valid again. A later record may put the same runs in the same place, and a
+        // later footer may have the same list but name a different next segment.
         erase(&mut *active.file, position)?;
     }
     let opening = opening(ids, &active, last_seq)?;

@@ -16,7 +16,7 @@ use crate::segment::Segment;
 use crate::settle::{Failed, ROW_BYTES, is_behind, load};
 use crate::shared::Shared;
 use bytes::Bytes;
-use longboat_raft::{GroupId, Index, plant};
+use longboat_raft::{GroupId, Index};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -105,7 +105,7 @@ impl Upkeep {
                 }
                 // Everything that could be moved was: whatever the reason for the rest is, another attempt would do no more,
                 // and the one after it neither.
-                if shared.archive.is_kept(segment.use_number) && !plant::is("unmovable-segment-chosen-again") {
+                if shared.archive.is_kept(segment.use_number) {
                     give_up(shared, &segment, "not all that is kept in it could be moved");
                 }
                 self.stage = Stage::Free;
@@ -182,9 +182,7 @@ impl Upkeep {
             row.push(run);
         }
         let bytes = row.bytes();
-        if !plant::is("remnants-dropped") {
-            row.finish(group, &mut Rows::default(), &mut self.changes.batch);
-        }
+        row.finish(group, &mut Rows::default(), &mut self.changes.batch);
         let mut left = 0;
         if part.next <= reference.last {
             let rest = reference.starting_at(first, part.next);
@@ -263,9 +261,6 @@ fn reference(
         let Some((_, first)) = take_log_key(key).filter(|(g, _)| *g == item.group) else { return false };
         if let Some(reference) = Reference::decode(value) {
             found = (reference.use_number == segment.use_number).then_some((item.group, first, reference));
-            return false;
-        }
-        if plant::is("moved-rows-hide-the-rest") {
             return false;
         }
         passed += if first > last.first { value.len() } else { 0 };

@@ -18,7 +18,7 @@ use crate::segment::{Sealed, Segment, SegmentFile};
 use crate::shared::Shared;
 use crate::{Record, Seq, Update};
 use longboat_io::DiskFile;
-use longboat_raft::{GroupId, Index, ReplicaId, Run, plant, sometimes};
+use longboat_raft::{GroupId, Index, ReplicaId, Run, sometimes};
 use parking_lot::RwLockUpgradableReadGuard;
 use std::collections::VecDeque;
 use std::io;
@@ -252,7 +252,6 @@ impl Writer {
             };
             let file = if io == Io::Header { self.next.as_mut().expect("being written") } else { &mut self.active };
             match file.file.poll_write_sync() {
-                None if plant::is("written-taken-for-durable") => {}
                 None => return Ok(()),
                 Some(result) => result?,
             }

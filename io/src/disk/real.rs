@@ -8,7 +8,6 @@
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
-use longboat_raft::plant;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -120,9 +119,7 @@ impl Drop for RealLock {
     /// Closing the file is not enough. The lock lasts until the last copy of its descriptor is closed (flock(2)), and a child
     /// process that any thread starts has a copy from its `fork` to its `exec`.
     fn drop(&mut self) {
-        if !plant::is("lock-left-to-a-child")
-            && let Err(error) = rustix::fs::flock(&self.file, FlockOperation::Unlock)
-        {
+        if let Err(error) = rustix::fs::flock(&self.file, FlockOperation::Unlock) {
             tracing::warn!(%error, "a directory stays locked until every copy of its lock file is closed");
         }
     }

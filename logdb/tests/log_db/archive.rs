@@ -257,7 +257,8 @@ fn a_damaged_list_of_an_archived_segment_is_never_believed() {
     }
 }
 
-pub(crate) fn a_damaged_list_leads_to_no_entry_that_was_overwritten() {
+#[test]
+fn a_damaged_list_leads_to_no_entry_that_was_overwritten() {
     let mut host = SimHost::new(1).keeping();
     let (mut log, _, _) = host.open().expect("opens");
     let (old, new) = (vec![b'o'; 3000], vec![b'n'; 3000]);
@@ -290,7 +291,8 @@ pub(crate) fn a_damaged_list_leads_to_no_entry_that_was_overwritten() {
     }
 }
 
-pub(crate) fn an_archived_segment_that_is_missing_or_has_a_damaged_header_or_footer_is_refused() {
+#[test]
+fn an_archived_segment_that_is_missing_or_has_a_damaged_header_or_footer_is_refused() {
     let (host, log) = archived();
     drop(log);
     host.disk.kill();

@@ -49,7 +49,33 @@ fn a_failed_write_or_directory_change_loses_nothing_durable() {
     }
 }
 
-pub(crate) fn the_first_failure_is_latched_and_nothing_is_written_after_it() {
+#[test]
+fn failed_syncs() {
+    for seed in 41..44 {
+        fail_everywhere(SimOp::Sync, seed, Course::AsRows(40), Crash::Kill);
+    }
+}
+
+#[test]
+fn failed_syncs_and_a_later_power_loss() {
+    for seed in 41..44 {
+        fail_everywhere(SimOp::Sync, seed, Course::AsRows(80), Crash::KillAndPowerLossLater);
+    }
+}
+
+#[test]
+fn lose_power() {
+    stop_everywhere(1, Course::AsRows(80), Crash::PowerLoss);
+}
+
+/// Archives, frees and reuses segments, with a power loss after every change.
+#[test]
+fn archive_and_lose_power() {
+    stop_everywhere(61, Course::KeepAndLetGo, Crash::PowerLoss);
+}
+
+#[test]
+fn the_first_failure_is_latched_and_nothing_is_written_after_it() {
     let mut host = SimHost::new(1);
     let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");

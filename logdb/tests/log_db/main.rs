@@ -10,7 +10,6 @@ mod conformance;
 mod crash;
 mod damage;
 mod driver;
-mod guards;
 mod model;
 mod power;
 mod random;
@@ -21,8 +20,3 @@ mod rot;
 mod scenarios;
 mod support;
 mod workload;
-
-#[test]
-fn every_guard_holds() {
-    guards::all_hold();
-}

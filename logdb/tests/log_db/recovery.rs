@@ -77,7 +77,8 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
 
 /// Of a footer only the front gets to the disk. Of the next one in its place, which has the same list and goes on in another use, all but
 /// the front does.
-pub(crate) fn the_front_of_a_torn_footer_never_goes_with_a_later_list() {
+#[test]
+fn the_front_of_a_torn_footer_never_goes_with_a_later_list() {
     const SECTOR: usize = 512;
     let mut host = SimHost::new(1);
     let (disk, path) = (host.disk.clone(), Path::new("/host/journal/00000001.seg"));
@@ -113,7 +114,8 @@ pub(crate) fn the_front_of_a_torn_footer_never_goes_with_a_later_list() {
 
 /// Seed 16512 of the simulator. Of a record only the front gets to the disk; of the next one in its place, which has the same run and
 /// another commit index, all but the front does.
-pub(crate) fn a_torn_record_never_comes_back_with_the_runs_of_a_later_one() {
+#[test]
+fn a_torn_record_never_comes_back_with_the_runs_of_a_later_one() {
     const BLOCK: usize = 4096;
     let mut host = SimHost::new(1);
     let (disk, path) = (host.disk.clone(), Path::new("/host/journal/00000001.seg"));
@@ -174,7 +176,8 @@ fn stop_while_writing(host: &mut SimHost, next: u64, payload: &[u8], wanted: imp
 }
 
 /// A use was prepared and never written to; the journal went on in another, which starts at the same record, and is settled to there.
-pub(crate) fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
+#[test]
+fn a_use_that_was_prepared_before_a_crash_is_not_where_the_journal_starts() {
     let mut host = SimHost::tiny(1);
     host.config.journal_bytes_max = 2 * host.config.segment_bytes;
     let (mut log, _, _) = host.open().expect("opens");
@@ -224,7 +227,8 @@ fn a_new_store_is_durable_with_all_directories_that_lead_to_it() {
 }
 
 /// A host may be told twice that a replica goes, the second time when another one has taken its place.
-pub(crate) fn a_removal_that_comes_late_leaves_the_next_replica_alone() {
+#[test]
+fn a_removal_that_comes_late_leaves_the_next_replica_alone() {
     let mut host = SimHost::new(1);
     let (mut log, _, _) = host.open().expect("opens");
     write(&mut host, &mut *log, vec![bootstrap(1, 4)]);
@@ -244,7 +248,8 @@ pub(crate) fn a_removal_that_comes_late_leaves_the_next_replica_alone() {
     assert_eq!(read_all(&*log.reader(), &groups[0]), [(1, 1, b"its own".to_vec())]);
 }
 
-pub(crate) fn a_snapshot_that_arrives_after_a_removal_brings_nothing_back() {
+#[test]
+fn a_snapshot_that_arrives_after_a_removal_brings_nothing_back() {
     let mut host = SimHost::new(1);
     let (mut log, _, _) = host.open().expect("opens");
     let removed = Record::Removed { replica: ReplicaId(11) };

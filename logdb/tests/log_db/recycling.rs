@@ -51,7 +51,8 @@ fn committed_entries_survive_their_segments() {
     }
 }
 
-pub(crate) fn an_uncommitted_tail_is_reported_and_lets_go_once_it_is_sealed_again() {
+#[test]
+fn an_uncommitted_tail_is_reported_and_lets_go_once_it_is_sealed_again() {
     let mut host = SimHost::new(3);
     let (mut log, _, _) = host.open().expect("opens");
     let mut driver_model = crate::model::ModelGroups::new();

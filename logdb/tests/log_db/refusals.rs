@@ -58,7 +58,8 @@ fn a_directory_with_something_else_in_it_is_refused_and_left_alone() {
     assert_eq!(std::fs::read(dir.path().join("precious")).expect("still there"), b"data");
 }
 
-pub(crate) fn an_identity_of_another_kind_version_or_host_is_refused() {
+#[test]
+fn an_identity_of_another_kind_version_or_host_is_refused() {
     let (mut host, disk, _) = three_records();
     let store = Path::new("/host/store");
     let other = SharedLogConfig { host_id: HostId(8), ..host.config.clone() };
@@ -74,7 +75,8 @@ pub(crate) fn an_identity_of_another_kind_version_or_host_is_refused() {
     host.open().expect("whole again");
 }
 
-pub(crate) fn a_second_host_on_the_same_directory_is_refused() {
+#[test]
+fn a_second_host_on_the_same_directory_is_refused() {
     for mut host in [Box::new(SimHost::new(1)) as Box<dyn Host>, Box::new(RealHost::new(KeyValue::Memory))] {
         let first = host.open().expect("opens");
         let e = refused(&mut *host);
@@ -186,7 +188,8 @@ fn a_segment_that_is_missing_or_has_a_damaged_header_is_refused() {
     }
 }
 
-pub(crate) fn a_damaged_footer_is_refused() {
+#[test]
+fn a_damaged_footer_is_refused() {
     let (mut host, disk) = several_segments();
     let segment = segments(&disk).into_iter().find(|p| disk.contents(p).expect("there").starts_with(b"LONGBJNL"));
     let segment = segment.expect("one is in use");
@@ -231,7 +234,8 @@ fn add(bytes: &mut [u8], at: usize, count: u64) {
 type Contradict<'a> = &'a dyn Fn(&mut [u8]);
 
 /// What the journal says twice is compared, though each time the checksums are right.
-pub(crate) fn a_journal_that_contradicts_itself_is_refused() {
+#[test]
+fn a_journal_that_contradicts_itself_is_refused() {
     let (host, disk) = several_segments();
     let in_use = |p: &PathBuf| disk.contents(p).expect("there").starts_with(b"LONGBJNL");
     let second = segments(&disk).into_iter().filter(in_use).nth(1).expect("several are in use");
@@ -263,7 +267,8 @@ pub(crate) fn a_journal_that_contradicts_itself_is_refused() {
 }
 
 /// A disk may write a block to a place that is another one's. Its checksum is right there, too.
-pub(crate) fn a_record_in_the_place_of_another_is_refused() {
+#[test]
+fn a_record_in_the_place_of_another_is_refused() {
     let mut host = SimHost::new(5);
     let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");
@@ -297,7 +302,8 @@ fn a_footer_with_a_length_that_can_not_be_is_refused() {
     }
 }
 
-pub(crate) fn a_last_record_that_is_whole_and_not_understood_is_refused_and_not_dropped() {
+#[test]
+fn a_last_record_that_is_whole_and_not_understood_is_refused_and_not_dropped() {
     // The flags of the frame, the version of its run and the count of its entries.
     for byte in [5, 48, 48 + 4] {
         let (mut host, disk, segment) = three_records();
@@ -358,7 +364,8 @@ fn rows_older_than_the_journal_are_brought_up_to_date_or_refused() {
     assert!(whole > 5 && refusals > 20, "{whole} brought up to date, {refusals} refused");
 }
 
-pub(crate) fn a_journal_without_its_identity_is_refused_and_left_alone() {
+#[test]
+fn a_journal_without_its_identity_is_refused_and_left_alone() {
     let (mut host, disk, segment) = three_records();
     disk.process().remove_file(Path::new("/host/store")).expect("there");
     let before = disk.contents(&segment).expect("there");
@@ -368,7 +375,8 @@ pub(crate) fn a_journal_without_its_identity_is_refused_and_left_alone() {
 }
 
 /// Entries were not settled because the last record had let them go, and then that record was lost.
-pub(crate) fn a_log_with_a_hole_is_refused() {
+#[test]
+fn a_log_with_a_hole_is_refused() {
     const ENTRIES: u64 = 20;
     let mut host = SimHost::new(5);
     let disk = host.disk.clone();
@@ -395,7 +403,8 @@ pub(crate) fn a_log_with_a_hole_is_refused() {
 }
 
 /// A key-value store with groups, of which neither the journal nor the identity is left.
-pub(crate) fn groups_without_their_identity_are_refused_and_left_alone() {
+#[test]
+fn groups_without_their_identity_are_refused_and_left_alone() {
     let mut host = SimHost::new(4);
     let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");
@@ -413,7 +422,8 @@ pub(crate) fn groups_without_their_identity_are_refused_and_left_alone() {
     }
 }
 
-pub(crate) fn the_rows_of_another_store_are_refused_as_such() {
+#[test]
+fn the_rows_of_another_store_are_refused_as_such() {
     let (mut host, disk, _) = three_records();
     let mut stranger = SimHost::new(6);
     stranger.open().map(|_| ()).expect("opens");
@@ -457,7 +467,8 @@ fn a_journal_set_apart_is_refused_while_it_holds_anything_that_is_not_its_own() 
     }
 }
 
-pub(crate) fn a_new_store_takes_no_journal_of_another_and_removes_none_of_it() {
+#[test]
+fn a_new_store_takes_no_journal_of_another_and_removes_none_of_it() {
     let disk = SimDisk::new(1, Default::default());
     let first = SharedLog::open(disk.process(), apart("/one", 1)).map_err(|e| e.to_string()).expect("opens");
     let e = SharedLog::open(disk.process(), apart("/two", 2)).map(|_| ()).expect_err("taken");
