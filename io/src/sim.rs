@@ -11,7 +11,7 @@
 //! random numbers, so equal seeds and calls give equal outcomes.
 
 use crate::disk::SharedDisk;
-use longboat_raft::Time;
+use longboat_raft::{Rng, Time};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -130,7 +130,7 @@ impl SimDisk {
         assert!(matches!(config.sector_bytes, 512 | 4096), "sectors of {} bytes", config.sector_bytes);
         let state = State {
             config,
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             now: Time::ZERO,
             stalled_until: Time::ZERO,
             tree: Tree::default(),
@@ -171,7 +171,7 @@ impl SimDisk {
 
     /// Draws later decisions from another seed, so that forks of one disk differ.
     pub fn reseed(&self, seed: u64) {
-        self.state.lock().rng = Rng(seed);
+        self.state.lock().rng = Rng::new(seed);
     }
 
     /// The time that was told last.
@@ -303,7 +303,7 @@ impl SimDisk {
         let mut state = self.state.lock();
         let State { files, rng, tree, torn, .. } = &mut *state;
         // Some losses take nearly all that was not synced, others nearly nothing.
-        let survives = 64 * rng.below(5);
+        let survives = 64 * (rng.next() % 5);
         let mut in_part = Vec::new();
         for (id, file) in files {
             if file.power_loss(rng, survives) {
@@ -489,7 +489,7 @@ impl State {
 
     /// When a write that is submitted now completes.
     fn completion(&mut self) -> Time {
-        let jitter = if self.config.jitter_nanos == 0 { 0 } else { self.rng.below(self.config.jitter_nanos) };
+        let jitter = if self.config.jitter_nanos == 0 { 0 } else { self.rng.next() % self.config.jitter_nanos };
         self.now.plus_nanos(self.config.latency_nanos + jitter).max(self.stalled_until)
     }
 }
@@ -498,28 +498,9 @@ fn stopped() -> io::Error {
     io::Error::other("the simulated machine has stopped")
 }
 
-/// splitmix64: small, seeded, good enough to draw faults from.
-#[derive(Clone, Debug)]
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `n`, which is not zero.
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-
-    /// True `of_256` times out of 256.
-    fn chance(&mut self, of_256: u64) -> bool {
-        self.below(256) < of_256
-    }
+/// Returns true with a probability of `of_256` in 256.
+fn chance(rng: &mut Rng, of_256: u64) -> bool {
+    rng.next() % 256 < of_256
 }
 
 #[cfg(test)]

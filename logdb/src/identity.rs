@@ -7,7 +7,7 @@ use crate::OpenError;
 use bytes::{Buf, BufMut};
 use longboat_io::{SharedDisk, random};
 use longboat_raft::crc::crc32c;
-use longboat_raft::{HostId, StoreId};
+use longboat_raft::{HostId, Rng, StoreId};
 use std::io;
 use std::path::Path;
 
@@ -115,12 +115,6 @@ impl Ids {
 
 /// The finalizer of splitmix64 over both numbers: spreads neighbouring seeds over all bits.
 fn mix(seed: u64, n: u64) -> u64 {
-    let mut z = seed ^ n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    for _ in 0..2 {
-        z = z.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^= z >> 31;
-    }
-    z
+    let once = Rng::new(seed ^ n.wrapping_mul(0x9e37_79b9_7f4a_7c15)).next();
+    Rng::new(once).next()
 }

@@ -6,6 +6,8 @@
 //!
 //! Must not know: workers, transport, state machines, what a vote or an append means.
 
+#![forbid(unsafe_code)]
+
 mod ahead;
 mod archive;
 mod attic;

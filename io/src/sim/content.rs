@@ -4,8 +4,8 @@
 
 use super::pages::{PAGE_BYTES, Pages};
 use super::sectors::Sectors;
-use super::{Injected, Rng};
-use longboat_raft::Time;
+use super::{Injected, chance};
+use longboat_raft::{Rng, Time};
 use std::io;
 use std::ops::Range;
 
@@ -163,12 +163,12 @@ impl Content {
     /// The process dies: of a write that is under way, a part may be in the page cache.
     pub(super) fn interrupt(&mut self, rng: &mut Rng) {
         let Some(w) = self.under_way.take() else { return };
-        if rng.chance(128) {
+        if chance(rng, 128) {
             return;
         }
         // A write that is cut off ends after a number of whole pages.
         let pages = w.length.div_ceil(PAGE_BYTES);
-        let kept = rng.below(pages.max(1) as u64) as usize * PAGE_BYTES;
+        let kept = (rng.next() % pages.max(1) as u64) as usize * PAGE_BYTES;
         if kept < w.length {
             let first = w.offset % PAGE_BYTES;
             self.write(w.offset + kept, &w.before.range(first + kept..first + w.length));
@@ -186,12 +186,12 @@ impl Content {
     pub(super) fn power_loss(&mut self, rng: &mut Rng, survives: u64) -> bool {
         let written = self.under_way.take().map(|w| w.offset..w.offset + w.length);
         let before = written.as_ref().map(|range| self.disk.range(range.clone()));
-        let grew = self.seen.len() > self.disk.len() && rng.chance(survives);
+        let grew = self.seen.len() > self.disk.len() && chance(rng, survives);
         let durable = self.disk.len();
         let as_it_was = self.dirty.is_empty() && self.lost.is_empty() && self.seen.len() == durable;
         for sector in self.dirty.take() {
             let inside = grew || (sector + 1) * self.sector_bytes <= durable;
-            if rng.chance(survives) && inside {
+            if chance(rng, survives) && inside {
                 self.persist(sector..sector + 1);
             }
         }

@@ -144,11 +144,8 @@ mod tests {
     /// Writes, reads, clears and takes over, as bytes in a row do.
     #[test]
     fn pages_hold_what_a_row_of_bytes_holds() {
-        let mut state = 7_u64;
-        let mut draw = |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) as usize % below
-        };
+        let mut rng = longboat_raft::Rng::new(7);
+        let mut draw = |below: usize| rng.below(below as u64) as usize;
         let (mut pages, mut rows) = ([Pages::default(), Pages::default()], [Vec::new(), Vec::new()]);
         for round in 0..3000 {
             let (one, start, len) =

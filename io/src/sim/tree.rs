@@ -3,7 +3,8 @@
 //! A change of a directory is durable once that directory was synced; until then a power loss keeps or drops it, each
 //! change by itself. A name whose directory did not survive is gone with it.
 
-use super::Rng;
+use super::chance;
+use longboat_raft::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
@@ -247,7 +248,7 @@ impl Tree {
 
     pub(super) fn power_loss(&mut self, rng: &mut Rng, survives: u64) {
         for change in self.pending.drain(..) {
-            if rng.chance(survives) {
+            if chance(rng, survives) {
                 change.apply(&mut self.durable);
             }
         }
@@ -295,7 +296,7 @@ mod tests {
         tree.sync(dir).expect("synced");
         tree.rename(dir, done).expect("renamed");
         tree.sync(Path::new("a")).expect("synced");
-        tree.power_loss(&mut Rng(1), 0);
+        tree.power_loss(&mut Rng::new(1), 0);
         assert_eq!(tree.file(Path::new("a/x/f")).expect("it was synced before it got its name"), 1);
     }
 }
