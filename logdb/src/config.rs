@@ -1,7 +1,7 @@
 //! What a shared store is opened with.
 
 use crate::OpenError;
-use crate::format::BLOCK;
+use crate::journal::format::BLOCK;
 use longboat_raft::HostId;
 use std::path::PathBuf;
 

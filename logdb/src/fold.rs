@@ -3,7 +3,7 @@
 //! The order inside of one frame is the contract of [`crate::Update`]: record, cut, runs, compaction.
 
 use crate::codec::Rows;
-use crate::effect::{Effect, TermSpan};
+use crate::journal::effect::{Effect, TermSpan};
 use crate::{Bootstrap, GroupState, REPLICA_NOT_KNOWN, Record};
 use longboat_raft::{GroupId, HardState, Index, LogPos, Membership, ReplicaId};
 

@@ -3,8 +3,8 @@
 //! A small store is made once. Each input changes bytes of its segments; checksums are made right where it says so: else
 //! nothing behind them would ever be looked at. Then the store is opened, read, settled and closed.
 
-use crate::format::{BLOCK, SegmentHeader, body_seed, crc, padded};
-use crate::frame;
+use crate::journal::format::{BLOCK, SegmentHeader, body_seed, crc, padded};
+use crate::journal::frame;
 use crate::{
     Bootstrap, KeyValue, LogDb as _, Opened, Record, SEGMENT_BYTES_MIN, SharedLog, SharedLogConfig, SnapshotRecord,
     Update,

@@ -4,11 +4,11 @@
 //! is being written. It follows what is durable, never what is only submitted, so that readers see nothing else.
 
 use crate::codec::Rows;
-use crate::effect::Tallies;
 use crate::fold::is_overtaken;
-use crate::format::{FOOTER_ITEM_BYTES, FooterGroup, FooterItem, FooterOpening, FrameAt};
-use crate::frame::Frame;
-use crate::segment::Segment;
+use crate::journal::effect::Tallies;
+use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FooterItem, FooterOpening, FrameAt};
+use crate::journal::frame::Frame;
+use crate::journal::segment::Segment;
 use crate::{GroupState, ReadError, Record, Update};
 use ahash::AHashMap;
 use longboat_raft::{GroupId, Index, ReplicaId};
@@ -566,8 +566,8 @@ fn compact(g: &mut Group, to: Index) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::SegmentHeader;
-    use crate::segment::SegmentFile;
+    use crate::journal::format::SegmentHeader;
+    use crate::journal::segment::SegmentFile;
     use longboat_io::sim::{SimDisk, SimDiskConfig};
     use longboat_raft::{HostId, StoreId};
     use std::path::Path;
@@ -590,7 +590,7 @@ mod tests {
 
     fn append(index: &mut LogIndex, tallies: &mut Tallies, first: u64, entries: u32) {
         let (first, commit) = (Index(first), Index(first - 1));
-        tallies.add(0, crate::effect::Effect::default());
+        tallies.add(0, crate::journal::effect::Effect::default());
         index.append(&Append { slot: 0, offset: 4096, length: 64, entries, first, commit }).expect("it follows");
     }
 

@@ -8,31 +8,21 @@
 
 #![forbid(unsafe_code)]
 
-mod ahead;
-mod archive;
-mod attic;
-mod buffer;
+mod checkpoint;
 mod codec;
 mod config;
-mod effect;
 mod fold;
-mod format;
-mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzzing;
 mod identity;
 mod index;
+mod journal;
 mod kv;
 mod plants;
 mod reader;
-mod recover;
-mod rot;
-mod segment;
-mod settle;
+mod recovery;
 mod shared;
 mod store;
-mod upkeep;
-mod writer;
 
 #[cfg(feature = "rocksdb")]
 pub use config::RocksEnv;

@@ -4,13 +4,13 @@
 //! Places are looked up under the index's lock and read without it. What is read was durable when looked up, is checked
 //! against its checksums, and its file is not used again while it is being read.
 
-use crate::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FrameAt};
-use crate::frame::{self, Frame, FrameFault};
+use crate::checkpoint::gc;
 use crate::index::{Place, Span};
+use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FrameAt};
+use crate::journal::frame::{self, Frame, FrameFault};
+use crate::journal::segment::Segment;
 use crate::kv::{Reference, Table, log_key, take_log_key, take_log_row};
-use crate::segment::Segment;
 use crate::shared::Shared;
-use crate::upkeep;
 use crate::{KeptLog, LogReader, ReadError};
 use longboat_raft::{GroupId, Index, Run};
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl LogReader for SharedReader {
     }
 
     fn reclaim(&self, group: GroupId) -> Result<bool, ReadError> {
-        upkeep::reclaim(&self.shared, group).map_err(|e| ReadError::Failed(e.to_string()))
+        gc::reclaim(&self.shared, group).map_err(|e| ReadError::Failed(e.to_string()))
     }
 }
 

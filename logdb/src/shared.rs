@@ -3,10 +3,10 @@
 //! Lock order: the index before the free files. Neither is held during any I/O.
 
 use crate::LogError;
-use crate::archive::Archive;
+use crate::checkpoint::archive::Archive;
 use crate::index::LogIndex;
+use crate::journal::segment::{Segment, SegmentFile};
 use crate::kv::Kv;
-use crate::segment::{Segment, SegmentFile};
 use longboat_io::{DiskLock, SharedDisk};
 use longboat_raft::GroupId;
 use parking_lot::{Mutex, MutexGuard, RwLock};

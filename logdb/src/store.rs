@@ -1,19 +1,20 @@
 //! The shared store: opening it, and its face as a [`LogDb`].
 
-use crate::archive::{self, Archive};
+use crate::checkpoint::archive::{self, Archive};
 use crate::config::JOURNAL;
 use crate::fold::Folded;
-use crate::format::{BLOCK, SegmentHeader, crc};
 use crate::identity::{self, Ids};
+use crate::journal::format::{BLOCK, SegmentHeader, crc};
+use crate::journal::prealloc;
+use crate::journal::segment::{LostBlocks, SegmentFile};
+use crate::journal::writer::{Active, Place, Writer, open_active};
 use crate::kv::{KEY_IDENTITY, KEY_SETTLED, KEY_SETTLING, Kv, KvBatch, MemKv, Settled, Table, group_of_key};
 use crate::reader::SharedReader;
-use crate::recover::{self, LastWritten, Owner, Replayed};
-use crate::segment::{LostBlocks, SegmentFile};
+use crate::recovery::{self, LastWritten, Owner, Replayed};
 use crate::shared::{Countdown, Files, Pins, Shared};
-use crate::writer::{Active, Place, Writer, open_active};
 use crate::{
-    KeyValue, LogDb, LogError, LogReader, LogStats, OpenError, Opened, Progress, Seq, SharedLogConfig, Update, ahead,
-    settle,
+    KeyValue, LogDb, LogError, LogReader, LogStats, OpenError, Opened, Progress, Seq, SharedLogConfig, Update,
+    checkpoint,
 };
 use longboat_io::{DiskFile, DiskLock, Job, SharedDisk};
 use longboat_raft::{GroupId, StoreId, plant};
@@ -95,10 +96,10 @@ impl LogDb for SharedLog {
             return None;
         }
         let last_seq = self.writer.last_seq;
-        if let Some(job) = settle::job(&self.shared, last_seq) {
+        if let Some(job) = checkpoint::job(&self.shared, last_seq) {
             return Some(Box::new(job));
         }
-        ahead::job(&self.shared).map(|job| Box::new(job) as Box<dyn Job>)
+        prealloc::job(&self.shared).map(|job| Box::new(job) as Box<dyn Job>)
     }
 
     fn pinned(&mut self) -> Vec<GroupId> {
@@ -206,7 +207,7 @@ fn make(
     }
     disk.create_dir_all(&journal)?;
     lock_journal(disk, config, locks)?;
-    if recover::holds_records(disk, &journal)? {
+    if recovery::holds_records(disk, &journal)? {
         return Err(OpenError::Corrupt(format!("{} holds a journal, but its identity is gone", dir.display())));
     }
     let kv = open_kv(disk, config)?;
@@ -256,7 +257,7 @@ fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 /// Two segments, the first one in use, after whatever an interrupted attempt left was removed.
 fn make_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHeader) -> Result<(), OpenError> {
     let dir = config.journal_dir();
-    recover::remove_leftovers(disk, &dir, Owner { store: header.store, host: header.host })?;
+    recovery::remove_leftovers(disk, &dir, Owner { store: header.store, host: header.host })?;
     let mut block = Vec::new();
     header.encode(&mut block);
     for number in 1..=2 {
@@ -285,15 +286,15 @@ fn recover_store(
     let owner = Owner { store, host: config.host_id };
     // Entries of the directory that are seen may not be durable yet.
     disk.sync_dir(&journal)?;
-    let mut found = recover::find(&disk, &journal, owner)?;
-    let archive = recover::take_archived(&mut found, archive::load(&*kv)?)?;
+    let mut found = recovery::find(&disk, &journal, owner)?;
+    let archive = recovery::take_archived(&mut found, archive::load(&*kv)?)?;
     let (rows, settled) = load_rows(&*kv)?;
     // RocksDB may have written a part of a pass by itself. Rows in memory are only written when a pass is through, so that no simulated
     // run comes here.
     if kv.get(Table::State, KEY_SETTLING)?.is_some() {
-        settle::sweep(&*kv, &rows)?;
+        checkpoint::sweep(&*kv, &rows)?;
     }
-    let replayed = recover::replay(found, rows, settled, config.segment_bytes)?;
+    let replayed = recovery::replay(found, rows, settled, config.segment_bytes)?;
     let Replayed {
         index,
         groups,
@@ -341,7 +342,7 @@ fn recover_store(
     }
     let place = writer.last_seq;
     let log = SharedLog { writer, shared, failed: None };
-    Ok(Opened { log, store, place, groups: recover::states(groups) })
+    Ok(Opened { log, store, place, groups: recovery::states(groups) })
 }
 
 /// Draws the id of this opening. A seeded one comes from all that earlier openings may have left where this one writes.
@@ -402,7 +403,7 @@ fn load_rows(kv: &dyn Kv) -> Result<(BTreeMap<GroupId, Folded>, Settled), OpenEr
         let Some(group) = group_of_key(key) else { return true };
         match crate::codec::take_group_row(group, value) {
             Ok((state, rows)) => {
-                groups.insert(group, recover::folded(state, rows));
+                groups.insert(group, recovery::folded(state, rows));
                 true
             }
             Err(e) => {

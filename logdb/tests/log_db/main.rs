@@ -7,6 +7,7 @@
 
 mod archive;
 mod conformance;
+mod corruption;
 mod crash;
 mod damage;
 mod driver;
@@ -16,7 +17,6 @@ mod random;
 mod recovery;
 mod recycling;
 mod refusals;
-mod rot;
 mod scenarios;
 mod support;
 mod workload;

@@ -6,14 +6,14 @@
 //! leaves the key-value store consistent, so a crash between two of them loses nothing and leaves nothing behind.
 
 use crate::LogError;
-use crate::archive::{Changes, free_dead};
+use crate::checkpoint::archive::{Changes, free_dead};
+use crate::checkpoint::{Failed, ROW_BYTES, is_behind, load};
 use crate::codec::{Rows, group_row};
-use crate::format::{FOOTER_ITEM_BYTES, FooterGroup, FrameAt};
 use crate::index::Span;
+use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FrameAt};
+use crate::journal::segment::Segment;
 use crate::kv::{LogRow, Reference, Table, group_key, log_key, take_log_key};
 use crate::reader::{Gather, read_footer};
-use crate::segment::Segment;
-use crate::settle::{Failed, ROW_BYTES, is_behind, load};
 use crate::shared::Shared;
 use bytes::Bytes;
 use longboat_raft::{GroupId, Index};

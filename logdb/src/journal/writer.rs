@@ -4,17 +4,17 @@
 //! that names it, and that footer before the first record of the new use; the index learns of a record when it is
 //! durable; after the first error nothing is written any more.
 
-use crate::buffer::WriteBuffer;
-use crate::effect::{SPAN_BYTES, Tallies};
 use crate::fold::is_overtaken;
-use crate::format::{
+use crate::identity::Ids;
+use crate::index::{self, Append, Change, FooterBody, Group, LogIndex};
+use crate::journal::buffer::WriteBuffer;
+use crate::journal::effect::{SPAN_BYTES, Tallies};
+use crate::journal::format::{
     BLOCK, DIRECTORY_ITEM_BYTES, DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader,
     RECORD_HEADER_BYTES, RecordHeader, SegmentHeader, body_seed, crc, padded,
 };
-use crate::frame;
-use crate::identity::Ids;
-use crate::index::{self, Append, Change, FooterBody, Group, LogIndex};
-use crate::segment::{Sealed, Segment, SegmentFile};
+use crate::journal::frame;
+use crate::journal::segment::{Sealed, Segment, SegmentFile};
 use crate::shared::Shared;
 use crate::{Record, Seq, Update};
 use longboat_io::DiskFile;

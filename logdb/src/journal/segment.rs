@@ -4,7 +4,9 @@
 //! extending a file. Names are integers and say nothing; the header block tells what a file holds.
 
 use crate::ReadError;
-use crate::format::{BLOCK, FOOTER_HEADER_BYTES, FooterHeader, FooterOpening, SegmentHeader, body_seed, crc, padded};
+use crate::journal::format::{
+    BLOCK, FOOTER_HEADER_BYTES, FooterHeader, FooterOpening, SegmentHeader, body_seed, crc, padded,
+};
 use bytes::Bytes;
 use longboat_io::{DiskFile, SharedDisk, is_lost_on_disk};
 use parking_lot::Mutex;

@@ -8,7 +8,7 @@
 //! header. That header holds the checksums of the rest of its run, so every byte is vouched for and none is summed twice.
 
 use crate::codec::{Malformed, put_record, whole_record};
-use crate::format::crc;
+use crate::journal::format::crc;
 use crate::{Record, Update};
 use bytes::{Buf, Bytes};
 use longboat_raft::run::{DESCRIPTOR_BYTES, RUN_HEADER_BYTES, RunError};

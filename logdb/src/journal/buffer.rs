@@ -3,7 +3,7 @@
 //! Large ones lie in huge pages. A disk takes what it writes by pieces that lie together in memory; of a megabyte in small
 //! pages there are 256, and with three writers at once that alone halved what a disk wrote in a second.
 
-use crate::format::BLOCK;
+use crate::journal::format::BLOCK;
 use longboat_io::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
 
 /// Bytes of a write from which on its buffer has huge pages: for each small page the kernel looks up where it is, at every

@@ -22,22 +22,24 @@
 //! What is lost is not written again with the last record. It is in no page cache, and zeros in its place could be read: if this opening
 //! ends before its marks are durable, the next one would take them for a torn write.
 
-use crate::archive::{self, Archive};
+mod corruption;
+
+use crate::checkpoint::archive::{self, Archive};
 use crate::codec::Rows;
-use crate::effect::{Effect, Tallies};
 use crate::fold::Folded;
-use crate::format::{
+use crate::identity::{LOCK, LOST_AND_FOUND};
+use crate::index::{Change, LogIndex};
+use crate::journal::effect::{Effect, Tallies};
+use crate::journal::format::{
     BLOCK, DIRECTORY_ITEM_BYTES, DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, HeaderFault,
     RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, body_seed, crc, padded,
 };
-use crate::frame::{self, Frame, FrameFault};
-use crate::identity::{LOCK, LOST_AND_FOUND};
-use crate::index::{Change, LogIndex};
+use crate::journal::frame::{self, Frame, FrameFault};
+use crate::journal::segment::{LostBlocks, Sealed, Segment, SegmentFile, Window};
 use crate::kv::{ArchivedRow, Settled};
-use crate::rot::Rot;
-use crate::segment::{LostBlocks, Sealed, Segment, SegmentFile, Window};
 use crate::shared::Files;
 use crate::{GroupState, OpenError, Update};
+use corruption::Rot;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, StoreId, sometimes};
 use std::collections::BTreeMap;

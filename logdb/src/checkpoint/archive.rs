@@ -14,9 +14,9 @@
 //! - Of the archived files at most [`OPEN_FILES_MAX`] stay open, those that were used last; besides those, each read that is
 //!   under way may have one open.
 
-use crate::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, FooterOpening};
+use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, FooterOpening};
+use crate::journal::segment::{LostBlocks, Sealed, Segment};
 use crate::kv::{ARCHIVED_KEYS, ArchivedRow, Kv, KvBatch, KvResult, Table, archived_key, use_of_archived_key};
-use crate::segment::{LostBlocks, Sealed, Segment};
 use crate::{OpenError, shared::Shared};
 use longboat_raft::sometimes;
 use parking_lot::{Mutex, RwLock};

@@ -14,7 +14,7 @@
 //! Invariant: a file that is being filled is in nobody's list: the writer can't take it until it is given back. At least
 //! one other file is free when it is taken out, and another is made while it is filled if the writer takes that one.
 
-use crate::segment::SegmentFile;
+use crate::journal::segment::SegmentFile;
 use crate::shared::Shared;
 use longboat_io::{Job, JobState};
 use std::sync::Arc;

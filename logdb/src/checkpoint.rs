@@ -12,21 +12,24 @@
 //! Of the others less than a quarter is read and written again. So settling takes a small part of the disk's time whatever the
 //! load is, and a step of it is bounded, but for the flush. It never holds the index's lock for longer than some hundred groups take.
 
-use crate::archive::{self, Changes, is_little};
+pub(crate) mod archive;
+pub(crate) mod gc;
+
 use crate::codec::group_row;
-use crate::effect::Effect;
 use crate::fold::Folded;
-use crate::format::{FOOTER_ITEM_BYTES, FooterGroup};
 use crate::index::Span;
+use crate::journal::effect::Effect;
+use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup};
+use crate::journal::segment::Segment;
 use crate::kv::{
     KEY_SETTLED, KEY_SETTLING, KvBatch, KvError, LogRow, Reference, Settled, Table, group_key, log_key, take_log_key,
 };
 use crate::reader::{Gather, read_footer};
-use crate::segment::Segment;
 use crate::shared::{Pins, Shared};
-use crate::upkeep::{self, Upkeep, drop_rows};
 use crate::{LogError, OpenError};
+use archive::{Changes, is_little};
 use bytes::Bytes;
+use gc::{Upkeep, drop_rows};
 use longboat_io::{Job, JobState};
 use longboat_raft::{GroupId, Index, plant, sometimes};
 use std::collections::BTreeMap;
@@ -225,7 +228,7 @@ struct Look {
 /// About how many bytes of the segment the entries of this span are: whole frames, as its footer lists them.
 fn span_bytes(segment: &Segment, footer: &Bytes, span: &Span) -> u64 {
     let (mut bytes, mut after) = (0, None);
-    for frame in upkeep::items(segment, footer, span.at, span.count).rev() {
+    for frame in gc::items(segment, footer, span.at, span.count).rev() {
         if frame.first <= span.hi && after.is_none_or(|next| span.lo < next) {
             bytes += u64::from(frame.length);
         }
@@ -498,7 +501,7 @@ impl SettleJob {
 pub(crate) fn load(shared: &Shared, group: GroupId) -> Result<Folded, Failed> {
     let Some(row) = shared.kv.get(Table::State, &group_key(group))? else { return Ok(Folded::new(group)) };
     let (state, rows) = crate::codec::take_group_row(group, &row).map_err(|e| Failed(e.to_string()))?;
-    Ok(crate::recover::folded(state, rows))
+    Ok(crate::recovery::folded(state, rows))
 }
 
 /// Deletes the log rows that an interrupted pass left and nothing refers to.

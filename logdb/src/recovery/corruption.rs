@@ -22,9 +22,9 @@
 //! damage; and one behind it by either. So for groups that are quarantined in this journal a footer may say other things
 //! than the records do, and for no others.
 
-use crate::effect::Effect;
-use crate::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterGroup, FooterHeader};
 use crate::index::{FooterBody, LogIndex};
+use crate::journal::effect::Effect;
+use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterGroup, FooterHeader};
 use crate::{GroupState, OpenError, REPLICA_NOT_KNOWN, Record, Update};
 use longboat_raft::{GroupId, ReplicaId, sometimes};
 use std::collections::{BTreeMap, BTreeSet};

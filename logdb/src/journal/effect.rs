@@ -10,9 +10,9 @@
 //! the rare record (4), zero (4), term (8), vote (8), commit (8); then, where the flags say so, the cut (8) and the compaction
 //! point (16); the rare record, padded to 8; then per span term (8), first and last index (8, 8).
 
-use crate::attic::{Attic, Chain, Opened};
 use crate::codec::{Malformed, put_record, whole_record};
-use crate::frame::Frame;
+use crate::journal::arena::{Attic, Chain, Opened};
+use crate::journal::frame::Frame;
 use crate::{Record, Update};
 use bytes::Buf;
 use longboat_raft::{HardState, Index, LogPos, ReplicaId, Run, Term};
