@@ -491,9 +491,9 @@ impl SettleJob {
             index.segments.drain(..count).collect()
         };
         let (archived, gone): (Vec<_>, Vec<_>) = gone.into_iter().partition(|s| kept.contains(&s.use_number));
-        self.shared.leave(archived.iter().map(|s| s.file.capacity));
+        self.shared.pool.leave(archived.iter().map(|s| s.file.capacity));
         // Each segment goes before its file is free: a file that somebody else holds can't be used again.
-        self.shared.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
+        self.shared.pool.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
     }
 }
 

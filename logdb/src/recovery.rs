@@ -35,9 +35,9 @@ use crate::journal::format::{
     RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, body_seed, crc, padded,
 };
 use crate::journal::frame::{self, Frame, FrameFault};
+use crate::journal::pool::Files;
 use crate::journal::segment::{LostBlocks, Sealed, Segment, SegmentFile, Window};
 use crate::kv::{ArchivedRow, Settled};
-use crate::shared::Files;
 use crate::{GroupState, OpenError, Update};
 use corruption::Rot;
 use longboat_io::SharedDisk;

@@ -5,13 +5,14 @@ use crate::config::JOURNAL;
 use crate::fold::Folded;
 use crate::identity::{self, Ids};
 use crate::journal::format::{BLOCK, SegmentHeader, crc};
+use crate::journal::pool::{Countdown, FilePool, Files};
 use crate::journal::prealloc;
 use crate::journal::segment::{LostBlocks, SegmentFile};
 use crate::journal::writer::{Active, Place, Writer, open_active};
 use crate::kv::{KEY_IDENTITY, KEY_SETTLED, KEY_SETTLING, Kv, KvBatch, MemKv, Settled, Table, group_of_key};
 use crate::reader::SharedReader;
 use crate::recovery::{self, LastWritten, Owner, Replayed};
-use crate::shared::{Countdown, Files, Pins, Shared};
+use crate::shared::{Pins, Shared};
 use crate::{
     KeyValue, LogDb, LogError, LogReader, LogStats, OpenError, Opened, Progress, Seq, SharedLogConfig, Update,
     checkpoint,
@@ -144,7 +145,7 @@ impl LogDb for SharedLog {
     fn stats(&self) -> LogStats {
         let (live, segments) = (self.shared.live_bytes(), self.shared.index.read().segments.len() as u64);
         let (written, archive) = (self.writer.written, self.shared.archive.figures());
-        let free_segments = self.shared.files.lock().free.len() as u64;
+        let free_segments = self.shared.pool.free_count() as u64;
         LogStats {
             syncs: written.syncs,
             entries: written.entries,
@@ -369,6 +370,7 @@ fn share(
 ) -> Shared {
     Shared {
         index: RwLock::new(recovered.index),
+        pool: FilePool::new(Arc::clone(&disk), config, recovered.files),
         disk,
         data_dir: config.data_dir.clone(),
         journal_dir: config.journal_dir(),
@@ -378,17 +380,13 @@ fn share(
         archive_span_bytes_min: config.archive_span_bytes_min,
         record_bytes_max: config.record_bytes_max,
         archive: recovered.archive,
-        files: Mutex::new(recovered.files),
         settled_entries: AtomicU64::new(0),
         row_bytes: AtomicU64::new(kv.bytes()),
         kv,
         failure: Mutex::new(None),
         job_running: AtomicBool::new(false),
-        looks_until_prepare: Countdown::default(),
-        starved: AtomicBool::new(false),
         looks_until_upkeep: Countdown::default(),
         ahead_running: AtomicBool::new(false),
-        record_bytes: AtomicU64::new(0),
         closed: AtomicBool::new(false),
         pins: Mutex::new(Pins::default()),
         _locks: locks,

@@ -208,7 +208,7 @@ pub(crate) fn free_dead(shared: &Shared) -> KvResult<()> {
     sometimes!("archived-segments-freed");
     tracing::debug!(segments = dead.len(), "archived segments are free");
     let files = dead.into_iter().map(|s| Arc::clone(&s.file)).collect();
-    shared.recycle_archived(files);
+    shared.pool.recycle_archived(files);
     Ok(())
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct AheadJob {
 /// A job, if a file is wanted or could be filled and no other job does so. Each call is a look that counts towards the next
 /// attempt after one that failed.
 pub(crate) fn job(shared: &Arc<Shared>) -> Option<AheadJob> {
-    let due = (shared.may_prepare() && shared.wants_file()) || shared.has_unfilled();
+    let due = (shared.pool.may_prepare() && shared.pool.wants_file()) || shared.pool.has_unfilled();
     if !due || shared.ahead_running.swap(true, Ordering::AcqRel) {
         return None;
     }
@@ -42,9 +42,9 @@ impl Job for AheadJob {
             return JobState::Done;
         }
         // The writer must always find a file, so that comes first.
-        self.shared.prepare_file();
+        self.shared.pool.prepare_file();
         if self.file.is_none() {
-            self.file = self.shared.take_unfilled();
+            self.file = self.shared.pool.take_unfilled();
         }
         let Some(file) = &mut self.file else { return JobState::Done };
         if let Err(error) = file.fill(budget as u64) {
@@ -63,7 +63,7 @@ impl AheadJob {
     fn give_back(&mut self) {
         if let Some(mut file) = self.file.take() {
             file.stop_filling();
-            self.shared.give_back(file);
+            self.shared.pool.give_back(file);
         }
     }
 }

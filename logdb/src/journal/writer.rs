@@ -427,7 +427,7 @@ impl Writer {
         drop(index);
         self.gathered.frames.clear();
         let bytes = self.buffer.bytes().len() as u64;
-        self.shared.note_record(bytes);
+        self.shared.pool.note_record(bytes);
         self.last_seq += 1;
         self.active.position += bytes;
         self.written.bytes += bytes;
@@ -442,7 +442,7 @@ impl Writer {
 
     /// Draws a new use and writes its header block.
     fn start_segment(&mut self, capacity: u64) -> io::Result<()> {
-        let file = self.shared.take_file(capacity)?;
+        let file = self.shared.pool.take_file(capacity)?;
         self.written.unfilled += u64::from(!file.is_filled());
         self.use_number += 1;
         sometimes!(self.use_number > 8, "segment-file-recycled-often");
