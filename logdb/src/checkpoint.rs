@@ -22,14 +22,15 @@ use crate::journal::effect::Effect;
 use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup};
 use crate::journal::segment::Segment;
 use crate::kv::{
-    KEY_SETTLED, KEY_SETTLING, KvBatch, KvError, LogRow, Reference, Settled, Table, group_key, log_key, take_log_key,
+    Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KvBatch, KvError, LogRow, Reference, Table, group_key, log_key,
+    take_log_key,
 };
 use crate::reader::{Gather, read_footer};
 use crate::shared::{Pins, Shared};
 use crate::{LogError, OpenError};
-use archive::{Changes, is_little};
+use archive::{Changes, is_sparse};
 use bytes::Bytes;
-use gc::{Upkeep, drop_rows};
+use gc::{Gc, drop_rows};
 use longboat_io::{Job, JobState};
 use longboat_raft::{GroupId, Index, plant, sometimes};
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ const GROUPS_AT_ONCE: usize = 256;
 const GROUP_COST_BYTES: usize = 1 << 10;
 /// Looks for housekeeping that pass between two rounds of upkeep while no segment is to be settled: entries go one group at a
 /// time, and each round may end with a flush.
-const LOOKS_UNTIL_UPKEEP: u32 = 16;
+const POLLS_UNTIL_GC: u32 = 16;
 
 /// Why a pass can't go on.
 #[derive(Debug)]
@@ -79,7 +80,7 @@ impl From<io::Error> for Failed {
 #[derive(Debug)]
 enum Phase {
     /// Delete what is not needed any more.
-    Upkeep(Upkeep),
+    Gc(Gc),
     /// Choose the segments.
     Plan,
     /// Fold what a segment's footer says of its groups, from this one on.
@@ -94,12 +95,12 @@ enum Phase {
 #[derive(Clone, Copy, Debug)]
 struct NextGroup {
     number: usize,
-    tally: usize,
+    summary: usize,
 }
 
 /// A segment of a pass.
 #[derive(Debug)]
-struct Settling {
+struct Source {
     segment: Arc<Segment>,
     /// Its footer's groups and list.
     footer: Bytes,
@@ -111,10 +112,10 @@ struct Settling {
 
 /// One pass.
 #[derive(Debug)]
-pub(crate) struct SettleJob {
+pub(crate) struct CheckpointJob {
     shared: Arc<Shared>,
     phase: Phase,
-    segments: Vec<Settling>,
+    segments: Vec<Source>,
     groups: BTreeMap<GroupId, Folding>,
     changes: Changes,
     /// The keys of rows that nothing refers to yet.
@@ -132,7 +133,7 @@ struct Folding {
     start: Index,
 }
 
-impl Drop for SettleJob {
+impl Drop for CheckpointJob {
     fn drop(&mut self) {
         // A simulated process that has ended sees nothing of its disk any more.
         sometimes!(
@@ -141,7 +142,7 @@ impl Drop for SettleJob {
         );
         if !self.written.is_empty()
             && !self.shared.is_closed()
-            && let Err(e) = self.take_back()
+            && let Err(e) = self.roll_back()
         {
             self.shared.fail(LogError::KeyValue(e.why));
         }
@@ -149,7 +150,7 @@ impl Drop for SettleJob {
     }
 }
 
-impl Job for SettleJob {
+impl Job for CheckpointJob {
     fn step(&mut self, budget: usize) -> JobState {
         if self.shared.is_closed() {
             return JobState::Done;
@@ -165,19 +166,19 @@ impl Job for SettleJob {
 }
 
 /// A pass over the oldest segments, if enough of them wait for one and no other is running.
-pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64) -> Option<SettleJob> {
+pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64) -> Option<CheckpointJob> {
     let due = is_behind(shared) && !is_pinned(shared, last_seq);
-    let upkeep = (due || shared.looks_until_upkeep.tick()) && Upkeep::is_due(shared);
-    if !(due || upkeep) || shared.job_running.swap(true, Ordering::AcqRel) {
+    let gc = (due || shared.polls_until_gc.tick()) && Gc::is_due(shared);
+    if !(due || gc) || shared.job_running.swap(true, Ordering::AcqRel) {
         return None;
     }
-    let phase = if upkeep {
-        shared.looks_until_upkeep.set(LOOKS_UNTIL_UPKEEP);
-        Phase::Upkeep(Upkeep::new())
+    let phase = if gc {
+        shared.polls_until_gc.set(POLLS_UNTIL_GC);
+        Phase::Gc(Gc::new())
     } else {
         Phase::Plan
     };
-    Some(SettleJob {
+    Some(CheckpointJob {
         shared: Arc::clone(shared),
         phase,
         segments: Vec::new(),
@@ -197,7 +198,7 @@ fn candidates(shared: &Shared) -> Vec<Arc<Segment>> {
         return Vec::new();
     }
     let sealed = index.segments.iter().filter(|s| s.sealed.get().is_some());
-    sealed.take(shared.settle_segments).cloned().collect()
+    sealed.take(shared.checkpoint_segments).cloned().collect()
 }
 
 /// Whether segments wait for a pass.
@@ -208,16 +209,16 @@ pub(crate) fn is_behind(shared: &Shared) -> bool {
 /// Whether the groups that kept the oldest segment at the last look still do. Looks again after many records, so that
 /// a host that lost the report gets another.
 fn is_pinned(shared: &Shared, last_seq: u64) -> bool {
-    const RECORDS_UNTIL_NEXT_LOOK: u64 = 256;
+    const RECORDS_UNTIL_RECHECK: u64 = 256;
     let pins = shared.pins.lock();
     let index = shared.index.read();
     let pinned = |id: &GroupId| index.group(*id).is_some_and(|g| g.pins(pins.segment));
-    last_seq < pins.looked_at + RECORDS_UNTIL_NEXT_LOOK && pins.groups.iter().any(pinned)
+    last_seq < pins.checked_at + RECORDS_UNTIL_RECHECK && pins.groups.iter().any(pinned)
 }
 
 /// What a sealed segment still holds.
 #[derive(Debug, Default)]
-struct Look {
+struct Usage {
     /// The groups with uncommitted entries in it.
     pinned: Vec<GroupId>,
     /// The bytes of frames with entries that are kept, and the groups that have any.
@@ -237,11 +238,11 @@ fn span_bytes(segment: &Segment, footer: &Bytes, span: &Span) -> u64 {
     bytes.max(1)
 }
 
-impl SettleJob {
+impl CheckpointJob {
     fn try_step(&mut self, budget: usize) -> Result<JobState, Failed> {
         match &mut self.phase {
-            Phase::Upkeep(upkeep) => {
-                if upkeep.step(&self.shared, budget)? {
+            Phase::Gc(gc) => {
+                if gc.step(&self.shared, budget)? {
                     self.phase = Phase::Plan;
                 }
                 Ok(JobState::Again)
@@ -258,17 +259,17 @@ impl SettleJob {
         for segment in candidates(&self.shared) {
             // A group that is not recognised here would be settled with entries that are not committed.
             let footer = segment.footer_body().map_err(|e| Failed(format!("settling: {e}")))?;
-            let look = self.look(&segment, &footer);
-            if look.pinned.is_empty() {
-                let large_spans = look.live_bytes / look.spans.max(1) >= self.shared.archive_span_bytes_min;
-                let keep = look.spans > 0 && large_spans && !is_little(look.live_bytes, &segment);
-                self.segments.push(Settling { segment, footer, keep, referred: 0 });
+            let usage = self.usage(&segment, &footer);
+            if usage.pinned.is_empty() {
+                let large_spans = usage.live_bytes / usage.spans.max(1) >= self.shared.archive_span_bytes_min;
+                let keep = usage.spans > 0 && large_spans && !is_sparse(usage.live_bytes, &segment);
+                self.segments.push(Source { segment, footer, keep, referred: 0 });
                 continue;
             }
             if self.segments.is_empty() {
-                let (unreported, groups) = (look.pinned.clone(), look.pinned);
-                let (segment, looked_at) = (segment.use_number, self.last_seq);
-                *self.shared.pins.lock() = Pins { unreported, groups, segment, looked_at };
+                let (unreported, groups) = (usage.pinned.clone(), usage.pinned);
+                let (segment, checked_at) = (segment.use_number, self.last_seq);
+                *self.shared.pins.lock() = Pins { unreported, groups, segment, checked_at };
             }
             break;
         }
@@ -276,14 +277,14 @@ impl SettleJob {
             return Ok(JobState::Done);
         }
         let mut batch = KvBatch::default();
-        batch.put(Table::State, KEY_SETTLING.to_vec(), Vec::new());
+        batch.put(Table::State, KEY_CHECKPOINTING.to_vec(), Vec::new());
         self.shared.kv.write(batch)?;
         self.phase = self.begin_fold(0);
         Ok(JobState::Again)
     }
 
-    fn look(&self, segment: &Segment, footer: &Bytes) -> Look {
-        let mut look = Look::default();
+    fn usage(&self, segment: &Segment, footer: &Bytes) -> Usage {
+        let mut usage = Usage::default();
         let groups = segment.sealed.get().expect("only sealed segments are candidates").footer.groups as usize;
         for some in footer[..groups * FOOTER_ITEM_BYTES].chunks(GROUPS_AT_ONCE * FOOTER_ITEM_BYTES) {
             let ids = some.chunks_exact(FOOTER_ITEM_BYTES).map(|item| FooterGroup::decode(item).group);
@@ -297,26 +298,26 @@ impl SettleJob {
             };
             // A group's frames may be very many: they are added up without the lock.
             for (id, span, pins) in spans {
-                look.spans += 1;
-                look.live_bytes += span_bytes(segment, footer, &span);
+                usage.spans += 1;
+                usage.live_bytes += span_bytes(segment, footer, &span);
                 if pins {
-                    look.pinned.push(id);
+                    usage.pinned.push(id);
                 }
             }
         }
-        look
+        usage
     }
 
     /// The phase in which a segment is folded; behind the last one, that in which rows are written.
     fn begin_fold(&self, segment: usize) -> Phase {
-        let Some(settling) = self.segments.get(segment) else { return Phase::Rows { after: None } };
-        let footer = settling.segment.sealed.get().expect("only sealed segments are settled").footer;
-        Phase::Fold { segment, next: NextGroup { number: 0, tally: footer.tallies().start } }
+        let Some(source) = self.segments.get(segment) else { return Phase::Rows { after: None } };
+        let footer = source.segment.sealed.get().expect("only sealed segments are settled").footer;
+        Phase::Fold { segment, next: NextGroup { number: 0, summary: footer.summaries().start } }
     }
 
     /// Folds what a footer says of its groups until the budget is used.
     fn fold(&mut self, at: usize, mut next: NextGroup, budget: usize) -> Result<JobState, Failed> {
-        let Settling { segment, footer, .. } = &self.segments[at];
+        let Source { segment, footer, .. } = &self.segments[at];
         let header = segment.sealed.get().expect("only sealed segments are settled").footer;
         let malformed = |why: String| Failed(format!("settling: the footer of {}: {why}", segment.file.path.display()));
         let mut used = 0;
@@ -328,17 +329,17 @@ impl SettleJob {
                     e.insert(Folding { folded: load(&self.shared, group)?, start: Index::ZERO })
                 }
             };
-            let mut tally = &footer[next.tally..header.tallies().end];
+            let mut summary = &footer[next.summary..header.summaries().end];
             loop {
-                let (effect, is_last) = Effect::take(&mut tally).map_err(|e| malformed(e.to_string()))?;
+                let (effect, is_last) = Effect::take(&mut summary).map_err(|e| malformed(e.to_string()))?;
                 folding.folded.apply(&effect).map_err(&malformed)?;
                 if is_last {
                     break;
                 }
             }
-            let end = header.tallies().end - tally.len();
-            used += end - next.tally + GROUP_COST_BYTES;
-            next = NextGroup { number: next.number + 1, tally: end };
+            let end = header.summaries().end - summary.len();
+            used += end - next.summary + GROUP_COST_BYTES;
+            next = NextGroup { number: next.number + 1, summary: end };
         }
         self.phase = match next.number < header.groups as usize {
             true => Phase::Fold { segment: at, next },
@@ -386,8 +387,8 @@ impl SettleJob {
         };
         let (rows, batch) = (&mut folding.folded.rows, &mut self.changes.batch);
         let mut row = LogRow::default();
-        for settling in &mut self.segments {
-            let Settling { segment, footer, keep, referred } = settling;
+        for source in &mut self.segments {
+            let Source { segment, footer, keep, referred } = source;
             let Some(span) = spans.iter().find(|s| s.segment == segment.use_number) else { continue };
             let mut next = span.lo;
             while next <= span.hi && !*keep {
@@ -424,7 +425,7 @@ impl SettleJob {
 
     /// Deletes the rows of a pass that does not come to its end: the next one may choose other rows for the same entries, and
     /// these would then be counted as if they were needed.
-    fn take_back(&mut self) -> Result<(), KvError> {
+    fn roll_back(&mut self) -> Result<(), KvError> {
         let mut batch = KvBatch::default();
         for key in self.written.drain(..) {
             batch.delete(Table::Log, key);
@@ -435,7 +436,7 @@ impl SettleJob {
     fn finish(&mut self) -> Result<JobState, Failed> {
         let last = &self.segments.last().expect("a pass has segments").segment;
         let footer = last.sealed.get().expect("sealed").footer;
-        let (through, settled) = (last.use_number, footer.last_seq);
+        let (through, checkpointed) = (last.use_number, footer.last_seq);
         let mut batch = KvBatch::default();
         for (group, Folding { folded, .. }) in &self.groups {
             let mut state = folded.state.clone();
@@ -444,37 +445,37 @@ impl SettleJob {
             }
             batch.put(Table::State, group_key(*group), group_row(&state, folded.rows));
         }
-        for settling in self.segments.iter().filter(|s| s.referred > 0) {
-            archive::put_row(&settling.segment, settling.referred, &mut batch);
+        for source in self.segments.iter().filter(|s| s.referred > 0) {
+            archive::put_row(&source.segment, source.referred, &mut batch);
         }
-        let row = Settled { seq: settled, next_use_id: footer.next_use_id };
-        batch.put(Table::State, KEY_SETTLED.to_vec(), row.encode());
-        batch.delete(Table::State, KEY_SETTLING.to_vec());
+        let row = Checkpoint { seq: checkpointed, next_use_id: footer.next_use_id };
+        batch.put(Table::State, KEY_CHECKPOINT.to_vec(), row.encode());
+        batch.delete(Table::State, KEY_CHECKPOINTING.to_vec());
         self.shared.kv.write(batch)?;
         self.written.clear();
         self.shared.kv.flush()?;
         sometimes!(self.segments.len() > 1, "several-segments-settled-at-once");
         self.shared.row_bytes.store(self.shared.kv.bytes(), Ordering::Relaxed);
-        self.shared.settled_entries.fetch_add(self.entries, Ordering::Relaxed);
-        self.hand_over(through);
-        tracing::debug!(settled, segments = self.segments.len(), groups = self.groups.len(), "settled");
-        self.give_back(through);
+        self.shared.checkpointed_entries.fetch_add(self.entries, Ordering::Relaxed);
+        self.publish(through);
+        tracing::debug!(checkpointed, segments = self.segments.len(), groups = self.groups.len(), "settled");
+        self.release(through);
         Ok(JobState::Done)
     }
 
     /// From here on readers look for the entries in rows and by references.
-    fn hand_over(&self, through: u64) {
-        for settling in self.segments.iter().filter(|s| s.referred > 0) {
-            self.shared.archive.insert(Arc::clone(&settling.segment), settling.referred);
+    fn publish(&self, through: u64) {
+        for source in self.segments.iter().filter(|s| s.referred > 0) {
+            self.shared.archive.insert(Arc::clone(&source.segment), source.referred);
         }
         let groups: Vec<GroupId> = self.groups.keys().copied().collect();
         for some in groups.chunks(GROUPS_AT_ONCE) {
             let mut index = self.shared.index.write();
-            index.settle(some, through);
+            index.checkpoint(some, through);
             for id in some {
                 let Folding { folded, start } = &self.groups[id];
                 // What went while the rows were written is not known to be in rows by who let it go.
-                let is_less = index.group(*id).is_some_and(|g| g.start > *start || g.settled < folded.rows.to);
+                let is_less = index.group(*id).is_some_and(|g| g.start > *start || g.checkpointed < folded.rows.to);
                 if is_less && !folded.rows.is_empty() {
                     index.note_dead_rows(*id);
                 }
@@ -482,7 +483,7 @@ impl SettleJob {
         }
     }
 
-    fn give_back(&mut self, through: u64) {
+    fn release(&mut self, through: u64) {
         let kept: Vec<u64> = self.segments.iter().filter(|s| s.referred > 0).map(|s| s.segment.use_number).collect();
         self.segments.clear();
         let gone: Vec<Arc<Segment>> = {
@@ -491,7 +492,7 @@ impl SettleJob {
             index.segments.drain(..count).collect()
         };
         let (archived, gone): (Vec<_>, Vec<_>) = gone.into_iter().partition(|s| kept.contains(&s.use_number));
-        self.shared.pool.leave(archived.iter().map(|s| s.file.capacity));
+        self.shared.pool.note_archived(archived.iter().map(|s| s.file.capacity));
         // Each segment goes before its file is free: a file that somebody else holds can't be used again.
         self.shared.pool.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
     }
@@ -517,7 +518,7 @@ pub(crate) fn sweep(shared_kv: &dyn crate::kv::Kv, groups: &BTreeMap<GroupId, Fo
         }
         true
     })?;
-    batch.delete(Table::State, KEY_SETTLING.to_vec());
+    batch.delete(Table::State, KEY_CHECKPOINTING.to_vec());
     shared_kv.write(batch)?;
     shared_kv.flush()
 }
@@ -535,7 +536,7 @@ mod tests {
         let disk: SharedDisk = Arc::new(RealDisk);
         let kv = MemKv::open(disk, dir.path()).expect("opens");
         let mut batch = KvBatch::default();
-        batch.put(Table::State, KEY_SETTLING.to_vec(), Vec::new());
+        batch.put(Table::State, KEY_CHECKPOINTING.to_vec(), Vec::new());
         for (group, first) in [(1, 1), (1, 10), (1, 20), (1, 30), (2, 1)] {
             batch.put(Table::Log, log_key(GroupId(group), Index(first)), Vec::new());
         }
@@ -550,6 +551,6 @@ mod tests {
         })
         .expect("scanned");
         assert_eq!(left, [(GroupId(1), Index(10)), (GroupId(1), Index(20))]);
-        assert_eq!(kv.get(Table::State, KEY_SETTLING), Ok(None));
+        assert_eq!(kv.get(Table::State, KEY_CHECKPOINTING), Ok(None));
     }
 }

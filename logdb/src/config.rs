@@ -15,7 +15,7 @@ pub const SEGMENT_BYTES_MIN: u64 = 8 * BLOCK;
 pub const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 /// Sealed segments that one pass settles unless configured: rows get larger with more, and so does what is done twice
 /// after a crash.
-const SETTLE_SEGMENTS_DEFAULT: usize = 4;
+const CHECKPOINT_SEGMENTS_DEFAULT: usize = 4;
 
 /// Bytes per group that a segment must have on average to be archived, unless configured: a reference to them takes 60 bytes
 /// as a row, so what is kept in RocksDB of archived segments stays below a sixteenth of the log.
@@ -91,7 +91,7 @@ impl SharedLogConfig {
             host_id,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             journal_bytes_max: JOURNAL_BYTES_MAX_DEFAULT,
-            settle_segments: SETTLE_SEGMENTS_DEFAULT,
+            settle_segments: CHECKPOINT_SEGMENTS_DEFAULT,
             archive_span_bytes_min: ARCHIVE_SPAN_BYTES_MIN_DEFAULT,
             record_bytes_max: RECORD_BYTES_MAX_DEFAULT,
             key_value: KeyValue::default(),

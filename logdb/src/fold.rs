@@ -24,7 +24,7 @@ impl Folded {
     /// Carries out what one frame does. The error says what that contradicts.
     pub(crate) fn apply(&mut self, effect: &Effect) -> Result<(), String> {
         if let Some(Record::Removed { replica }) = effect.record.as_deref()
-            && is_overtaken(self.state.bootstrap.replica, *replica)
+            && is_stale_removal(self.state.bootstrap.replica, *replica)
         {
             return Ok(());
         }
@@ -32,7 +32,7 @@ impl Folded {
             self.apply_record(record);
         }
         let state = &mut self.state;
-        if state.is_void() {
+        if state.is_tombstone() {
             return Ok(());
         }
         state.hard_state = effect.hard_state;
@@ -50,7 +50,7 @@ impl Folded {
 
     fn apply_record(&mut self, record: &Record) {
         let state = &mut self.state;
-        if state.is_void() && matches!(record, Record::Snapshot(_)) {
+        if state.is_tombstone() && matches!(record, Record::Snapshot(_)) {
             // Frames of a group that has no replica here mean nothing until a bootstrap.
             return;
         }
@@ -95,7 +95,7 @@ impl Folded {
 
 /// Whether a removal of `removed` comes after its group was begun anew here as another replica. It would take from that one
 /// its log and its vote, which others count on; so its frame means nothing. The writing side, the index and the fold agree on this.
-pub(crate) fn is_overtaken(here: ReplicaId, removed: ReplicaId) -> bool {
+pub(crate) fn is_stale_removal(here: ReplicaId, removed: ReplicaId) -> bool {
     !here.is_zero() && here != removed
 }
 

@@ -93,7 +93,7 @@ impl Ids {
 
     /// The id of an opening of a store that goes on at a place whose blocks have this checksum. Random ones never repeat. A
     /// seeded one repeats only if nothing was written since the opening before, so that there is nothing to tell apart.
-    pub(crate) fn opening(self, last_seq: u64, blocks: u32) -> io::Result<u64> {
+    pub(crate) fn incarnation(self, last_seq: u64, blocks: u32) -> io::Result<u64> {
         match self {
             Self::Random => Ok(u64::from_le_bytes(random()?)),
             Self::Seeded(seed) => Ok(mix(mix(mix(seed, 4), last_seq), u64::from(blocks))),

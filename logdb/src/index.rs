@@ -4,9 +4,9 @@
 //! is being written. It follows what is durable, never what is only submitted, so that readers see nothing else.
 
 use crate::codec::Rows;
-use crate::fold::is_overtaken;
-use crate::journal::effect::Tallies;
-use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FooterItem, FooterOpening, FrameAt};
+use crate::fold::is_stale_removal;
+use crate::journal::effect::Summaries;
+use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FooterIncarnation, FooterItem, FrameAt};
 use crate::journal::frame::Frame;
 use crate::journal::segment::Segment;
 use crate::{GroupState, ReadError, Record, Update};
@@ -56,7 +56,7 @@ pub(crate) struct Group {
     /// The entries through this one are gone.
     pub(crate) start: Index,
     /// The entries after `start` through this one are in the key-value store.
-    pub(crate) settled: Index,
+    pub(crate) checkpointed: Index,
     /// The replica that is here, or was when the group was removed; zero when no bootstrap said so.
     pub(crate) replica: ReplicaId,
     /// Ascending, contiguous, from the first entry that is not settled to the last.
@@ -68,7 +68,7 @@ pub(crate) struct Group {
 impl Group {
     /// The entries through this one need no segment.
     pub(crate) fn covered(&self) -> Index {
-        self.start.max(self.settled)
+        self.start.max(self.checkpointed)
     }
 
     /// Whether uncommitted entries lie in this segment.
@@ -92,7 +92,7 @@ pub(crate) struct Change {
     appended: Option<(Index, u32)>,
     compact_to: Option<Index>,
     /// Few have one, and all are kept until their record is durable.
-    rare: Option<Box<Rare>>,
+    reset: Option<Box<Reset>>,
 }
 
 /// What nearly every frame does, and where the frame is: half of a line of a cache from its encoding until it is durable.
@@ -109,14 +109,14 @@ pub(crate) struct Append {
 
 /// What a rare record does: everything is gone and the log starts after an index.
 #[derive(Debug)]
-struct Rare {
+struct Reset {
     fresh: Index,
     bootstrap: Option<ReplicaId>,
     removed: Option<ReplicaId>,
     quarantined: Option<ReplicaId>,
 }
 
-impl Rare {
+impl Reset {
     fn of(record: Option<&Record>) -> Option<Box<Self>> {
         let nothing = Self { fresh: Index::ZERO, bootstrap: None, removed: None, quarantined: None };
         Some(Box::new(match record? {
@@ -137,7 +137,7 @@ impl Change {
 
     /// What a record does by itself.
     pub(crate) fn of_record(record: Option<&Record>) -> Self {
-        Self { rare: Rare::of(record), ..Self::default() }
+        Self { reset: Reset::of(record), ..Self::default() }
     }
 }
 
@@ -146,7 +146,7 @@ impl From<&Update> for Change {
         let appended = u.runs.first().map(|first| (first.first(), entries(u)));
         let (commit, cut_tail) = (u.hard_state.commit, u.cut_tail);
         let compact_to = u.compact_to.map(|p| p.index);
-        Self { commit, cut_tail, appended, compact_to, rare: Rare::of(u.record.as_deref()) }
+        Self { commit, cut_tail, appended, compact_to, reset: Reset::of(u.record.as_deref()) }
     }
 }
 
@@ -156,7 +156,7 @@ impl From<&Frame> for Change {
         let compact_to = f.compact_to.map(|p| p.index);
         // The fold has found the runs contiguous, or the frame means nothing.
         let appended = f.appended().map(|(first, last)| (first, (last.0 - first.0 + 1) as u32));
-        Self { commit, cut_tail, appended, compact_to, rare: Rare::of(f.record.as_deref()) }
+        Self { commit, cut_tail, appended, compact_to, reset: Reset::of(f.record.as_deref()) }
     }
 }
 
@@ -196,16 +196,16 @@ pub(crate) struct FooterBody {
     /// How many frames it lists.
     pub(crate) frames: usize,
     /// How many bytes say what each group's frames come to, in the order of the groups.
-    pub(crate) tally_bytes: usize,
+    pub(crate) summary_bytes: usize,
     /// Bytes of all of it.
     pub(crate) length: usize,
 }
 
 /// Where the first of some entries are.
 #[derive(Debug)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     /// In the key-value store, through this index.
-    Settled(Index),
+    Kv(Index),
     /// In these frames of a segment, valid through `hi`, each until the next one's first.
     Frames { segment: Arc<Segment>, frames: Vec<FrameAt>, hi: Index },
     /// In frames that this segment's footer lists.
@@ -238,8 +238,8 @@ impl LogIndex {
         g.start = state.start.index;
         g.last = state.last.index;
         g.commit = state.hard_state.commit;
-        g.settled = rows.to;
-        g.removed = state.is_void();
+        g.checkpointed = rows.to;
+        g.removed = state.is_tombstone();
         g.replica = state.bootstrap.replica;
     }
 
@@ -304,8 +304,8 @@ impl LogIndex {
     pub(crate) fn apply(&mut self, slot: u32, effect: &Change, offset: u32, length: u32) -> Result<(), String> {
         self.touch(slot);
         let g = &mut self.groups[slot as usize];
-        if let Some(rare) = &effect.rare
-            && !begin_anew(&mut self.dead_rows, slot, g, rare)
+        if let Some(reset) = &effect.reset
+            && !apply_reset(&mut self.dead_rows, slot, g, reset)
         {
             return Ok(());
         }
@@ -319,7 +319,7 @@ impl LogIndex {
             if to > g.last {
                 return Err(format!("group {}: compaction to {to} beyond {}", g.id, g.last));
             }
-            if g.settled > g.start && to > g.start {
+            if g.checkpointed > g.start && to > g.start {
                 note(&mut self.dead_rows, slot, g);
             }
             compact(g, to);
@@ -351,7 +351,12 @@ impl LogIndex {
     ///
     /// Goes once over the frames in their order, and lists them where they stay, so that a segment of very many small ones is
     /// soon done and needs no memory besides.
-    pub(crate) fn footer(&self, tallies: &Tallies, openings: &[FooterOpening], out: &mut [u8]) -> FooterBody {
+    pub(crate) fn footer(
+        &self,
+        summaries: &Summaries,
+        incarnations: &[FooterIncarnation],
+        out: &mut [u8],
+    ) -> FooterBody {
         let mut slots = self.touched.clone();
         slots.sort_unstable_by_key(|&s| self.groups[s as usize].id);
         // Per slot the number of its frames, then where the next one of them goes.
@@ -402,10 +407,10 @@ impl LogIndex {
             out[length..length + bytes.len()].copy_from_slice(bytes);
             length += bytes.len();
         };
-        let tallies = tallies.encode(slots.into_iter());
-        put(&tallies);
-        openings.iter().for_each(|opening| put(&opening.encode()));
-        FooterBody { groups, frames, tally_bytes: tallies.len(), length }
+        let summaries = summaries.encode(slots.into_iter());
+        put(&summaries);
+        incarnations.iter().for_each(|incarnation| put(&incarnation.encode()));
+        FooterBody { groups, frames, summary_bytes: summaries.len(), length }
     }
 
     fn id(&self, slot: u32) -> GroupId {
@@ -428,7 +433,7 @@ impl LogIndex {
     }
 
     /// Where the entries from `lo` on are.
-    pub(crate) fn locate(&self, id: GroupId, lo: Index, hi: Index) -> Result<Place, ReadError> {
+    pub(crate) fn locate(&self, id: GroupId, lo: Index, hi: Index) -> Result<Location, ReadError> {
         let g = self.group(id).filter(|g| !g.removed).ok_or(ReadError::Unavailable)?;
         if lo <= g.start {
             return Err(ReadError::Compacted(g.start.next()));
@@ -436,17 +441,17 @@ impl LogIndex {
         if hi > g.last || lo > hi {
             return Err(ReadError::Unavailable);
         }
-        if lo <= g.settled {
-            return Ok(Place::Settled(hi.min(g.settled)));
+        if lo <= g.checkpointed {
+            return Ok(Location::Kv(hi.min(g.checkpointed)));
         }
         let span = g.spans[g.spans.partition_point(|s| s.hi < lo)];
         assert!(span.lo <= lo, "group {id}: entry {lo} is in no segment: {:?}", g.spans);
         let segment = self.segment(span.segment).expect("a span's segment is live");
         let span = Span { hi: hi.min(span.hi), ..span };
         if segment.sealed.get().is_some() {
-            return Ok(Place::Footer { segment, span });
+            return Ok(Location::Footer { segment, span });
         }
-        Ok(Place::Frames { segment, frames: self.active_frames(g, lo), hi: span.hi })
+        Ok(Location::Frames { segment, frames: self.active_frames(g, lo), hi: span.hi })
     }
 
     pub(crate) fn segment(&self, use_number: u64) -> Option<Arc<Segment>> {
@@ -455,13 +460,13 @@ impl LogIndex {
     }
 
     /// Entries of these groups in segments up to this one are in the key-value store now.
-    pub(crate) fn settle(&mut self, groups: &[GroupId], through: u64) {
+    pub(crate) fn checkpoint(&mut self, groups: &[GroupId], through: u64) {
         for id in groups {
             let Some(slot) = self.slot(*id) else { continue };
             let g = &mut self.groups[slot as usize];
             let count = g.spans.partition_point(|s| s.segment <= through);
             if let Some(last) = g.spans.drain(..count).next_back() {
-                g.settled = last.hi;
+                g.checkpointed = last.hi;
             }
         }
     }
@@ -514,17 +519,17 @@ fn note(list: &mut Vec<u32>, slot: u32, g: &mut Group) {
 }
 
 /// Carries out a rare record. Whether it means anything here.
-fn begin_anew(dead_rows: &mut Vec<u32>, slot: u32, g: &mut Group, rare: &Rare) -> bool {
-    let &Rare { fresh, bootstrap, removed, quarantined } = rare;
-    if removed.is_some_and(|replica| is_overtaken(g.replica, replica)) {
+fn apply_reset(dead_rows: &mut Vec<u32>, slot: u32, g: &mut Group, reset: &Reset) -> bool {
+    let &Reset { fresh, bootstrap, removed, quarantined } = reset;
+    if removed.is_some_and(|replica| is_stale_removal(g.replica, replica)) {
         return false;
     }
     let gone = removed.or(quarantined);
     if g.removed && bootstrap.is_none() && gone.is_none() {
         return false;
     }
-    let rows_died = g.settled > g.start;
-    (g.start, g.last, g.settled, g.removed) = (fresh, fresh, Index::ZERO, gone.is_some());
+    let rows_died = g.checkpointed > g.start;
+    (g.start, g.last, g.checkpointed, g.removed) = (fresh, fresh, Index::ZERO, gone.is_some());
     if let Some(replica) = bootstrap.or(gone) {
         (g.commit, g.replica) = (Index::ZERO, replica);
     }
@@ -543,7 +548,7 @@ fn cut(g: &mut Group, from: Index) {
     }
     g.cuts = g.cuts.wrapping_add(1);
     g.last = g.last.min(from.prev()).max(g.start);
-    g.settled = g.settled.min(g.last);
+    g.checkpointed = g.checkpointed.min(g.last);
     while g.spans.last().is_some_and(|s| s.lo > g.last) {
         g.spans.pop();
         // The one that is open is the last one.
@@ -582,15 +587,15 @@ mod tests {
         index.begin_segment(Arc::new(Segment::new(Arc::new(file), &header)));
     }
 
-    fn seal(index: &mut LogIndex, tallies: &Tallies) {
-        let mut out = vec![0; index.footer_bytes() + tallies.bytes()];
-        let body = index.footer(tallies, &[], &mut out);
+    fn seal(index: &mut LogIndex, summaries: &Summaries) {
+        let mut out = vec![0; index.footer_bytes() + summaries.bytes()];
+        let body = index.footer(summaries, &[], &mut out);
         index.sealed(&body);
     }
 
-    fn append(index: &mut LogIndex, tallies: &mut Tallies, first: u64, entries: u32) {
+    fn append(index: &mut LogIndex, summaries: &mut Summaries, first: u64, entries: u32) {
         let (first, commit) = (Index(first), Index(first - 1));
-        tallies.add(0, crate::journal::effect::Effect::default());
+        summaries.add(0, crate::journal::effect::Effect::default());
         index.append(&Append { slot: 0, offset: 4096, length: 64, entries, first, commit }).expect("it follows");
     }
 
@@ -604,45 +609,45 @@ mod tests {
 
     #[test]
     fn a_span_of_the_segment_that_is_written_ends_where_the_log_does() {
-        let (mut index, mut tallies) = (LogIndex::default(), Tallies::default());
+        let (mut index, mut summaries) = (LogIndex::default(), Summaries::default());
         index.slot_or_insert(GroupId(7));
         begin(&mut index, 1);
-        append(&mut index, &mut tallies, 1, 10);
-        append(&mut index, &mut tallies, 11, 5);
+        append(&mut index, &mut summaries, 1, 10);
+        append(&mut index, &mut summaries, 11, 5);
         let g = &index.groups[0];
         assert!(g.pins(1), "entries after {} are not committed", g.commit);
         change(&mut index, Change { commit: Index(15), ..Change::default() });
         assert!(!index.groups[0].pins(1));
-        seal(&mut index, &tallies);
+        seal(&mut index, &summaries);
         assert_eq!(spans(&index), [(1, 1, 15)]);
         begin(&mut index, 2);
-        append(&mut index, &mut tallies, 16, 5);
+        append(&mut index, &mut summaries, 16, 5);
         // Into the segment before: what was open is gone, and what comes next begins another.
         change(&mut index, Change { cut_tail: Some(Index(14)), ..Change::default() });
         assert_eq!(spans(&index), [(1, 1, 13)]);
-        append(&mut index, &mut tallies, 14, 7);
+        append(&mut index, &mut summaries, 14, 7);
         change(&mut index, Change { cut_tail: Some(Index(18)), ..Change::default() });
         index.check().expect("every entry has a place");
-        seal(&mut index, &tallies);
+        seal(&mut index, &summaries);
         assert_eq!(spans(&index), [(1, 1, 13), (2, 14, 17)]);
     }
 
     #[test]
     fn a_span_that_was_compacted_to_its_end_goes_when_its_segment_is_sealed() {
-        let (mut index, mut tallies) = (LogIndex::default(), Tallies::default());
+        let (mut index, mut summaries) = (LogIndex::default(), Summaries::default());
         index.slot_or_insert(GroupId(7));
         begin(&mut index, 1);
-        append(&mut index, &mut tallies, 1, 10);
+        append(&mut index, &mut summaries, 1, 10);
         change(&mut index, Change { commit: Index(10), compact_to: Some(Index(10)), ..Change::default() });
         index.check().expect("nothing is kept");
         assert!(!index.groups[0].pins(1));
         let mut other = index.groups[0].clone();
-        append(&mut index, &mut tallies, 11, 2);
+        append(&mut index, &mut summaries, 11, 2);
         index.check().expect("every entry has a place");
-        seal(&mut index, &tallies);
+        seal(&mut index, &summaries);
         assert_eq!(spans(&index), [(1, 11, 12)]);
         std::mem::swap(&mut index.groups[0], &mut other);
-        seal(&mut index, &tallies);
+        seal(&mut index, &summaries);
         assert_eq!(spans(&index), []);
     }
 }

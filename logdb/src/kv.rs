@@ -93,10 +93,10 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
 /// The store id, so that another host's key-value store is noticed.
 pub(crate) const KEY_IDENTITY: &[u8] = b"\0identity";
 /// Through where the journal is settled: a [`Settled`].
-pub(crate) const KEY_SETTLED: &[u8] = b"\0settled";
+pub(crate) const KEY_CHECKPOINT: &[u8] = b"\0settled";
 /// How far the key-value store is the fold of the journal, and where the rest of the journal starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Settled {
+pub(crate) struct Checkpoint {
     /// The last record that is settled.
     pub(crate) seq: u64,
     /// The segment's use with the record after it. Sequences don't tell: a use that was prepared before a crash and
@@ -104,7 +104,7 @@ pub(crate) struct Settled {
     pub(crate) next_use_id: u64,
 }
 
-impl Settled {
+impl Checkpoint {
     pub(crate) fn encode(self) -> Vec<u8> {
         [self.seq.to_le_bytes(), self.next_use_id.to_le_bytes()].concat()
     }
@@ -115,7 +115,7 @@ impl Settled {
 }
 
 /// Present while a pass has written rows but not yet what refers to them.
-pub(crate) const KEY_SETTLING: &[u8] = b"\0settling";
+pub(crate) const KEY_CHECKPOINTING: &[u8] = b"\0settling";
 /// What the keys of group rows begin with.
 const GROUP_PREFIX: u8 = 1;
 /// What the keys of archived segments' rows begin with.
@@ -344,7 +344,7 @@ mod tests {
             for (g, i) in [(2, 1), (1, 300), (1, 5)] {
                 batch.put(Table::Log, log_key(GroupId(g), Index(i)), vec![g as u8, i as u8]);
             }
-            batch.put(Table::State, KEY_SETTLED.to_vec(), vec![9]);
+            batch.put(Table::State, KEY_CHECKPOINT.to_vec(), vec![9]);
             kv.write(batch).expect("written");
             let mut batch = KvBatch::default();
             batch.delete(Table::Log, log_key(GroupId(2), Index(1)));
@@ -355,8 +355,8 @@ mod tests {
             let five = log_key(GroupId(1), Index(5));
             assert_eq!(keys(&*kv, Table::Log, &[]), [five.clone(), log_key(GroupId(1), Index(300))]);
             assert_eq!(keys(&*kv, Table::Log, &log_key(GroupId(1), Index(6))).len(), 1);
-            assert_eq!(kv.get(Table::State, KEY_SETTLED), Ok(Some(vec![9])));
-            assert_eq!(kv.get(Table::Log, KEY_SETTLED), Ok(None));
+            assert_eq!(kv.get(Table::State, KEY_CHECKPOINT), Ok(Some(vec![9])));
+            assert_eq!(kv.get(Table::Log, KEY_CHECKPOINT), Ok(None));
             let before = |i| kv.at_or_before(Table::Log, &log_key(GroupId(1), Index(i))).expect("read");
             assert_eq!(before(299), Some((five.clone(), vec![1, 5])));
             assert_eq!(before(5), Some((five, vec![1, 5])));

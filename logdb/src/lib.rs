@@ -136,7 +136,7 @@ pub struct GroupState {
 
 impl GroupState {
     /// Whether there is no replica here: frames mean nothing until one is begun anew.
-    pub(crate) fn is_void(&self) -> bool {
+    pub(crate) fn is_tombstone(&self) -> bool {
         self.removed || self.quarantined.is_some()
     }
 }

@@ -5,7 +5,7 @@
 //! against its checksums, and its file is not used again while it is being read.
 
 use crate::checkpoint::gc;
-use crate::index::{Place, Span};
+use crate::index::{Location, Span};
 use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FrameAt};
 use crate::journal::frame::{self, Frame, FrameFault};
 use crate::journal::segment::Segment;
@@ -41,12 +41,12 @@ impl LogReader for SharedReader {
                 }
             };
             let read = match place {
-                Place::Settled(to) => match self.settled(&mut out, to) {
-                    Err(ReadError::Unavailable) => self.still_here(&out),
+                Location::Kv(to) => match self.checkpointed(&mut out, to) {
+                    Err(ReadError::Unavailable) => self.check_missing_row(&out),
                     other => other,
                 },
-                Place::Frames { segment, frames, hi } => read_frames(&segment, &frames, None, hi, &mut out),
-                Place::Footer { segment, span } => read_footer(&segment, &span, &mut out),
+                Location::Frames { segment, frames, hi } => read_frames(&segment, &frames, None, hi, &mut out),
+                Location::Footer { segment, span } => read_footer(&segment, &span, &mut out),
             };
             match read {
                 Err(_) if !out.runs.is_empty() => break,
@@ -72,7 +72,7 @@ impl LogReader for SharedReader {
 
 impl SharedReader {
     /// Rows of the key-value store from the next entry on. `Unavailable` when the row is not there.
-    fn settled(&self, out: &mut Gather, to: Index) -> Result<(), ReadError> {
+    fn checkpointed(&self, out: &mut Gather, to: Index) -> Result<(), ReadError> {
         let kv = &self.shared.kv;
         let mut missed = None;
         while !out.is_full() && out.next <= to {
@@ -111,10 +111,10 @@ impl SharedReader {
     }
 
     /// A row that was looked for is gone: fine if it was compacted meanwhile.
-    fn still_here(&self, out: &Gather) -> Result<(), ReadError> {
+    fn check_missing_row(&self, out: &Gather) -> Result<(), ReadError> {
         let index = self.shared.index.read();
-        let settled = |g: &crate::index::Group| g.start < out.next && out.next <= g.settled;
-        if index.group(out.group).is_some_and(settled) {
+        let checkpointed = |g: &crate::index::Group| g.start < out.next && out.next <= g.checkpointed;
+        if index.group(out.group).is_some_and(checkpointed) {
             return Err(ReadError::Damaged(format!(
                 "the row of group {} with entry {} is missing",
                 out.group, out.next
@@ -203,8 +203,8 @@ fn read_frames(
 pub(crate) fn read_frame(segment: &Segment, group: GroupId, at: FrameAt) -> Result<Vec<Run>, ReadError> {
     let path = segment.file.path.display();
     let fault = |e: FrameFault| match e {
-        FrameFault::Damaged(why) => ReadError::Damaged(format!("{path}: {why}")),
-        FrameFault::NotUnderstood(why) => ReadError::Failed(format!("{path}: {why}")),
+        FrameFault::Corrupt(why) => ReadError::Damaged(format!("{path}: {why}")),
+        FrameFault::Unsupported(why) => ReadError::Failed(format!("{path}: {why}")),
     };
     let bytes = segment.read(u64::from(at.offset), at.length as usize)?;
     let frame = Frame::decode(&bytes, segment.seed_at(u64::from(at.offset))).map_err(fault)?;

@@ -29,7 +29,7 @@ use crate::codec::Rows;
 use crate::fold::Folded;
 use crate::identity::{LOCK, LOST_AND_FOUND};
 use crate::index::{Change, LogIndex};
-use crate::journal::effect::{Effect, Tallies};
+use crate::journal::effect::{Effect, Summaries};
 use crate::journal::format::{
     BLOCK, DIRECTORY_ITEM_BYTES, DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, HeaderFault,
     RECORD_HEADER_BYTES, RecordHeader, SEGMENT_HEADER_BYTES, SegmentHeader, body_seed, crc, padded,
@@ -37,9 +37,9 @@ use crate::journal::format::{
 use crate::journal::frame::{self, Frame, FrameFault};
 use crate::journal::pool::Files;
 use crate::journal::segment::{LostBlocks, Sealed, Segment, SegmentFile, Window};
-use crate::kv::{ArchivedRow, Settled};
+use crate::kv::{ArchivedRow, Checkpoint};
 use crate::{GroupState, OpenError, Update};
-use corruption::Rot;
+use corruption::Corruption;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, StoreId, sometimes};
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ pub(crate) struct Replayed {
     /// What must be written again before anything else.
     pub(crate) last_written: Vec<LastWritten>,
     /// What the records of the segment that is being written come to.
-    pub(crate) tallies: Tallies,
+    pub(crate) summaries: Summaries,
     /// What the block at `position` holds the header of, if that is torn.
     pub(crate) torn: bool,
     /// Files that the journal has no use for.
@@ -122,7 +122,7 @@ fn names(disk: &SharedDisk, dir: &Path) -> Result<Vec<(PathBuf, u64)>, OpenError
 fn header(file: &SegmentFile, owner: Owner) -> Result<Option<SegmentHeader>, OpenError> {
     let mut front = [0; SEGMENT_HEADER_BYTES];
     if file.capacity >= BLOCK {
-        file.read_left(&mut front, 0, &mut LostBlocks::default())?;
+        file.read_lossy(&mut front, 0, &mut LostBlocks::default())?;
     }
     let path = file.path.display();
     match SegmentHeader::decode(&front) {
@@ -205,18 +205,19 @@ pub(crate) fn take_archived(found: &mut Found, rows: Vec<(u64, ArchivedRow)>) ->
 pub(crate) fn replay(
     found: Found,
     rows: BTreeMap<GroupId, Folded>,
-    settled: Settled,
+    checkpoint: Checkpoint,
     segment_bytes: u64,
 ) -> Result<Replayed, OpenError> {
-    let mut replay = Replay::new(rows, settled.seq);
+    let mut replay = Replay::new(rows, checkpoint.seq);
     let mut unused: BTreeMap<u64, Candidate> = found.candidates.into_iter().map(|c| (c.header.use_number, c)).collect();
     let use_number_max = unused.last_key_value().map_or(0, |(n, _)| *n);
-    let is_first = |c: &&Candidate| c.header.use_id == settled.next_use_id && c.header.first_seq == settled.seq + 1;
+    let is_first =
+        |c: &&Candidate| c.header.use_id == checkpoint.next_use_id && c.header.first_seq == checkpoint.seq + 1;
     let first = unused.values().find(is_first).map(|c| c.header.use_number);
     let Some(first) = first else {
         return Err(OpenError::Corrupt(format!(
             "no segment starts at record {}, the first one needed",
-            settled.seq + 1
+            checkpoint.seq + 1
         )));
     };
     let mut candidate = unused.remove(&first).expect("just found");
@@ -232,7 +233,7 @@ pub(crate) fn replay(
         // There were more uses by then than files.
         sometimes!(header.use_number >= found.next_number, "recycled-segment-replayed");
         let Some(next_use_id) = replay.segment(header, Arc::new(file))? else {
-            replay.check_room()?;
+            replay.check_footer_space()?;
             break header;
         };
         let next = unused.values().find(|c| c.header.use_id == next_use_id).map(|c| c.header.use_number);
@@ -251,15 +252,15 @@ pub(crate) fn replay(
     };
     replay.check_later(&header, unused.values())?;
     replay.index.check().map_err(OpenError::Corrupt)?;
-    replay.rot.check_footers()?;
+    replay.corruption.check_footers()?;
     let mut files = Files { next_number: found.next_number, bytes, ..Files::default() };
     let (blank, surplus) = keep_one(found.blank, segment_bytes);
     for file in blank.into_iter().chain(unused.into_values().map(|c| c.file)) {
         files.bytes += file.capacity;
         files.free.push(Arc::new(file));
     }
-    let Replay { index, groups, position, last_seq, last_written, tallies, torn, rot, .. } = replay;
-    let marks = rot.marks(groups.iter().map(|g| &g.state));
+    let Replay { index, groups, position, last_seq, last_written, summaries, torn, corruption, .. } = replay;
+    let marks = corruption.marks(groups.iter().map(|g| &g.state));
     Ok(Replayed {
         index,
         groups,
@@ -269,7 +270,7 @@ pub(crate) fn replay(
         last_seq,
         use_number_max,
         last_written,
-        tallies,
+        summaries,
         torn,
         surplus,
         marks,
@@ -293,10 +294,10 @@ struct Replay {
     position: u64,
     last_written: Vec<LastWritten>,
     /// What the records of the segment come to.
-    tallies: Tallies,
+    summaries: Summaries,
     /// A header is at `position`, but not all that it speaks of.
     torn: bool,
-    rot: Rot,
+    corruption: Corruption,
 }
 
 /// A record whose header and directory passed every check.
@@ -309,21 +310,30 @@ struct Record {
 }
 
 impl Replay {
-    fn new(groups: BTreeMap<GroupId, Folded>, settled: u64) -> Self {
+    fn new(groups: BTreeMap<GroupId, Folded>, checkpoint: u64) -> Self {
         let mut index = LogIndex::default();
         for folded in groups.values() {
             index.load(&folded.state, folded.rows);
         }
-        let (last_written, tallies, torn) = (Vec::new(), Tallies::default(), false);
+        let (last_written, summaries, torn) = (Vec::new(), Summaries::default(), false);
         let groups = groups.into_values().collect();
-        Self { index, groups, last_seq: settled, position: BLOCK, last_written, tallies, torn, rot: Rot::default() }
+        Self {
+            index,
+            groups,
+            last_seq: checkpoint,
+            position: BLOCK,
+            last_written,
+            summaries,
+            torn,
+            corruption: Corruption::default(),
+        }
     }
 
     /// Replays one segment. Returns the use in which the journal goes on, if this one is sealed.
     fn segment(&mut self, header: SegmentHeader, file: Arc<SegmentFile>) -> Result<Option<u64>, OpenError> {
         let segment = Arc::new(Segment::new(Arc::clone(&file), &header));
         self.index.begin_segment(Arc::clone(&segment));
-        self.tallies.clear();
+        self.summaries.clear();
         let mut window = Window::new(&file, READ_BYTES);
         // Until a record comes, the front block and the footer before it are what was written last.
         self.last_written.retain(|w| w.offset != 0);
@@ -340,13 +350,13 @@ impl Replay {
                     let blocks = self.position..self.position + length;
                     if let Some(why) = record.damage
                         && !window.lost.hit(blocks.clone())
-                        && !vouched(&mut window, self.position + length, segment.seed)?
+                        && !has_later_write(&mut window, self.position + length, segment.seed)?
                     {
                         self.end_torn(why);
                         return Ok(None);
                     }
-                    segment.open_from(self.position, record.header.opening);
-                    sometimes!(segment.openings().len() > 1, "segment-of-two-openings-replayed");
+                    segment.begin_incarnation(self.position, record.header.incarnation);
+                    sometimes!(segment.incarnations().len() > 1, "segment-of-two-openings-replayed");
                     self.record(&segment, record)?;
                     let again = |part: Range<u64>| LastWritten {
                         file: Arc::clone(&file),
@@ -377,18 +387,18 @@ impl Replay {
             let (effect, change) = match frame {
                 Some(frame) => (Effect::from(frame), Change::from(frame)),
                 None => {
-                    let effect = self.rot.meet(&folded.state, seq);
+                    let effect = self.corruption.on_corrupt_frame(&folded.state, seq);
                     let change = Change::of_record(effect.record.as_deref());
                     (effect, change)
                 }
             };
             if frame.is_some() {
-                self.rot.pass(group, &effect);
+                self.corruption.on_valid_frame(group, &effect);
             }
             folded.apply(&effect).map_err(damaged)?;
             let offset = u32::try_from(self.position).expect("segments are below 4 GiB") + item.offset;
             self.index.apply(slot, &change, offset, item.length).map_err(damaged)?;
-            self.tallies.add(slot, effect);
+            self.summaries.add(slot, effect);
         }
         debug_assert!(segment.first_seq <= seq);
         self.last_seq = seq;
@@ -408,12 +418,12 @@ impl Replay {
             return Err(damaged("its length is not that of its list"));
         }
         let bytes = window.bytes(self.position, footer.length)?.ok_or_else(|| damaged("it reaches beyond its file"))?;
-        let openings = segment.openings();
-        let room = self.index.footer_bytes() + self.tallies.bytes() + openings.len() * FOOTER_ITEM_BYTES;
-        let mut expected = vec![0; room];
-        let mut body = self.index.footer(&self.tallies, &openings, &mut expected);
+        let incarnations = segment.incarnations();
+        let capacity = self.index.footer_bytes() + self.summaries.bytes() + incarnations.len() * FOOTER_ITEM_BYTES;
+        let mut expected = vec![0; capacity];
+        let mut body = self.index.footer(&self.summaries, &incarnations, &mut expected);
         expected.truncate(body.length);
-        let seed = body_seed(segment.seed, footer.opening);
+        let seed = body_seed(segment.seed, footer.incarnation);
         if footer.body_crc != crc(seed, &bytes[FOOTER_HEADER_BYTES..]) {
             if window.lost.hit(self.position..self.position + footer.length) {
                 return Err(damaged("the disk can't read all of it"));
@@ -424,7 +434,7 @@ impl Replay {
         }
         let found = &bytes[FOOTER_HEADER_BYTES..];
         if found != expected {
-            let other = self.rot.other_footer(&self.index, (&footer, found), (&body, &expected));
+            let other = self.corruption.reconcile_footer(&self.index, (&footer, found), (&body, &expected));
             body = other.map_err(|why| damaged(&why))?;
         }
         segment.sealed.set(Sealed { offset: self.position, footer }).expect("a segment is replayed once");
@@ -436,9 +446,10 @@ impl Replay {
 
     /// The segment that is written on must have room for its footer. Each record leaves some for one that lists it; but with a damaged
     /// frame the footer is another one.
-    fn check_room(&self) -> Result<(), OpenError> {
+    fn check_footer_space(&self) -> Result<(), OpenError> {
         let segment = self.index.segments.back().expect("it was just replayed");
-        let listed = self.index.footer_bytes() + self.tallies.bytes() + segment.openings().len() * FOOTER_ITEM_BYTES;
+        let listed =
+            self.index.footer_bytes() + self.summaries.bytes() + segment.incarnations().len() * FOOTER_ITEM_BYTES;
         if self.position + padded((FOOTER_HEADER_BYTES + listed) as u64) <= segment.file.capacity {
             return Ok(());
         }
@@ -447,7 +458,7 @@ impl Replay {
 
     /// A record could not be read: makes sure that nothing vouches for it.
     fn check_torn(&mut self, window: &mut Window<'_>, seed: u32, why: &str) -> Result<(), OpenError> {
-        if vouched(window, self.position + BLOCK, seed)? {
+        if has_later_write(window, self.position + BLOCK, seed)? {
             let seq = self.last_seq + 1;
             return Err(OpenError::Corrupt(format!("record {seq}: {why}, though later ones were written")));
         }
@@ -473,7 +484,7 @@ impl Replay {
         for Candidate { header, file } in others.filter(|c| c.header.use_number > active.use_number) {
             sometimes!("reopened-with-a-prepared-segment");
             let mut first = [0; RECORD_HEADER_BYTES];
-            file.read_left(&mut first, BLOCK, &mut LostBlocks::default())?;
+            file.read_lossy(&mut first, BLOCK, &mut LostBlocks::default())?;
             if header.first_seq > self.last_seq + 1 || RecordHeader::decode(&first, header.seed()).is_some() {
                 let (seq, later) = (self.last_seq, header.first_seq);
                 return Err(OpenError::Corrupt(format!(
@@ -487,7 +498,7 @@ impl Replay {
 
 /// Whether any block of the segment from this place on begins a record or a footer of its use: it was written when all before it
 /// was durable.
-fn vouched(window: &mut Window<'_>, mut at: u64, seed: u32) -> Result<bool, OpenError> {
+fn has_later_write(window: &mut Window<'_>, mut at: u64, seed: u32) -> Result<bool, OpenError> {
     while let Some(front) = window.bytes(at, RECORD_HEADER_BYTES as u64)? {
         if RecordHeader::decode(front, seed).is_some() || FooterHeader::decode(front, seed).is_some() {
             return Ok(true);
@@ -506,9 +517,9 @@ fn read_record(
 ) -> Result<Result<Record, &'static str>, OpenError> {
     let Some(front) = window.bytes(position, RECORD_HEADER_BYTES as u64)? else { return Ok(Err("the file ends")) };
     let Some(header) = RecordHeader::decode(front, seed) else {
-        return not_told(window, position..position + BLOCK, seq, "no header");
+        return unreadable_front(window, position..position + BLOCK, seq, "no header");
     };
-    let seed = body_seed(seed, header.opening);
+    let seed = body_seed(seed, header.incarnation);
     if header.seq != seq || header.front_bytes() > header.length {
         return Err(OpenError::Corrupt(format!("record {seq}: its header is one of record {}", header.seq)));
     }
@@ -516,7 +527,7 @@ fn read_record(
     let bytes = window.bytes(position, header.length)?.ok_or_else(|| corrupt("it reaches beyond its file"))?;
     let directory = &bytes[RECORD_HEADER_BYTES..header.front_bytes() as usize];
     if crc(seed, directory) != header.directory_crc {
-        return not_told(window, position..position + header.front_bytes(), seq, "directory checksum mismatch");
+        return unreadable_front(window, position..position + header.front_bytes(), seq, "directory checksum mismatch");
     }
     let mut frames = Vec::with_capacity(header.frames as usize);
     let mut damage = None;
@@ -530,10 +541,10 @@ fn read_record(
         match frame {
             Ok(frame) if frame.group == item.group => frames.push((item, Some(frame))),
             Ok(_) => return Err(corrupt("a frame of another group")),
-            Err(FrameFault::NotUnderstood(why)) => {
+            Err(FrameFault::Unsupported(why)) => {
                 return Err(OpenError::Format(format!("record {seq}: {why}")));
             }
-            Err(FrameFault::Damaged(why)) => {
+            Err(FrameFault::Corrupt(why)) => {
                 damage = damage.or(Some(why));
                 frames.push((item, None));
             }
@@ -543,7 +554,7 @@ fn read_record(
 }
 
 /// There is no telling what is in this record, by what its front is. That may be for a write that was torn, unless the disk has lost it.
-fn not_told<T>(
+fn unreadable_front<T>(
     window: &Window<'_>,
     front: Range<u64>,
     seq: u64,

@@ -29,21 +29,21 @@ pub(crate) struct Shared {
     pub(crate) journal_dir: PathBuf,
     pub(crate) segment_bytes: u64,
     pub(crate) journal_bytes_max: u64,
-    pub(crate) settle_segments: usize,
+    pub(crate) checkpoint_segments: usize,
     pub(crate) archive_span_bytes_min: u64,
     pub(crate) record_bytes_max: usize,
     pub(crate) archive: Archive,
     pub(crate) pool: FilePool,
-    pub(crate) settled_entries: AtomicU64,
+    pub(crate) checkpointed_entries: AtomicU64,
     /// Bytes of rows as of the last pass: figures are asked for often, and the store adds this up over all its files.
     pub(crate) row_bytes: AtomicU64,
     /// What a background job failed with.
     pub(crate) failure: Mutex<Option<LogError>>,
     pub(crate) job_running: AtomicBool,
     /// Looks to let pass before the next round of upkeep on its own.
-    pub(crate) looks_until_upkeep: Countdown,
+    pub(crate) polls_until_gc: Countdown,
     /// A job makes files ahead.
-    pub(crate) ahead_running: AtomicBool,
+    pub(crate) prealloc_running: AtomicBool,
     pub(crate) closed: AtomicBool,
     pub(crate) pins: Mutex<Pins>,
     /// Held until the last handle is gone: a job that still runs must not meet another host.
@@ -59,7 +59,7 @@ pub(crate) struct Pins {
     pub(crate) groups: Vec<GroupId>,
     pub(crate) segment: u64,
     /// The last record when that look was taken.
-    pub(crate) looked_at: u64,
+    pub(crate) checked_at: u64,
 }
 
 impl Shared {

@@ -8,8 +8,8 @@ use crate::journal::format::{BLOCK, SegmentHeader, crc};
 use crate::journal::pool::{Countdown, FilePool, Files};
 use crate::journal::prealloc;
 use crate::journal::segment::{LostBlocks, SegmentFile};
-use crate::journal::writer::{Active, Place, Writer, open_active};
-use crate::kv::{KEY_IDENTITY, KEY_SETTLED, KEY_SETTLING, Kv, KvBatch, MemKv, Settled, Table, group_of_key};
+use crate::journal::writer::{Active, ResumePoint, Writer, open_active};
+use crate::kv::{Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KEY_IDENTITY, Kv, KvBatch, MemKv, Table, group_of_key};
 use crate::reader::SharedReader;
 use crate::recovery::{self, LastWritten, Owner, Replayed};
 use crate::shared::{Pins, Shared};
@@ -50,7 +50,7 @@ impl SharedLog {
                 lock_journal(&disk, &config, &mut locks)?;
                 (store, open_kv(&disk, &config)?)
             }
-            None => make(&disk, &config, ids, &mut locks)?,
+            None => create(&disk, &config, ids, &mut locks)?,
         };
         let rows_of = kv.get(Table::State, KEY_IDENTITY)?;
         if rows_of.as_deref() != Some(&store.0.to_le_bytes()[..]) {
@@ -144,7 +144,7 @@ impl LogDb for SharedLog {
 
     fn stats(&self) -> LogStats {
         let (live, segments) = (self.shared.live_bytes(), self.shared.index.read().segments.len() as u64);
-        let (written, archive) = (self.writer.written, self.shared.archive.figures());
+        let (written, archive) = (self.writer.written, self.shared.archive.stats());
         let free_segments = self.shared.pool.free_count() as u64;
         LogStats {
             syncs: written.syncs,
@@ -153,7 +153,7 @@ impl LogDb for SharedLog {
             segments,
             live_bytes: self.shared.live_bytes(),
             log_bytes: live + self.shared.row_bytes.load(Ordering::Relaxed) + archive.live_bytes,
-            settled_entries: self.shared.settled_entries.load(Ordering::Relaxed),
+            settled_entries: self.shared.checkpointed_entries.load(Ordering::Relaxed),
             free_segments,
             unfilled_segments: written.unfilled,
             archived_segments: archive.segments,
@@ -194,7 +194,7 @@ fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, O
 }
 
 /// Makes a store in a directory without one. The identity comes last: what is there without it is not yet a store.
-fn make(
+fn create(
     disk: &SharedDisk,
     config: &SharedLogConfig,
     ids: Ids,
@@ -227,10 +227,10 @@ fn make(
     batch.put(Table::State, KEY_IDENTITY.to_vec(), store.0.to_le_bytes().to_vec());
     let use_number = 1;
     let use_id = ids.segment_use(use_number)?;
-    batch.put(Table::State, KEY_SETTLED.to_vec(), Settled { seq: 0, next_use_id: use_id }.encode());
+    batch.put(Table::State, KEY_CHECKPOINT.to_vec(), Checkpoint { seq: 0, next_use_id: use_id }.encode());
     kv.write(batch)?;
     kv.flush()?;
-    make_journal(disk, config, SegmentHeader { store, host: config.host_id, use_number, use_id, first_seq: 1 })?;
+    create_journal(disk, config, SegmentHeader { store, host: config.host_id, use_number, use_id, first_seq: 1 })?;
     sync_path(disk, &journal)?;
     sync_path(disk, dir)?;
     identity::write(disk, dir, config.host_id, store)?;
@@ -256,7 +256,7 @@ fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 }
 
 /// Two segments, the first one in use, after whatever an interrupted attempt left was removed.
-fn make_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHeader) -> Result<(), OpenError> {
+fn create_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHeader) -> Result<(), OpenError> {
     let dir = config.journal_dir();
     recovery::remove_leftovers(disk, &dir, Owner { store: header.store, host: header.host })?;
     let mut block = Vec::new();
@@ -289,13 +289,13 @@ fn recover_store(
     disk.sync_dir(&journal)?;
     let mut found = recovery::find(&disk, &journal, owner)?;
     let archive = recovery::take_archived(&mut found, archive::load(&*kv)?)?;
-    let (rows, settled) = load_rows(&*kv)?;
+    let (rows, checkpoint) = load_rows(&*kv)?;
     // RocksDB may have written a part of a pass by itself. Rows in memory are only written when a pass is through, so that no simulated
     // run comes here.
-    if kv.get(Table::State, KEY_SETTLING)?.is_some() {
+    if kv.get(Table::State, KEY_CHECKPOINTING)?.is_some() {
         checkpoint::sweep(&*kv, &rows)?;
     }
-    let replayed = recovery::replay(found, rows, settled, config.segment_bytes)?;
+    let replayed = recovery::replay(found, rows, checkpoint, config.segment_bytes)?;
     let Replayed {
         index,
         groups,
@@ -305,17 +305,17 @@ fn recover_store(
         last_seq,
         use_number_max,
         last_written,
-        tallies,
+        summaries,
         torn,
         surplus,
         marks,
     } = replayed;
     if !plant::is("reopen-without-rewrite") {
-        write_again(&disk, &last_written)?;
+        rewrite(&disk, &last_written)?;
     }
     tracing::info!(
         groups = groups.len(),
-        settled = settled.seq,
+        checkpoint = checkpoint.seq,
         last_seq,
         segments = index.segments.len(),
         "opened a log store"
@@ -334,8 +334,8 @@ fn recover_store(
         // later footer may have the same list but name a different next segment.
         erase(&mut *active.file, position)?;
     }
-    let opening = opening(ids, &active, last_seq)?;
-    let place = Place { active, opening, last_seq, tallies };
+    let incarnation = incarnation(ids, &active, last_seq)?;
+    let place = ResumePoint { active, incarnation, last_seq, summaries };
     let mut writer = Writer::new(Arc::clone(&shared), ids, place, use_number_max);
     if !marks.is_empty() {
         // Before anybody can ask for anything: were a damaged segment settled first, nothing would tell of it any more.
@@ -347,12 +347,12 @@ fn recover_store(
 }
 
 /// Draws the id of this opening. A seeded one comes from all that earlier openings may have left where this one writes.
-fn opening(ids: Ids, active: &Active, last_seq: u64) -> io::Result<u64> {
+fn incarnation(ids: Ids, active: &Active, last_seq: u64) -> io::Result<u64> {
     let file = &active.segment.file;
     let bytes = if ids.is_random() { 0 } else { file.capacity - active.position };
     let mut rest = vec![0; bytes as usize];
-    file.read_left(&mut rest, active.position, &mut LostBlocks::default())?;
-    ids.opening(last_seq, crc(0, &rest))
+    file.read_lossy(&mut rest, active.position, &mut LostBlocks::default())?;
+    ids.incarnation(last_seq, crc(0, &rest))
 }
 
 struct Recovered {
@@ -376,17 +376,17 @@ fn share(
         journal_dir: config.journal_dir(),
         segment_bytes: config.segment_bytes,
         journal_bytes_max: config.journal_bytes_max,
-        settle_segments: config.settle_segments,
+        checkpoint_segments: config.settle_segments,
         archive_span_bytes_min: config.archive_span_bytes_min,
         record_bytes_max: config.record_bytes_max,
         archive: recovered.archive,
-        settled_entries: AtomicU64::new(0),
+        checkpointed_entries: AtomicU64::new(0),
         row_bytes: AtomicU64::new(kv.bytes()),
         kv,
         failure: Mutex::new(None),
         job_running: AtomicBool::new(false),
-        looks_until_upkeep: Countdown::default(),
-        ahead_running: AtomicBool::new(false),
+        polls_until_gc: Countdown::default(),
+        prealloc_running: AtomicBool::new(false),
         closed: AtomicBool::new(false),
         pins: Mutex::new(Pins::default()),
         _locks: locks,
@@ -394,7 +394,7 @@ fn share(
 }
 
 /// Every group's row, and the last record that they are the fold of.
-fn load_rows(kv: &dyn Kv) -> Result<(BTreeMap<GroupId, Folded>, Settled), OpenError> {
+fn load_rows(kv: &dyn Kv) -> Result<(BTreeMap<GroupId, Folded>, Checkpoint), OpenError> {
     let mut groups = BTreeMap::new();
     let mut malformed = None;
     kv.scan(Table::State, &[], &mut |key, value| {
@@ -413,9 +413,10 @@ fn load_rows(kv: &dyn Kv) -> Result<(BTreeMap<GroupId, Folded>, Settled), OpenEr
     if let Some(e) = malformed {
         return Err(e);
     }
-    let settled = kv.get(Table::State, KEY_SETTLED)?.and_then(|v| Settled::decode(&v));
-    let settled = settled.ok_or_else(|| OpenError::Corrupt("the key-value store has no settled sequence".into()))?;
-    Ok((groups, settled))
+    let checkpoint = kv.get(Table::State, KEY_CHECKPOINT)?.and_then(|v| Checkpoint::decode(&v));
+    let checkpoint =
+        checkpoint.ok_or_else(|| OpenError::Corrupt("the key-value store has no settled sequence".into()))?;
+    Ok((groups, checkpoint))
 }
 
 /// Makes a block durably say nothing.
@@ -426,7 +427,7 @@ fn erase(file: &mut dyn DiskFile, offset: u64) -> io::Result<()> {
 
 /// Writes blocks again with the bytes that they have, and syncs them: what was read may be in the page cache only, and
 /// after a failed sync it looks clean there though the disk never took it.
-fn write_again(disk: &SharedDisk, last_written: &[LastWritten]) -> Result<(), OpenError> {
+fn rewrite(disk: &SharedDisk, last_written: &[LastWritten]) -> Result<(), OpenError> {
     for LastWritten { file, offset, length } in last_written {
         let bytes = file.read(*offset, *length as usize)?;
         let mut file = disk.open(&file.path)?;

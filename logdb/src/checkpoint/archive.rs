@@ -14,7 +14,7 @@
 //! - Of the archived files at most [`OPEN_FILES_MAX`] stay open, those that were used last; besides those, each read that is
 //!   under way may have one open.
 
-use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, FooterOpening};
+use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, FooterIncarnation};
 use crate::journal::segment::{LostBlocks, Sealed, Segment};
 use crate::kv::{ARCHIVED_KEYS, ArchivedRow, Kv, KvBatch, KvResult, Table, archived_key, use_of_archived_key};
 use crate::{OpenError, shared::Shared};
@@ -45,7 +45,7 @@ struct Archived {
 
 /// Figures of the archive.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ArchiveFigures {
+pub(crate) struct ArchiveStats {
     pub(crate) segments: u64,
     pub(crate) file_bytes: u64,
     pub(crate) live_bytes: u64,
@@ -73,7 +73,7 @@ impl Archive {
         if let Some(oldest) = oldest
             && let Some(archived) = self.segments.read().get(&oldest)
         {
-            archived.segment.file.let_go();
+            archived.segment.file.close_when_idle();
         }
     }
 
@@ -115,14 +115,14 @@ impl Archive {
         }
     }
 
-    pub(crate) fn figures(&self) -> ArchiveFigures {
-        let mut figures = ArchiveFigures::default();
+    pub(crate) fn stats(&self) -> ArchiveStats {
+        let mut stats = ArchiveStats::default();
         for archived in self.segments.read().values() {
-            figures.segments += 1;
-            figures.file_bytes += archived.segment.file.capacity;
-            figures.live_bytes += archived.live_bytes;
+            stats.segments += 1;
+            stats.file_bytes += archived.segment.file.capacity;
+            stats.live_bytes += archived.live_bytes;
         }
-        figures
+        stats
     }
 
     /// The segment whose remnants are worth moving, if any is.
@@ -131,20 +131,20 @@ impl Archive {
     /// more than `dead_bytes_max` of the archive is dead: logs die oldest first, so most remnants go by themselves if they are
     /// given the time. Together: the archive's files are at most `dead_bytes_max` and four times what is kept in them, and those
     /// that can't be emptied: they don't count here, so that others are not emptied for them.
-    pub(crate) fn with_remnants(&self, dead_bytes_max: u64) -> Option<Arc<Segment>> {
+    pub(crate) fn gc_candidate(&self, dead_bytes_max: u64) -> Option<Arc<Segment>> {
         let segments = self.segments.read();
         let kept = || segments.values().filter(|a| a.live_bytes > 0 && !a.damaged);
         let dead_bytes: u64 = kept().map(|a| a.segment.file.capacity.saturating_sub(a.live_bytes)).sum();
         if dead_bytes <= dead_bytes_max {
             return None;
         }
-        let candidates = kept().filter(|a| is_little(a.live_bytes, &a.segment));
+        let candidates = kept().filter(|a| is_sparse(a.live_bytes, &a.segment));
         candidates.min_by_key(|a| (a.live_bytes, a.segment.use_number)).map(|a| Arc::clone(&a.segment))
     }
 }
 
 /// Whether so little of a segment is kept that it is better written again.
-pub(crate) fn is_little(live_bytes: u64, segment: &Segment) -> bool {
+pub(crate) fn is_sparse(live_bytes: u64, segment: &Segment) -> bool {
     live_bytes < segment.file.capacity / 4
 }
 
@@ -241,17 +241,17 @@ pub(crate) fn open(segment: Segment, row: &ArchivedRow) -> Result<Segment, OpenE
         return Err(damaged("its file is too short"));
     }
     let mut lost = LostBlocks::default();
-    segment.file.read_left(&mut front, row.footer_offset, &mut lost)?;
+    segment.file.read_lossy(&mut front, row.footer_offset, &mut lost)?;
     let footer = FooterHeader::decode(&front, segment.seed).ok_or_else(|| damaged("its footer is damaged"))?;
     if footer.length != footer.bytes() || row.footer_offset.saturating_add(footer.length) > segment.file.capacity {
         return Err(damaged("the length of its footer is not that of its list"));
     }
-    let openings = footer.openings as usize * FOOTER_ITEM_BYTES;
-    let mut bytes = vec![0; openings];
+    let incarnations = footer.incarnations as usize * FOOTER_ITEM_BYTES;
+    let mut bytes = vec![0; incarnations];
     // Frames of an opening that is lost here are damaged for whoever reads them.
-    segment.file.read_left(&mut bytes, row.footer_offset + footer.length - openings as u64, &mut lost)?;
-    for item in bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FooterOpening::decode) {
-        segment.open_from(item.offset.into(), item.opening);
+    segment.file.read_lossy(&mut bytes, row.footer_offset + footer.length - incarnations as u64, &mut lost)?;
+    for item in bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FooterIncarnation::decode) {
+        segment.begin_incarnation(item.offset.into(), item.incarnation);
     }
     segment.sealed.set(Sealed { offset: row.footer_offset, footer }).expect("just made");
     Ok(segment)

@@ -41,12 +41,12 @@ enum Stage {
 
 /// One round of it.
 #[derive(Debug)]
-pub(crate) struct Upkeep {
+pub(crate) struct Gc {
     stage: Stage,
     changes: Changes,
 }
 
-impl Upkeep {
+impl Gc {
     pub(crate) fn new() -> Self {
         Self { stage: Stage::Dead, changes: Changes::default() }
     }
@@ -56,7 +56,7 @@ impl Upkeep {
         if shared.archive.is_empty() {
             return false;
         }
-        shared.index.read().has_dead_rows() || shared.archive.has_dead() || remnants(shared).is_some()
+        shared.index.read().has_dead_rows() || shared.archive.has_dead() || candidate(shared).is_some()
     }
 
     /// Does about `budget` bytes of it. Whether that was all.
@@ -68,11 +68,11 @@ impl Upkeep {
                 }
             }
             Stage::Choose => {
-                self.stage = match remnants(shared) {
+                self.stage = match candidate(shared) {
                     Some(segment) => match footer_of(shared, &segment) {
                         Ok(footer) => Stage::Move { segment, footer, group: 0, from: Index::ZERO },
                         Err(why) => {
-                            give_up(shared, &segment, &why);
+                            skip_segment(shared, &segment, &why);
                             Stage::Choose
                         }
                     },
@@ -106,14 +106,14 @@ impl Upkeep {
                 // Everything that could be moved was: whatever the reason for the rest is, another attempt would do no more,
                 // and the one after it neither.
                 if shared.archive.is_kept(segment.use_number) {
-                    give_up(shared, &segment, "not all that is kept in it could be moved");
+                    skip_segment(shared, &segment, "not all that is kept in it could be moved");
                 }
                 self.stage = Stage::Free;
             }
             Stage::Free => {
                 free_dead(shared)?;
                 // The journal goes first: of a long archive one segment is emptied between two passes.
-                if is_behind(shared) || remnants(shared).is_none() {
+                if is_behind(shared) || candidate(shared).is_none() {
                     return Ok(true);
                 }
                 self.stage = Stage::Choose;
@@ -135,7 +135,7 @@ impl Upkeep {
             let before = folded.rows;
             let kept_after = match shared.index.read().group(*id) {
                 // A group that was reset has nothing settled until a pass has met that, and deleted what was before.
-                Some(g) if !g.settled.is_zero() => g.start.min(before.to),
+                Some(g) if !g.checkpointed.is_zero() => g.start.min(before.to),
                 _ => before.to,
             };
             drop_rows(shared, *id, &mut folded.rows, kept_after, &mut self.changes)?;
@@ -200,7 +200,7 @@ pub(crate) fn reclaim(shared: &Shared, group: GroupId) -> Result<bool, Failed> {
     if shared.is_closed() || shared.job_running.swap(true, Ordering::AcqRel) {
         return Ok(false);
     }
-    let done = Upkeep::new().dead_rows_of(shared, &[group]).and_then(|()| Ok(free_dead(shared)?));
+    let done = Gc::new().dead_rows_of(shared, &[group]).and_then(|()| Ok(free_dead(shared)?));
     shared.job_running.store(false, Ordering::Release);
     // What a batch may have left half done is for nobody to go on from.
     if let Err(failed) = &done {
@@ -225,14 +225,14 @@ enum Moved {
 }
 
 /// It stays for what refers to it, and goes with the last of that.
-fn give_up(shared: &Shared, segment: &Segment, why: &str) {
+fn skip_segment(shared: &Shared, segment: &Segment, why: &str) {
     tracing::warn!(path = %segment.file.path.display(), why, "an archived segment can't be emptied, it stays");
     shared.archive.set_damaged(segment.use_number);
 }
 
 /// Half of what the journal may have is what the archive may have for nothing.
-fn remnants(shared: &Shared) -> Option<Arc<Segment>> {
-    shared.archive.with_remnants(shared.journal_bytes_max / 2)
+fn candidate(shared: &Shared) -> Option<Arc<Segment>> {
+    shared.archive.gc_candidate(shared.journal_bytes_max / 2)
 }
 
 /// The reference to what the group at this place of the footer has in the segment, if it is at or after `from`.

@@ -20,7 +20,7 @@ pub(crate) struct Chain(u32);
 
 /// Items of many chains.
 #[derive(Debug, Default)]
-pub(crate) struct Attic {
+pub(crate) struct Arena {
     /// Compressed, in order, with the raw length of each.
     blocks: Vec<(usize, Box<[u8]>)>,
     /// Raw bytes in them.
@@ -29,7 +29,7 @@ pub(crate) struct Attic {
     open: Vec<u8>,
 }
 
-impl Attic {
+impl Arena {
     /// Puts an item behind those of its chain.
     pub(crate) fn push(&mut self, chain: &mut Chain, item: impl FnOnce(&mut Vec<u8>)) {
         let at = self.open.len();
@@ -54,25 +54,25 @@ impl Attic {
     }
 
     /// All items, to be read.
-    pub(crate) fn open(&self) -> Opened {
+    pub(crate) fn open(&self) -> Unpacked {
         let mut raw = Vec::with_capacity(self.blocks_bytes + self.open.len());
         for (len, block) in &self.blocks {
             raw.extend(decompress(block, *len).expect("it was compressed in this memory"));
         }
         raw.extend_from_slice(&self.open);
-        Opened { raw, places: Vec::new() }
+        Unpacked { raw, places: Vec::new() }
     }
 }
 
 /// The raw items of an [`Attic`].
 #[derive(Debug)]
-pub(crate) struct Opened {
+pub(crate) struct Unpacked {
     raw: Vec<u8>,
     /// Kept for its memory.
     places: Vec<usize>,
 }
 
-impl Opened {
+impl Unpacked {
     /// Appends the items of a chain, oldest first.
     pub(crate) fn copy(&mut self, chain: Chain, out: &mut Vec<u8>) {
         let word = |at: usize| u32::from_le_bytes(self.raw[at..at + 4].try_into().expect("four bytes"));
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn each_chain_has_its_items_in_their_order_and_takes_little_memory() {
-        let mut attic = Attic::default();
+        let mut arena = Arena::default();
         let mut chains = [Chain::default(); 1_000];
         let item = |chain: usize, number: usize| {
             let mut bytes = vec![7u8; 200 + chain % 3];
@@ -105,29 +105,29 @@ mod tests {
         for number in 0..3 {
             // Some have fewer.
             for (at, chain) in chains.iter_mut().enumerate().filter(|(at, _)| at % 3 >= number) {
-                attic.push(chain, |out| out.extend(item(at, number)));
+                arena.push(chain, |out| out.extend(item(at, number)));
             }
         }
-        assert!(attic.blocks.len() > 5, "{} blocks", attic.blocks.len());
-        let mut opened = attic.open();
+        assert!(arena.blocks.len() > 5, "{} blocks", arena.blocks.len());
+        let mut opened = arena.open();
         for (at, chain) in chains.iter().enumerate() {
             let mut out = vec![1];
             opened.copy(*chain, &mut out);
             let expected: Vec<u8> = (0..=at % 3).flat_map(|number| item(at, number)).collect();
             assert_eq!(out[1..], expected, "chain {at}");
         }
-        let held: usize = attic.blocks.iter().map(|(_, block)| block.len()).sum();
-        assert!(held * 5 < attic.blocks_bytes, "{held} bytes for {}", attic.blocks_bytes);
+        let held: usize = arena.blocks.iter().map(|(_, block)| block.len()).sum();
+        assert!(held * 5 < arena.blocks_bytes, "{held} bytes for {}", arena.blocks_bytes);
     }
 
     #[test]
     fn an_empty_chain_has_nothing() {
-        let mut attic = Attic::default();
-        attic.push(&mut Chain::default(), |out| out.extend([1, 2, 3]));
+        let mut arena = Arena::default();
+        arena.push(&mut Chain::default(), |out| out.extend([1, 2, 3]));
         let mut out = Vec::new();
-        attic.open().copy(Chain::default(), &mut out);
+        arena.open().copy(Chain::default(), &mut out);
         assert!(out.is_empty());
-        attic.clear();
-        assert_eq!(attic.open().raw, []);
+        arena.clear();
+        assert_eq!(arena.open().raw, []);
     }
 }

@@ -25,7 +25,7 @@ impl WriteBuffer {
     /// The `len` bytes of the next write, with whatever was in them before: the caller fills in all of them.
     pub(crate) fn start(&mut self, len: usize) -> &mut [u8] {
         if self.bytes.capacity() < self.skipped + len || self.bytes.capacity() == 0 {
-            self.make_room(len);
+            self.reallocate(len);
         }
         if self.bytes.len() < self.skipped + len {
             self.bytes.resize(self.skipped + len, 0);
@@ -41,7 +41,7 @@ impl WriteBuffer {
     }
 
     /// Takes other memory. Nothing of the old bytes is worth copying.
-    fn make_room(&mut self, len: usize) {
+    fn reallocate(&mut self, len: usize) {
         // The old memory first: it may become part of the new one.
         self.bytes = Vec::new();
         if len < LARGE_BYTES {

@@ -11,7 +11,7 @@
 //! point (16); the rare record, padded to 8; then per span term (8), first and last index (8, 8).
 
 use crate::codec::{Malformed, put_record, whole_record};
-use crate::journal::arena::{Attic, Chain, Opened};
+use crate::journal::arena::{Arena, Chain, Unpacked};
 use crate::journal::frame::Frame;
 use crate::{Record, Update};
 use bytes::Buf;
@@ -190,23 +190,23 @@ impl From<&Frame> for Effect {
 
 /// What one group's frames in a segment come to.
 #[derive(Debug)]
-struct Tally {
+struct Summary {
     /// What nothing more is joined to, oldest first, as a footer has it.
     closed: Chain,
     last: Effect,
 }
 
-impl Tally {
+impl Summary {
     fn new(first: Effect) -> Self {
         Self { closed: Chain::default(), last: first }
     }
 
     /// Adds what the group's next frame does. Returns how many more bytes a footer takes for that.
-    fn add(&mut self, next: Effect, attic: &mut Attic) -> usize {
+    fn add(&mut self, next: Effect, arena: &mut Arena) -> usize {
         if !self.last.takes(next.record.is_some(), next.cut_tail.is_some()) {
             let bytes = next.encoded_len();
             let closed = std::mem::replace(&mut self.last, next);
-            attic.push(&mut self.closed, |out| closed.encode(false, out));
+            arena.push(&mut self.closed, |out| closed.encode(false, out));
             return bytes;
         }
         let before = self.last.joinable_len();
@@ -215,9 +215,9 @@ impl Tally {
     }
 
     /// As [`Tally::add`], for one that is about to be written.
-    fn add_update(&mut self, next: &Update, attic: &mut Attic) -> usize {
+    fn add_update(&mut self, next: &Update, arena: &mut Arena) -> usize {
         if !self.last.takes(next.record.is_some(), next.cut_tail.is_some()) {
-            return self.add(Effect::from(next), attic);
+            return self.add(Effect::from(next), arena);
         }
         if let ([run], [.., last], None) = (&next.runs[..], &mut self.last.spans[..], next.compact_to)
             && run.term() == last.term
@@ -231,7 +231,7 @@ impl Tally {
         self.last.joinable_len() - before
     }
 
-    fn encode(&self, closed: &mut Opened, out: &mut Vec<u8>) {
+    fn encode(&self, closed: &mut Unpacked, out: &mut Vec<u8>) {
         closed.copy(self.closed, out);
         self.last.encode(true, out);
     }
@@ -240,15 +240,15 @@ impl Tally {
 /// What the frames of the segment that is being written come to, by the slots of their groups in the index. A group without
 /// a frame there takes four bytes.
 #[derive(Debug, Default)]
-pub(crate) struct Tallies {
+pub(crate) struct Summaries {
     /// By slot the place in `all`, plus one; zero for none.
     places: Vec<u32>,
-    all: Vec<Tally>,
-    closed: Attic,
+    all: Vec<Summary>,
+    closed: Arena,
     bytes: usize,
 }
 
-impl Tallies {
+impl Summaries {
     /// Another segment begins.
     pub(crate) fn clear(&mut self) {
         self.places.fill(0);
@@ -288,7 +288,7 @@ impl Tallies {
 
     fn begin(&mut self, slot: u32, first: Effect) {
         self.bytes += first.encoded_len();
-        self.all.push(Tally::new(first));
+        self.all.push(Summary::new(first));
         *self.place(slot) = self.all.len() as u32;
     }
 
@@ -367,13 +367,13 @@ mod tests {
                     folded.apply(effect).expect("valid");
                 }
                 let mut joined = folded.clone();
-                let mut tallies = Tallies::default();
-                life[from..to].iter().for_each(|effect| tallies.add(7, effect.clone()));
+                let mut summaries = Summaries::default();
+                life[from..to].iter().for_each(|effect| summaries.add(7, effect.clone()));
                 for effect in &life[from..to] {
                     folded.apply(effect).expect("valid");
                 }
-                let bytes = tallies.encode(std::iter::once(7));
-                assert_eq!(bytes.len(), tallies.bytes(), "effects {from}..{to}");
+                let bytes = summaries.encode(std::iter::once(7));
+                assert_eq!(bytes.len(), summaries.bytes(), "effects {from}..{to}");
                 for effect in taken(&bytes) {
                     joined.apply(&effect).unwrap_or_else(|e| panic!("{from}..{to}: {e}"));
                 }
@@ -386,7 +386,7 @@ mod tests {
     fn effects_read_back_as_they_were_written_and_are_as_long_as_they_say() {
         for effect in life() {
             let mut bytes = Vec::new();
-            Tally::new(effect.clone()).encode(&mut Attic::default().open(), &mut bytes);
+            Summary::new(effect.clone()).encode(&mut Arena::default().open(), &mut bytes);
             assert_eq!(bytes.len(), effect.encoded_len(), "{effect:?}");
             assert_eq!(taken(&bytes), [effect]);
         }
@@ -394,20 +394,20 @@ mod tests {
 
     #[test]
     fn appends_and_compactions_without_end_take_one_place() {
-        let mut attic = Attic::default();
-        let mut tally = Tally::new(appends(&[(1, 1, 1)]));
+        let mut arena = Arena::default();
+        let mut summary = Summary::new(appends(&[(1, 1, 1)]));
         for n in 2..1000 {
-            tally.add(Effect { compact_to: Some(pos(1, n - 1)), ..appends(&[(1, n, n)]) }, &mut attic);
+            summary.add(Effect { compact_to: Some(pos(1, n - 1)), ..appends(&[(1, n, n)]) }, &mut arena);
         }
         let mut bytes = Vec::new();
-        tally.encode(&mut attic.open(), &mut bytes);
+        summary.encode(&mut arena.open(), &mut bytes);
         assert_eq!(bytes.len(), FIXED_BYTES + 16 + SPAN_BYTES);
     }
 
     #[test]
     fn lengths_that_do_not_fit_are_refused() {
         let mut bytes = Vec::new();
-        Tally::new(appends(&[(1, 1, 5)])).encode(&mut Attic::default().open(), &mut bytes);
+        Summary::new(appends(&[(1, 1, 5)])).encode(&mut Arena::default().open(), &mut bytes);
         for len in 0..bytes.len() {
             assert!(Effect::take(&mut &bytes[..len]).is_err(), "{len} bytes");
         }

@@ -45,8 +45,8 @@ pub(crate) fn crc(seed: u32, bytes: &[u8]) -> u32 {
 ///
 /// A checksum of given bytes is another one for every seed, so bytes of two openings are taken for each other only
 /// if their seeds are equal.
-pub(crate) fn body_seed(seed: u32, opening: u64) -> u32 {
-    crc(seed, &opening.to_le_bytes())
+pub(crate) fn body_seed(seed: u32, incarnation: u64) -> u32 {
+    crc(seed, &incarnation.to_le_bytes())
 }
 
 /// Why a segment's header block was not taken.
@@ -130,7 +130,7 @@ pub(crate) struct RecordHeader {
     pub(crate) frames: u32,
     pub(crate) directory_crc: u32,
     /// The opening of the store that wrote it.
-    pub(crate) opening: u64,
+    pub(crate) incarnation: u64,
 }
 
 impl RecordHeader {
@@ -141,7 +141,7 @@ impl RecordHeader {
         out[16..24].copy_from_slice(&self.length.to_le_bytes());
         out[40..44].copy_from_slice(&self.frames.to_le_bytes());
         out[44..48].copy_from_slice(&self.directory_crc.to_le_bytes());
-        out[48..56].copy_from_slice(&self.opening.to_le_bytes());
+        out[48..56].copy_from_slice(&self.incarnation.to_le_bytes());
         let sum = crc(seed, &out[8..]);
         out[4..8].copy_from_slice(&sum.to_le_bytes());
         out
@@ -152,7 +152,7 @@ impl RecordHeader {
         let mut b = checked(bytes, RECORD_MAGIC, seed, RECORD_HEADER_BYTES)?;
         let (seq, length) = (b.get_u64_le(), b.get_u64_le());
         b.advance(16);
-        Some(Self { seq, length, frames: b.get_u32_le(), directory_crc: b.get_u32_le(), opening: b.get_u64_le() })
+        Some(Self { seq, length, frames: b.get_u32_le(), directory_crc: b.get_u32_le(), incarnation: b.get_u64_le() })
     }
 
     /// Bytes of header and directory.
@@ -194,11 +194,11 @@ pub(crate) struct FooterHeader {
     pub(crate) frames: u32,
     pub(crate) body_crc: u32,
     /// The opening of the store that wrote it.
-    pub(crate) opening: u64,
+    pub(crate) incarnation: u64,
     /// How many openings have records in the segment.
-    pub(crate) openings: u32,
+    pub(crate) incarnations: u32,
     /// Bytes that say what the groups' frames come to.
-    pub(crate) tally_bytes: u32,
+    pub(crate) summary_bytes: u32,
 }
 
 impl FooterHeader {
@@ -211,9 +211,9 @@ impl FooterHeader {
         out[32..36].copy_from_slice(&self.groups.to_le_bytes());
         out[36..40].copy_from_slice(&self.frames.to_le_bytes());
         out[40..44].copy_from_slice(&self.body_crc.to_le_bytes());
-        out[44..52].copy_from_slice(&self.opening.to_le_bytes());
-        out[52..56].copy_from_slice(&self.openings.to_le_bytes());
-        out[56..60].copy_from_slice(&self.tally_bytes.to_le_bytes());
+        out[44..52].copy_from_slice(&self.incarnation.to_le_bytes());
+        out[52..56].copy_from_slice(&self.incarnations.to_le_bytes());
+        out[56..60].copy_from_slice(&self.summary_bytes.to_le_bytes());
         let sum = crc(seed, &out[8..]);
         out[4..8].copy_from_slice(&sum.to_le_bytes());
         out
@@ -229,23 +229,23 @@ impl FooterHeader {
             groups: b.get_u32_le(),
             frames: b.get_u32_le(),
             body_crc: b.get_u32_le(),
-            opening: b.get_u64_le(),
-            openings: b.get_u32_le(),
-            tally_bytes: b.get_u32_le(),
+            incarnation: b.get_u64_le(),
+            incarnations: b.get_u32_le(),
+            summary_bytes: b.get_u32_le(),
         })
     }
 
     /// Bytes of the header and of all that it says is behind it.
     pub(crate) fn bytes(&self) -> u64 {
-        let items = [self.groups, self.frames, self.openings].map(u64::from);
+        let items = [self.groups, self.frames, self.incarnations].map(u64::from);
         let items = items.iter().sum::<u64>() * FOOTER_ITEM_BYTES as u64;
-        FOOTER_HEADER_BYTES as u64 + items + u64::from(self.tally_bytes)
+        FOOTER_HEADER_BYTES as u64 + items + u64::from(self.summary_bytes)
     }
 
     /// Where in the body the tallies are: behind the lists of groups and frames.
-    pub(crate) fn tallies(&self) -> std::ops::Range<usize> {
+    pub(crate) fn summaries(&self) -> std::ops::Range<usize> {
         let from = (self.groups as usize + self.frames as usize) * FOOTER_ITEM_BYTES;
-        from..from + self.tally_bytes as usize
+        from..from + self.summary_bytes as usize
     }
 }
 
@@ -295,20 +295,20 @@ impl FrameAt {
 
 /// From where on the records of a segment were written under which opening of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FooterOpening {
-    pub(crate) opening: u64,
+pub(crate) struct FooterIncarnation {
+    pub(crate) incarnation: u64,
     /// In bytes from the segment's start.
     pub(crate) offset: u32,
 }
 
-impl FooterOpening {
+impl FooterIncarnation {
     pub(crate) fn encode(&self) -> FooterItem {
-        footer_item(self.opening, self.offset, 0)
+        footer_item(self.incarnation, self.offset, 0)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let (opening, offset, _) = take_footer_item(bytes);
-        Self { opening, offset }
+        let (incarnation, offset, _) = take_footer_item(bytes);
+        Self { incarnation, offset }
     }
 }
 
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn a_record_header_of_another_use_is_not_one() {
-        let record = RecordHeader { seq: 9, length: 5000, frames: 3, directory_crc: 77, opening: 1 << 63 };
+        let record = RecordHeader { seq: 9, length: 5000, frames: 3, directory_crc: 77, incarnation: 1 << 63 };
         let other = SegmentHeader { use_id: HEADER.use_id + 1, ..HEADER };
         let bytes = record.encode(HEADER.seed());
         assert_eq!(RecordHeader::decode(&bytes, HEADER.seed()), Some(record));
@@ -368,9 +368,9 @@ mod tests {
             groups: 1,
             frames: 1,
             body_crc: 9,
-            opening: 6,
-            openings: 2,
-            tally_bytes: 64,
+            incarnation: 6,
+            incarnations: 2,
+            summary_bytes: 64,
         };
         assert_eq!(FooterHeader::decode(&footer.encode(1), 1), Some(footer));
         assert_eq!(FooterHeader::decode(&footer.encode(1), 2), None);

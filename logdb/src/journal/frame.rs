@@ -37,15 +37,15 @@ pub(crate) struct Frame {
 pub(crate) enum FrameFault {
     /// A checksum does not match, or there is no telling where it is: torn or damaged.
     #[error("{0}")]
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// The checksums are right: somebody wrote this, and meant what this build does not know. Never a torn tail.
     #[error("{0}")]
-    NotUnderstood(&'static str),
+    Unsupported(&'static str),
 }
 
 impl From<Malformed> for FrameFault {
     fn from(e: Malformed) -> Self {
-        Self::NotUnderstood(e.0)
+        Self::Unsupported(e.0)
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
     }
     let mut at = FRAME_HEADER_BYTES;
     if flags != 0 || update.record.is_some() {
-        at = encode_rare(update, out);
+        at = encode_optional(update, out);
     }
     // All up to the first run and the header of that lie together: one sum, for most frames.
     let (mut sum, mut from) = (0, 0);
@@ -115,7 +115,7 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
 }
 
 /// Writes what few frames have. Where the first run begins.
-fn encode_rare(update: &Update, out: &mut [u8]) -> usize {
+fn encode_optional(update: &Update, out: &mut [u8]) -> usize {
     let mut at = FRAME_HEADER_BYTES;
     let mut put = |bytes: &[u8]| {
         out[at..at + bytes.len()].copy_from_slice(bytes);
@@ -143,7 +143,7 @@ impl Frame {
     /// Reads the frame that `bytes` are, all of them, and checks its own checksum; the runs' bytes are not looked at.
     pub(crate) fn decode(bytes: &[u8], seed: u32) -> Result<Self, FrameFault> {
         if bytes.len() < FRAME_HEADER_BYTES {
-            return Err(FrameFault::Damaged("frame: too short"));
+            return Err(FrameFault::Corrupt("frame: too short"));
         }
         let mut b = bytes;
         let (sum, flags) = (b.get_u32_le(), b.get_u32_le());
@@ -155,7 +155,7 @@ impl Frame {
         let record_at = FRAME_HEADER_BYTES + front[0] + front[1];
         let runs_at = record_at.saturating_add(record_len.next_multiple_of(8));
         if runs_at > bytes.len() || run_count > bytes.len() / RUN_HEADER_BYTES {
-            return Err(FrameFault::Damaged("frame: its lengths do not fit"));
+            return Err(FrameFault::Corrupt("frame: its lengths do not fit"));
         }
         let mut fixed = [0; FRAME_HEADER_BYTES];
         fixed.copy_from_slice(&bytes[..FRAME_HEADER_BYTES]);
@@ -163,17 +163,17 @@ impl Frame {
         let summed = crc(crc(0, &fixed), &bytes[FRAME_HEADER_BYTES..runs_at]);
         let (runs, summed) = walk_runs(bytes, runs_at, run_count, summed)?;
         if summed != sum {
-            return Err(FrameFault::Damaged("frame: checksum mismatch"));
+            return Err(FrameFault::Corrupt("frame: checksum mismatch"));
         }
         if flags & !KNOWN_FLAGS != 0 {
-            return Err(FrameFault::NotUnderstood("frame: unknown flags"));
+            return Err(FrameFault::Unsupported("frame: unknown flags"));
         }
         let end = runs.last().map_or(runs_at, |r| (r.offset + r.length) as usize);
         if end != bytes.len() {
-            return Err(FrameFault::NotUnderstood("frame: bytes left over"));
+            return Err(FrameFault::Unsupported("frame: bytes left over"));
         }
         if runs.iter().any(|r| Run::measure(&bytes[r.offset as usize..]).is_err()) {
-            return Err(FrameFault::NotUnderstood("frame: a run of an unknown kind"));
+            return Err(FrameFault::Unsupported("frame: a run of an unknown kind"));
         }
         let cut_tail = (flags & CUT != 0).then(|| Index(b.get_u64_le()));
         let compact_to = (flags & COMPACT != 0).then(|| LogPos::new(Term(b.get_u64_le()), Index(b.get_u64_le())));
@@ -218,8 +218,8 @@ pub(crate) fn check_runs(frame: &Frame, bytes: &[u8]) -> Result<(), FrameFault> 
 
 fn run_fault(e: RunError) -> FrameFault {
     match e {
-        RunError::Checksum(_) => FrameFault::Damaged("run: checksum mismatch"),
-        _ => FrameFault::NotUnderstood("run: unknown contents"),
+        RunError::Checksum(_) => FrameFault::Corrupt("run: checksum mismatch"),
+        _ => FrameFault::Unsupported("run: unknown contents"),
     }
 }
 
@@ -230,7 +230,7 @@ fn walk_runs(
     count: usize,
     mut sum: u32,
 ) -> Result<(SmallVec<[RunAt; 1]>, u32), FrameFault> {
-    const BEYOND: FrameFault = FrameFault::Damaged("frame: a run reaches beyond it");
+    const BEYOND: FrameFault = FrameFault::Corrupt("frame: a run reaches beyond it");
     let mut runs = SmallVec::new();
     for _ in 0..count {
         let head = bytes[at..].get(..RUN_HEADER_BYTES).ok_or(BEYOND)?;
@@ -310,6 +310,6 @@ mod tests {
     #[test]
     fn a_frame_of_another_use_is_refused() {
         let bytes = encoded(&update(), 99);
-        assert_eq!(Frame::decode(&bytes, 98), Err(FrameFault::Damaged("frame: checksum mismatch")));
+        assert_eq!(Frame::decode(&bytes, 98), Err(FrameFault::Corrupt("frame: checksum mismatch")));
     }
 }

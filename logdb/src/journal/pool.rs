@@ -22,7 +22,7 @@ const UNFILLED_RECORD_BYTES: u64 = 256 << 10;
 
 /// Looks for housekeeping that pass after a file could not be made, until the next attempt: about a second of a busy
 /// host's. A full disk stays full for longer than that.
-const LOOKS_UNTIL_PREPARE: u32 = 100;
+const POLLS_UNTIL_PREPARE: u32 = 100;
 
 /// The journal's free files and its disk usage.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(crate) struct FilePool {
     journal_bytes_max: u64,
     files: Mutex<Files>,
     /// Looks to let pass before the next attempt to prepare a file, after one that failed.
-    looks_until_prepare: Countdown,
+    polls_until_prepare: Countdown,
     /// The last attempt failed. Nothing is tried while no file is wanted, so that this may stay for long.
     starved: AtomicBool,
     /// Bytes of a record of late, about.
@@ -60,7 +60,7 @@ impl FilePool {
             segment_bytes: config.segment_bytes,
             journal_bytes_max: config.journal_bytes_max,
             files: Mutex::new(files),
-            looks_until_prepare: Countdown::default(),
+            polls_until_prepare: Countdown::default(),
             starved: AtomicBool::new(false),
             record_bytes: AtomicU64::new(0),
         }
@@ -83,23 +83,23 @@ impl FilePool {
         if let Some(at) = filled.or_else(|| files.free.iter_mut().position(usable)) {
             return Ok(files.free.remove(at));
         }
-        let file = self.make_file(files, capacity.max(self.segment_bytes))?;
+        let file = self.create_file(files, capacity.max(self.segment_bytes))?;
         Ok(Arc::new(file))
     }
 
     /// Makes one more free file if one is wanted.
     pub(crate) fn prepare_file(&self) {
         let files = self.files.lock();
-        if !self.looks_until_prepare.is_over() || !self.wants_one(&files) {
+        if !self.polls_until_prepare.is_over() || !self.wants_one(&files) {
             return;
         }
-        match self.make_file(files, self.segment_bytes) {
+        match self.create_file(files, self.segment_bytes) {
             Ok(file) => {
                 self.files.lock().free.push(Arc::new(file));
                 self.starved.store(false, Ordering::Relaxed);
             }
             Err(error) => {
-                self.looks_until_prepare.set(LOOKS_UNTIL_PREPARE);
+                self.polls_until_prepare.set(POLLS_UNTIL_PREPARE);
                 self.starved.store(true, Ordering::Relaxed);
                 // Not needed yet: when it is, and there is still no room, the writer fails with the reason.
                 tracing::warn!(%error, "no journal segment could be prepared");
@@ -109,7 +109,7 @@ impl FilePool {
 
     /// Whether a look for housekeeping may come to a new file: not for a while after one could not be made.
     pub(crate) fn may_prepare(&self) -> bool {
-        self.looks_until_prepare.tick()
+        self.polls_until_prepare.tick()
     }
 
     pub(crate) fn wants_file(&self) -> bool {
@@ -124,7 +124,7 @@ impl FilePool {
     }
 
     /// Counts a file and lets go of the list, then makes the file: nobody waits for the disk who only wants a free one.
-    fn make_file(&self, mut files: MutexGuard<'_, Files>, capacity: u64) -> io::Result<SegmentFile> {
+    fn create_file(&self, mut files: MutexGuard<'_, Files>, capacity: u64) -> io::Result<SegmentFile> {
         let number = files.next_number;
         files.next_number += 1;
         files.bytes += capacity;
@@ -143,10 +143,10 @@ impl FilePool {
 
     /// Takes the length of one more record into account.
     pub(crate) fn note_record(&self, bytes: u64) {
-        const OF_LATE: u64 = 16;
+        const WINDOW: u64 = 16;
         let before = self.record_bytes.load(Ordering::Relaxed);
         // The writer is the only one that changes it.
-        self.record_bytes.store((before * (OF_LATE - 1) + bytes) / OF_LATE, Ordering::Relaxed);
+        self.record_bytes.store((before * (WINDOW - 1) + bytes) / WINDOW, Ordering::Relaxed);
     }
 
     /// Whether a free file's blocks were never written, another one would stay in the list while they are, and that pays.
@@ -168,7 +168,7 @@ impl FilePool {
     }
 
     /// Puts a file that was taken out back into the list.
-    pub(crate) fn give_back(&self, file: SegmentFile) {
+    pub(crate) fn release(&self, file: SegmentFile) {
         let mut files = self.files.lock();
         files.filling -= 1;
         files.free.push(Arc::new(file));
@@ -192,7 +192,7 @@ impl FilePool {
     }
 
     /// Files of these lengths are no longer the journal's: their segments are archived.
-    pub(crate) fn leave(&self, capacities: impl Iterator<Item = u64>) {
+    pub(crate) fn note_archived(&self, capacities: impl Iterator<Item = u64>) {
         self.files.lock().bytes -= capacities.sum::<u64>();
     }
 
@@ -224,8 +224,8 @@ fn unfilled(files: &mut Files) -> Option<usize> {
 pub(crate) struct Countdown(AtomicU32);
 
 impl Countdown {
-    pub(crate) fn set(&self, looks: u32) {
-        self.0.store(looks, Ordering::Relaxed);
+    pub(crate) fn set(&self, polls: u32) {
+        self.0.store(polls, Ordering::Relaxed);
     }
 
     /// Counts one look. Whether it had come to its end before.

@@ -21,22 +21,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Makes and fills files until enough are ready, a step at a time.
-pub(crate) struct AheadJob {
+pub(crate) struct PreallocJob {
     shared: Arc<Shared>,
     file: Option<SegmentFile>,
 }
 
 /// A job, if a file is wanted or could be filled and no other job does so. Each call is a look that counts towards the next
 /// attempt after one that failed.
-pub(crate) fn job(shared: &Arc<Shared>) -> Option<AheadJob> {
+pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
     let due = (shared.pool.may_prepare() && shared.pool.wants_file()) || shared.pool.has_unfilled();
-    if !due || shared.ahead_running.swap(true, Ordering::AcqRel) {
+    if !due || shared.prealloc_running.swap(true, Ordering::AcqRel) {
         return None;
     }
-    Some(AheadJob { shared: Arc::clone(shared), file: None })
+    Some(PreallocJob { shared: Arc::clone(shared), file: None })
 }
 
-impl Job for AheadJob {
+impl Job for PreallocJob {
     fn step(&mut self, budget: usize) -> JobState {
         if self.shared.is_closed() {
             return JobState::Done;
@@ -53,24 +53,24 @@ impl Job for AheadJob {
             file.set_filled();
         }
         if file.is_filled() {
-            self.give_back();
+            self.release();
         }
         JobState::Again
     }
 }
 
-impl AheadJob {
-    fn give_back(&mut self) {
+impl PreallocJob {
+    fn release(&mut self) {
         if let Some(mut file) = self.file.take() {
             file.stop_filling();
-            self.shared.pool.give_back(file);
+            self.shared.pool.release(file);
         }
     }
 }
 
-impl Drop for AheadJob {
+impl Drop for PreallocJob {
     fn drop(&mut self) {
-        self.give_back();
-        self.shared.ahead_running.store(false, Ordering::Release);
+        self.release();
+        self.shared.prealloc_running.store(false, Ordering::Release);
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::ReadError;
 use crate::journal::format::{
-    BLOCK, FOOTER_HEADER_BYTES, FooterHeader, FooterOpening, SegmentHeader, body_seed, crc, padded,
+    BLOCK, FOOTER_HEADER_BYTES, FooterHeader, FooterIncarnation, SegmentHeader, body_seed, crc, padded,
 };
 use bytes::Bytes;
 use longboat_io::{DiskFile, SharedDisk, is_lost_on_disk};
@@ -97,7 +97,7 @@ impl SegmentFile {
     }
 
     /// From here on it is open only while it is read.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn close_when_idle(&self) {
         *self.file.lock() = Handle { open: None, keep: false };
     }
 
@@ -189,7 +189,7 @@ impl SegmentFile {
     ///
     /// # Errors
     /// What may be read a little later, and a disk that has lost more than some blocks.
-    pub(crate) fn read_left(&self, buf: &mut [u8], offset: u64, lost: &mut LostBlocks) -> io::Result<()> {
+    pub(crate) fn read_lossy(&self, buf: &mut [u8], offset: u64, lost: &mut LostBlocks) -> io::Result<()> {
         match self.read_into(buf, offset) {
             Err(e) if is_lost_on_disk(&e) => {}
             read => return read,
@@ -236,13 +236,13 @@ pub(crate) struct Segment {
     /// Set once the footer's list of frames was read and found to be what was written.
     list_checked: OnceLock<()>,
     /// From where on the records were written under which opening of the store, ascending.
-    openings: Mutex<SmallVec<[FooterOpening; 1]>>,
+    incarnations: Mutex<SmallVec<[FooterIncarnation; 1]>>,
 }
 
 impl Segment {
     pub(crate) fn new(file: Arc<SegmentFile>, header: &SegmentHeader) -> Self {
         let SegmentHeader { use_number, use_id, first_seq, .. } = *header;
-        let openings = Mutex::new(SmallVec::new());
+        let incarnations = Mutex::new(SmallVec::new());
         Self {
             file,
             use_number,
@@ -251,24 +251,24 @@ impl Segment {
             seed: header.seed(),
             sealed: OnceLock::new(),
             list_checked: OnceLock::new(),
-            openings,
+            incarnations,
         }
     }
 
     /// The records from `offset` on were written under this opening of the store.
-    pub(crate) fn open_from(&self, offset: u64, opening: u64) {
-        let mut openings = self.openings.lock();
-        if openings.last().is_none_or(|last| last.opening != opening) {
+    pub(crate) fn begin_incarnation(&self, offset: u64, incarnation: u64) {
+        let mut incarnations = self.incarnations.lock();
+        if incarnations.last().is_none_or(|last| last.incarnation != incarnation) {
             let offset = u32::try_from(offset).expect("segments are below 4 GiB");
-            openings.push(FooterOpening { opening, offset });
+            incarnations.push(FooterIncarnation { incarnation, offset });
         }
     }
 
     /// What the checksums of a frame or a directory at this place start from.
     pub(crate) fn seed_at(&self, offset: u64) -> u32 {
-        let openings = self.openings.lock();
-        let at = openings.partition_point(|o| u64::from(o.offset) <= offset);
-        body_seed(self.seed, at.checked_sub(1).map_or(0, |at| openings[at].opening))
+        let incarnations = self.incarnations.lock();
+        let at = incarnations.partition_point(|o| u64::from(o.offset) <= offset);
+        body_seed(self.seed, at.checked_sub(1).map_or(0, |at| incarnations[at].incarnation))
     }
 
     /// Bytes that were durable once.
@@ -284,7 +284,7 @@ impl Segment {
         let sealed = self.sealed.get().expect("only asked of sealed segments");
         let length = sealed.footer.length as usize - FOOTER_HEADER_BYTES;
         let bytes = self.read(sealed.offset + FOOTER_HEADER_BYTES as u64, length)?;
-        if crc(body_seed(self.seed, sealed.footer.opening), &bytes) != sealed.footer.body_crc {
+        if crc(body_seed(self.seed, sealed.footer.incarnation), &bytes) != sealed.footer.body_crc {
             return Err(ReadError::Damaged(format!("the footer of {} is damaged", self.file.path.display())));
         }
         self.list_checked.get_or_init(|| ());
@@ -301,8 +301,8 @@ impl Segment {
     }
 
     /// The openings that have records here.
-    pub(crate) fn openings(&self) -> SmallVec<[FooterOpening; 1]> {
-        self.openings.lock().clone()
+    pub(crate) fn incarnations(&self) -> SmallVec<[FooterIncarnation; 1]> {
+        self.incarnations.lock().clone()
     }
 }
 
@@ -333,7 +333,7 @@ impl<'a> Window<'a> {
             let piece = padded(len).max(self.piece_bytes as u64).min(self.file.capacity - offset);
             // What stays of the piece before is read over, and only what is new costs the filling.
             self.piece.resize(piece as usize, 0);
-            if let Err(e) = self.file.read_left(&mut self.piece, offset, &mut self.lost) {
+            if let Err(e) = self.file.read_lossy(&mut self.piece, offset, &mut self.lost) {
                 self.piece.clear();
                 return Err(e);
             }

@@ -4,11 +4,11 @@
 //! that names it, and that footer before the first record of the new use; the index learns of a record when it is
 //! durable; after the first error nothing is written any more.
 
-use crate::fold::is_overtaken;
+use crate::fold::is_stale_removal;
 use crate::identity::Ids;
 use crate::index::{self, Append, Change, FooterBody, Group, LogIndex};
 use crate::journal::buffer::WriteBuffer;
-use crate::journal::effect::{SPAN_BYTES, Tallies};
+use crate::journal::effect::{SPAN_BYTES, Summaries};
 use crate::journal::format::{
     BLOCK, DIRECTORY_ITEM_BYTES, DirectoryItem, FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader,
     RECORD_HEADER_BYTES, RecordHeader, SegmentHeader, body_seed, crc, padded,
@@ -58,14 +58,14 @@ pub(crate) struct Active {
 
 /// Where a journal goes on.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct ResumePoint {
     pub(crate) active: Active,
     /// Drawn for this opening of the store.
-    pub(crate) opening: u64,
+    pub(crate) incarnation: u64,
     /// The last record that is durable.
     pub(crate) last_seq: u64,
     /// What the records of the segment that is being written come to.
-    pub(crate) tallies: Tallies,
+    pub(crate) summaries: Summaries,
 }
 
 /// What the next record holds.
@@ -89,7 +89,7 @@ struct Gathered {
 
 /// What the writer knows of the group with a slot.
 #[derive(Debug, Default)]
-struct Seat {
+struct Slot {
     group: GroupId,
     tail: Tail,
     /// The slot of the update that came after this group's the last time. Hosts write their groups in much the same order
@@ -99,31 +99,31 @@ struct Seat {
 
 /// All groups by slot.
 #[derive(Debug, Default)]
-struct Seats {
-    seats: Vec<Seat>,
+struct SlotTable {
+    slots: Vec<Slot>,
     /// The slot of the last update.
     last: u32,
 }
 
-impl Seats {
+impl SlotTable {
     fn of(index: &LogIndex) -> Self {
         let tail = |g: &Group| Tail { start: g.start, last: g.last, removed: g.removed, replica: g.replica };
-        let seat = |g: &Group| Seat { group: g.id, tail: tail(g), next: 0 };
-        Self { seats: index.groups.iter().map(seat).collect(), last: 0 }
+        let entry = |g: &Group| Slot { group: g.id, tail: tail(g), next: 0 };
+        Self { slots: index.groups.iter().map(entry).collect(), last: 0 }
     }
 
     /// The slot of a group. One that is new is given one.
     fn slot(&mut self, index: &mut RwLockUpgradableReadGuard<'_, LogIndex>, group: GroupId) -> u32 {
-        let guess = self.seats.get(self.last as usize).map_or(0, |seat| seat.next);
-        if self.seats.get(guess as usize).is_some_and(|seat| seat.group == group) {
+        let guess = self.slots.get(self.last as usize).map_or(0, |entry| entry.next);
+        if self.slots.get(guess as usize).is_some_and(|entry| entry.group == group) {
             self.last = guess;
             return guess;
         }
         let slot = index.slot(group).unwrap_or_else(|| index.with_upgraded(|index| index.slot_or_insert(group)));
-        if slot as usize == self.seats.len() {
-            self.seats.push(Seat { group, ..Seat::default() });
+        if slot as usize == self.slots.len() {
+            self.slots.push(Slot { group, ..Slot::default() });
         }
-        self.seats[self.last as usize].next = slot;
+        self.slots[self.last as usize].next = slot;
         self.last = slot;
         slot
     }
@@ -140,7 +140,7 @@ pub(crate) struct Tail {
 
 /// Figures of the writer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct WriterStats {
     pub(crate) syncs: u64,
     pub(crate) bytes: u64,
     pub(crate) entries: u64,
@@ -154,7 +154,7 @@ pub(crate) struct Writer {
     shared: Arc<Shared>,
     ids: Ids,
     /// Drawn when the store was opened: what is written carries it.
-    opening: u64,
+    incarnation: u64,
     active: Active,
     /// The segment that follows, from the moment that its header is written until the footer is durable.
     next: Option<Active>,
@@ -168,9 +168,9 @@ pub(crate) struct Writer {
     pub(crate) last_seq: u64,
     use_number: u64,
     gathered: Gathered,
-    seats: Seats,
+    slots: SlotTable,
     /// What was written to the segment comes to, with the record under way.
-    tallies: Tallies,
+    summaries: Summaries,
     buffer: WriteBuffer,
     /// Emptied batches.
     pub(crate) spares: Vec<Vec<Update>>,
@@ -178,17 +178,17 @@ pub(crate) struct Writer {
     seal_wanted: bool,
     /// The last record is a seal.
     sealed: bool,
-    pub(crate) written: Figures,
+    pub(crate) written: WriterStats,
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<Shared>, ids: Ids, place: Place, use_number: u64) -> Self {
-        let Place { active, opening, last_seq, tallies } = place;
-        let seats = Seats::of(&shared.index.read());
+    pub(crate) fn new(shared: Arc<Shared>, ids: Ids, place: ResumePoint, use_number: u64) -> Self {
+        let ResumePoint { active, incarnation, last_seq, summaries } = place;
+        let slots = SlotTable::of(&shared.index.read());
         Self {
             shared,
             ids,
-            opening,
+            incarnation,
             active,
             next: None,
             footer: None,
@@ -199,13 +199,13 @@ impl Writer {
             last_seq,
             use_number,
             gathered: Gathered::default(),
-            seats,
-            tallies,
+            slots,
+            summaries,
             buffer: WriteBuffer::default(),
             spares: Vec::new(),
             seal_wanted: false,
             sealed: last_seq == 0,
-            written: Figures::default(),
+            written: WriterStats::default(),
         }
     }
 
@@ -304,8 +304,8 @@ impl Writer {
         let record = RECORD_HEADER_BYTES + self.gathered.frames.len() * DIRECTORY_ITEM_BYTES + self.gathered.bytes;
         let record = padded(record as u64);
         // The openings of before that have records here, and this one.
-        let openings = (self.active.segment.openings().len() + 1) * FOOTER_ITEM_BYTES;
-        let listed = self.shared.index.read().footer_bytes() + self.tallies.bytes() + openings;
+        let incarnations = (self.active.segment.incarnations().len() + 1) * FOOTER_ITEM_BYTES;
+        let listed = self.shared.index.read().footer_bytes() + self.summaries.bytes() + incarnations;
         let footer = |bytes: usize| padded((FOOTER_HEADER_BYTES + bytes) as u64);
         let added = self.gathered.footer_bytes;
         if self.active.position + record + footer(listed + added) > self.active.segment.file.capacity {
@@ -331,8 +331,8 @@ impl Writer {
                 if !g.frames.is_empty() && g.bytes + length + DIRECTORY_ITEM_BYTES > self.shared.record_bytes_max {
                     break;
                 }
-                let slot = self.seats.slot(&mut index, update.group);
-                check_update(&mut self.seats.seats[slot as usize].tail, update);
+                let slot = self.slots.slot(&mut index, update.group);
+                check_update(&mut self.slots.slots[slot as usize].tail, update);
                 if !Change::is_plain(update) {
                     g.changes.push((g.frames.len() as u32, Change::from(update)));
                 }
@@ -371,9 +371,9 @@ impl Writer {
     }
 
     fn start_record(&mut self, length_padded: u64) {
-        self.active.segment.open_from(self.active.position, self.opening);
+        self.active.segment.begin_incarnation(self.active.position, self.incarnation);
         let header_seed = self.active.segment.seed;
-        let seed = body_seed(header_seed, self.opening);
+        let seed = body_seed(header_seed, self.incarnation);
         let Gathered { batches, frames, .. } = &mut self.gathered;
         let front = RECORD_HEADER_BYTES + frames.len() * DIRECTORY_ITEM_BYTES;
         let out = self.buffer.start(length_padded as usize);
@@ -388,7 +388,7 @@ impl Writer {
             frame::encode(update, seed, bytes);
             *item = DirectoryItem { group: update.group, offset, length }.encode();
             frame.offset = self.active.position as u32 + offset;
-            self.tallies.add_update(frame.slot, update);
+            self.summaries.add_update(frame.slot, update);
             (rest, offset) = (after, offset + length);
         }
         // Up to the next block: what was there is of an earlier write.
@@ -405,7 +405,7 @@ impl Writer {
             length: u64::from(offset),
             frames: self.gathered.frames.len() as u32,
             directory_crc: crc(seed, &out[RECORD_HEADER_BYTES..front]),
-            opening: self.opening,
+            incarnation: self.incarnation,
         };
         out[..RECORD_HEADER_BYTES].copy_from_slice(&header.encode(header_seed));
         self.active.file.submit_write_sync(self.active.position, &[self.buffer.bytes()]);
@@ -466,11 +466,11 @@ impl Writer {
     fn start_footer(&mut self) {
         let next = self.next.as_ref().expect("its header was just written");
         let header_seed = self.active.segment.seed;
-        let openings = self.active.segment.openings();
+        let incarnations = self.active.segment.incarnations();
         let index = self.shared.index.read();
-        let room = index.footer_bytes() + self.tallies.bytes() + openings.len() * FOOTER_ITEM_BYTES;
-        let out = self.buffer.start(padded((FOOTER_HEADER_BYTES + room) as u64) as usize);
-        let body = index.footer(&self.tallies, &openings, &mut out[FOOTER_HEADER_BYTES..]);
+        let capacity = index.footer_bytes() + self.summaries.bytes() + incarnations.len() * FOOTER_ITEM_BYTES;
+        let out = self.buffer.start(padded((FOOTER_HEADER_BYTES + capacity) as u64) as usize);
+        let body = index.footer(&self.summaries, &incarnations, &mut out[FOOTER_HEADER_BYTES..]);
         drop(index);
         let length = FOOTER_HEADER_BYTES + body.length;
         let length_padded = padded(length as u64);
@@ -482,10 +482,10 @@ impl Writer {
             next_use_id: next.header.use_id,
             groups: body.groups.len() as u32,
             frames: body.frames as u32,
-            body_crc: crc(body_seed(header_seed, self.opening), &out[FOOTER_HEADER_BYTES..length]),
-            opening: self.opening,
-            openings: openings.len() as u32,
-            tally_bytes: body.tally_bytes as u32,
+            body_crc: crc(body_seed(header_seed, self.incarnation), &out[FOOTER_HEADER_BYTES..length]),
+            incarnation: self.incarnation,
+            incarnations: incarnations.len() as u32,
+            summary_bytes: body.summary_bytes as u32,
         };
         out[..FOOTER_HEADER_BYTES].copy_from_slice(&footer.encode(header_seed));
         out[length..length_padded as usize].fill(0);
@@ -505,7 +505,7 @@ impl Writer {
         index.sealed(&body);
         index.begin_segment(Arc::clone(&next.segment));
         drop(index);
-        self.tallies.clear();
+        self.summaries.clear();
         self.active = next;
     }
 }
@@ -523,7 +523,7 @@ fn check_update(tail: &mut Tail, update: &Update) {
     match update.record.as_deref() {
         Some(Record::Bootstrap(b)) => *tail = Tail { replica: b.replica, ..Tail::default() },
         Some(Record::Snapshot(s)) if s.resets_log => (tail.start, tail.last) = (s.meta.pos.index, s.meta.pos.index),
-        Some(Record::Removed { replica }) if is_overtaken(tail.replica, *replica) => return,
+        Some(Record::Removed { replica }) if is_stale_removal(tail.replica, *replica) => return,
         Some(Record::Quarantined { replica, .. }) => {
             *tail = Tail { removed: true, replica: *replica, ..Tail::default() };
         }

@@ -183,7 +183,7 @@ impl Rows {
         record
     }
 
-    fn working(&self) -> KvResult<()> {
+    fn check_failed(&self) -> KvResult<()> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 }
@@ -191,7 +191,7 @@ impl Rows {
 impl Kv for MemKv {
     fn write(&self, batch: KvBatch) -> KvResult<()> {
         let mut rows = self.rows.lock();
-        rows.working()?;
+        rows.check_failed()?;
         for (table, key, value) in batch.changes {
             add_change(&mut rows.changes, table as usize, &key, value.as_deref());
             rows.put(table as usize, key, value);
@@ -222,14 +222,14 @@ impl Kv for MemKv {
 
     fn flush(&self) -> KvResult<()> {
         let mut rows = self.rows.lock();
-        rows.working()?;
+        rows.check_failed()?;
         if rows.changes.is_empty() {
             return Ok(());
         }
         if let Err(e) = self.append(&mut rows) {
             rows.failed = Some(KvError { why: format!("flushing rows: {e}"), damaged: false });
         }
-        rows.working()
+        rows.check_failed()
     }
 
     fn bytes(&self) -> u64 {

@@ -95,7 +95,7 @@ impl RocksKv {
         result.map_err(|e| self.failed.get_or_init(|| KvError::from(e)).clone())
     }
 
-    fn working(&self) -> KvResult<()> {
+    fn check_failed(&self) -> KvResult<()> {
         self.failed.get().cloned().map_or(Ok(()), Err)
     }
 }
@@ -108,7 +108,7 @@ impl std::fmt::Debug for RocksKv {
 
 impl Kv for RocksKv {
     fn write(&self, batch: KvBatch) -> KvResult<()> {
-        self.working()?;
+        self.check_failed()?;
         let mut out = WriteBatch::default();
         for (table, key, value) in &batch.changes {
             match value {
@@ -141,7 +141,7 @@ impl Kv for RocksKv {
     }
 
     fn flush(&self) -> KvResult<()> {
-        self.working()?;
+        self.check_failed()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families = [self.family(Table::State), self.family(Table::Log)];

@@ -31,25 +31,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What a replay has met of it.
 #[derive(Debug, Default)]
-pub(crate) struct Rot {
+pub(crate) struct Corruption {
     /// The groups with a damaged frame or a record of quarantine in the journal.
     hit: BTreeSet<GroupId>,
     /// Those of which no record of quarantine says it yet.
     unmarked: BTreeSet<GroupId>,
     /// The groups of which a footer says other things than the records, and what it follows.
-    doubtful: BTreeMap<GroupId, u64>,
+    mismatched: BTreeMap<GroupId, u64>,
 }
 
 /// The replica that was here when a frame of its group was found damaged.
-fn who_was_here(state: &GroupState) -> ReplicaId {
+fn replica_to_quarantine(state: &GroupState) -> ReplicaId {
     let empty = state.snapshot.is_none() && state.last.index.is_zero() && state.bootstrap.membership.voters.is_empty();
-    if state.is_void() || empty { REPLICA_NOT_KNOWN } else { state.bootstrap.replica }
+    if state.is_tombstone() || empty { REPLICA_NOT_KNOWN } else { state.bootstrap.replica }
 }
 
-impl Rot {
+impl Corruption {
     /// A frame of the group in this record is damaged: what that does.
-    pub(crate) fn meet(&mut self, state: &GroupState, record: u64) -> Effect {
-        let (group, replica) = (state.group, who_was_here(state));
+    pub(crate) fn on_corrupt_frame(&mut self, state: &GroupState, record: u64) -> Effect {
+        let (group, replica) = (state.group, replica_to_quarantine(state));
         sometimes!("group-quarantined-as-rotten");
         sometimes!(replica == REPLICA_NOT_KNOWN, "quarantined-replica-not-known");
         tracing::error!(%group, %replica, record, "a part of what the group had made durable is damaged: it is quarantined");
@@ -59,7 +59,7 @@ impl Rot {
     }
 
     /// A frame of the group that is whole is carried out.
-    pub(crate) fn pass(&mut self, group: GroupId, effect: &Effect) {
+    pub(crate) fn on_valid_frame(&mut self, group: GroupId, effect: &Effect) {
         match effect.record.as_deref() {
             Some(Record::Quarantined { .. }) => {
                 self.hit.insert(group);
@@ -76,31 +76,31 @@ impl Rot {
     ///
     /// # Errors
     /// It is nothing that a footer of this segment could have been.
-    pub(crate) fn other_footer(
+    pub(crate) fn reconcile_footer(
         &mut self,
         index: &LogIndex,
         (footer, found): (&FooterHeader, &[u8]),
         (records, expected): (&FooterBody, &[u8]),
     ) -> Result<FooterBody, String> {
         let lists = (records.groups.len() + records.frames) * FOOTER_ITEM_BYTES;
-        let tallies = lists..lists + records.tally_bytes;
-        if found[footer.tallies().end..] != expected[tallies.end..] {
+        let summaries = lists..lists + records.summary_bytes;
+        if found[footer.summaries().end..] != expected[summaries.end..] {
             return Err("its openings are not those of the records".to_owned());
         }
-        let (found, expected) = (Parts::of(found, footer.groups as usize, footer.tallies())?, {
-            Parts::of(expected, records.groups.len(), tallies)?
+        let (found, expected) = (Parts::of(found, footer.groups as usize, footer.summaries())?, {
+            Parts::of(expected, records.groups.len(), summaries)?
         });
         let groups: BTreeSet<GroupId> = found.groups.keys().chain(expected.groups.keys()).copied().collect();
         for group in groups {
-            if found.groups.get(&group).map(Part::says) != expected.groups.get(&group).map(Part::says) {
-                self.doubtful.insert(group, footer.last_seq);
+            if found.groups.get(&group).map(Part::contents) != expected.groups.get(&group).map(Part::contents) {
+                self.mismatched.insert(group, footer.last_seq);
             }
         }
         // What lies where in the segment is what the footer on the disk says.
         let slot = |part: &Part<'_>| Some((index.slot(part.at.group)?, part.at));
         let groups = found.groups.values().filter_map(slot).collect();
-        let (frames, tally_bytes) = (footer.frames as usize, footer.tally_bytes as usize);
-        Ok(FooterBody { groups, frames, tally_bytes, length: footer.length as usize - FOOTER_HEADER_BYTES })
+        let (frames, summary_bytes) = (footer.frames as usize, footer.summary_bytes as usize);
+        Ok(FooterBody { groups, frames, summary_bytes, length: footer.length as usize - FOOTER_HEADER_BYTES })
     }
 
     /// The journal is at its end: only of groups that are quarantined in it may a footer have said other things.
@@ -108,7 +108,7 @@ impl Rot {
     /// # Errors
     /// One did of another group.
     pub(crate) fn check_footers(&self) -> Result<(), OpenError> {
-        match self.doubtful.iter().find(|(group, _)| !self.hit.contains(group)) {
+        match self.mismatched.iter().find(|(group, _)| !self.hit.contains(group)) {
             None => Ok(()),
             Some((group, seq)) => Err(OpenError::Corrupt(format!(
                 "footer after record {seq}: it does not list what the records hold of group {group}"
@@ -136,33 +136,33 @@ struct Parts<'a> {
 struct Part<'a> {
     at: FooterGroup,
     frames: &'a [u8],
-    tally: &'a [u8],
+    summary: &'a [u8],
 }
 
 impl<'a> Part<'a> {
     /// All of it that does not depend on what other groups have in the segment.
-    fn says(&self) -> (&'a [u8], &'a [u8]) {
-        (self.frames, self.tally)
+    fn contents(&self) -> (&'a [u8], &'a [u8]) {
+        (self.frames, self.summary)
     }
 }
 
 impl<'a> Parts<'a> {
     /// Takes the body of a footer with so many groups and its tallies there apart.
-    fn of(body: &'a [u8], groups: usize, tallies: std::ops::Range<usize>) -> Result<Self, String> {
+    fn of(body: &'a [u8], groups: usize, summaries: std::ops::Range<usize>) -> Result<Self, String> {
         let malformed = || "its list is not one".to_owned();
-        let lists = body.get(..tallies.start).ok_or_else(malformed)?;
-        let mut tally = body.get(tallies).ok_or_else(malformed)?;
+        let lists = body.get(..summaries.start).ok_or_else(malformed)?;
+        let mut summary = body.get(summaries).ok_or_else(malformed)?;
         let (items, frames) = lists.split_at_checked(groups * FOOTER_ITEM_BYTES).ok_or_else(malformed)?;
         let mut parts = Self { groups: BTreeMap::new() };
         for at in items.chunks_exact(FOOTER_ITEM_BYTES).map(FooterGroup::decode) {
             let from = at.at as usize * FOOTER_ITEM_BYTES;
             let to = from + at.count as usize * FOOTER_ITEM_BYTES;
             let frames = frames.get(from..to).ok_or_else(malformed)?;
-            let all = tally;
-            while !Effect::take(&mut tally).map_err(|e| e.to_string())?.1 {}
-            let tally = &all[..all.len() - tally.len()];
-            parts.groups.insert(at.group, Part { at, frames, tally });
+            let all = summary;
+            while !Effect::take(&mut summary).map_err(|e| e.to_string())?.1 {}
+            let summary = &all[..all.len() - summary.len()];
+            parts.groups.insert(at.group, Part { at, frames, summary });
         }
-        if tally.is_empty() { Ok(parts) } else { Err(malformed()) }
+        if summary.is_empty() { Ok(parts) } else { Err(malformed()) }
     }
 }
