@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 fn main() {
     println!("cargo::rerun-if-changed=src/power.cc");
-    // Said by the build script of librocksdb-sys, whose sources are headers and library in one.
+    // The build script of librocksdb-sys exports the location of its sources and headers.
     let manifest = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys says where its sources are");
     let sources = PathBuf::from(manifest).join("rocksdb");
     cc::Build::new()

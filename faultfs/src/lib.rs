@@ -1,8 +1,7 @@
-//! RocksDB over a file system that loses power.
+//! A RocksDB file system that simulates power loss.
 //!
-//! Owns the binding to RocksDB's `FaultInjectionTestFS`: what a file or directory got since its last sync is gone when the
-//! power returns. The log store's tests run their journal on the simulated disk and RocksDB on this, so that both lose power
-//! at one moment. Must not be linked into anything that ships.
+//! Binds RocksDB's `FaultInjectionTestFS`, which drops unsynced file and directory changes. The log store's tests run
+//! RocksDB on it and the journal on the simulated disk, so that both lose power together. For tests only.
 
 use rocksdb::Env;
 use std::ptr::NonNull;
@@ -43,7 +42,7 @@ impl PowerFs {
         Self { handle }
     }
 
-    /// What a database is opened with to be on it.
+    /// Returns the environment that puts a database on this file system.
     #[must_use]
     pub fn env(&self) -> Env {
         // SAFETY: the handle lives; the environment shares the file system and is freed by its own drop.
@@ -57,7 +56,7 @@ impl PowerFs {
         unsafe { longboat_power_changes(self.handle.as_ptr()) }
     }
 
-    /// Cuts the power when as many changes were made since it was made: the next one and all after it fail.
+    /// Cuts the power once the total number of changes reaches `changes`. All later changes fail.
     pub fn stop_after(&self, changes: u64) {
         // SAFETY: the handle lives.
         unsafe { longboat_power_stop_after(self.handle.as_ptr(), changes) }
@@ -76,15 +75,15 @@ impl PowerFs {
         unsafe { longboat_power_is_off(self.handle.as_ptr()) }
     }
 
-    /// The power returns, to what was synced and, with a seed above 0, a random part of what was not. All databases on it must
-    /// be closed.
+    /// Restores the power. Synced data survives, and with a nonzero seed so does a random part of the rest. All
+    /// databases must be closed.
     ///
     /// # Panics
-    /// The real file system below failed.
+    /// If the underlying file system fails.
     pub fn restore(&self, seed: u32) {
         // SAFETY: the handle lives.
         let restored = unsafe { longboat_power_restore(self.handle.as_ptr(), seed) };
-        assert!(restored, "the file system below failed");
+        assert!(restored, "cannot restore power: the underlying file system failed");
     }
 }
 
@@ -113,7 +112,7 @@ mod tests {
         DB::open(&options, dir).expect("opens")
     }
 
-    /// With one key that is synced, and with it the directory, which has the log's name.
+    /// Opens a database and syncs one key, which also syncs the log's directory entry.
     fn begun() -> (tempfile::TempDir, PowerFs, DB) {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let fs = PowerFs::new();

@@ -1,5 +1,5 @@
-// RocksDB's own FaultInjectionTestFS, with a count of the calls that change the disk, after so many of which the power is
-// gone. What a file or a directory got since its last sync is then lost; of a file a random part of that may be left.
+// Extends RocksDB's FaultInjectionTestFS to cut the power after a given number of changes. Unsynced file and directory
+// changes are then lost, except optionally for a random prefix of each file's unsynced data.
 
 #include <atomic>
 #include <map>
@@ -14,7 +14,7 @@
 
 using namespace ROCKSDB_NAMESPACE;
 
-// As db/c.cc has it, which frees what is made here.
+// Must match the definition in db/c.cc, which frees it.
 struct rocksdb_env_t {
   Env* rep;
   bool is_default;
@@ -82,12 +82,12 @@ class PowerFs : public FaultInjectionTestFS {
 
   IOStatus DeleteFile(const std::string& name, const IOOptions& options, IODebugContext* dbg) override {
     Change();
-    // What was not synced goes when the power returns; somebody may have removed it before, with its directory.
+    // Restoring power deletes unsynced files, which may already have been removed with their directory.
     if (returning_ && target()->FileExists(name, options, dbg).IsNotFound()) return IOStatus::OK();
     return FaultInjectionTestFS::DeleteFile(name, options, dbg);
   }
 
-  // The file system above keeps unsynced bytes in memory, and drops them all.
+  // Keeps a copy of unsynced bytes, because the base class drops all of them.
   void Written(const std::string& name, const Slice& data) {
     std::lock_guard<std::mutex> lock(mutex_);
     unsynced_[name].append(data.data(), data.size());
@@ -98,7 +98,7 @@ class PowerFs : public FaultInjectionTestFS {
     unsynced_.erase(name);
   }
 
-  // Puts some of what was not synced behind what was, of each file that is there. Files that were renamed lose all of it.
+  // Appends a random prefix of the unsynced data to each existing file. Renamed files lose all of it.
   IOStatus KeepSome(uint32_t seed) {
     std::lock_guard<std::mutex> lock(mutex_);
     // Its first numbers are multiples of small seeds.
@@ -123,7 +123,7 @@ class PowerFs : public FaultInjectionTestFS {
   std::map<std::string, std::string> unsynced_;
 };
 
-// Of the write that the power is lost in, a part may be left, too.
+// Part of the write that the power loss interrupts may survive too.
 IOStatus PowerFile::Append(const Slice& data, const IOOptions& options, IODebugContext* dbg) {
   if (fs_->IsFilesystemActive()) fs_->Written(name_, data);
   fs_->Change();

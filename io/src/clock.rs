@@ -3,7 +3,7 @@
 use longboat_raft::Time;
 use std::time::Instant;
 
-/// Tells the time. Never goes back.
+/// A monotonic time source.
 pub trait Clock: Send + Sync + 'static {
     /// The current moment, in nanoseconds since an arbitrary start.
     fn now(&self) -> Time;

@@ -1,7 +1,7 @@
-//! Files, as the journal and the snapshots need them.
+//! The file system interface used by the journal and snapshots.
 //!
-//! Metadata calls answer at once. The one call whose time matters, writing and syncing, is submit and poll: a real
-//! file blocks inside `submit`, a simulated one completes later, so that what happens during an fsync can be simulated.
+//! Metadata calls are synchronous. The latency-critical operation, write and sync, is submitted and polled. A real file
+//! blocks in the submit call; a simulated one completes later, so that events during an fsync can be simulated.
 
 use rustix::io::Errno;
 use std::fmt;
@@ -22,7 +22,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens an existing file that is only read: one of somebody else's, say, or on a file system that takes no writes.
+    /// Opens an existing file read-only, such as another user's file or one on a read-only file system.
     fn open_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.open(path)
     }
@@ -38,30 +38,30 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn exists(&self, path: &Path) -> bool;
     /// Makes the names in a directory durable. Blocks.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Takes the directory for this process. Released when the lock is dropped.
+    /// Locks the directory until the returned guard is dropped.
     ///
     /// # Errors
-    /// `WouldBlock` when another host has it.
+    /// `WouldBlock` if another host holds the lock.
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
     /// Free bytes on the file system that holds `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 
-/// Raises the number of files that this process may have open to what the system allows it. Does nothing where that is refused.
+/// Raises the process's open file limit to the hard limit, if permitted.
 pub fn allow_open_files() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current.is_some_and(|now| maximum.is_none_or(|most| now < most))
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
     {
-        tracing::debug!(%error, "the limit of open files stays");
+        tracing::debug!(%error, "failed to raise the open file limit");
     }
 }
 
-/// Random bytes of the system's, for which no file has to be opened.
+/// Returns random bytes from the operating system, without opening a file.
 ///
 /// # Errors
-/// When the system has none.
+/// If `getrandom` fails.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     let mut had = 0;
@@ -75,30 +75,29 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// What the operating system says of bytes that are lost on the disk: the device failed, or a checksum of a block did, which some file
-/// systems and devices report as a bad message or an illegal sequence.
+/// Errors that mean data loss: a device failure, or a block checksum failure, which some file systems and devices
+/// report as `EBADMSG` or `EILSEQ`.
 #[cfg(not(target_os = "linux"))]
 const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
-/// As elsewhere, and a medium error, a remote one, and a file system that needs cleaning.
+/// Linux adds medium errors, remote I/O errors and file system corruption.
 #[cfg(target_os = "linux")]
 const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::REMOTEIO, Errno::UCLEAN];
 
-/// Whether this error of reading says that the bytes are lost on the disk, as far as this process can tell: the device could not read
-/// them, or the file system found its own description of the file damaged, or there is less of the file than was written.
+/// Whether a read error means data loss: a device error, corrupt file system metadata or a truncated file.
 ///
-/// Not so an error that says something of the process or of the moment (too many open files, no memory, an interruption, no permission):
-/// the same bytes may well be read a little later, and a good file is not to be given up for that.
+/// Returns false for transient errors (too many open files, out of memory, interruption, permission denied). A later
+/// read may succeed, so the file must not be discarded.
 pub fn is_lost_on_disk(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     error.kind() == io::ErrorKind::UnexpectedEof || errno.is_some_and(|errno| LOST.contains(&errno))
 }
 
-/// As [`is_lost_on_disk`], of an error of which a library has made a message that ends with what the system calls it.
+/// Like [`is_lost_on_disk`], for a library's error message that ends with the system's error text.
 pub fn says_lost_on_disk(message: &str) -> bool {
     LOST.iter().any(|errno| message.ends_with(&system_text(*errno)))
 }
 
-/// What the system calls this error: what the standard library says of it, but for the number that it adds.
+/// The system's text for an error, without the number that the standard library appends.
 fn system_text(errno: Errno) -> String {
     let code = errno.raw_os_error();
     let text = io::Error::from_raw_os_error(code).to_string();
@@ -123,32 +122,32 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// # Errors
     /// `UnexpectedEof` when the file ends before.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Tells that all of the file will be read soon, from its start. Never blocks for long, and may do nothing.
+    /// Hints that the whole file will soon be read sequentially. Never blocks for long, and may do nothing.
     fn will_read(&self) {}
     /// Writes all of `buf` at `offset`, into the page cache. Blocks.
     fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()>;
-    /// Tells that a sync of this range will be asked for: the disk may begin with what was written there. Never waits for it,
-    /// makes nothing durable, and may do nothing.
+    /// Hints that this range will be synced, so that writeback can start. Does not wait, guarantees no durability, and
+    /// may do nothing.
     fn will_sync(&self, _offset: u64, _len: u64) {}
-    /// Writes zeros, so that later writes there are over blocks that were written before. Little of it is left in memory
-    /// for the next sync of anybody, and it is durable after [`DiskFile::sync_data`]. Blocks.
+    /// Writes zeros, so that later writes are overwrites. Leaves few dirty pages to slow other syncs. Durable after
+    /// [`DiskFile::sync_data`]. Blocks.
     fn write_zeros(&mut self, offset: u64, len: u64) -> io::Result<()> {
         self.write_all_at(&vec![0; len as usize], offset)?;
         self.sync_data()
     }
     /// Makes all data durable (`fdatasync`). Blocks.
     fn sync_data(&mut self) -> io::Result<()>;
-    /// Starts to write `parts` one after the other at `offset` and then to sync the file's data. One at a time.
-    /// The bytes are taken (written or copied) before this returns. One part that starts at a multiple of 4,096 in the
-    /// file and in memory and is as long as one is the cheapest to write.
+    /// Starts writing `parts` consecutively at `offset`, followed by a data sync. Only one write may be in flight. The
+    /// bytes are written or copied before this returns. A single part whose offset, address and length are multiples of
+    /// 4,096 is cheapest.
     fn submit_write_sync(&mut self, offset: u64, parts: &[&[u8]]);
-    /// Whether the submitted write is durable. `None` while it is under way.
+    /// Whether the submitted write is durable. `None` while it is in flight.
     ///
     /// After an error nothing may be assumed of what was written, and the file must not be written again.
     fn poll_write_sync(&mut self) -> Option<io::Result<()>>;
 }
 
-/// A disk that many own.
+/// A shared handle to a disk.
 pub type SharedDisk = Arc<dyn Disk>;
 
 #[cfg(test)]

@@ -1,17 +1,17 @@
-//! The heap of the process, as far as the operating system has a say in it.
+//! Memory hints to the operating system: huge pages and heap trimming.
 //!
-//! Must not know: who uses memory, and when it is worth giving some back.
+//! Callers decide when to use them; this module must not know who uses the memory.
 
-/// The bytes of a huge page, and what the place of one is a multiple of, on the machines that this runs on.
+/// The size and alignment of a huge page on supported machines.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// The bytes of a page.
 #[cfg(target_os = "linux")]
 const PAGE_BYTES: usize = 4 << 10;
 
-/// Asks for huge pages behind this memory, where whole ones fit. For memory that is not touched yet and that devices
-/// read or write directly: they do that by pieces that lie together, and a megabyte of small pages is 256 pieces.
+/// Requests huge pages for this memory, where whole ones fit. Meant for untouched direct I/O buffers: devices transfer
+/// contiguous ranges, and a megabyte of small pages is 256 of them.
 ///
-/// A hint: nothing tells whether it was heeded, and memory that was not touched stays without any.
+/// This is only a hint. It reports no result and does not populate the memory.
 pub fn prefer_huge_pages<T>(memory: &[T]) {
     #[cfg(target_os = "linux")]
     if size_of_val(memory) > 0 {
@@ -25,10 +25,10 @@ pub fn prefer_huge_pages<T>(memory: &[T]) {
     let _ = memory;
 }
 
-/// Gives the pages that the allocator holds and nobody uses back to the operating system. Takes milliseconds for each
-/// hundred megabytes of heap, in which other threads' allocations may wait: not for a thread that answers somebody.
+/// Returns the allocator's free pages to the operating system. Takes milliseconds per 100 MB of heap and may block
+/// other threads' allocations, so do not call it on a thread that serves requests.
 ///
-/// With another C library, or where the program has brought an allocator of its own, this does little or nothing.
+/// Has little or no effect without glibc's allocator.
 pub fn give_back() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
@@ -66,7 +66,7 @@ mod tests {
     fn what_lies_free_below_what_is_used_goes_back() {
         const BLOCK: usize = 8 << 10;
         let mut blocks: Vec<_> = (0..8 << 10).map(|i| vec![i as u8; BLOCK]).collect();
-        // The allocator gives back by itself what lies free at an end, or fills all of one of its heaps: so some stay everywhere.
+        // The allocator trims the top of a heap and empty heaps by itself, so keep blocks throughout.
         let mut number = 0;
         blocks.retain(|_| {
             number += 1;

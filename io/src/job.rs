@@ -5,24 +5,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub use crate::line::Replaced;
 
-/// What a step of a job came to.
+/// The result of a job step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobState {
     /// There is more to do now.
     Again,
-    /// Waiting for something outside (a full queue, a sync under way): worth another step a little later.
+    /// Waiting for something outside (a full queue, a sync in flight): worth another step a little later.
     Blocked,
     /// Finished; the job is dropped.
     Done,
 }
 
-/// Work that is done in steps. A job reports its outcome itself, through whatever it was built with; one that is dropped
-/// before it is done, because it panicked or the pool ended, must report that too.
+/// Work that runs in steps. A job reports its own outcome, including when it is dropped early because it panicked or
+/// the pool closed.
 pub trait Job: Send + 'static {
     /// Does about `budget` bytes of work. Must return; must not wait for other jobs.
     fn step(&mut self, budget: usize) -> JobState;
 
-    /// For a job whose steps call foreign code, which may not return: what shows whether it moves on. The same for all its steps.
+    /// The stall detector of a job that calls user code, which may never return. Must be the same forevery step.
     fn progress(&self) -> Option<&Arc<Progress>> {
         None
     }
@@ -43,45 +43,45 @@ pub trait Spawner: Send + Sync + 'static {
     /// Takes a job. Never blocks.
     fn spawn(&self, job: Box<dyn Job>);
 
-    /// The step of the job with this progress holds its thread for too long: others are not to wait for it.
+    /// Hands the slot of this job's stalled step to a spare thread, so that other jobs can run.
     fn replace(&self, _progress: &Arc<Progress>) -> Replaced {
         Replaced::Ended
     }
 
-    /// Whether every job waits for steps that hold their threads for too long, since there are no spare ones left.
+    /// Whether stalled steps block all jobs and no spare threads are left.
     fn is_stuck(&self) -> bool {
         false
     }
 }
 
-/// Whether a thread is in foreign code, and whether that moves on: written by that thread alone, read by whoever watches it.
+/// Tracks whether a thread is in user code and making progress. Written by that thread, read by a watchdog.
 ///
-/// It costs the one who writes a store for each way in or out, and no read of a clock.
+/// Each entry or exit costs one store and no clock read.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// Ways in and out: odd within.
+    /// The number of entries and exits; odd while inside.
     passes: AtomicU64,
 }
 
 impl Progress {
-    /// Enters the foreign code, until what this returns is dropped.
+    /// Enters user code until the guard is dropped.
     pub fn inside(&self) -> impl Drop + '_ {
         self.pass();
         Passing(self)
     }
 
-    /// Leaves it to do something of the caller's own, which it called for, until what this returns is dropped.
+    /// Leaves user code for a callback until the guard is dropped.
     pub fn outside(&self) -> impl Drop + '_ {
         self.pass();
         Passing(self)
     }
 
     fn pass(&self) {
-        // One thread at a time writes: no two of these can be lost in each other.
+        // There is only one writer at a time, so no update is lost.
         self.passes.store(self.passes.load(Ordering::Relaxed).wrapping_add(1), Ordering::Release);
     }
 
-    /// Where in the foreign code the thread is; `None` when it is not in it. A call that does not move shows the same place again.
+    /// The progress counter, or `None` outside user code. A stalled call keeps returning the same value.
     pub fn place(&self) -> Option<u64> {
         Some(self.passes.load(Ordering::Acquire)).filter(|passes| passes % 2 == 1)
     }

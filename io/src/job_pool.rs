@@ -1,11 +1,10 @@
-//! The real pool for jobs.
+//! The thread pool for background jobs.
 //!
-//! Invariant: all jobs take turns, in one line. What rayon is given are turns and not jobs: its threads prefer what they
-//! left themselves to what comes from outside, so that a few jobs that go on for long, or wait for another one, would keep
-//! every new one from beginning.
+//! Invariant: all jobs take turns in one FIFO queue. Rayon is given turns rather than jobs, because its threads prefer
+//! local work to injected work, so a few long or blocked jobs would starve new ones.
 //!
-//! A step that hangs in foreign code keeps its thread. Whoever watches says so, and its turn goes to a thread of a second pool, which
-//! is made when it is first needed: a host whose state machines return has none.
+//! A step that stalls in user code keeps its thread. When the watchdog reports it, a thread from a spare pool takes
+//! over its slot. That pool is created on the first stall.
 
 use crate::job::{Job, JobState, Progress, Replaced, Spawner};
 use crate::line::Line;
@@ -18,10 +17,10 @@ use std::time::Duration;
 
 /// Bytes of work per step on the real pool: large enough to amortise a task switch, small enough to stop soon.
 pub const STEP_BYTES: usize = 1 << 20;
-/// Threads in the place of those whose steps hang, at most: as many as apply workers have.
+/// Maximum number of spare threads for stalled steps, the same as for apply workers.
 pub const SPARES_MAX: usize = 4;
 
-/// How much later than threads of the usual priority those of a pool have their turn: requests come before snapshots.
+/// The nice value of pool threads: requests have priority over snapshots.
 const NICENESS: i32 = 5;
 /// How long a thread naps when all jobs wait.
 const NAP: Duration = Duration::from_micros(500);
@@ -33,7 +32,7 @@ pub struct RayonSpawner(Arc<Inner>);
 struct Inner {
     name: String,
     pool: ThreadPool,
-    /// Threads for steps in the place of those that hang; none before the first one did.
+    /// Spare threads, created on the first stall.
     spares: Mutex<Option<Arc<ThreadPool>>>,
     line: Line<Box<dyn Job>>,
     /// Jobs that were spawned and are not done.
@@ -62,13 +61,13 @@ impl RayonSpawner {
         self.0.running.load(Ordering::Acquire)
     }
 
-    /// What the names of its threads begin with.
+    /// The prefix of the pool's thread names.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Lets go of the jobs that wait for a step, which tell their owners so: their host has closed, and what holds all threads may
-    /// never return. Those that are in a step go when it has ended.
+    /// Drops the queued jobs, which notify their owners. They might otherwise wait forever behind stalled steps.
+    /// Running jobs are dropped when their step ends.
     pub fn close(&self) {
         self.0.closed.store(true, Ordering::SeqCst);
         self.drop_waiting();
@@ -81,14 +80,14 @@ impl RayonSpawner {
         }
     }
 
-    /// One step of the job that has waited longest, if there is room.
+    /// Runs one step of the oldest queued job, if a slot is free.
     fn turn(self) {
         if self.0.closed.load(Ordering::SeqCst) {
             return self.drop_waiting();
         }
         let begun = self.0.line.begin(|job| job.progress().map(id_of));
         let Some((mut job, id)) = begun else { return };
-        // Its place in memory is the step's id: no other job's may be there before the step has ended.
+        // Its address is the step's ID, so it must not be reused before the step ends.
         let _progress = job.progress().cloned();
         // A job that panics ends like one that is dropped: it tells its owner in its `drop`, and the pool goes on.
         let state = std::panic::catch_unwind(AssertUnwindSafe(|| job.step(STEP_BYTES)));
@@ -121,7 +120,7 @@ impl RayonSpawner {
         }
     }
 
-    /// Calls for a turn. Where threads of the pool hang, one of the spare ones may be the first that can take it.
+    /// Schedules a turn, on the spare pool too if any step is stalled.
     fn call(&self) {
         let spawner = self.clone();
         self.0.pool.spawn_fifo(move || spawner.turn());
@@ -132,13 +131,13 @@ impl RayonSpawner {
         }
     }
 
-    /// Sees to it that there are spare threads.
+    /// Creates the spare pool if needed. Returns whether it exists.
     fn has_spares(&self) -> bool {
         let mut spares = self.0.spares.lock();
         if spares.is_none() {
             match pool(&format!("{}-spare", self.0.name), SPARES_MAX) {
                 Ok(made) => *spares = Some(Arc::new(made)),
-                Err(error) => tracing::error!(%error, "no spare threads for the pool"),
+                Err(error) => tracing::error!(%error, "failed to start spare threads for the job pool"),
             }
         }
         spares.is_some()
@@ -168,10 +167,10 @@ impl Spawner for RayonSpawner {
     }
 }
 
-/// With a job goes what it has of foreign code, which may panic as it is dropped: rayon would end the process for that.
+/// Drops a job. User code may panic in `drop`, which would make rayon abort the process.
 fn let_go(job: Box<dyn Job>) {
     if std::panic::catch_unwind(AssertUnwindSafe(|| drop(job))).is_err() {
-        tracing::error!("a job panicked as it was dropped");
+        tracing::error!("background job panicked while being dropped");
     }
 }
 
@@ -186,7 +185,7 @@ fn pool(name: &str, threads: usize) -> std::io::Result<ThreadPool> {
         .num_threads(threads)
         .thread_name(move |i| format!("{name}-{i}"))
         .start_handler(|_| {
-            // Of this thread alone, as Linux has it. Where it is refused, the pool has the usual priority.
+            // On Linux this affects only the calling thread. On failure it keeps the default priority.
             let _ = rustix::process::setpriority_process(None, NICENESS);
         })
         .build()

@@ -1,7 +1,7 @@
-//! The outside world of Longboat as small traits with their real forms: disk, clock, jobs.
+//! Longboat's environment as small traits with real implementations: disk, clock and background jobs.
 //!
-//! Everything above this crate reaches files, time and pools only through these traits, so that the simulator
-//! can drive the shipped code over a world of its own. Nothing here knows of raft logs, groups or hosts.
+//! Higher crates reach files, time and thread pools only through these traits, so the simulator can run the production
+//! code. This crate knows nothing about Raft logs, groups or hosts.
 
 pub mod clock;
 pub mod disk;

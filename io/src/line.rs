@@ -1,32 +1,31 @@
-//! Whose turn it is in a pool: a line of jobs, and how many of their steps may be under way at once.
+//! The job pool's run queue and concurrency limit.
 //!
-//! A step may be in foreign code that does not return. It keeps its thread; who notices that has the line *replace* it: it no
-//! longer counts, and a spare thread takes the next turn in its place, as long as there are spares.
+//! A step may stall in user code and keep its thread. The watchdog then *replaces* it: the step stops counting against
+//! the limit, and a spare thread, if one is left, takes its slot.
 //!
 //! Invariants:
-//! - At most `slots` steps are counted, and at most `spares` are replaced: so many threads beside those of the slots are enough
-//!   for every turn that is given.
-//! - A step counts until it ends or is replaced, whichever comes first, and once.
-//! - Whoever makes room for a turn while jobs wait is told to call for one: a job that could have its step is never left without
-//!   a call. A call that finds no room, or no job, costs nothing.
+//! - At most `slots` steps are counted and at most `spares` are replaced, so `slots + spares` threads are enough.
+//! - A step releases its slot exactly once: when it ends or is replaced, whichever comes first.
+//! - A caller that frees a slot while jobs are queued is told to schedule a turn, so no runnable job is left waiting. A
+//!   turn that finds no slot or no job is harmless.
 //!
-//! Must not know: threads, and what a job is.
+//! This module must not know about threads or job types.
 
 use crate::sync::Mutex;
 use std::collections::VecDeque;
 
-/// What became of a step that is to be replaced.
+/// The result of replacing a stalled step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replaced {
-    /// It holds nobody up: a spare takes its place, now or since before.
+    /// A spare thread has taken over its slot, now or earlier.
     Yes,
-    /// All spares are taken. It goes on to hold its slot.
+    /// No spare thread is left, so the step keeps its slot.
     NoSpare,
     /// It has ended.
     Ended,
 }
 
-/// A step under way that can be replaced.
+/// A step in flight that can be replaced.
 struct Step {
     id: usize,
     replaced: bool,
@@ -40,7 +39,7 @@ struct State<J> {
     steps: Vec<Step>,
 }
 
-/// Jobs that wait for their next step, and the steps under way.
+/// Jobs that wait for their next step, and the steps in flight.
 pub(crate) struct Line<J> {
     slots: usize,
     spares: usize,
@@ -48,19 +47,19 @@ pub(crate) struct Line<J> {
 }
 
 impl<J> Line<J> {
-    /// So many steps at once, and so many more in the place of those that do not end.
+    /// Allows `slots` concurrent steps, plus `spares` stalled ones.
     pub(crate) fn new(slots: usize, spares: usize) -> Self {
         let state = Mutex::new(State { waiting: VecDeque::new(), counted: 0, steps: Vec::new() });
         Self { slots, spares, state }
     }
 
-    /// A job joins the line: the caller calls for a turn.
+    /// Enqueues a job. The caller must schedule a turn.
     pub(crate) fn join(&self, job: J) {
         self.state.lock().waiting.push_back(job);
     }
 
-    /// A turn for the job that has waited longest, if there is room. By `id`, if it has one, its step can be replaced; no two steps
-    /// at once have the same.
+    /// Dequeues the oldest job if a slot is free. A step with an `id` can be replaced; concurrent steps must have
+    /// distinct IDs.
     pub(crate) fn begin(&self, id: impl FnOnce(&J) -> Option<usize>) -> Option<(J, Option<usize>)> {
         let mut state = self.state.lock();
         if state.counted >= self.slots {
@@ -73,7 +72,7 @@ impl<J> Line<J> {
         Some((job, id))
     }
 
-    /// A step has ended; a job that goes on joins the line. Returns whether the caller is to call for a turn.
+    /// Ends a step and requeues its job if unfinished. Returns whether the caller must schedule a turn.
     pub(crate) fn end(&self, id: Option<usize>, again: Option<J>) -> bool {
         let mut state = self.state.lock();
         let at = id.map(|id| state.steps.iter().position(|s| s.id == id).expect("a step ends once"));
@@ -86,7 +85,7 @@ impl<J> Line<J> {
         !state.waiting.is_empty()
     }
 
-    /// The step with this id holds its thread for too long. After [`Replaced::Yes`] the caller calls for a turn.
+    /// Replaces a stalled step. After [`Replaced::Yes`] the caller must schedule a turn.
     pub(crate) fn replace(&self, id: usize) -> Replaced {
         let mut state = self.state.lock();
         let taken = state.steps.iter().filter(|s| s.replaced).count();
@@ -115,7 +114,7 @@ impl<J> Line<J> {
         self.state.lock().steps.iter().filter(|s| s.replaced).count()
     }
 
-    /// Takes the jobs that wait out of the line.
+    /// Removes and returns all queued jobs.
     pub(crate) fn take_waiting(&self) -> Vec<J> {
         std::mem::take(&mut self.state.lock().waiting).into()
     }

@@ -2,12 +2,9 @@
 
 /// The name of each planted bug, and the rule that it breaks.
 pub const PLANTS: &[(&str, &str)] = &[
-    (
-        "hanging-step-keeps-its-slot",
-        "a snapshot job that hangs holds up those behind it though there are spare threads",
-    ),
+    ("hanging-step-keeps-its-slot", "a stalled snapshot job blocks the queue although spare threads exist"),
     (
         "replaced-step-frees-a-slot-twice",
-        "a snapshot job that hung frees a thread's place when it was replaced and when it returns",
+        "a stalled snapshot job frees its slot twice: when it is replaced and when it returns",
     ),
 ];

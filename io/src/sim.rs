@@ -1,14 +1,13 @@
-//! The simulated disk: a file system in memory with the three faults that matter to a log, on a seed.
+//! The simulated disk: a seeded in-memory file system with the three faults that matter to a log.
 //!
-//! - *Process kill*: open handles die, the page cache survives; a write that was under way may be in it in part.
-//! - *Power loss*: of what was not synced, any subset of sectors survives; names that were made, changed or removed
-//!   since their directory was synced may be either way.
-//! - *Failed sync*: reported once; the pages stay readable and look clean, later syncs succeed without writing them, and
-//!   a power loss takes them. Only writing them again helps.
+//! - *Process kill*: handles become invalid and the page cache survives, possibly with part of the write in flight.
+//! - *Power loss*: any subset of unsynced sectors and unsynced directory changes survives.
+//! - *Failed sync*: reported once. The pages stay readable and look clean, later syncs skip them, and a power loss
+//!   drops them unless they are rewritten.
 //!
-//! Submitted writes complete at a simulated time: [`SimDisk::set_now`] tells it, [`SimDisk::next_completion`] says what
-//! to wait for. Blocking calls take no time. One disk per simulated host; nothing here reads a clock or the machine's
-//! random numbers, so equal seeds and calls give equal outcomes.
+//! Submitted writes complete in simulated time: see [`SimDisk::set_now`] and [`SimDisk::next_completion`]. Blocking
+//! calls take no time. Each simulated host has one disk. It uses no real clock or randomness, so equal seeds and calls
+//! give equal results.
 
 use crate::disk::SharedDisk;
 use longboat_raft::{Rng, Time};
@@ -37,13 +36,13 @@ use tree::Tree;
 /// How a simulated disk behaves.
 #[derive(Clone, Copy, Debug)]
 pub struct SimDiskConfig {
-    /// What survives a power loss or not as a whole, in bytes: 512 or 4,096.
+    /// The unit of atomicity on power loss: 512 or 4,096 bytes.
     pub sector_bytes: usize,
     /// How long a submitted write takes at least, in nanoseconds.
     pub latency_nanos: u64,
     /// How much longer it may take, drawn for each write, in nanoseconds.
     pub jitter_nanos: u64,
-    /// What all files together may hold, in bytes.
+    /// The total capacity, in bytes.
     pub capacity_bytes: u64,
 }
 
@@ -84,7 +83,7 @@ struct State {
     /// Which process is alive; handles of earlier ones are dead.
     process: u64,
     locked: Vec<PathBuf>,
-    /// A name or a last handle went: there may be files that nothing leads to.
+    /// A name or a last handle was removed, so some files may be unreachable.
     is_loose: bool,
     faults: Vec<Fault>,
     /// Faults that struck, and calls that a limit refused.
@@ -96,7 +95,7 @@ struct State {
     /// Files that the process may have open at once.
     handles_max: usize,
     is_read_only: bool,
-    /// What the last power loss tore.
+    /// The files torn by the last power loss.
     torn: Vec<PathBuf>,
 }
 
@@ -107,11 +106,11 @@ struct Fault {
     error: Injected,
 }
 
-/// An error to be made of it.
+/// An error to inject.
 #[derive(Clone, Copy, Debug)]
 enum Injected {
     Kind(io::ErrorKind),
-    /// Of the operating system.
+    /// An operating system error code.
     Code(i32),
 }
 
@@ -127,7 +126,11 @@ impl Injected {
 impl SimDisk {
     /// An empty disk.
     pub fn new(seed: u64, config: SimDiskConfig) -> Self {
-        assert!(matches!(config.sector_bytes, 512 | 4096), "sectors of {} bytes", config.sector_bytes);
+        assert!(
+            matches!(config.sector_bytes, 512 | 4096),
+            "sector size must be 512 or 4096 bytes, got {}",
+            config.sector_bytes
+        );
         let state = State {
             config,
             rng: Rng::new(seed),
@@ -157,8 +160,8 @@ impl SimDisk {
         Arc::new(SimProcess { state: Arc::clone(&self.state), process })
     }
 
-    /// A copy that goes its own way from here on, to be killed or to lose its power: handles stay with the original,
-    /// and a write that is under way can't be polled on the copy.
+    /// Returns an independent copy, for a kill or power loss. Handles stay with the original, and a write in flight
+    /// cannot be polled on the copy.
     pub fn fork(&self) -> Self {
         let mut state = self.state.lock().clone();
         state.process += 1;
@@ -174,19 +177,19 @@ impl SimDisk {
         self.state.lock().rng = Rng::new(seed);
     }
 
-    /// The time that was told last.
+    /// The current simulated time.
     pub fn now(&self) -> Time {
         self.state.lock().now
     }
 
-    /// Tells the time. Never back.
+    /// Advances the simulated time.
     pub fn set_now(&self, now: Time) {
         let mut state = self.state.lock();
         assert!(now >= state.now, "time went back from {:?} to {now:?}", state.now);
         state.now = now;
     }
 
-    /// When the next submitted write completes, if one is under way and was not polled since it did.
+    /// When the next submitted write completes, if one is in flight and was not polled since it did.
     pub fn next_completion(&self) -> Option<Time> {
         self.state.lock().files.values().filter_map(Content::completes_at).min()
     }
@@ -196,7 +199,7 @@ impl SimDisk {
         self.state.lock().files.values().filter_map(Content::completes_at).filter(|at| *at > now).min()
     }
 
-    /// No submitted write completes before this moment, those under way included.
+    /// No submitted write completes before this moment, those in flight included.
     pub fn stall_until(&self, until: Time) {
         let mut state = self.state.lock();
         state.stalled_until = state.stalled_until.max(until);
@@ -220,7 +223,7 @@ impl SimDisk {
         self.state.lock().struck > 0
     }
 
-    /// Forgets what was injected and has not struck yet, and does not stop if it has not.
+    /// Cancels pending faults and a pending stop.
     pub fn clear_faults(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
@@ -229,7 +232,7 @@ impl SimDisk {
         }
     }
 
-    /// Frees the memory of all files. Nothing is to be done with the disk any more, whoever still holds a part of it.
+    /// Frees all files, even if handles remain. The disk must not be used afterwards.
     pub fn discard(&self) {
         let mut state = self.state.lock();
         state.end_process();
@@ -243,12 +246,12 @@ impl SimDisk {
         (state.config.latency_nanos, state.config.jitter_nanos) = (latency_nanos, jitter_nanos);
     }
 
-    /// What all files together may hold from here on, in bytes.
+    /// Sets the total capacity, in bytes.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().config.capacity_bytes = bytes;
     }
 
-    /// Lets all files together hold no more than they do now and `left` bytes.
+    /// Sets the capacity so that `left` bytes are free.
     pub fn fill_to(&self, left: u64) {
         let mut state = self.state.lock();
         state.config.capacity_bytes = state.used_bytes() + left;
@@ -265,7 +268,7 @@ impl SimDisk {
         self.state.lock().is_read_only = is_read_only;
     }
 
-    /// The disk has room, can be written to, and the process may have as many files open as it likes.
+    /// Removes the capacity and open file limits, and makes the disk writable.
     pub fn lift_limits(&self) {
         let mut state = self.state.lock();
         (state.config.capacity_bytes, state.handles_max, state.is_read_only) = (u64::MAX, usize::MAX, false);
@@ -320,7 +323,7 @@ impl SimDisk {
         state.drop_unreachable();
     }
 
-    /// The files of which a write was under way at the last power loss and survived in part.
+    /// The files of which a write was in flight at the last power loss and survived in part.
     pub fn torn_files(&self) -> Vec<PathBuf> {
         self.state.lock().torn.clone()
     }
@@ -344,7 +347,7 @@ impl SimDisk {
         Ok(state.files[&state.tree.file(path)?].seen().to_vec())
     }
 
-    /// The bytes that a file would have if the power went now and nothing under way were written.
+    /// The bytes that a file would have if the power went now and nothing in flight were written.
     ///
     /// # Errors
     /// `NotFound` when there is no such file.
@@ -354,7 +357,7 @@ impl SimDisk {
         Ok(state.files[&id].durable().to_vec())
     }
 
-    /// Changes bytes that the disk holds behind everybody's back: bit rot, or an older copy that comes back.
+    /// Silently changes a file's bytes, to simulate corruption or a restored older copy.
     ///
     /// # Errors
     /// `NotFound` when there is no such file.
@@ -365,8 +368,7 @@ impl SimDisk {
         Ok(())
     }
 
-    /// The disk can't read the sectors of these bytes any more: who needs one of them gets EIO, every time, until it was written again.
-    /// The page cache is taken to have nothing of them.
+    /// Makes the sectors of this range fail with EIO until they are rewritten. They are assumed not to be cached.
     ///
     /// # Errors
     /// `NotFound` when there is no such file.
@@ -377,7 +379,7 @@ impl SimDisk {
         Ok(())
     }
 
-    /// A number that stands for all that is on the disk: equal runs have equal ones.
+    /// A deterministic hash of all file names and contents.
     pub fn digest(&self) -> u64 {
         let state = self.state.lock();
         let mut hash = 0xcbf2_9ce4_8422_2325;

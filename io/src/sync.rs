@@ -1,3 +1,3 @@
-//! What threads of the pool share, in one place: the engine's `tests/interleavings` puts others there, and orders their every step.
+//! The pool's synchronization primitives. The engine's `tests/interleavings` substitutes its own to control scheduling.
 
 pub(crate) use parking_lot::Mutex;

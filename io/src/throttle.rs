@@ -1,27 +1,27 @@
-//! A limit of bytes per second for work that may wait.
+//! A bandwidth limiter for background work.
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// How long a limit may be saved up: what was not used for longer is lost.
+/// The maximum unused time that can be saved up for a burst.
 const BURST: Duration = Duration::from_millis(20);
 
-/// A limit that all who hold it share. Whoever goes beyond it sleeps: for threads of a pool, never for a worker.
+/// A shared bandwidth limit. Callers that exceed it sleep, so use it on pool threads and never on workers.
 #[derive(Debug)]
 pub struct Throttle {
     bytes_per_s: u64,
-    /// The moment through which what was let through is paid for.
+    /// The time at which all bytes admitted so far are paid for.
     paid: Mutex<Instant>,
 }
 
 impl Throttle {
-    /// A limit of so many bytes per second, which is not zero.
+    /// Creates a limit, which must be positive.
     pub fn new(bytes_per_s: u64) -> Self {
-        assert!(bytes_per_s > 0, "a limit of nothing lets nothing through");
+        assert!(bytes_per_s > 0, "bandwidth limit must be positive");
         Self { bytes_per_s, paid: Mutex::new(Instant::now()) }
     }
 
-    /// Pays for so many bytes, and sleeps until what was paid before is due.
+    /// Charges `bytes` and sleeps until earlier charges are paid for.
     pub fn pay(&self, bytes: usize) {
         let now = Instant::now();
         let due = {

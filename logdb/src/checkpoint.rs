@@ -1,16 +1,18 @@
-//! Settling: one pass takes the oldest sealed segments out of the journal. What they say of their groups becomes rows of the
-//! key-value store; the entries that are still kept become rows too, or stay where they are in an archived segment.
+//! Checkpoints: moving the oldest sealed segments out of the journal. Group state becomes rows of the key-value store.
+//! Live entries become rows too, or stay in an archived segment.
 //!
-//! Order of a pass: rows of committed entries that are still kept, or references in their place, in any number of batches;
-//! then, in one batch, the row of every group that the segments speak of as of their last record, the rows of the segments
-//! that are archived, and that record as the settled sequence; then a flush; only then are the other files free. A crash before
-//! the flush leaves the old settled sequence and at most rows that nothing refers to, which the next opening sweeps.
+//! A checkpoint pass has four steps:
+//! 1. Write rows or references for the live committed entries, in any number of batches.
+//! 2. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint.
+//! 3. Flush.
+//! 4. Free the files that were not archived.
 //!
-//! Entries that were compacted, cut or overwritten meanwhile are not written at all: the index says what is kept.
+//! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which the next open sweeps.
+//! Entries that the index shows as compacted, truncated or overwritten are not written.
 //!
-//! What it costs: of a segment of which much is kept only the footer is read, which says what its frames do to their groups.
-//! Of the others less than a quarter is read and written again. So settling takes a small part of the disk's time whatever the
-//! load is, and a step of it is bounded, but for the flush. It never holds the index's lock for longer than some hundred groups take.
+//! For an archived segment only the footer is read. Of the others, less than a quarter is read and rewritten.
+//! Checkpoints therefore take a small share of disk time under any load. Every step but the flush is bounded, and the
+//! index lock is held for a few hundred groups at a time.
 
 pub(crate) mod archive;
 pub(crate) mod gc;
@@ -42,13 +44,13 @@ use std::sync::atomic::Ordering;
 pub(crate) const ROW_BYTES: usize = 256 << 10;
 /// Groups that are looked at or changed under one hold of the index's lock.
 const GROUPS_AT_ONCE: usize = 256;
-/// What looking up a group's row counts for in a step's budget, in bytes: it takes as long as to read so many.
+/// The cost of a group row lookup in a step's budget: it takes as long as reading this many bytes.
 const GROUP_COST_BYTES: usize = 1 << 10;
-/// Looks for housekeeping that pass between two rounds of upkeep while no segment is to be settled: entries go one group at a
-/// time, and each round may end with a flush.
+/// Polls for background work between garbage collections while no checkpoint is due. Groups compact one at a time, and
+/// each collection may end with a flush.
 const POLLS_UNTIL_GC: u32 = 16;
 
-/// Why a pass can't go on.
+/// A fatal error in a checkpoint or garbage collection.
 #[derive(Debug)]
 pub(crate) struct Failed(String);
 
@@ -66,51 +68,51 @@ impl From<KvError> for Failed {
 
 impl From<OpenError> for Failed {
     fn from(e: OpenError) -> Self {
-        Self(format!("settling: {e}"))
+        Self(format!("checkpoint: {e}"))
     }
 }
 
 impl From<io::Error> for Failed {
     fn from(e: io::Error) -> Self {
-        Self(format!("settling: {e}"))
+        Self(format!("checkpoint: {e}"))
     }
 }
 
-/// What comes next.
+/// The next step of a checkpoint.
 #[derive(Debug)]
 enum Phase {
-    /// Delete what is not needed any more.
+    /// Collect garbage.
     Gc(Gc),
     /// Choose the segments.
     Plan,
-    /// Fold what a segment's footer says of its groups, from this one on.
+    /// Fold a segment's summaries, starting at this group.
     Fold { segment: usize, next: NextGroup },
     /// Write the rows of the groups after this one.
     Rows { after: Option<GroupId> },
-    /// Write what refers to the rows, flush, and give the files back.
+    /// Commit the checkpoint, flush and free the files.
     Finish,
 }
 
-/// A place in a footer: the group with this number, and where in the body the tally of it begins.
+/// A cursor into a footer: a group's number and the offset of its summary.
 #[derive(Clone, Copy, Debug)]
 struct NextGroup {
     number: usize,
     summary: usize,
 }
 
-/// A segment of a pass.
+/// A segment being checkpointed.
 #[derive(Debug)]
 struct Source {
     segment: Arc<Segment>,
     /// Its footer's groups and list.
     footer: Bytes,
-    /// It stays as it is, with references to it.
+    /// Whether to archive it instead of copying its entries.
     keep: bool,
     /// The bytes of all references to it.
     referred: u64,
 }
 
-/// One pass.
+/// One checkpoint pass.
 #[derive(Debug)]
 pub(crate) struct CheckpointJob {
     shared: Arc<Shared>,
@@ -129,7 +131,7 @@ pub(crate) struct CheckpointJob {
 #[derive(Debug)]
 struct Folding {
     folded: Folded,
-    /// Through where its log was compacted when its rows were made.
+    /// The group's compaction point when its rows were written.
     start: Index,
 }
 
@@ -190,7 +192,7 @@ pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64) -> Option<CheckpointJob> 
     })
 }
 
-/// The sealed segments that are due: there are more than half of what the journal may have.
+/// The oldest sealed segments, if the journal is above half of its limit.
 fn candidates(shared: &Shared) -> Vec<Arc<Segment>> {
     let index = shared.index.read();
     let live: u64 = index.segments.iter().map(|s| s.file.capacity).sum();
@@ -206,8 +208,8 @@ pub(crate) fn is_behind(shared: &Shared) -> bool {
     !candidates(shared).is_empty()
 }
 
-/// Whether the groups that kept the oldest segment at the last look still do. Looks again after many records, so that
-/// a host that lost the report gets another.
+/// Whether the oldest segment is still pinned by a reported group. Expires after many records, so that a lost report is
+/// repeated.
 fn is_pinned(shared: &Shared, last_seq: u64) -> bool {
     const RECORDS_UNTIL_RECHECK: u64 = 256;
     let pins = shared.pins.lock();
@@ -216,7 +218,7 @@ fn is_pinned(shared: &Shared, last_seq: u64) -> bool {
     last_seq < pins.checked_at + RECORDS_UNTIL_RECHECK && pins.groups.iter().any(pinned)
 }
 
-/// What a sealed segment still holds.
+/// The live contents of a sealed segment.
 #[derive(Debug, Default)]
 struct Usage {
     /// The groups with uncommitted entries in it.
@@ -257,8 +259,8 @@ impl CheckpointJob {
     /// Takes the oldest segments up to the first one that holds an uncommitted entry.
     fn plan(&mut self) -> Result<JobState, Failed> {
         for segment in candidates(&self.shared) {
-            // A group that is not recognised here would be settled with entries that are not committed.
-            let footer = segment.footer_body().map_err(|e| Failed(format!("settling: {e}")))?;
+            // A group that is not recognised here would be checkpointed with entries that are not committed.
+            let footer = segment.footer_body().map_err(|e| Failed(format!("checkpoint: {e}")))?;
             let usage = self.usage(&segment, &footer);
             if usage.pinned.is_empty() {
                 let large_spans = usage.live_bytes / usage.spans.max(1) >= self.shared.archive_span_bytes_min;
@@ -308,18 +310,18 @@ impl CheckpointJob {
         usage
     }
 
-    /// The phase in which a segment is folded; behind the last one, that in which rows are written.
+    /// The phase that folds `segment`, or the row phase after the last segment.
     fn begin_fold(&self, segment: usize) -> Phase {
         let Some(source) = self.segments.get(segment) else { return Phase::Rows { after: None } };
-        let footer = source.segment.sealed.get().expect("only sealed segments are settled").footer;
+        let footer = source.segment.sealed.get().expect("only sealed segments are checkpointed").footer;
         Phase::Fold { segment, next: NextGroup { number: 0, summary: footer.summaries().start } }
     }
 
-    /// Folds what a footer says of its groups until the budget is used.
+    /// Folds a footer's summaries until the budget is used.
     fn fold(&mut self, at: usize, mut next: NextGroup, budget: usize) -> Result<JobState, Failed> {
         let Source { segment, footer, .. } = &self.segments[at];
-        let header = segment.sealed.get().expect("only sealed segments are settled").footer;
-        let malformed = |why: String| Failed(format!("settling: the footer of {}: {why}", segment.file.path.display()));
+        let header = segment.sealed.get().expect("only sealed segments are checkpointed").footer;
+        let malformed = |why: String| Failed(format!("checkpoint: footer of {}: {why}", segment.file.path.display()));
         let mut used = 0;
         while next.number < header.groups as usize && used < budget.max(1) {
             let group = FooterGroup::decode(&footer[next.number * FOOTER_ITEM_BYTES..]).group;
@@ -396,8 +398,8 @@ impl CheckpointJob {
                 let mut part = Gather { group, next, hi: span.hi, bytes_left, runs: Vec::new() };
                 let read = read_footer(segment, span, &mut part);
                 if read.is_err() || part.next == next {
-                    // Who needs them is told when they are read; nobody else is to suffer.
-                    tracing::warn!(%group, from = %next, error = ?read.err(), "entries can't be read, their segment stays");
+                    // Readers of these entries get the error. Other groups must not be affected.
+                    tracing::warn!(%group, from = %next, error = ?read.err(), "checkpoint cannot read log entries; archiving their segment");
                     break;
                 }
                 for run in &part.runs {
@@ -423,8 +425,8 @@ impl CheckpointJob {
         row.finish(group, rows, batch);
     }
 
-    /// Deletes the rows of a pass that does not come to its end: the next one may choose other rows for the same entries, and
-    /// these would then be counted as if they were needed.
+    /// Deletes the rows of an abandoned pass. The next pass may split the same entries differently, and these rows
+    /// would then be counted as live.
     fn roll_back(&mut self) -> Result<(), KvError> {
         let mut batch = KvBatch::default();
         for key in self.written.drain(..) {
@@ -458,12 +460,17 @@ impl CheckpointJob {
         self.shared.row_bytes.store(self.shared.kv.bytes(), Ordering::Relaxed);
         self.shared.checkpointed_entries.fetch_add(self.entries, Ordering::Relaxed);
         self.publish(through);
-        tracing::debug!(checkpointed, segments = self.segments.len(), groups = self.groups.len(), "settled");
+        tracing::debug!(
+            checkpointed,
+            segments = self.segments.len(),
+            groups = self.groups.len(),
+            "checkpoint complete"
+        );
         self.release(through);
         Ok(JobState::Done)
     }
 
-    /// From here on readers look for the entries in rows and by references.
+    /// Switches readers to the new rows and references.
     fn publish(&self, through: u64) {
         for source in self.segments.iter().filter(|s| s.referred > 0) {
             self.shared.archive.insert(Arc::clone(&source.segment), source.referred);
@@ -474,7 +481,7 @@ impl CheckpointJob {
             index.checkpoint(some, through);
             for id in some {
                 let Folding { folded, start } = &self.groups[id];
-                // What went while the rows were written is not known to be in rows by who let it go.
+                // A compaction during this pass did not know about the new rows, so queue them for collection here.
                 let is_less = index.group(*id).is_some_and(|g| g.start > *start || g.checkpointed < folded.rows.to);
                 if is_less && !folded.rows.is_empty() {
                     index.note_dead_rows(*id);
@@ -493,12 +500,12 @@ impl CheckpointJob {
         };
         let (archived, gone): (Vec<_>, Vec<_>) = gone.into_iter().partition(|s| kept.contains(&s.use_number));
         self.shared.pool.note_archived(archived.iter().map(|s| s.file.capacity));
-        // Each segment goes before its file is free: a file that somebody else holds can't be used again.
+        // Drop each segment first: a file cannot be reused while it is held.
         self.shared.pool.recycle(gone.into_iter().map(|s| Arc::clone(&s.file)).collect());
     }
 }
 
-/// What the key-value store knows of a group.
+/// Loads a group's checkpointed state.
 pub(crate) fn load(shared: &Shared, group: GroupId) -> Result<Folded, Failed> {
     let Some(row) = shared.kv.get(Table::State, &group_key(group))? else { return Ok(Folded::new(group)) };
     let (state, rows) = crate::codec::take_group_row(group, &row).map_err(|e| Failed(e.to_string()))?;

@@ -1,7 +1,7 @@
-//! The bytes of what is rare: bootstrap, snapshot and removal records, and the rows of groups.
+//! Encoding of metadata records (bootstrap, snapshot, removal, quarantine) and group rows.
 //!
-//! Everything is little-endian; sets are written in their order, so equal values have equal bytes. Counts read from
-//! a disk are checked against the bytes that are there before anything is allocated for them.
+//! Integers are little-endian and sets are sorted, so equal values have equal encodings. Counts are checked against the
+//! remaining input before allocating.
 
 use crate::{Bootstrap, GroupState, Record, SnapshotRecord};
 use bytes::{Buf, BufMut, TryGetError};
@@ -12,17 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The version byte at the front of a group's row.
 const ROW_VERSION: u8 = 1;
-/// That of a quarantined group's: a build that knows nothing of quarantine must not take such a replica for one with an empty log.
+/// The row version of a quarantined group, so that builds without quarantine do not mistake it for an empty log.
 const ROW_VERSION_QUARANTINED: u8 = 2;
 
-/// Bytes that passed their checksum and still make no sense: written by something else than this code.
+/// Invalid data with a valid checksum, which this code cannot have written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {0}")]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
 impl From<TryGetError> for Malformed {
     fn from(_: TryGetError) -> Self {
-        Self("record: it ends too early")
+        Self("record: truncated")
     }
 }
 
@@ -42,7 +42,7 @@ impl Rows {
         self.to.is_zero()
     }
 
-    /// Takes in the row after the last one.
+    /// Extends the range by the next row.
     pub(crate) fn extend(&mut self, first: Index, last: Index) {
         if self.is_empty() {
             self.from = first;
@@ -73,10 +73,10 @@ pub(crate) fn put_record(out: &mut Vec<u8>, record: &Record) {
     }
 }
 
-/// The record that takes all of these bytes. With more behind it, it would be of another kind than it says.
+/// Decodes a record that must fill the input. Trailing bytes would mean a different layout.
 pub(crate) fn whole_record(mut input: &[u8]) -> Decoded<Record> {
     let record = take_record(&mut input)?;
-    if input.is_empty() { Ok(record) } else { Err(Malformed("record: bytes follow it")) }
+    if input.is_empty() { Ok(record) } else { Err(Malformed("record: trailing bytes")) }
 }
 
 fn take_record(input: &mut &[u8]) -> Decoded<Record> {
@@ -85,7 +85,7 @@ fn take_record(input: &mut &[u8]) -> Decoded<Record> {
         2 => Record::Snapshot(take_snapshot(input)?),
         3 => Record::Removed { replica: ReplicaId(input.try_get_u64_le()?) },
         4 => Record::Quarantined { replica: ReplicaId(input.try_get_u64_le()?), record: input.try_get_u64_le()? },
-        _ => return Err(Malformed("record: its kind is not known")),
+        _ => return Err(Malformed("record: unknown kind")),
     };
     Ok(record)
 }
@@ -119,7 +119,7 @@ pub(crate) fn take_group_row(group: GroupId, mut input: &[u8]) -> Decoded<(Group
     let input = &mut input;
     let version = input.try_get_u8()?;
     if version != ROW_VERSION && version != ROW_VERSION_QUARANTINED {
-        return Err(Malformed("group row: its version is not known"));
+        return Err(Malformed("group row: unsupported version"));
     }
     let flags = input.try_get_u8()?;
     let bootstrap = take_bootstrap(input)?;
@@ -241,7 +241,7 @@ fn take_membership(input: &mut &[u8]) -> Decoded<Membership> {
 fn take_count(input: &mut &[u8], item_bytes: usize) -> Decoded<usize> {
     let count = input.try_get_u32_le()? as usize;
     if count > input.remaining() / item_bytes {
-        return Err(Malformed("record: it counts more items than it has bytes for"));
+        return Err(Malformed("record: item count exceeds the remaining bytes"));
     }
     Ok(count)
 }

@@ -1,43 +1,42 @@
-//! What a shared store is opened with.
+//! Log store configuration.
 
 use crate::OpenError;
 use crate::journal::format::BLOCK;
 use longboat_raft::HostId;
 use std::path::PathBuf;
 
-/// Bytes of a segment unless configured: large enough that seals and settling are rare, small enough to recycle soon.
+/// Default segment size: large enough that sealing and checkpoints are rare, small enough to recycle soon.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
-/// Bytes of the whole journal unless configured.
+/// Default size limit of the journal.
 pub const JOURNAL_BYTES_MAX_DEFAULT: u64 = 1 << 30;
 /// The smallest segment, in bytes: header, a record and a footer, and a few groups to each.
 pub const SEGMENT_BYTES_MIN: u64 = 8 * BLOCK;
-/// The largest segment, in bytes: places in a segment are 32 bits wide.
+/// The largest segment, in bytes: offsets in a segment are 32 bits wide.
 pub const SEGMENT_BYTES_MAX: u64 = 2 << 30;
-/// Sealed segments that one pass settles unless configured: rows get larger with more, and so does what is done twice
-/// after a crash.
+/// Default segments per checkpoint. More segments give larger rows, but more work to repeat after a crash.
 const CHECKPOINT_SEGMENTS_DEFAULT: usize = 4;
 
-/// Bytes per group that a segment must have on average to be archived, unless configured: a reference to them takes 60 bytes
-/// as a row, so what is kept in RocksDB of archived segments stays below a sixteenth of the log.
+/// Default for `archive_span_bytes_min`. A reference takes 60 bytes, so references stay below a sixteenth of the log
+/// they point to.
 const ARCHIVE_SPAN_BYTES_MIN_DEFAULT: u64 = 1 << 10;
 const RECORD_BYTES_MAX_DEFAULT: usize = 4 << 20;
 
-/// The journal's directory in the host's, unless it is set apart.
+/// The default journal directory, inside the data directory.
 pub(crate) const JOURNAL: &str = "journal";
 
-/// Where rows go that outlive the journal.
+/// The key-value store that holds checkpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KeyValue {
     /// RocksDB, on the machine's file system.
     #[cfg(feature = "rocksdb")]
     #[default]
     RocksDb,
-    /// A twin in memory that writes itself to the store's disk when flushed. For the simulator and small tests.
+    /// An in-memory store that writes to the log store's disk on flush. For the simulator and small tests.
     #[cfg_attr(not(feature = "rocksdb"), default)]
     Memory,
 }
 
-/// What RocksDB does its input and output through.
+/// The I/O environment of RocksDB.
 #[cfg(feature = "rocksdb")]
 #[derive(Clone)]
 pub struct RocksEnv(pub rocksdb::Env);
@@ -49,7 +48,7 @@ impl std::fmt::Debug for RocksEnv {
     }
 }
 
-/// What a shared store is opened with.
+/// Configuration of a [`crate::SharedLog`].
 #[derive(Clone, Debug)]
 pub struct SharedLogConfig {
     /// The host's directory. Made if it does not exist.
@@ -60,25 +59,24 @@ pub struct SharedLogConfig {
     pub host_id: HostId,
     /// Bytes of a segment. A change holds for segments made later.
     pub segment_bytes: u64,
-    /// Bytes of journal that the store tries to stay under: settling starts at half of it. Past it, the store goes on
-    /// and reports the pressure.
+    /// Soft size limit of the journal. Checkpointing starts at half of it. Above it, the store keeps writing and
+    /// reports the pressure.
     pub journal_bytes_max: u64,
-    /// Sealed segments that one settling pass takes at most.
+    /// Maximum number of sealed segments per checkpoint.
     pub settle_segments: usize,
-    /// Bytes of entries per group that a segment must have on average to be kept as it is when it is settled, instead of
-    /// being written again as rows. The largest number keeps none.
+    /// Minimum average of live bytes per group for a checkpoint to archive a segment instead of copying it into rows.
+    /// `u64::MAX` disables archiving.
     pub archive_span_bytes_min: u64,
-    /// Bytes of a record beyond which no more batches are gathered into it. Past the default a larger write is not cheaper per
-    /// byte, and those that wait for it wait longer.
+    /// Record size at which no more batches are added. Writes larger than the default add latency and are no cheaper
+    /// per byte.
     pub record_bytes_max: usize,
-    /// Where rows go.
+    /// The key-value store to use.
     pub key_value: KeyValue,
-    /// What RocksDB does its input and output through; the machine's file system if not given. Tests that take the power away
-    /// have one of their own.
+    /// The I/O environment of RocksDB; the real file system by default. Set by power loss tests.
     #[cfg(feature = "rocksdb")]
     pub rocks_env: Option<RocksEnv>,
-    /// Ids come from this seed instead of the machine's random numbers, so that runs repeat. A directory that is made
-    /// anew must be given another seed than the one before it, or it would claim to be the same store.
+    /// Derives IDs from this seed instead of system randomness, for reproducible runs. A recreated directory needs a
+    /// different seed, or it would get the same store ID.
     pub seed: Option<u64>,
 }
 

@@ -1,6 +1,6 @@
-//! The fold of frames into what is known of a group: used when the journal is replayed and when it is settled.
+//! Folds frame effects into a group's state, for both recovery and checkpoints.
 //!
-//! The order inside of one frame is the contract of [`crate::Update`]: record, cut, runs, compaction.
+//! An effect is applied in the same order as a [`crate::Update`]: record, truncation, runs, compaction.
 
 use crate::codec::Rows;
 use crate::journal::effect::{Effect, TermSpan};
@@ -12,7 +12,7 @@ use longboat_raft::{GroupId, HardState, Index, LogPos, Membership, ReplicaId};
 pub(crate) struct Folded {
     pub(crate) state: GroupState,
     pub(crate) rows: Rows,
-    /// The log was replaced since the row was read: rows of before are of another history.
+    /// The log was replaced since the group row was read, so existing log rows are obsolete.
     pub(crate) reset: bool,
 }
 
@@ -21,7 +21,7 @@ impl Folded {
         Self { state: GroupState { group, ..GroupState::default() }, rows: Rows::default(), reset: false }
     }
 
-    /// Carries out what one frame does. The error says what that contradicts.
+    /// Applies an effect. Fails if it is inconsistent with the current state.
     pub(crate) fn apply(&mut self, effect: &Effect) -> Result<(), String> {
         if let Some(Record::Removed { replica }) = effect.record.as_deref()
             && is_stale_removal(self.state.bootstrap.replica, *replica)
@@ -51,7 +51,7 @@ impl Folded {
     fn apply_record(&mut self, record: &Record) {
         let state = &mut self.state;
         if state.is_tombstone() && matches!(record, Record::Snapshot(_)) {
-            // Frames of a group that has no replica here mean nothing until a bootstrap.
+            // Frames of a tombstoned group are ignored until a bootstrap.
             return;
         }
         match record {
@@ -81,10 +81,10 @@ impl Folded {
             Record::Quarantined { replica, record } => {
                 let mut former = std::mem::take(&mut state.bootstrap);
                 if *replica == REPLICA_NOT_KNOWN {
-                    // The frame that began it was damaged when this was noticed. What a footer still knew of that came too late.
+                    // The bootstrap frame was corrupt at recovery. Discard what a footer's summary restored from it.
                     former = Bootstrap::default();
                 }
-                // What it came to before the damage is not kept: half of a log, or a term of before, is worse than none.
+                // Discard the state before the corruption: a partial log or a stale term is worse than none.
                 *state = GroupState { group: state.group, quarantined: Some(*record), ..GroupState::default() };
                 state.bootstrap = Bootstrap { replica: *replica, membership: Membership::default(), ..former };
                 self.reset = true;
@@ -93,8 +93,8 @@ impl Folded {
     }
 }
 
-/// Whether a removal of `removed` comes after its group was begun anew here as another replica. It would take from that one
-/// its log and its vote, which others count on; so its frame means nothing. The writing side, the index and the fold agree on this.
+/// Whether a removal arrives after the group was bootstrapped again as another replica. Applying it would erase that
+/// replica's log and vote, so the writer, the index and the fold all ignore its frame.
 pub(crate) fn is_stale_removal(here: ReplicaId, removed: ReplicaId) -> bool {
     !here.is_zero() && here != removed
 }

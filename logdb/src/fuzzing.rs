@@ -1,7 +1,7 @@
-//! A journal that anybody may have changed: driven by a fuzzer, and by the tests with what it kept.
+//! The journal fuzz target, also run by tests on the saved corpus.
 //!
-//! A small store is made once. Each input changes bytes of its segments; checksums are made right where it says so: else
-//! nothing behind them would ever be looked at. Then the store is opened, read, settled and closed.
+//! A small store is built once. Each input mutates its segments and optionally repairs the checksums, so that the code
+//! behind them is reached. The store is then opened, read, checkpointed and closed.
 
 use crate::journal::format::{BLOCK, SegmentHeader, body_seed, crc, padded};
 use crate::journal::frame;
@@ -20,15 +20,15 @@ use smallvec::smallvec;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-/// Memory that opening a store of a few small segments may take, in bytes, the simulated disk with it: a window of a
-/// megabyte to a segment, and what the records of that say.
+/// Memory limit for opening a store of a few small segments, including the simulated disk: a 1 MiB read window per
+/// segment, plus the decoded records.
 pub const BYTES_MAX: usize = 16 << 20;
 
 const DIR: &str = "/store";
 const BATCHES: u64 = 9;
 
-/// Ids come from the seed. As real ones are random, every opening has another: else what is left of a use that damage hid would
-/// look like a part of the next one.
+/// Each open needs a different seed, as real IDs are random. Otherwise the remains of a use hidden by corruption would
+/// look like part of the next use.
 fn config(seed: u64) -> SharedLogConfig {
     SharedLogConfig {
         segment_bytes: SEGMENT_BYTES_MIN,
@@ -46,7 +46,7 @@ fn run(term: u64, first: u64) -> Run {
     chunk.seal(Term(term), Index(first), Origin { replica: ReplicaId(1), start: 9 })
 }
 
-/// What two groups make durable in batch `n`: something of every kind.
+/// Batch `n` for two groups. Together the batches cover every kind of change.
 fn batch(n: u64) -> Vec<Update> {
     let membership = Membership::from_voters((1..4).map(|r| (ReplicaId(r), Member::default())));
     let hard_state = HardState { term: Term(1 + n / 4), vote: ReplicaId(2), commit: Index(n) };
@@ -71,10 +71,10 @@ fn batch(n: u64) -> Vec<Update> {
     vec![of(1), of(2)]
 }
 
-/// Polls until nothing is under way.
+/// Polls until nothing is in flight.
 fn drain(disk: &SimDisk, log: &mut SharedLog) -> Result<(), crate::LogError> {
     while log.poll()?.in_flight {
-        disk.set_now(disk.next_completion().expect("what is under way ends some time"));
+        disk.set_now(disk.next_completion().expect("what is in flight ends some time"));
     }
     Ok(())
 }
@@ -114,7 +114,7 @@ fn put(bytes: &mut [u8], at: usize, sum: u32) {
     bytes[at..at + 4].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Makes the checksums of a segment right, as far as its lengths can be followed.
+/// Repairs a segment's checksums, as far as its lengths can be followed.
 fn make_sums(bytes: &mut [u8]) {
     put(bytes, 12, crc(0, &bytes[16..64]));
     let Ok(header) = SegmentHeader::decode(bytes) else { return };
@@ -129,7 +129,7 @@ fn make_sums(bytes: &mut [u8]) {
     }
 }
 
-/// Returns the length that it says it has.
+/// Returns the record's declared length.
 fn make_record_sums(bytes: &mut [u8], seed: u32) -> u64 {
     let (length, frames, body_seed) = (le64(bytes, 16), le32(bytes, 40) as usize, body_seed(seed, le64(bytes, 48)));
     let front = 64 + frames.saturating_mul(16);
@@ -159,7 +159,7 @@ fn make_frame_sums(bytes: &mut [u8], seed: u32) {
     if bytes.len() < 48 {
         return;
     }
-    // A cut and a compaction point, where the flags say so, and a rare record come before the runs.
+    // A cut and a compaction point, where the flags say so, and a metadata record come before the runs.
     let (flags, count, record) = (le32(bytes, 4) as usize, le32(bytes, 40), le32(bytes, 44) as usize);
     let mut at = 48 + 8 * (flags & 1) + 8 * (flags & 2) + record.next_multiple_of(8);
     if at > bytes.len() {
@@ -195,7 +195,7 @@ fn change(disk: &SimDisk, mut data: &[u8], sums: bool) {
     }
 }
 
-/// The first byte says whether the checksums are to be right, the others what is changed.
+/// Runs one input. The first byte selects checksum repair; the rest describes the mutations.
 pub fn journal(data: &[u8]) {
     let Some((mode, edits)) = data.split_first() else { return };
     let disk = store().fork();
@@ -214,15 +214,15 @@ pub fn journal(data: &[u8]) {
     }
     drop(log);
     let again = SharedLog::open(disk.process(), config(3));
-    // Made up and damaged at once, a group's frames are not what its footers were made of: they tell the damage, and nothing else.
+    // A group with both forged and corrupt frames no longer matches its footers, so its state may differ.
     if mode & 1 == 0 && groups.iter().any(|g| g.quarantined.is_some()) {
         return;
     }
-    let again = again.unwrap_or_else(|e| panic!("opened before, and now {e}"));
-    assert_eq!(again.groups, groups, "what is known has changed by itself");
+    let again = again.unwrap_or_else(|e| panic!("reopening failed after a successful open: {e}"));
+    assert_eq!(again.groups, groups, "group state changed across a reopen");
 }
 
-/// What a host does that has nothing to write: it settles, and closes.
+/// Acts as an idle host: runs checkpoints, then closes.
 fn used(disk: &SimDisk, log: &mut SharedLog) -> Result<(), crate::LogError> {
     drain(disk, log)?;
     log.idle()?;
@@ -286,7 +286,7 @@ mod tests {
         SharedLog::open(disk.process(), config(2)).map(drop).expect_err("it can't be read").to_string()
     }
 
-    /// Found by the fuzzer: the journal goes on in a segment whose use says that it is an earlier one, or none.
+    /// The next segment's use number must be valid and higher.
     #[test]
     fn segments_whose_uses_do_not_ascend_are_refused() {
         let refused = open_with_use(1, 9);

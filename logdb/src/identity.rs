@@ -1,7 +1,7 @@
-//! Whose data directory it is: the `store` file, and the random numbers that name stores and segment uses.
+//! The data directory's identity: the `store` file, and the IDs of stores, incarnations and segment uses.
 //!
-//! The file is written last when a directory is made, so a directory with one is whole. Layout, little-endian: magic
-//! (8), version (4), checksum of what follows (4), host id (8), store id (16).
+//! The file is written last when a store is created, so its presence means that creation finished. Layout,
+//! little-endian: magic (8), version (4), checksum of the rest (4), host ID (8), store ID (16).
 
 use crate::OpenError;
 use bytes::{Buf, BufMut};
@@ -17,8 +17,7 @@ const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
 
-/// What a directory may hold before it has an identity: what an interrupted first opening leaves, and what a file system
-/// puts at its root.
+/// Names allowed in a directory without an identity: leftovers of an interrupted creation, and file system entries.
 pub(crate) const LEFTOVERS: [&str; 5] = [LOCK, FILE_NEXT, "journal", "kv", LOST_AND_FOUND];
 /// The file that the real disk locks for its directory.
 pub(crate) const LOCK: &str = "LOCK";
@@ -34,14 +33,14 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     let file = disk.open(&path)?;
     let foreign = |why: String| OpenError::Format(format!("{}: {why}", path.display()));
     if file.len()? != BYTES as u64 {
-        return Err(foreign(format!("{} bytes long, not {BYTES}", file.len()?)));
+        return Err(foreign(format!("file is {} bytes long, expected {BYTES}", file.len()?)));
     }
     let mut bytes = [0; BYTES];
     file.read_exact_at(&mut bytes, 0)?;
     let Some(mut b) = bytes.strip_prefix(&MAGIC) else { return Err(foreign("wrong magic number".into())) };
     let (version, sum) = (b.get_u32_le(), b.get_u32_le());
     if version != VERSION {
-        return Err(foreign(format!("version {version}, this build reads {VERSION}")));
+        return Err(foreign(format!("format version is {version}, this build supports {VERSION}")));
     }
     if sum != crc32c(0, b) {
         return Err(OpenError::Corrupt(format!("{}: checksum mismatch", path.display())));
@@ -50,7 +49,7 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     if found != host {
         return Err(OpenError::OtherHost { expected: host, found });
     }
-    // Seen here is not yet durable: the process before may have died between renaming and syncing.
+    // The file may be visible but not durable, if the previous process died between rename and sync.
     disk.sync_dir(dir)?;
     Ok(Some(store))
 }
@@ -91,8 +90,8 @@ impl Ids {
         }
     }
 
-    /// The id of an opening of a store that goes on at a place whose blocks have this checksum. Random ones never repeat. A
-    /// seeded one repeats only if nothing was written since the opening before, so that there is nothing to tell apart.
+    /// Draws an incarnation ID. `blocks` is the checksum of the blocks where writing resumes. Random IDs never repeat.
+    /// A seeded ID repeats only if the previous incarnation wrote nothing, which is harmless.
     pub(crate) fn incarnation(self, last_seq: u64, blocks: u32) -> io::Result<u64> {
         match self {
             Self::Random => Ok(u64::from_le_bytes(random()?)),

@@ -1,7 +1,7 @@
-//! The index in memory: for every group, which segments hold which of its entries.
+//! The in-memory index: which segments hold each group's entries.
 //!
-//! One item per (group, segment) for sealed segments, whose footers know the rest; one per frame for the segment that
-//! is being written. It follows what is durable, never what is only submitted, so that readers see nothing else.
+//! It has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for the
+//! active segment. It tracks only durable records, so readers never see entries that are merely submitted.
 
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
@@ -19,8 +19,8 @@ use std::sync::Arc;
 /// Ends a chain of frames.
 const NO_FRAME: u32 = u32::MAX;
 
-/// The end of a span in the segment that is being written: it ends where the log does, which each record moves. So a record
-/// needs no look at the span, which lies apart from the group when there are several.
+/// The end of a span in the active segment, meaning the end of the log. Appends then need not touch the span, which is
+/// on the heap if the group has several.
 const OPEN: Index = Index(u64::MAX);
 
 /// Entries of one group in one segment, all of them live.
@@ -36,7 +36,7 @@ pub(crate) struct Span {
     pub(crate) count: u32,
 }
 
-/// What the index knows of a group. What every record touches comes first, in the half of one line of a cache.
+/// A group's index state. The fields that every append touches come first and fill half a cache line.
 #[derive(Clone, Debug, Default)]
 #[repr(C, align(32))]
 pub(crate) struct Group {
@@ -46,11 +46,11 @@ pub(crate) struct Group {
     /// The use number of the segment that `newest` and `open` are about.
     touched: u64,
     newest: u32,
-    /// The last span is of the segment that is being written.
+    /// The last span is of the active segment.
     open: bool,
     /// Removed or quarantined: there is no replica here.
     pub(crate) removed: bool,
-    /// It is in the index's list of groups with rows that are not needed any more.
+    /// Whether the group is in `LogIndex::dead_rows`.
     has_dead_rows: bool,
     pub(crate) id: GroupId,
     /// The entries through this one are gone.
@@ -59,9 +59,9 @@ pub(crate) struct Group {
     pub(crate) checkpointed: Index,
     /// The replica that is here, or was when the group was removed; zero when no bootstrap said so.
     pub(crate) replica: ReplicaId,
-    /// Ascending, contiguous, from the first entry that is not settled to the last.
+    /// Ascending, contiguous, from the first entry that is not checkpointed to the last.
     pub(crate) spans: SmallVec<[Span; 1]>,
-    /// Counts the times that entries were taken back, so that a reader notices.
+    /// Counts truncations and resets, so that readers can detect them.
     pub(crate) cuts: u32,
 }
 
@@ -83,7 +83,7 @@ impl Group {
     }
 }
 
-/// What a frame or an update does to the index.
+/// The change that a frame makes to the index.
 #[derive(Debug, Default)]
 pub(crate) struct Change {
     commit: Index,
@@ -91,11 +91,11 @@ pub(crate) struct Change {
     /// The first entry, and how many.
     appended: Option<(Index, u32)>,
     compact_to: Option<Index>,
-    /// Few have one, and all are kept until their record is durable.
+    /// Boxed, because few changes have one and all are held until their record is durable.
     reset: Option<Box<Reset>>,
 }
 
-/// What nearly every frame does, and where the frame is: half of a line of a cache from its encoding until it is durable.
+/// A plain append and its frame's location. Takes half a cache line from encoding until it is durable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Append {
     pub(crate) slot: u32,
@@ -107,7 +107,7 @@ pub(crate) struct Append {
     pub(crate) commit: Index,
 }
 
-/// What a rare record does: everything is gone and the log starts after an index.
+/// The effect of a metadata record that discards the log and restarts it after `fresh`.
 #[derive(Debug)]
 struct Reset {
     fresh: Index,
@@ -135,7 +135,7 @@ impl Change {
         u.cut_tail.is_none() && u.compact_to.is_none() && u.record.is_none()
     }
 
-    /// What a record does by itself.
+    /// The change made by a metadata record alone.
     pub(crate) fn of_record(record: Option<&Record>) -> Self {
         Self { reset: Reset::of(record), ..Self::default() }
     }
@@ -154,7 +154,7 @@ impl From<&Frame> for Change {
     fn from(f: &Frame) -> Self {
         let (commit, cut_tail) = (f.hard_state.commit, f.cut_tail);
         let compact_to = f.compact_to.map(|p| p.index);
-        // The fold has found the runs contiguous, or the frame means nothing.
+        // The fold has checked that the runs are contiguous, unless the frame is ignored.
         let appended = f.appended().map(|(first, last)| (first, (last.0 - first.0 + 1) as u32));
         Self { commit, cut_tail, appended, compact_to, reset: Reset::of(f.record.as_deref()) }
     }
@@ -165,7 +165,7 @@ pub(crate) fn entries(u: &Update) -> u32 {
     u.runs.iter().map(|run| run.count() as u32).sum()
 }
 
-/// A frame of the segment that is being written, chained to the group's frame before it.
+/// A frame of the active segment, chained to the group's frame before it.
 #[derive(Clone, Copy, Debug)]
 struct ActiveFrame {
     at: FrameAt,
@@ -183,25 +183,25 @@ pub(crate) struct LogIndex {
     /// The number of its use.
     writing: u64,
     frames: Vec<ActiveFrame>,
-    /// The groups with a frame in the segment that is being written.
+    /// The groups with a frame in the active segment.
     touched: Vec<u32>,
     /// The groups of whose rows in the key-value store some are not needed any more, each once.
     dead_rows: Vec<u32>,
 }
 
-/// What a footer's body was made of, and where each group's items are in it.
+/// The layout of a footer body and the position of each group's items in it.
 #[derive(Debug, Default)]
 pub(crate) struct FooterBody {
     pub(crate) groups: Vec<(u32, FooterGroup)>,
     /// How many frames it lists.
     pub(crate) frames: usize,
-    /// How many bytes say what each group's frames come to, in the order of the groups.
+    /// Size of the summaries, which are in group order.
     pub(crate) summary_bytes: usize,
-    /// Bytes of all of it.
+    /// Total size in bytes.
     pub(crate) length: usize,
 }
 
-/// Where the first of some entries are.
+/// The location of the first entries of a range.
 #[derive(Debug)]
 pub(crate) enum Location {
     /// In the key-value store, through this index.
@@ -231,7 +231,7 @@ impl LogIndex {
         slot
     }
 
-    /// Takes over what the key-value store knows of a group.
+    /// Loads a group's checkpointed state.
     pub(crate) fn load(&mut self, state: &GroupState, rows: Rows) {
         let slot = self.slot_or_insert(state.group);
         let g = &mut self.groups[slot as usize];
@@ -243,11 +243,11 @@ impl LogIndex {
         g.replica = state.bootstrap.replica;
     }
 
-    /// Goes on in another segment.
+    /// Makes `segment` the active segment.
     pub(crate) fn begin_segment(&mut self, segment: Arc<Segment>) {
         self.writing = segment.use_number;
         self.segments.push_back(Arc::clone(&segment));
-        // With the room that the segment before took: its list is moved only where there are more frames than ever.
+        // Keep the capacity, so that the list reallocates only at a new maximum.
         self.frames.clear();
         self.touched.clear();
     }
@@ -257,7 +257,7 @@ impl LogIndex {
         (self.frames.len() + self.touched.len()) * FOOTER_ITEM_BYTES
     }
 
-    /// The group with a frame in the segment that is being written.
+    /// Records that the group has a frame in the active segment.
     fn touch(&mut self, slot: u32) -> &mut Group {
         let g = &mut self.groups[slot as usize];
         if g.touched != self.writing {
@@ -267,14 +267,14 @@ impl LogIndex {
         g
     }
 
-    /// Carries out one frame of the segment that is being written that does nothing else.
+    /// Applies a plain append in the active segment.
     ///
     /// # Errors
     /// See [`LogIndex::apply`].
     pub(crate) fn append(&mut self, frame: &Append) -> Result<(), String> {
         let g = self.touch(frame.slot);
         if g.removed {
-            // Only a bootstrap brings a group back, no snapshot that was on its way.
+            // Only a bootstrap revives a group; a late snapshot does not.
             return Ok(());
         }
         g.commit = g.commit.max(frame.commit);
@@ -297,10 +297,10 @@ impl LogIndex {
         Ok(())
     }
 
-    /// Carries out one frame of the segment that is being written.
+    /// Applies a frame in the active segment.
     ///
     /// # Errors
-    /// What the frame contradicts. A running store checks its updates before they are written, so it never sees one.
+    /// The frame is inconsistent with the log. Only recovery can see this, because the writer validates updates.
     pub(crate) fn apply(&mut self, slot: u32, effect: &Change, offset: u32, length: u32) -> Result<(), String> {
         self.touch(slot);
         let g = &mut self.groups[slot as usize];
@@ -327,7 +327,7 @@ impl LogIndex {
         Ok(())
     }
 
-    /// The group's frames in the segment that is being written that an entry at or after `lo` can be in, ascending.
+    /// The group's frames in the active segment that an entry at or after `lo` can be in, ascending.
     fn active_frames(&self, group: &Group, lo: Index) -> Vec<FrameAt> {
         let mut next = if group.touched == self.writing { group.newest } else { NO_FRAME };
         let mut frames: Vec<FrameAt> = Vec::new();
@@ -346,11 +346,10 @@ impl LogIndex {
         frames
     }
 
-    /// Writes the body of the footer of the segment that is being written to bytes that have room for it: those of
-    /// [`LogIndex::footer_bytes`], of the tallies, and of the openings.
+    /// Encodes the active segment's footer body. `out` must fit [`LogIndex::footer_bytes`], the summaries and the
+    /// incarnations.
     ///
-    /// Goes once over the frames in their order, and lists them where they stay, so that a segment of very many small ones is
-    /// soon done and needs no memory besides.
+    /// Frames are sorted by counting, directly into `out`, so many small frames need little time and no extra memory.
     pub(crate) fn footer(
         &self,
         summaries: &Summaries,
@@ -377,8 +376,8 @@ impl LogIndex {
         for frame in &self.frames {
             let mut to = next[frame.slot as usize];
             let covers = |placed: &FooterItem| FrameAt::decode(placed).first >= frame.at.first;
-            // It has overwritten all of the frames that start at or after its own first entry. Seldom: then the first place
-            // of the group is looked for. What lies before a group's first frame is none of it, and maybe not written yet.
+            // A frame supersedes those that start at or after its first entry. This is rare, so the group's start is
+            // looked up only then. Items before that start belong to another group and may be uninitialized.
             if to > 0 && covers(&placed[to as usize - 1]) {
                 let start = first_of(frame.slot);
                 while to > start && covers(&placed[to as usize - 1]) {
@@ -394,7 +393,7 @@ impl LogIndex {
         for ((&slot, start), listed) in slots.iter().zip(starts).zip(listed) {
             let (from, to) = (start as usize, next[slot as usize] as usize);
             if overwritten {
-                // What is listed moves up to where what is not would be.
+                // Close the gaps left by superseded frames.
                 placed.copy_within(from..to, at as usize);
             }
             let footer = FooterGroup { group: self.id(slot), at, count: (to - from) as u32 };
@@ -417,7 +416,7 @@ impl LogIndex {
         self.groups[slot as usize].id
     }
 
-    /// From here on the footer answers for the segment that was being written.
+    /// Points the active segment's spans at its footer.
     pub(crate) fn sealed(&mut self, body: &FooterBody) {
         let segment = self.writing;
         for (slot, footer) in &body.groups {
@@ -483,7 +482,7 @@ impl LogIndex {
         taken
     }
 
-    /// Puts a group into that list.
+    /// Queues a group for garbage collection.
     pub(crate) fn note_dead_rows(&mut self, id: GroupId) {
         if let Some(slot) = self.slot(id) {
             note(&mut self.dead_rows, slot, &mut self.groups[slot as usize]);
@@ -494,7 +493,7 @@ impl LogIndex {
         !self.dead_rows.is_empty()
     }
 
-    /// Whether every kept entry of every group has a place.
+    /// Checks that every retained entry has a location.
     pub(crate) fn check(&self) -> Result<(), String> {
         for g in self.groups.iter().filter(|g| !g.removed) {
             let mut next = g.covered().next();
@@ -518,7 +517,7 @@ fn note(list: &mut Vec<u32>, slot: u32, g: &mut Group) {
     }
 }
 
-/// Carries out a rare record. Whether it means anything here.
+/// Applies a reset. Returns false if its frame must be ignored.
 fn apply_reset(dead_rows: &mut Vec<u32>, slot: u32, g: &mut Group, reset: &Reset) -> bool {
     let &Reset { fresh, bootstrap, removed, quarantined } = reset;
     if removed.is_some_and(|replica| is_stale_removal(g.replica, replica)) {

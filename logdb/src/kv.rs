@@ -1,8 +1,7 @@
-//! The key-value store behind the journal: a small trait, RocksDB, and a twin in memory.
+//! The key-value store behind the journal: its trait and schema, with RocksDB and in-memory implementations.
 //!
-//! It holds the fold of the journal up to a settled sequence and never learns anything first. What was written since
-//! the last flush may be gone after a crash, but never a part of one batch, and never a later batch without the
-//! earlier ones, over both tables together.
+//! It holds the journal's state up to a checkpoint and is never ahead of the journal. A crash may lose writes since the
+//! last flush, but what survives is a prefix of whole batches, across both tables.
 
 use crate::codec::Rows;
 use crate::{OpenError, ReadError};
@@ -30,12 +29,12 @@ pub(crate) enum Table {
 #[cfg(feature = "rocksdb")]
 pub(crate) const TABLES: [&str; 2] = ["state", "log"];
 
-/// The store failed. Final, but for reads.
+/// A key-value store failure. Fatal, except for reads.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub(crate) struct KvError {
     pub(crate) why: String,
-    /// What was to be read is damaged on the disk.
+    /// Whether the data is corrupt on disk.
     pub(crate) damaged: bool,
 }
 
@@ -56,7 +55,7 @@ pub(crate) type KvResult<T> = Result<T, KvError>;
 /// A key and its value.
 pub(crate) type Row = (Vec<u8>, Vec<u8>);
 
-/// Changes that are seen together or not at all.
+/// An atomic batch of changes.
 #[derive(Debug, Default)]
 pub(crate) struct KvBatch {
     /// A value to put, or none to delete the key.
@@ -82,7 +81,7 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>>;
     /// The row with the largest key at or before `key`.
     fn at_or_before(&self, table: Table, key: &[u8]) -> KvResult<Option<Row>>;
-    /// Shows the rows from `from` on, in order, until `visit` says stop with `false`. It must not use the store.
+    /// Visits rows in order from `from` until `visit` returns false. `visit` must not use the store.
     fn scan(&self, table: Table, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> KvResult<()>;
     /// Makes all that was written durable. Blocks.
     fn flush(&self) -> KvResult<()>;
@@ -92,15 +91,15 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
 
 /// The store id, so that another host's key-value store is noticed.
 pub(crate) const KEY_IDENTITY: &[u8] = b"\0identity";
-/// Through where the journal is settled: a [`Settled`].
+/// The key of the [`Checkpoint`].
 pub(crate) const KEY_CHECKPOINT: &[u8] = b"\0settled";
-/// How far the key-value store is the fold of the journal, and where the rest of the journal starts.
+/// The journal position that the key-value store reflects, and where replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
-    /// The last record that is settled.
+    /// The last record that is checkpointed.
     pub(crate) seq: u64,
-    /// The segment's use with the record after it. Sequences don't tell: a use that was prepared before a crash and
-    /// never written to starts where the one starts that was written after it.
+    /// The use ID of the segment with the next record. The sequence is ambiguous: a segment prepared before a crash and
+    /// never written has the same first sequence as its replacement.
     pub(crate) next_use_id: u64,
 }
 
@@ -114,17 +113,17 @@ impl Checkpoint {
     }
 }
 
-/// Present while a pass has written rows but not yet what refers to them.
+/// Present while a checkpoint has written log rows that no group row refers to yet.
 pub(crate) const KEY_CHECKPOINTING: &[u8] = b"\0settling";
-/// What the keys of group rows begin with.
+/// Key prefix of group rows.
 const GROUP_PREFIX: u8 = 1;
-/// What the keys of archived segments' rows begin with.
+/// Key prefix of archived segment rows.
 const ARCHIVED_PREFIX: u8 = 2;
-/// The number at the front of a log row that holds runs.
+/// Tag of a log row that holds runs.
 const LOG_ROW_RUNS: u32 = 1;
-/// The number at the front of a log row that says which archived segment has the runs.
+/// Tag of a log row that refers to an archived segment.
 const LOG_ROW_REFERENCE: u32 = 2;
-/// Bytes in front of a log row's runs: what it is, count of runs, last index.
+/// Log row header: tag, run count, last index.
 const LOG_ROW_HEADER_BYTES: usize = 16;
 /// Bytes of a reference.
 const REFERENCE_BYTES: usize = 40;
@@ -200,7 +199,7 @@ impl ArchivedRow {
     }
 }
 
-/// A row of [`Table::Log`] in place of the entries themselves: an archived segment has them. The first is in the key.
+/// A row of [`Table::Log`] that points to entries in an archived segment. The key holds the first index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reference {
     /// The segment's use.
@@ -242,14 +241,12 @@ impl Reference {
         })
     }
 
-    /// What is left of it from `first` on, for one that starts at `from`. Its bytes are taken to be spread evenly over its
-    /// entries.
+    /// Trims a reference that starts at `from` to start at `first`, assuming that entries are equally large.
     ///
-    /// That is an estimate, and may be one. When a file is free does not rest on it: a segment's bytes are the sum of its
-    /// references' whatever they are, for each change of one is taken from the sum in the same batch, none is ever 0, and the sum is
-    /// 0 when the last one goes. What rests on it is which segment is worth emptying, where a wrong guess costs a copy
-    /// too early, or a file that stays until its last entry goes, as it does for every log that dies oldest first. To know
-    /// the bytes, the footer's list would have to be read for each truncation that ends inside a segment.
+    /// An estimate is safe. A segment's live bytes always equal the sum over its references, because both change in one
+    /// batch. No reference has zero bytes, so the sum is zero only when none is left. The estimate only affects which
+    /// segment is collected: an error costs an early copy, or keeps a file until its last entry is compacted. An exact
+    /// size would need a read of the footer forevery compaction that ends inside a segment.
     pub(crate) fn starting_at(self, from: Index, first: Index) -> Self {
         let (all, left) = (u128::from(self.last.0 - from.0 + 1), u128::from(self.last.0 - first.0 + 1));
         let bytes = (u128::from(self.bytes) * left / all) as u64;
@@ -281,7 +278,7 @@ impl LogRow {
         self.value.len()
     }
 
-    /// Hands the row over, if there is one, and notes it in what the group's rows are.
+    /// Adds the row, if not empty, to `batch` and extends `rows`.
     pub(crate) fn finish(&mut self, group: GroupId, rows: &mut Rows, batch: &mut KvBatch) {
         let LogRow { first: Some(first), last, runs, mut value } = std::mem::take(self) else { return };
         let mut header = &mut value[..LOG_ROW_HEADER_BYTES];
@@ -297,7 +294,7 @@ impl LogRow {
 pub(crate) fn take_log_row(value: Vec<u8>) -> Result<Vec<Run>, ReadError> {
     let mut value = Bytes::from(value);
     if value.len() < LOG_ROW_HEADER_BYTES || value.get_u32_le() != LOG_ROW_RUNS {
-        return Err(ReadError::Failed("log row: its kind is not known".into()));
+        return Err(ReadError::Failed("log row: unknown kind".into()));
     }
     let count = value.get_u32_le();
     value.advance(8);

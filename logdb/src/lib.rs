@@ -1,10 +1,15 @@
-//! The log store: what makes raft state durable, for all groups of a host at once.
+//! The log store: durable Raft state for all groups of a host.
 //!
-//! [`LogDb`] is submit and poll: batches are durable in the order in which they were submitted, many groups to a batch,
-//! one sync to a batch. The default, the shared store, is a journal in front of one RocksDB; the journal is the
-//! only truth and RocksDB is the fold of it.
+//! Callers submit batches to a [`LogDb`] and poll for completion. A batch covers many groups and needs one sync, and
+//! batches become durable in submission order. [`SharedLog`] implements it as a journal in front of one RocksDB. The
+//! journal is the source of truth; RocksDB holds a checkpoint of it.
 //!
-//! Must not know: workers, transport, state machines, what a vote or an append means.
+//! - `journal` defines the segment format and writes it.
+//! - `checkpoint` moves old segments into the key-value store or the archive, and collects garbage.
+//! - `recovery` replays the journal on open and handles corruption.
+//! - `kv` is the key-value store and its schema.
+//!
+//! This crate must not know about workers, transport, state machines, or the meaning of a vote or an append.
 
 #![forbid(unsafe_code)]
 
@@ -43,7 +48,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
-/// What one group makes durable in one batch. Carried out in this order: `record`, `cut_tail`, `runs`, `compact_to`.
+/// One group's changes in a batch. Applied in this order: `record`, `cut_tail`, `runs`, `compact_to`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
     /// The group.
@@ -54,74 +59,74 @@ pub struct Update {
     pub cut_tail: Option<Index>,
     /// Contiguous runs to append right after the last entry.
     pub runs: SmallVec<[Run; 1]>,
-    /// The entries through this one are not needed any more. The place itself stays known, as the log's start.
+    /// Discards the entries through this one. Its position is kept as the start of the log.
     pub compact_to: Option<LogPos>,
-    /// What is rare.
+    /// A metadata record, if any.
     pub record: Option<Box<Record>>,
 }
 
-/// The rare records of a group.
+/// A group's metadata records. These are infrequent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// The replica exists on this host from here on.
     Bootstrap(Bootstrap),
     /// A snapshot is durable on this host.
     Snapshot(SnapshotRecord),
-    /// The replica was removed from its group, or its data given up: all of it goes, this fact stays.
+    /// The replica was removed from its group, or its data was discarded. Only this tombstone remains.
     Removed {
         /// The replica that is gone.
         replica: ReplicaId,
     },
-    /// A part of what the group had made durable can't be read any more: all of it goes, this fact stays. Only the store itself
-    /// makes one, while it opens.
+    /// Some of the group's durable state is unreadable. Only this tombstone remains. Written only by the store itself,
+    /// during recovery.
     Quarantined {
-        /// The replica that was here; [`REPLICA_NOT_KNOWN`] when what is damaged may have said which.
+        /// The affected replica, or [`REPLICA_NOT_KNOWN`] if the corrupt frame may have changed it.
         replica: ReplicaId,
-        /// The record of the journal with what is damaged.
+        /// The sequence number of the corrupt journal record.
         record: u64,
     },
 }
 
-/// Stands for the replica of a quarantined group when nobody knows any more which one it was. No removal names it, so such a
-/// group stays quarantined for as long as the directory is there: whatever id it came back under might be the one that was lost.
+/// The replica ID of a quarantined group whose real replica ID was lost. No removal matches it, so the group stays
+/// quarantined for the life of the data directory: any ID it restarted under might be the lost one.
 pub const REPLICA_NOT_KNOWN: ReplicaId = ReplicaId(u64::MAX);
 
-/// How a replica came to be.
+/// A replica's initial configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bootstrap {
     /// This host's replica of the group.
     pub replica: ReplicaId,
     /// The incarnation of the group's history.
     pub epoch: GroupEpoch,
-    /// The first membership; empty for a replica that joins.
+    /// The initial membership; empty for a replica that joins.
     pub membership: Membership,
-    /// Replicas of the group that were removed from this host: none of them comes back.
+    /// Replicas of the group that were removed from this host. Their IDs cannot be reused.
     pub gone: BTreeSet<ReplicaId>,
 }
 
 /// A snapshot that is durable on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotRecord {
-    /// What the snapshot stands for.
+    /// The snapshot's log position and membership.
     pub meta: SnapshotMeta,
     /// The size of its file, in bytes.
     pub bytes: u64,
-    /// It came from a leader and replaces the log: all entries go and the log starts after it.
+    /// Whether it came from a leader and replaces the log: all entries are discarded and the log starts after it.
     pub resets_log: bool,
 }
 
-/// What a store knows of a group, after opening.
+/// A group's recovered state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
     /// The group.
     pub group: GroupId,
-    /// How the replica came to be.
+    /// The replica's initial configuration.
     pub bootstrap: Bootstrap,
     /// The last durable term, vote and commit.
     pub hard_state: HardState,
     /// The newest snapshot, if one was recorded.
     pub snapshot: Option<SnapshotRecord>,
-    /// The place just before the first entry that is kept; zero if the log was never compacted.
+    /// The position just before the first retained entry; zero if the log was never compacted.
     pub start: LogPos,
     /// The last entry; equals `start` when the log is empty.
     pub last: LogPos,
@@ -129,55 +134,56 @@ pub struct GroupState {
     pub terms: Vec<LogPos>,
     /// The replica was removed: nothing else is known.
     pub removed: bool,
-    /// A frame of the group, in this record of the journal, was damaged after it had been durable. Nothing is known but which
-    /// replica was here: it may have voted and acknowledged what nobody remembers, and must never run again.
+    /// The journal record in which a durable frame of this group is corrupt. Only the replica ID is retained. The
+    /// replica may have lost votes and acknowledgements, so it must never run again.
     pub quarantined: Option<u64>,
 }
 
 impl GroupState {
-    /// Whether there is no replica here: frames mean nothing until one is begun anew.
+    /// Whether the replica is removed or quarantined. Its frames are ignored until the next bootstrap.
     pub(crate) fn is_tombstone(&self) -> bool {
         self.removed || self.quarantined.is_some()
     }
 }
 
-/// What polling came to.
+/// The result of [`LogDb::poll`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// Every batch up to this one is durable.
     pub durable_through: Seq,
-    /// Whether submitted batches are still under way.
+    /// Whether submitted batches are still in flight.
     pub in_flight: bool,
-    /// How much was ever made durable, over all openings of the store: it never falls while none of that is lost.
+    /// The durable journal position. It never decreases across restarts unless durable data is lost.
     pub place: u64,
 }
 
-/// The store failed. Final: it takes no more batches, and of batches not yet reported durable nothing is known.
+/// A fatal log store failure. The store accepts no more writes, and writes not yet reported durable may or may not have
+/// reached the disk.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
     /// A write or a sync failed. Never retried.
-    #[error("log store write failed, the host must be restarted: {0}")]
+    #[error("log store write failed: {0}; fix the cause and restart the host")]
     Write(Arc<std::io::Error>),
     /// The key-value store behind the journal failed.
-    #[error("key-value store failed, the host must be restarted: {0}")]
+    #[error("key-value store failed: {0}; fix the cause and restart the host")]
     KeyValue(String),
 }
 
-/// Why a store was not opened.
+/// An error opening the log store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// A field of the configuration is out of its limits.
-    #[error("log store configuration: {0}")]
+    /// A configuration value is out of range.
+    #[error("invalid log store configuration: {0}")]
     Config(String),
-    /// Reading, writing or making files failed.
-    #[error("data directory can't be used: {0}")]
+    /// Reading, writing or creating a file failed.
+    #[error("cannot access the data directory: {0}")]
     Io(#[from] std::io::Error),
-    /// Another process has the directory.
-    #[error("data directory {0} is in use by another host")]
+    /// Another host holds the directory lock.
+    #[error("data directory {0} is in use by another host; stop that host or use a different directory")]
     Locked(std::path::PathBuf),
-    /// The directory belongs to another host.
+    /// The host ID stored in the directory does not match the configured one.
     #[error("data directory belongs to host {found}, this is host {expected}")]
     OtherHost {
         /// The configured host.
@@ -185,15 +191,15 @@ pub enum OpenError {
         /// The directory's owner.
         found: HostId,
     },
-    /// The directory holds something else, or a version that this build can't read.
+    /// The directory contains foreign files or an unsupported format version.
     #[error("data directory is not a log store of a supported version: {0}")]
     Format(String),
-    /// Durable data was damaged.
+    /// Durable data is corrupt or missing.
     #[error("log store is corrupt: {0}")]
     Corrupt(String),
-    /// Other hosts have seen more of this store than the directory holds: it is an older copy.
+    /// The directory was restored from an older copy: peers have seen a later state of this store.
     #[error(
-        "data directory {0} is an older copy of what this host had: remove it, and replace its replicas by new ones under new ids"
+        "data directory {0} is an older copy of this host's store; remove it and replace its replicas using new replica IDs"
     )]
     RolledBack(std::path::PathBuf),
     /// The key-value store failed.
@@ -201,25 +207,25 @@ pub enum OpenError {
     KeyValue(String),
 }
 
-/// Why entries can't be read.
+/// An error reading log entries.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The range starts before what is kept.
+    /// The range starts before the first retained entry.
     #[error("entries before {0} were compacted")]
     Compacted(Index),
-    /// The range ends after what is durable, or the group is not known.
-    #[error("entries are not here")]
+    /// The range ends after the last durable entry, or the group is unknown.
+    #[error("log entries are not available on this host")]
     Unavailable,
-    /// The first of them is damaged on the disk: it can't be read here any more.
-    #[error("an entry is damaged: {0}")]
+    /// The first requested entry is corrupt on disk and cannot be read on this host.
+    #[error("log entry is corrupt: {0}")]
     Damaged(String),
     /// Reading failed; it may succeed later.
-    #[error("entries can't be read: {0}")]
+    #[error("cannot read log entries: {0}")]
     Failed(String),
 }
 
-/// Figures of a store, for metrics and benchmarks.
+/// Log store statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Batches that were written and synced.
@@ -232,59 +238,60 @@ pub struct LogStats {
     pub segments: u64,
     /// Bytes of the segments in use.
     pub live_bytes: u64,
-    /// Bytes of log that are kept.
+    /// Bytes of retained log.
     pub log_bytes: u64,
-    /// Entries that were settled into the key-value store.
+    /// Entries that checkpoints copied into the key-value store.
     pub settled_entries: u64,
-    /// Journal segments that wait to be used again.
+    /// Journal segments available for reuse.
     pub free_segments: u64,
-    /// Segments that were begun before anybody had written their blocks once: syncs take several times as long there.
+    /// Segments that were used before being zero-filled. Syncs to them take several times as long.
     pub unfilled_segments: u64,
-    /// Segments that are settled and stay as they are, because much of what they hold is kept. Not in `segments`.
+    /// Checkpointed segments kept in place because many of their entries are live. Not counted in `segments`.
     pub archived_segments: u64,
-    /// The bytes of their files.
+    /// Total size of the archived segment files, in bytes.
     pub archived_file_bytes: u64,
-    /// Bytes of segments in use, as a part of the journal's bound. Settling starts above 50; near 100 and beyond, it does
-    /// not keep up, and a host should take no more proposals. 1,000 when there is no room for more segments.
+    /// Size of the segments in use, as a percentage of the journal's size limit. Checkpointing starts above 50. Near or
+    /// above 100 it is falling behind, and the host should reject proposals. 1,000 when no more segment files can be
+    /// created.
     pub pressure_percent: u32,
 }
 
 /// A store of raft state. Owned by one log writer.
 pub trait LogDb: Send + 'static {
-    /// Takes a batch. Never blocks; the batch is under way or queued when this returns.
+    /// Starts or queues a batch. Never blocks.
     ///
-    /// The updates of one group must be submitted in the order in which its core made them. One that contradicts what
-    /// was submitted before it (a gap, a cut of what was compacted, a compaction beyond the last entry) is a mistake of
-    /// the caller and panics, here or when it is about to be written: it could never be read back. Updates of a removed
-    /// group mean nothing until one that bootstraps it anew.
+    /// A group's updates must be submitted in the order its core produced them. An update that conflicts with earlier
+    /// ones (a gap, a truncation of compacted entries, a compaction past the last entry) could never be read back, so
+    /// it panics, here or just before it is written. Updates of a removed group are ignored until it is bootstrapped
+    /// again.
     fn submit(&mut self, batch: Vec<Update>) -> Seq;
 
-    /// A batch of before, emptied, to be filled again. What thousands of groups make durable in one batch is large enough that
-    /// giving it back to the allocator costs as much as filling it.
+    /// Returns an empty batch for reuse. With thousands of groups, freeing a batch costs as much as filling it.
     fn spare(&mut self) -> Option<Vec<Update>> {
         None
     }
 
-    /// Drives what was submitted. A real store blocks here, for at most one write and one sync.
-    /// While `in_flight` is reported on a real disk there is more to write: poll again.
+    /// Makes progress on submitted batches. On a real disk this blocks for at most one write and one sync; poll again
+    /// while it reports `in_flight`.
     ///
     /// # Errors
-    /// The first failure, and the same one for ever after.
+    /// The first failure is returned by this call and all later ones.
     fn poll(&mut self) -> Result<Progress, LogError>;
 
-    /// Housekeeping that the host should run on its pool: settling segments, say, or making files ahead. There may be one
-    /// of each kind at a time. `None` when there is nothing to do but what still runs. Failures come out of [`LogDb::poll`].
+    /// Returns a job for the host's pool, such as a checkpoint or file preallocation, or `None` if no new job is due.
+    /// At most one job of each kind exists at a time. [`LogDb::poll`] reports job failures.
     fn background_job(&mut self) -> Option<Box<dyn longboat_io::Job>>;
 
-    /// Groups whose uncommitted tail, or unwritten commit index, keeps the oldest segment from being recycled. The host
-    /// submits their hard state again, with `cut_tail` at the first uncommitted entry and all entries from there on; that
-    /// goes for groups without a running replica too. Each look at the segment reports a group once.
+    /// Returns the groups whose uncommitted tail or unwritten commit index prevents recycling the oldest segment. The
+    /// host must resubmit their hard state and uncommitted entries, with `cut_tail` at the first of them, even if the
+    /// replica is stopped. Each check of the segment reports a group once.
     fn pinned(&mut self) -> Vec<GroupId>;
 
-    /// Tells that nothing was submitted for a while: states what is durable, so that a later reader can tell a torn tail from damage.
+    /// Called when nothing was submitted for a while. Writes a seal, so that recovery can tell a torn tail from
+    /// corruption.
     fn idle(&mut self) -> Result<(), LogError>;
 
-    /// Lets go of buffers that nothing uses: groups have fallen silent, and may stay so. Optional.
+    /// Frees unused buffers after groups have quiesced. Optional.
     fn shed(&mut self) {}
 
     /// Seals the log and stops. All submitted batches are durable after `Ok`.
@@ -293,16 +300,16 @@ pub trait LogDb: Send + 'static {
     /// Reads entries, from any thread.
     fn reader(&self) -> Arc<dyn LogReader>;
 
-    /// Figures so far.
+    /// Returns the current statistics.
     fn stats(&self) -> LogStats;
 
-    /// Bytes left on the disk that the store writes to; of several, the least. `None` where that has no meaning, or is not known.
+    /// Free bytes on the fullest disk that the store writes to, or `None` if unknown or not applicable.
     fn free_bytes(&self) -> Option<u64> {
         None
     }
 }
 
-/// What is durable of a group's log.
+/// The durable range of a group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeptLog {
     /// The entries through this one are gone.
@@ -319,19 +326,19 @@ pub trait LogReader: Send + Sync + 'static {
     /// end before an entry that can't be read, so an error is always about `lo`.
     fn entries(&self, group: GroupId, lo: Index, hi: Index, bytes_max: usize) -> Result<Vec<Run>, ReadError>;
 
-    /// What is durable of a group's log. `None` when there is no replica of it, or the store does not keep this.
+    /// Returns the durable range of a group's log, or `None` if it has no replica or the store does not track this.
     fn kept(&self, _group: GroupId) -> Option<KeptLog> {
         None
     }
 
-    /// Frees the space of what a durable truncation left of a group's log beyond the journal's segments, which go in turn.
-    /// False when other housekeeping is in the way: ask again a little later.
+    /// Frees the space of a group's durably compacted entries outside the journal, whose segments are recycled in
+    /// order. Returns false if a background job is running; retry shortly.
     fn reclaim(&self, _group: GroupId) -> Result<bool, ReadError> {
         Ok(true)
     }
 }
 
-/// A store just opened: its identity and all that it knows.
+/// An opened store and its recovered state.
 pub struct Opened<L> {
     /// The store.
     pub log: L,

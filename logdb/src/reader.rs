@@ -1,8 +1,7 @@
-//! Reading entries, from any thread: from the journal's segments while they hold them, else from rows of the key-value
-//! store, or from the archived segments that rows refer to.
+//! Reads entries from any thread: from journal segments, key-value rows or archived segments.
 //!
-//! Places are looked up under the index's lock and read without it. What is read was durable when looked up, is checked
-//! against its checksums, and its file is not used again while it is being read.
+//! Locations are looked up under the index lock and read without it. The data was durable at lookup, its checksums are
+//! verified, and its file is not recycled during the read.
 
 use crate::checkpoint::gc;
 use crate::index::{Location, Span};
@@ -18,7 +17,7 @@ use std::sync::Arc;
 /// Items of a footer's list that are read at once.
 const LIST_ITEMS: u32 = 256;
 
-/// Reads what a shared store has.
+/// The [`LogReader`] of a [`crate::SharedLog`].
 #[derive(Clone, Debug)]
 pub(crate) struct SharedReader {
     pub(crate) shared: Arc<Shared>,
@@ -32,7 +31,7 @@ impl LogReader for SharedReader {
             let place = {
                 let index = self.shared.index.read();
                 let cuts_now = index.group(group).map(|g| g.cuts);
-                // What was read before entries were taken back does not go together with what is there now.
+                // Entries read before a truncation must not be combined with entries read after it.
                 let stale = cuts.replace(cuts_now).is_some_and(|before| before != cuts_now);
                 match index.locate(group, out.next, hi) {
                     _ if stale && !out.runs.is_empty() => break,
@@ -87,7 +86,7 @@ impl SharedReader {
                     return Err(ReadError::Unavailable);
                 }
                 let Some(segment) = self.shared.archive.segment(use_number) else {
-                    // The last reference to a segment goes before the segment, so the next look does not find this one.
+                    // References are deleted before their segment, so a retry will not find this one.
                     if missed.replace(use_number) == Some(use_number) {
                         return Err(ReadError::Unavailable);
                     }
@@ -110,7 +109,7 @@ impl SharedReader {
         Ok(())
     }
 
-    /// A row that was looked for is gone: fine if it was compacted meanwhile.
+    /// A missing row is an error unless it was compacted concurrently.
     fn check_missing_row(&self, out: &Gather) -> Result<(), ReadError> {
         let index = self.shared.index.read();
         let checkpointed = |g: &crate::index::Group| g.start < out.next && out.next <= g.checkpointed;
@@ -124,7 +123,7 @@ impl SharedReader {
     }
 }
 
-/// What was read so far: contiguous runs that end just before `next`.
+/// The entries read so far: contiguous runs that end just before `next`.
 #[derive(Debug)]
 pub(crate) struct Gather {
     pub(crate) group: GroupId,
@@ -192,7 +191,7 @@ fn read_frames(
             out.take(&run, end.min(hi));
         }
         if out.next == before {
-            let why = format!("group {}: entry {before} is not in the frame that should have it", out.group);
+            let why = format!("group {}: entry {before} is missing from its indexed frame", out.group);
             return Err(ReadError::Damaged(why));
         }
     }
@@ -209,7 +208,7 @@ pub(crate) fn read_frame(segment: &Segment, group: GroupId, at: FrameAt) -> Resu
     let bytes = segment.read(u64::from(at.offset), at.length as usize)?;
     let frame = Frame::decode(&bytes, segment.seed_at(u64::from(at.offset))).map_err(fault)?;
     if frame.group != group {
-        let why = format!("{path}: frame of group {} where one of {group} should be", frame.group);
+        let why = format!("{path}: found a frame of group {}, expected group {group}", frame.group);
         return Err(ReadError::Damaged(why));
     }
     Ok(frame::runs(&frame, &bytes).map_err(fault)?.into_vec())

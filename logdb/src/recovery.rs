@@ -1,26 +1,30 @@
-//! Opening a journal: which segments are needed, what their records say, and where it goes on.
+//! Recovery: finds the journal's segments, replays their records and determines where writing resumes.
 //!
-//! The rules that tell a torn tail from damage:
-//! - a record is written only after the one before it is durable, so any record, footer or later segment vouches for
-//!   all records before it: if one of those can't be read, durable data was damaged. Where its header and directory are right, the
-//!   groups whose frames are damaged are quarantined ([`crate::rot`]); else the host is refused;
-//! - a bad record that nothing vouches for is the one write that was under way at the crash: it is dropped;
-//! - the last valid record is written again with the same bytes and synced before anything else happens, because after
-//!   a kill or a failed sync the page cache may show what the disk does not hold.
+//! # Torn tail or corruption
 //!
-//! **Lost blocks.** A block that the disk can't read any more is read as zeros, and counts as damaged by the same rules: what vouches for
-//! a record does so here, too, and what nobody needs may be lost. But a lost block is never taken for a part of a torn write. Such
-//! a write leaves old bytes or new ones, and both can be read. And a wrong bit leaves the records and the seal behind it to vouch,
-//! while a disk may lose several small records at once, seal and all. So where nothing vouches, and what is lost is
-//! - in the frames of a record: it counts as vouched for. Should it have been torn after all, then groups are quarantined that had
-//!   promised nothing in it, and of the others there is what there would be had the write come to its end;
-//! - where the next header or directory would be, or in a footer: nobody knows whom it was about, and the host is refused;
-//! - behind a block that can be read and begins no record: nothing durable was ever there, since each record begins where
-//!   the one before it ends. It is the same in a segment that no footer leads to. To lose something here takes a second damage, in
-//!   the block that could be read, as it does where bits flip.
+//! - A record is written only after the previous one is durable, so any later record, footer or segment proves that it
+//!   was durable. If such a record is invalid, it is corrupt. With an intact header and directory, only the groups with
+//!   corrupt frames are quarantined ([`corruption`]). Otherwise the store fails to open.
+//! - An invalid record with no later write was in flight at the crash, and is dropped.
+//! - The last valid record is rewritten and synced before anything else, because after a kill or a failed sync it may
+//!   exist only in the page cache.
 //!
-//! What is lost is not written again with the last record. It is in no page cache, and zeros in its place could be read: if this opening
-//! ends before its marks are durable, the next one would take them for a torn write.
+//! # Unreadable blocks
+//!
+//! An unreadable block is treated as zeros under the same rules, and is harmless if it is not needed. It never counts
+//! as part of a torn write, which leaves readable bytes, old or new. Also, a bit flip leaves later records and the seal
+//! as proof, whereas a disk can lose several small records and the seal together. Without a later write, the outcome
+//! depends on where the block is:
+//!
+//! - In a record's frames: the record counts as durable. If it was in fact torn, some groups are quarantined
+//!   needlessly, and the others recover as if the write had completed.
+//! - At the next header or directory, or in a footer: the affected groups are unknown, so the store fails to open.
+//! - After a readable block that starts no record, or in a segment that no footer points to: it is ignored. Records are
+//!   contiguous, so nothing durable was there. As with bit flips, losing data here takes a second fault, in the
+//!   readable block.
+//!
+//! Unreadable blocks are not rewritten with the last record. They are not in the page cache, and if recovery crashed
+//! before its quarantine records were durable, the next recovery would take readable zeros for a torn write.
 
 mod corruption;
 
@@ -50,7 +54,7 @@ use std::sync::Arc;
 /// Bytes that are read from a segment at once.
 const READ_BYTES: usize = 1 << 20;
 
-/// Whose journal it must be.
+/// The expected owner of the journal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Owner {
     pub(crate) store: StoreId,
@@ -78,22 +82,22 @@ pub(crate) struct Replayed {
     pub(crate) index: LogIndex,
     pub(crate) groups: Vec<Folded>,
     pub(crate) files: Files,
-    /// The header of the segment that is being written.
+    /// The header of the active segment.
     pub(crate) header: SegmentHeader,
     /// Where the next record goes in it.
     pub(crate) position: u64,
     pub(crate) last_seq: u64,
     /// The largest use number that any file has.
     pub(crate) use_number_max: u64,
-    /// What must be written again before anything else.
+    /// Blocks to rewrite before any other write.
     pub(crate) last_written: Vec<LastWritten>,
-    /// What the records of the segment that is being written come to.
+    /// The summaries of the active segment.
     pub(crate) summaries: Summaries,
-    /// What the block at `position` holds the header of, if that is torn.
+    /// Whether the block at `position` holds the header of a torn record or footer.
     pub(crate) torn: bool,
     /// Files that the journal has no use for.
     pub(crate) surplus: Vec<PathBuf>,
-    /// What must be durable before the store is anybody's: which groups are quarantined since this opening.
+    /// New quarantine records, which must be durable before the store is used.
     pub(crate) marks: Vec<Update>,
 }
 
@@ -105,10 +109,10 @@ pub(crate) struct LastWritten {
     pub(crate) length: u64,
 }
 
-/// The names in a journal's directory and their numbers, but for the lock and what is the file system's own.
+/// Lists the segment files and their numbers, ignoring the lock file and `lost+found`.
 ///
 /// # Errors
-/// When any name is not a segment's: the directory is somebody else's, too.
+/// The directory contains any other file.
 fn names(disk: &SharedDisk, dir: &Path) -> Result<Vec<(PathBuf, u64)>, OpenError> {
     let ours = |name: &PathBuf| ![LOST_AND_FOUND, LOCK].iter().any(|other| Path::new(other) == name);
     let numbered = |name: PathBuf| match SegmentFile::number(&name) {
@@ -118,7 +122,7 @@ fn names(disk: &SharedDisk, dir: &Path) -> Result<Vec<(PathBuf, u64)>, OpenError
     disk.list(dir)?.into_iter().filter(ours).map(numbered).collect()
 }
 
-/// The header of a file; `None` when it was given to no use, or that can't be read any more.
+/// Reads a file's header. Returns `None` if the file is unused or the header is unreadable.
 fn header(file: &SegmentFile, owner: Owner) -> Result<Option<SegmentHeader>, OpenError> {
     let mut front = [0; SEGMENT_HEADER_BYTES];
     if file.capacity >= BLOCK {
@@ -131,12 +135,12 @@ fn header(file: &SegmentFile, owner: Owner) -> Result<Option<SegmentHeader>, Ope
             let why = format!("{path} belongs to store {} of host {}", header.store, header.host);
             Err(OpenError::Format(why))
         }
-        Err(HeaderFault::Version(v)) => Err(OpenError::Format(format!("{path} has format version {v}"))),
+        Err(HeaderFault::Version(v)) => Err(OpenError::Format(format!("{path} has unsupported format version {v}"))),
         Err(HeaderFault::Invalid) => Ok(None),
     }
 }
 
-/// Removes what an interrupted first opening left; nothing at all if anything there is not its own.
+/// Removes the leftovers of an interrupted creation. Removes nothing if any file is foreign.
 pub(crate) fn remove_leftovers(disk: &SharedDisk, dir: &Path, owner: Owner) -> Result<(), OpenError> {
     let names = names(disk, dir)?;
     for (path, _) in &names {
@@ -166,10 +170,10 @@ pub(crate) fn find(disk: &SharedDisk, dir: &Path, owner: Owner) -> Result<Found,
     Ok(found)
 }
 
-/// Whether any file in `dir` was ever given to a segment with a record in it, whoever owns it.
+/// Whether any segment in `dir` holds a record, regardless of its owner.
 ///
 /// # Errors
-/// Also when the disk has lost what would tell: without records, the files are removed.
+/// Unreadable blocks are errors too, because the caller deletes the files if there are no records.
 pub(crate) fn holds_records(disk: &SharedDisk, dir: &Path) -> Result<bool, OpenError> {
     for (path, _) in names(disk, dir)? {
         let file = SegmentFile::open(disk, &path)?;
@@ -186,13 +190,13 @@ pub(crate) fn holds_records(disk: &SharedDisk, dir: &Path) -> Result<bool, OpenE
     Ok(false)
 }
 
-/// Takes out the files of archived segments: each must still have the use that its row says.
+/// Moves the archived segments out of `found`, checking each file's use against its row.
 pub(crate) fn take_archived(found: &mut Found, rows: Vec<(u64, ArchivedRow)>) -> Result<Archive, OpenError> {
     let take = |(use_number, row): (u64, ArchivedRow)| {
         let at = found.candidates.partition_point(|c| c.header.use_number < use_number);
         let is_it = |c: &Candidate| (c.header.use_number, c.header.use_id) == (use_number, row.use_id);
         if !found.candidates.get(at).is_some_and(is_it) {
-            return Err(OpenError::Corrupt(format!("archived segment {use_number} is missing or damaged")));
+            return Err(OpenError::Corrupt(format!("archived segment {use_number} is missing or corrupt")));
         }
         let Candidate { header, file } = found.candidates.remove(at);
         let segment = archive::open(Segment::new(Arc::new(file), &header), &row)?;
@@ -201,7 +205,7 @@ pub(crate) fn take_archived(found: &mut Found, rows: Vec<(u64, ArchivedRow)>) ->
     rows.into_iter().map(take).collect()
 }
 
-/// Replays the records after `settled` over the groups of the key-value store.
+/// Replays the records after `checkpoint` on top of the checkpointed groups.
 pub(crate) fn replay(
     found: Found,
     rows: BTreeMap<GroupId, Folded>,
@@ -216,7 +220,7 @@ pub(crate) fn replay(
     let first = unused.values().find(is_first).map(|c| c.header.use_number);
     let Some(first) = first else {
         return Err(OpenError::Corrupt(format!(
-            "no segment starts at record {}, the first one needed",
+            "no segment starts at record {}, the first after the checkpoint",
             checkpoint.seq + 1
         )));
     };
@@ -226,7 +230,7 @@ pub(crate) fn replay(
     let header = loop {
         let Candidate { header, file } = candidate;
         if let Some((_, next)) = unused.range(header.use_number..).next() {
-            // The journal goes on there, most likely: the disk brings it while this one is looked through.
+            // Prefetch the likely next segment while this one is replayed.
             next.file.will_read();
         }
         bytes += file.capacity;
@@ -238,7 +242,7 @@ pub(crate) fn replay(
         };
         let next = unused.values().find(|c| c.header.use_id == next_use_id).map(|c| c.header.use_number);
         candidate = next.and_then(|n| unused.remove(&n)).ok_or_else(|| {
-            OpenError::Corrupt(format!("the segment after record {} is missing or damaged", replay.last_seq))
+            OpenError::Corrupt(format!("the segment after record {} is missing or corrupt", replay.last_seq))
         })?;
         // Segments are found again by the numbers of their uses, which ascend.
         if candidate.header.use_number <= header.use_number {
@@ -246,7 +250,10 @@ pub(crate) fn replay(
             return Err(OpenError::Corrupt(why));
         }
         if candidate.header.first_seq != replay.last_seq + 1 {
-            let why = format!("a segment starts at {}, after record {}", candidate.header.first_seq, replay.last_seq);
+            let why = format!(
+                "next segment starts at record {}, but the previous one ends at {}",
+                candidate.header.first_seq, replay.last_seq
+            );
             return Err(OpenError::Corrupt(why));
         }
     };
@@ -277,15 +284,15 @@ pub(crate) fn replay(
     })
 }
 
-/// Of files that were never used, one of full length is worth keeping. The others are what crashes and full disks left,
-/// and to reserve their space now could fail, too.
+/// Keeps one full-length unused file. The others were left by crashes or a full disk, and reserving their space now
+/// could fail too.
 fn keep_one(mut blank: Vec<SegmentFile>, segment_bytes: u64) -> (Option<SegmentFile>, Vec<PathBuf>) {
     let whole = blank.iter().position(|f| f.capacity >= segment_bytes);
     let kept = whole.map(|at| blank.remove(at));
     (kept, blank.into_iter().map(|f| f.path).collect())
 }
 
-/// The replay as far as it has come.
+/// The state of a replay in progress.
 struct Replay {
     index: LogIndex,
     /// By the slots of the index.
@@ -293,9 +300,9 @@ struct Replay {
     last_seq: u64,
     position: u64,
     last_written: Vec<LastWritten>,
-    /// What the records of the segment come to.
+    /// The summaries of the current segment.
     summaries: Summaries,
-    /// A header is at `position`, but not all that it speaks of.
+    /// Whether the header at `position` has an incomplete body.
     torn: bool,
     corruption: Corruption,
 }
@@ -303,9 +310,9 @@ struct Replay {
 /// A record whose header and directory passed every check.
 struct Record {
     header: RecordHeader,
-    /// Where every frame is, and the frame, or nothing where that is damaged.
+    /// Each frame's location and contents; `None` for a corrupt frame.
     frames: Vec<(DirectoryItem, Option<Frame>)>,
-    /// What is wrong with the first one that is damaged.
+    /// The fault in the first corrupt frame.
     damage: Option<&'static str>,
 }
 
@@ -329,13 +336,13 @@ impl Replay {
         }
     }
 
-    /// Replays one segment. Returns the use in which the journal goes on, if this one is sealed.
+    /// Replays one segment. If it is sealed, returns the next segment's use ID.
     fn segment(&mut self, header: SegmentHeader, file: Arc<SegmentFile>) -> Result<Option<u64>, OpenError> {
         let segment = Arc::new(Segment::new(Arc::clone(&file), &header));
         self.index.begin_segment(Arc::clone(&segment));
         self.summaries.clear();
         let mut window = Window::new(&file, READ_BYTES);
-        // Until a record comes, the front block and the footer before it are what was written last.
+        // Until the first record, the latest writes are this header block and the previous footer.
         self.last_written.retain(|w| w.offset != 0);
         self.last_written.drain(..self.last_written.len().saturating_sub(1));
         self.last_written.push(LastWritten { file: Arc::clone(&file), offset: 0, length: BLOCK });
@@ -405,19 +412,20 @@ impl Replay {
         Ok(())
     }
 
-    /// The footer at the current position, if there is one; then the segment is sealed. One whose list is torn is none:
-    /// header and list are one write, and only what comes after it says whether it was the one under way.
+    /// Reads the footer at the current position, if any, and seals the segment. A footer with an invalid body counts as
+    /// absent: header and body are one write, and only later writes show whether it was torn.
     fn footer(&mut self, window: &mut Window<'_>, segment: &Segment) -> Result<Option<FooterHeader>, OpenError> {
         let Some(front) = window.bytes(self.position, FOOTER_HEADER_BYTES as u64)? else { return Ok(None) };
         let Some(footer) = FooterHeader::decode(front, segment.seed) else { return Ok(None) };
         let damaged = |why: &str| OpenError::Corrupt(format!("footer after record {}: {why}", self.last_seq));
         if footer.last_seq != self.last_seq {
-            return Err(damaged("it names another last record"));
+            return Err(damaged("last record number does not match"));
         }
         if footer.length != footer.bytes() {
-            return Err(damaged("its length is not that of its list"));
+            return Err(damaged("length does not match its contents"));
         }
-        let bytes = window.bytes(self.position, footer.length)?.ok_or_else(|| damaged("it reaches beyond its file"))?;
+        let bytes =
+            window.bytes(self.position, footer.length)?.ok_or_else(|| damaged("extends past the end of the file"))?;
         let incarnations = segment.incarnations();
         let capacity = self.index.footer_bytes() + self.summaries.bytes() + incarnations.len() * FOOTER_ITEM_BYTES;
         let mut expected = vec![0; capacity];
@@ -426,7 +434,7 @@ impl Replay {
         let seed = body_seed(segment.seed, footer.incarnation);
         if footer.body_crc != crc(seed, &bytes[FOOTER_HEADER_BYTES..]) {
             if window.lost.hit(self.position..self.position + footer.length) {
-                return Err(damaged("the disk can't read all of it"));
+                return Err(damaged("contains an unreadable block"));
             }
             sometimes!("reopened-at-a-torn-footer");
             self.torn = true;
@@ -444,8 +452,8 @@ impl Replay {
         Ok(Some(footer))
     }
 
-    /// The segment that is written on must have room for its footer. Each record leaves some for one that lists it; but with a damaged
-    /// frame the footer is another one.
+    /// Checks that the active segment has space for its footer. The writer reserves that space, but a corrupt frame
+    /// changes the footer's contents.
     fn check_footer_space(&self) -> Result<(), OpenError> {
         let segment = self.index.segments.back().expect("it was just replayed");
         let listed =
@@ -453,26 +461,26 @@ impl Replay {
         if self.position + padded((FOOTER_HEADER_BYTES + listed) as u64) <= segment.file.capacity {
             return Ok(());
         }
-        Err(OpenError::Corrupt(format!("record {}: it leaves no room for a footer in its segment", self.last_seq)))
+        Err(OpenError::Corrupt(format!("record {}: no space left for the segment footer", self.last_seq)))
     }
 
-    /// A record could not be read: makes sure that nothing vouches for it.
+    /// Accepts an invalid record as torn, unless a later write proves that it was durable.
     fn check_torn(&mut self, window: &mut Window<'_>, seed: u32, why: &str) -> Result<(), OpenError> {
         if has_later_write(window, self.position + BLOCK, seed)? {
             let seq = self.last_seq + 1;
-            return Err(OpenError::Corrupt(format!("record {seq}: {why}, though later ones were written")));
+            return Err(OpenError::Corrupt(format!("record {seq}: {why}, but later writes show that it was durable")));
         }
         self.end_torn(why);
         Ok(())
     }
 
-    /// The journal ends before what is at the current position.
+    /// Ends the journal at the current position.
     fn end_torn(&mut self, why: &str) {
         if why != "no header" {
             self.torn = true;
         }
         sometimes!(why != "no header", "reopened-at-a-torn-record");
-        tracing::debug!(after = self.last_seq, why, "journal ends here");
+        tracing::debug!(after = self.last_seq, why, "reached the end of the journal");
     }
 
     /// Later segments may have been prepared, but nothing can have been written to them.
@@ -488,7 +496,7 @@ impl Replay {
             if header.first_seq > self.last_seq + 1 || RecordHeader::decode(&first, header.seed()).is_some() {
                 let (seq, later) = (self.last_seq, header.first_seq);
                 return Err(OpenError::Corrupt(format!(
-                    "the journal breaks off at record {seq}, but {later} is there"
+                    "journal ends at record {seq}, but a later segment starts at record {later}"
                 )));
             }
         }
@@ -496,8 +504,7 @@ impl Replay {
     }
 }
 
-/// Whether any block of the segment from this place on begins a record or a footer of its use: it was written when all before it
-/// was durable.
+/// Whether any block from `at` on starts a record or footer of this use, proving that everything before it was durable.
 fn has_later_write(window: &mut Window<'_>, mut at: u64, seed: u32) -> Result<bool, OpenError> {
     while let Some(front) = window.bytes(at, RECORD_HEADER_BYTES as u64)? {
         if RecordHeader::decode(front, seed).is_some() || FooterHeader::decode(front, seed).is_some() {
@@ -508,23 +515,25 @@ fn has_later_write(window: &mut Window<'_>, mut at: u64, seed: u32) -> Result<bo
     Ok(false)
 }
 
-/// Reads and checks a whole record. The inner error says why there is no telling what is in it.
+/// Reads and verifies a record. The inner error means that its header or directory is invalid.
 fn read_record(
     window: &mut Window<'_>,
     position: u64,
     seed: u32,
     seq: u64,
 ) -> Result<Result<Record, &'static str>, OpenError> {
-    let Some(front) = window.bytes(position, RECORD_HEADER_BYTES as u64)? else { return Ok(Err("the file ends")) };
+    let Some(front) = window.bytes(position, RECORD_HEADER_BYTES as u64)? else {
+        return Ok(Err("unexpected end of file"));
+    };
     let Some(header) = RecordHeader::decode(front, seed) else {
         return unreadable_front(window, position..position + BLOCK, seq, "no header");
     };
     let seed = body_seed(seed, header.incarnation);
     if header.seq != seq || header.front_bytes() > header.length {
-        return Err(OpenError::Corrupt(format!("record {seq}: its header is one of record {}", header.seq)));
+        return Err(OpenError::Corrupt(format!("record {seq}: invalid header with sequence {}", header.seq)));
     }
     let corrupt = |why: &str| OpenError::Corrupt(format!("record {seq}: {why}"));
-    let bytes = window.bytes(position, header.length)?.ok_or_else(|| corrupt("it reaches beyond its file"))?;
+    let bytes = window.bytes(position, header.length)?.ok_or_else(|| corrupt("extends past the end of the file"))?;
     let directory = &bytes[RECORD_HEADER_BYTES..header.front_bytes() as usize];
     if crc(seed, directory) != header.directory_crc {
         return unreadable_front(window, position..position + header.front_bytes(), seq, "directory checksum mismatch");
@@ -534,13 +543,13 @@ fn read_record(
     for item in directory.chunks_exact(DIRECTORY_ITEM_BYTES).map(DirectoryItem::decode) {
         let end = u64::from(item.offset) + u64::from(item.length);
         if end > header.length {
-            return Err(corrupt("a frame reaches beyond it"));
+            return Err(corrupt("frame extends past the end of the record"));
         }
         let bytes = &bytes[item.offset as usize..end as usize];
         let frame = Frame::decode(bytes, seed).and_then(|frame| frame::check_runs(&frame, bytes).map(|()| frame));
         match frame {
             Ok(frame) if frame.group == item.group => frames.push((item, Some(frame))),
-            Ok(_) => return Err(corrupt("a frame of another group")),
+            Ok(_) => return Err(corrupt("frame's group does not match the directory")),
             Err(FrameFault::Unsupported(why)) => {
                 return Err(OpenError::Format(format!("record {seq}: {why}")));
             }
@@ -553,7 +562,7 @@ fn read_record(
     Ok(Ok(Record { header, frames, damage }))
 }
 
-/// There is no telling what is in this record, by what its front is. That may be for a write that was torn, unless the disk has lost it.
+/// Classifies an invalid header or directory: corrupt if a block is unreadable, otherwise possibly torn.
 fn unreadable_front<T>(
     window: &Window<'_>,
     front: Range<u64>,
@@ -561,13 +570,13 @@ fn unreadable_front<T>(
     why: &'static str,
 ) -> Result<Result<T, &'static str>, OpenError> {
     if window.lost.hit(front) {
-        let why = format!("record {seq}: {why}, the disk can't read what may have been one");
+        let why = format!("record {seq}: {why}; an unreadable block may have held a durable record");
         return Err(OpenError::Corrupt(why));
     }
     Ok(Err(why))
 }
 
-/// What recovery tells the engine, sorted by group.
+/// The recovered states, sorted by group.
 pub(crate) fn states(groups: Vec<Folded>) -> Vec<GroupState> {
     let mut states: Vec<GroupState> = groups.into_iter().map(|f| f.state).collect();
     states.sort_unstable_by_key(|s| s.group);

@@ -1,6 +1,6 @@
-//! What the writer, the readers and the settling job of one store share.
+//! State shared by a store's writer, readers and background jobs.
 //!
-//! Lock order: the index before the free files. Neither is held during any I/O.
+//! Lock order: the index, then the file pool. Neither is held during I/O.
 
 use crate::LogError;
 use crate::checkpoint::archive::Archive;
@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The pressure that is reported while files can't be made and the last ones are in use: far beyond where a host takes no
-/// more proposals.
+/// The pressure reported when files cannot be created and the reserve is in use. Far above the level at which a host
+/// rejects proposals.
 const STARVED_PERCENT: u32 = 1000;
 
 /// The store behind all its handles.
@@ -35,30 +35,30 @@ pub(crate) struct Shared {
     pub(crate) archive: Archive,
     pub(crate) pool: FilePool,
     pub(crate) checkpointed_entries: AtomicU64,
-    /// Bytes of rows as of the last pass: figures are asked for often, and the store adds this up over all its files.
+    /// Size of the rows at the last checkpoint. Cached, because statistics are read often and this sums over all files.
     pub(crate) row_bytes: AtomicU64,
-    /// What a background job failed with.
+    /// The first failure of a background job.
     pub(crate) failure: Mutex<Option<LogError>>,
     pub(crate) job_running: AtomicBool,
-    /// Looks to let pass before the next round of upkeep on its own.
+    /// Polls until the next standalone garbage collection.
     pub(crate) polls_until_gc: Countdown,
-    /// A job makes files ahead.
+    /// Whether a preallocation job exists.
     pub(crate) prealloc_running: AtomicBool,
     pub(crate) closed: AtomicBool,
     pub(crate) pins: Mutex<Pins>,
-    /// Held until the last handle is gone: a job that still runs must not meet another host.
+    /// Held until the last handle is dropped, so that no other host opens the directory while a job still runs.
     pub(crate) _locks: Vec<Box<dyn DiskLock>>,
 }
 
-/// The groups that keep the oldest segment from being settled.
+/// The groups that keep the oldest segment from being checkpointed.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
     /// Not yet reported to the host.
     pub(crate) unreported: Vec<GroupId>,
-    /// All of them, as of the last look, and the segment that they keep.
+    /// All pinning groups at the last check, and the segment they pin.
     pub(crate) groups: Vec<GroupId>,
     pub(crate) segment: u64,
-    /// The last record when that look was taken.
+    /// The last record at that check.
     pub(crate) checked_at: u64,
 }
 
@@ -73,8 +73,8 @@ impl Shared {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Bytes of the segments that are in use, but for archived ones. Of the one that is being written no more than is usual counts: one
-    /// that was made for a larger record is settled when it is full, and who waits for room does not fill it.
+    /// Size of the segments in use, excluding archived ones. An oversized active segment counts as a normal one: it is
+    /// checkpointed only when full, and proposers held back by its size would never fill it.
     pub(crate) fn live_bytes(&self) -> u64 {
         let index = self.index.read();
         let bytes = |s: &Arc<Segment>| match s.sealed.get() {

@@ -1,4 +1,4 @@
-//! The shared store: opening it, and its face as a [`LogDb`].
+//! [`SharedLog`]: creating and opening the store, and its [`LogDb`] implementation.
 
 use crate::checkpoint::archive::{self, Archive};
 use crate::config::JOURNAL;
@@ -35,10 +35,10 @@ pub struct SharedLog {
 }
 
 impl SharedLog {
-    /// Opens a host's store, or makes it in an empty directory.
+    /// Opens a host's store, or creates one in an empty directory.
     ///
     /// # Errors
-    /// [`OpenError`] says whether the directory is taken, foreign, damaged or can't be used. What it holds was not changed then.
+    /// The directory is locked, foreign, corrupt or inaccessible. Its contents are then unchanged.
     pub fn open(disk: SharedDisk, config: SharedLogConfig) -> Result<Opened<Self>, OpenError> {
         config.validate()?;
         let ids = config.seed.map_or(Ids::Random, Ids::Seeded);
@@ -54,7 +54,10 @@ impl SharedLog {
         };
         let rows_of = kv.get(Table::State, KEY_IDENTITY)?;
         if rows_of.as_deref() != Some(&store.0.to_le_bytes()[..]) {
-            return Err(OpenError::Corrupt(format!("the key-value store under {} is another store's", dir.display())));
+            return Err(OpenError::Corrupt(format!(
+                "the key-value store in {} belongs to another store",
+                dir.display()
+            )));
         }
         recover_store(disk, &config, ids, store, kv, locks)
     }
@@ -69,7 +72,7 @@ impl SharedLog {
     /// Latches the first error of the journal. It is final.
     fn latch(&mut self, result: io::Result<()>) -> Result<(), LogError> {
         result.map_err(|e| {
-            tracing::error!(error = %e, "journal write failed, the store takes no more");
+            tracing::error!(error = %e, "journal write failed; the log store rejects writes until the host restarts");
             self.failed.get_or_insert(LogError::Write(Arc::new(e))).clone()
         })
     }
@@ -171,7 +174,7 @@ fn lock(disk: &SharedDisk, dir: &Path) -> Result<Box<dyn DiskLock>, OpenError> {
     }
 }
 
-/// A journal's directory that is set apart is in nobody's data directory, so it needs a lock of its own.
+/// Locks a separate journal directory, which the data directory's lock does not cover.
 fn lock_journal(
     disk: &SharedDisk,
     config: &SharedLogConfig,
@@ -193,7 +196,7 @@ fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, O
     })
 }
 
-/// Makes a store in a directory without one. The identity comes last: what is there without it is not yet a store.
+/// Creates a store. The identity file is written last and commits the creation.
 fn create(
     disk: &SharedDisk,
     config: &SharedLogConfig,
@@ -203,13 +206,20 @@ fn create(
     let (dir, journal) = (&config.data_dir, config.journal_dir());
     for name in disk.list(dir)? {
         if !identity::LEFTOVERS.iter().any(|l| Path::new(l) == name) {
-            return Err(OpenError::Format(format!("{} holds {} and no store", dir.display(), name.display())));
+            return Err(OpenError::Format(format!(
+                "{} contains {} but no log store; use an empty directory",
+                dir.display(),
+                name.display()
+            )));
         }
     }
     disk.create_dir_all(&journal)?;
     lock_journal(disk, config, locks)?;
     if recovery::holds_records(disk, &journal)? {
-        return Err(OpenError::Corrupt(format!("{} holds a journal, but its identity is gone", dir.display())));
+        return Err(OpenError::Corrupt(format!(
+            "{} contains a journal, but its `store` file is missing",
+            dir.display()
+        )));
     }
     let kv = open_kv(disk, config)?;
     let mut rows = 0;
@@ -218,9 +228,9 @@ fn create(
         true
     })?;
     if rows > 0 {
-        return Err(OpenError::Corrupt(format!("{} holds groups, but its identity is gone", dir.display())));
+        return Err(OpenError::Corrupt(format!("{} contains groups, but its `store` file is missing", dir.display())));
     }
-    // An interrupted attempt has its identity there before it makes a segment: by it we know those that are its own.
+    // An interrupted attempt stored its ID before creating segments. Reuse the ID to recognize them.
     let begun = kv.get(Table::State, KEY_IDENTITY)?.and_then(|id| Some(u128::from_le_bytes(id.try_into().ok()?)));
     let store = begun.map_or_else(|| ids.store(), |id| Ok(StoreId(id)))?;
     let mut batch = KvBatch::default();
@@ -234,13 +244,12 @@ fn create(
     sync_path(disk, &journal)?;
     sync_path(disk, dir)?;
     identity::write(disk, dir, config.host_id, store)?;
-    tracing::info!(dir = %dir.display(), %store, "made a log store");
+    tracing::info!(dir = %dir.display(), %store, "created a log store");
     Ok((store, kv))
 }
 
-/// Makes a directory's names durable, and those that lead to it: any of them may have been made by this opening or by one
-/// that was interrupted. A directory that may not be read is not one that a name was made in, nor one on a file system that has nothing
-/// to make durable.
+/// Syncs a directory and its ancestors, any of which this or an interrupted attempt may have created. Skips ancestors
+/// that are unreadable or do not support syncing, which hold no new entry to sync.
 fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)?;
     for above in dir.ancestors().skip(1) {
@@ -255,7 +264,7 @@ fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Two segments, the first one in use, after whatever an interrupted attempt left was removed.
+/// Removes the leftovers of an interrupted attempt and creates two segments, the first one active.
 fn create_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHeader) -> Result<(), OpenError> {
     let dir = config.journal_dir();
     recovery::remove_leftovers(disk, &dir, Owner { store: header.store, host: header.host })?;
@@ -263,7 +272,7 @@ fn create_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHe
     header.encode(&mut block);
     for number in 1..=2 {
         let mut file = SegmentFile::create(disk, &dir, number, config.segment_bytes)?;
-        // A new store has the time: what is written to them later is written over.
+        // Creation is not latency sensitive, so zero-fill now.
         file.fill(u64::MAX)?;
         if number == 1 {
             let mut file = disk.open(&file.path)?;
@@ -290,8 +299,8 @@ fn recover_store(
     let mut found = recovery::find(&disk, &journal, owner)?;
     let archive = recovery::take_archived(&mut found, archive::load(&*kv)?)?;
     let (rows, checkpoint) = load_rows(&*kv)?;
-    // RocksDB may have written a part of a pass by itself. Rows in memory are only written when a pass is through, so that no simulated
-    // run comes here.
+    // RocksDB may have flushed part of a checkpoint on its own. The in-memory store flushes only complete ones, so the
+    // simulator never takes this branch.
     if kv.get(Table::State, KEY_CHECKPOINTING)?.is_some() {
         checkpoint::sweep(&*kv, &rows)?;
     }
@@ -325,7 +334,7 @@ fn recover_store(
     let active = open_active(&shared, Arc::clone(&segment.file), header)?;
     for path in surplus {
         if let Err(error) = shared.disk.remove_file(&path) {
-            tracing::warn!(%error, path = %path.display(), "a journal file without a use stays behind");
+            tracing::warn!(%error, path = %path.display(), "failed to remove an unused journal file");
         }
     }
     let mut active = Active { segment, position, ..active };
@@ -338,7 +347,7 @@ fn recover_store(
     let place = ResumePoint { active, incarnation, last_seq, summaries };
     let mut writer = Writer::new(Arc::clone(&shared), ids, place, use_number_max);
     if !marks.is_empty() {
-        // Before anybody can ask for anything: were a damaged segment settled first, nothing would tell of it any more.
+        // This must come first: checkpointing the corrupt segment would erase the evidence.
         writer.write_first(marks)?;
     }
     let place = writer.last_seq;
@@ -346,7 +355,7 @@ fn recover_store(
     Ok(Opened { log, store, place, groups: recovery::states(groups) })
 }
 
-/// Draws the id of this opening. A seeded one comes from all that earlier openings may have left where this one writes.
+/// Draws the incarnation ID. A seeded ID depends on all data that earlier incarnations left in the blocks ahead.
 fn incarnation(ids: Ids, active: &Active, last_seq: u64) -> io::Result<u64> {
     let file = &active.segment.file;
     let bytes = if ids.is_random() { 0 } else { file.capacity - active.position };
@@ -393,7 +402,7 @@ fn share(
     }
 }
 
-/// Every group's row, and the last record that they are the fold of.
+/// Loads all group rows and the checkpoint that they reflect.
 fn load_rows(kv: &dyn Kv) -> Result<(BTreeMap<GroupId, Folded>, Checkpoint), OpenError> {
     let mut groups = BTreeMap::new();
     let mut malformed = None;
@@ -414,19 +423,18 @@ fn load_rows(kv: &dyn Kv) -> Result<(BTreeMap<GroupId, Folded>, Checkpoint), Ope
         return Err(e);
     }
     let checkpoint = kv.get(Table::State, KEY_CHECKPOINT)?.and_then(|v| Checkpoint::decode(&v));
-    let checkpoint =
-        checkpoint.ok_or_else(|| OpenError::Corrupt("the key-value store has no settled sequence".into()))?;
+    let checkpoint = checkpoint.ok_or_else(|| OpenError::Corrupt("the key-value store has no checkpoint".into()))?;
     Ok((groups, checkpoint))
 }
 
-/// Makes a block durably say nothing.
+/// Durably zeroes a block.
 fn erase(file: &mut dyn DiskFile, offset: u64) -> io::Result<()> {
     file.write_all_at(&[0; BLOCK as usize], offset)?;
     file.sync_data()
 }
 
-/// Writes blocks again with the bytes that they have, and syncs them: what was read may be in the page cache only, and
-/// after a failed sync it looks clean there though the disk never took it.
+/// Rewrites and syncs blocks that may exist only in the page cache. After a failed sync they look clean, so a sync
+/// alone would not write them.
 fn rewrite(disk: &SharedDisk, last_written: &[LastWritten]) -> Result<(), OpenError> {
     for LastWritten { file, offset, length } in last_written {
         let bytes = file.read(*offset, *length as usize)?;

@@ -1,10 +1,9 @@
-//! The machine's file system.
+//! The real file system.
 //!
-//! Submitting a write blocks until it is synced: the caller is the log writer's own thread. Where the file system can, a
-//! write of whole blocks goes past the page cache (`O_DIRECT`): the copy into it, and finding the dirty pages again for
-//! the sync, cost half of the processor time of a small synced write, and twice to thirty times that of a write of
-//! megabytes, by whether the cache has pages there. Reads go through the cache, which the kernel keeps
-//! in step: it drops what it has of a range that is written directly.
+//! Submitting a write blocks until it is synced; the caller is the log writer's thread. Aligned writes use `O_DIRECT`
+//! where supported. Copying into the page cache and finding the dirty pages for the sync cost half the CPU time of a
+//! small synced write, and 2 to 30 times that of a multi-megabyte write, depending on whether the pages are cached.
+//! Reads use the page cache, which the kernel invalidates on direct writes.
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
@@ -16,15 +15,15 @@ use std::path::{Path, PathBuf};
 
 /// The file whose lock stands for its directory.
 const LOCK_FILE: &str = "LOCK";
-/// What a direct write starts, ends and lies in memory at a multiple of, in bytes: no disk has larger sectors.
+/// Alignment of a direct write's offset, length and address. No disk has larger sectors.
 const DIRECT_ALIGNMENT: usize = 4096;
 /// Bytes of one write of zeros: large enough that its cost is the disk's.
 const ZEROS_BYTES: usize = 1 << 20;
 /// Slices that one `pwritev` takes: the smallest limit of the systems that this runs on.
 const SLICES_MAX: usize = 1024;
 
-/// Zeros that a direct write takes, out of one huge page: in one piece for the disk. Nobody ever writes there, so the kernel
-/// need not find memory for it.
+/// Zeros for direct writes, contiguous in one huge page. Never written, so the kernel need not allocate memory for
+/// them.
 #[derive(Debug)]
 struct Zeros(Vec<u8>);
 const _: () = assert!(ZEROS_BYTES <= HUGE_PAGE_BYTES);
@@ -120,7 +119,7 @@ impl Drop for RealLock {
     /// process that any thread starts has a copy from its `fork` to its `exec`.
     fn drop(&mut self) {
         if let Err(error) = rustix::fs::flock(&self.file, FlockOperation::Unlock) {
-            tracing::warn!(%error, "a directory stays locked until every copy of its lock file is closed");
+            tracing::warn!(%error, "failed to unlock a directory; it stays locked until all copies of the lock file descriptor are closed");
         }
     }
 }
@@ -131,9 +130,9 @@ struct RealFile {
     path: PathBuf,
     /// The same file once more, for direct writes. Opened at the first one: most files see none.
     direct: Direct,
-    /// What the last submitted write came to, until it is asked for.
+    /// The result of the last submitted write, until it is polled.
     outcome: Option<io::Result<()>>,
-    /// From the first zeros on that were asked for: there are more to come.
+    /// Allocated by the first `write_zeros` and reused.
     zeros: Option<Zeros>,
 }
 
@@ -141,7 +140,7 @@ struct RealFile {
 enum Direct {
     Untried,
     Open(File),
-    /// The file system has no direct writes, or wants them otherwise.
+    /// The file system does not support direct writes with this alignment.
     Impossible,
 }
 
@@ -167,7 +166,7 @@ impl RealFile {
         let Direct::Open(file) = &self.direct else { return None };
         match file.write_all_at(bytes, offset) {
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
-                // The caller writes all of it again through the cache, so it is no matter how far this came.
+                // The caller repeats the whole write through the page cache, so a partial write is harmless.
                 self.direct = Direct::Impossible;
                 None
             }
@@ -214,7 +213,7 @@ impl DiskFile for RealFile {
     }
 
     fn will_read(&self) {
-        // A hint: who reads anyway learns what is wrong with the file.
+        // Only a hint: the read itself reports any error.
         let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::WillNeed);
     }
 
@@ -250,7 +249,7 @@ impl DiskFile for RealFile {
     }
 
     fn submit_write_sync(&mut self, offset: u64, parts: &[&[u8]]) {
-        assert!(self.outcome.is_none(), "a write was submitted before the one before it was polled");
+        assert!(self.outcome.is_none(), "write submitted before the previous one was polled");
         let written = match parts {
             [one] => self.write_direct(offset, one).unwrap_or_else(|| self.file.write_all_at(one, offset)),
             many => self.write_parts(offset, many),

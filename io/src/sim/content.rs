@@ -1,6 +1,6 @@
-//! What a file holds: as processes see it through the page cache, and as it is on the disk.
+//! A simulated file's contents, in the page cache and on the disk.
 //!
-//! Invariant: outside of `dirty` and `lost` sectors, both agree as far as the disk's copy reaches.
+//! Invariant: up to the length on disk, the two agree except in `dirty` and `lost` sectors.
 
 use super::pages::{PAGE_BYTES, Pages};
 use super::sectors::Sectors;
@@ -29,11 +29,11 @@ pub(super) struct Content {
 #[derive(Clone, Debug)]
 struct UnderWay {
     offset: usize,
-    /// What was in its pages before.
+    /// The previous contents of its pages.
     before: Pages,
     length: usize,
     completes_at: Time,
-    /// What it will come to.
+    /// The error that it will complete with, if any.
     fails: Option<Injected>,
 }
 
@@ -106,7 +106,7 @@ impl Content {
         }
     }
 
-    /// A sync that fails: what it should have written is forgotten by everybody but readers.
+    /// Fails a sync: dirty sectors stay readable but will never be written back.
     pub(super) fn fail_sync(&mut self) {
         let dirty = self.dirty.take();
         self.lost.extend(dirty);
@@ -130,7 +130,7 @@ impl Content {
         self.under_way = Some(UnderWay { offset, before, length, completes_at, fails });
     }
 
-    /// Nobody is left who could poll: what was submitted is in the page cache, and whether it was synced is nobody's business.
+    /// Abandons a submitted write that can no longer be polled. Its data stays in the page cache.
     pub(super) fn forget_submitted(&mut self) {
         self.under_way = None;
     }
@@ -145,7 +145,7 @@ impl Content {
         }
     }
 
-    /// What the submitted write came to, once it is time.
+    /// The result of the submitted write, once it is due.
     pub(super) fn poll(&mut self, now: Time) -> Option<io::Result<()>> {
         let done = self.under_way.take_if(|w| w.completes_at <= now)?;
         match done.fails {
@@ -160,7 +160,7 @@ impl Content {
         }
     }
 
-    /// The process dies: of a write that is under way, a part may be in the page cache.
+    /// The process dies: of a write that is in flight, a part may be in the page cache.
     pub(super) fn interrupt(&mut self, rng: &mut Rng) {
         let Some(w) = self.under_way.take() else { return };
         if chance(rng, 128) {
@@ -181,7 +181,7 @@ impl Content {
         self.handles = 0;
     }
 
-    /// The power is cut: every sector that was not synced survives `survives` times out of 256. Returns whether a write was under way
+    /// The power is cut: every sector that was not synced survives `survives` times out of 256. Returns whether a write was in flight
     /// and has survived in part.
     pub(super) fn power_loss(&mut self, rng: &mut Rng, survives: u64) -> bool {
         let written = self.under_way.take().map(|w| w.offset..w.offset + w.length);
@@ -209,7 +209,7 @@ impl Content {
         is_torn
     }
 
-    /// What is there after a power loss that nothing under way survives.
+    /// The contents after a power loss that drops all unsynced data.
     pub(super) fn durable(&self) -> &Pages {
         &self.disk
     }

@@ -1,4 +1,4 @@
-//! Bytes in pages: what is zero takes no memory, and a copy shares what neither side has changed since.
+//! A sparse, copy-on-write byte array. Zero pages take no memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl Pages {
         }
     }
 
-    /// Takes over what another one has there, as far as that reaches.
+    /// Copies a range from `from`, up to its length.
     pub(super) fn take_over(&mut self, from: &Self, bytes: Range<usize>) {
         let end = bytes.end.min(from.len);
         if bytes.start >= end {
@@ -114,7 +114,7 @@ impl Pages {
         }
     }
 
-    /// As it is now in the pages of these bytes, the first of which is at `bytes.start % PAGE_BYTES` there.
+    /// Shares the pages that cover `bytes`. In the result, the range starts at `bytes.start % PAGE_BYTES`.
     pub(super) fn share(&self, bytes: Range<usize>) -> Self {
         let pages = self.pages.get(bytes.start / PAGE_BYTES..bytes.end.div_ceil(PAGE_BYTES).min(self.pages.len()));
         let pages = pages.unwrap_or_default().to_vec();

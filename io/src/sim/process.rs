@@ -271,7 +271,7 @@ impl DiskFile for SimFile {
             state.room(id, offset + length as u64)?;
             let completes_at = state.completion();
             let content = content(state, id);
-            assert!(content.completes_at().is_none(), "a write was submitted before the one before it was polled");
+            assert!(content.completes_at().is_none(), "write submitted before the previous one was polled");
             content.submit(offset as usize, parts, completes_at, fails);
             runs_on
         });

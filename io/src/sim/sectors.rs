@@ -1,4 +1,4 @@
-//! A set of sectors, as bits: files are written and synced in long stretches of them.
+//! A bit set of sectors, since files are written and synced in long ranges.
 
 use std::ops::Range;
 
@@ -45,7 +45,7 @@ impl Sectors {
         others.for_each(|sector| self.insert(sector..sector + 1));
     }
 
-    /// Those that were in it, in ascending order; it is empty then.
+    /// Drains the set in ascending order.
     pub(super) fn take(&mut self) -> impl Iterator<Item = usize> + use<> {
         let words = if self.is_empty() { Vec::new() } else { std::mem::take(&mut self.words) };
         self.count = 0;

@@ -1,5 +1,5 @@
-//! Another disk that stops for good in the middle of things, as for a process that is killed there: the file system of the
-//! machine, for instance, under a store that has files besides. What was done before stays; what comes after fails.
+//! A disk wrapper that fails all changes after a given number, as if the process were killed there. It can wrap the
+//! real file system, for stores that also access files directly. Earlier changes remain.
 
 use crate::disk::{Disk, DiskFile, DiskLock, SharedDisk};
 use std::io;
@@ -30,7 +30,7 @@ impl Changes {
 }
 
 impl StoppingDisk {
-    /// This disk, which does not stop before it is told to.
+    /// Wraps a disk, initially without a limit.
     pub fn new(inner: SharedDisk) -> Self {
         let changes = Changes { made: AtomicU64::new(0), max: AtomicU64::new(u64::MAX) };
         Self { inner, changes: Arc::new(changes) }
@@ -108,7 +108,7 @@ impl Disk for StoppingDisk {
 struct StoppingFile {
     inner: Box<dyn DiskFile>,
     changes: Arc<Changes>,
-    /// What the last submitted write came to, if it was refused.
+    /// The error of the last submitted write, if it was rejected.
     refused: Option<io::Error>,
 }
 

@@ -1,4 +1,4 @@
-//! The three faults, one by one.
+//! Tests of each simulated fault.
 
 use super::*;
 use crate::disk::DiskFile;
@@ -43,7 +43,7 @@ fn a_submitted_write_completes_at_its_time_and_is_durable_then() {
     let mut file = file(&disk, 8192);
     file.submit_write_sync(0, &[&[7; 1000], &[8; 1000]]);
     assert!(file.poll_write_sync().is_none());
-    let at = disk.next_completion().expect("under way");
+    let at = disk.next_completion().expect("in flight");
     disk.set_now(at);
     assert!(matches!(file.poll_write_sync(), Some(Ok(()))));
     assert_eq!(disk.next_completion(), None);
@@ -57,7 +57,7 @@ fn a_write_whose_file_was_closed_keeps_nobody_waiting() {
     let mut left = file(&disk, 4096);
     left.submit_write_sync(0, &[b"left"]);
     drop(left);
-    assert_eq!(disk.next_completion(), None, "nobody can poll it, so it would be the next for ever");
+    assert_eq!(disk.next_completion(), None, "nobody can poll it, so it would be the next forever");
     disk.power_loss();
 }
 
@@ -108,7 +108,7 @@ fn a_file_is_torn_where_the_write_under_way_survives_in_part() {
     let whole = disk(1);
     drop(file(&whole, 8192));
     whole.power_loss();
-    assert!(whole.torn_files().is_empty(), "nothing was under way");
+    assert!(whole.torn_files().is_empty(), "nothing was in flight");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn an_injected_error_of_the_system_is_that_error_wherever_it_strikes() {
     assert_eq!(code(file.read_exact_at(&mut [0; 8], 0)), Some(5));
     assert_eq!(code(file.write_all_at(&[1], 0)), Some(5));
     file.submit_write_sync(0, &[&[9; 10]]);
-    disk.set_now(disk.next_completion().expect("under way"));
+    disk.set_now(disk.next_completion().expect("in flight"));
     assert_eq!(file.poll_write_sync().map(code), Some(Some(5)), "a submitted write's, too");
 }
 
@@ -149,7 +149,7 @@ fn a_failed_sync_is_reported_once_and_its_pages_are_lost_at_a_power_loss() {
     let fail = |d: &SimDisk, f: &mut dyn DiskFile| {
         d.inject(SimOp::Sync, 0, io::ErrorKind::Other);
         f.submit_write_sync(0, &[&[9; 4096]]);
-        d.set_now(d.next_completion().expect("under way"));
+        d.set_now(d.next_completion().expect("in flight"));
         assert!(matches!(f.poll_write_sync(), Some(Err(_))));
         assert_eq!(contents(d)[0], 9, "still readable");
         f.sync_data().expect("the error was reported already");

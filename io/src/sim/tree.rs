@@ -1,7 +1,7 @@
-//! Names: which are there, and which a power loss would leave.
+//! The simulated directory tree, both current and durable.
 //!
-//! A change of a directory is durable once that directory was synced; until then a power loss keeps or drops it, each
-//! change by itself. A name whose directory did not survive is gone with it.
+//! A change is durable once its directory is synced. Until then a power loss keeps or drops each change independently.
+//! An entry is lost if its directory is.
 
 use super::chance;
 use longboat_raft::Rng;
@@ -10,7 +10,7 @@ use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
-/// Between the parts of a [`Name`]: no name has it, and it sorts before all others, so that names are sorted by their parts.
+/// The separator in a [`Name`]. It occurs in no file name and sorts first, so paths sort by component.
 const BETWEEN: char = '\0';
 
 /// A path, in a form that is quick to compare.
@@ -62,7 +62,7 @@ impl std::borrow::Borrow<str> for Name {
     }
 }
 
-/// What has no parent is where everything starts; it is always there.
+/// A root has no parent and always exists.
 fn is_root(name: &str) -> bool {
     name.is_empty() || name == "/"
 }
@@ -232,8 +232,8 @@ impl Tree {
         if !self.is_dir(&dir.0) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        // What went by this directory's name before it was made is not this directory: it must not take the names with it
-        // that are made durable now.
+        // First apply removals of earlier directories with this name, or they would later remove the entries synced
+        // now.
         let mut took = false;
         for change in self.pending.extract_if(.., |c| c.takes_away(&dir)) {
             change.apply(&mut self.durable);

@@ -1,18 +1,16 @@
-//! Archived segments: those that were settled while much of what they hold was still kept.
+//! Archived segments: segments that still had many live entries when they were checkpointed.
 //!
-//! Writing such entries again as rows would cost several times what the journal's own write did. So the file stays as it is,
-//! read-only, and the key-value store has *references* in place of the rows: one per group, which says where the footer
-//! lists the group's frames. A reference is made, moved and deleted like a row, so whatever is true of rows (who may see
-//! them, what a removal or a compaction does to them, what a crash leaves) is true of references.
+//! Copying those entries into rows would cost several times the original journal write. The file is kept read-only
+//! instead, and the key-value store holds one *reference* per group, pointing into the footer's frame list. References
+//! are created, moved and deleted like rows, so the same rules for visibility, removal, compaction and crashes apply.
 //!
 //! Invariants:
-//! - An archived segment has a row of its own from the batch that moves the settled sequence past it to the batch that
-//!   deletes the last reference to it: at any crash its file is either the journal's, or archived, or free.
-//! - `live_bytes` of that row is the sum of the references' bytes, kept in the same batches.
-//! - The file is used again only when the batch without the segment's row was flushed.
-//! - A segment is found here before anybody can see a reference to it, and until no reference is left.
-//! - Of the archived files at most [`OPEN_FILES_MAX`] stay open, those that were used last; besides those, each read that is
-//!   under way may have one open.
+//! - An archived segment has its own row from the batch that advances the checkpoint past it until the batch that
+//!   deletes its last reference. After any crash, its file is in the journal, archived or free.
+//! - That row's `live_bytes` is the sum over its references, updated in the same batches.
+//! - The file is reused only after the batch that deleted the row is flushed.
+//! - A segment is registered here before any reference to it is visible, and until none remains.
+//! - Only the [`OPEN_FILES_MAX`] most recently used files stay open, plus one for each read in progress.
 
 use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FooterHeader, FooterIncarnation};
 use crate::journal::segment::{LostBlocks, Sealed, Segment};
@@ -23,15 +21,15 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// Files of archived segments that stay open. A process may have a thousand files open on many a machine, and this is one of
-/// several users; a follower that reads on needs one at a time.
+/// Archived files kept open. Many systems allow a process about a thousand descriptors in total, and a follower that is
+/// catching up needs only one file at a time.
 const OPEN_FILES_MAX: usize = 64;
 
 /// The archived segments by use number.
 #[derive(Debug, Default)]
 pub(crate) struct Archive {
     segments: RwLock<BTreeMap<u64, Archived>>,
-    /// The use numbers of those whose files may stay open, the one that was used last at the end.
+    /// Use numbers of the segments whose files may stay open, least recently used first.
     open: Mutex<VecDeque<u64>>,
 }
 
@@ -39,11 +37,11 @@ pub(crate) struct Archive {
 struct Archived {
     segment: Arc<Segment>,
     live_bytes: u64,
-    /// Something in it can't be read: it stays for what can, and moving its entries is not tried again.
+    /// Some entries are unreadable. The segment is kept for the others, and garbage collection skips it.
     damaged: bool,
 }
 
-/// Figures of the archive.
+/// Archive statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ArchiveStats {
     pub(crate) segments: u64,
@@ -58,7 +56,7 @@ impl Archive {
         Some(segment)
     }
 
-    /// Keeps the file of this segment open, and lets go of the one that was not used for the longest time.
+    /// Marks the segment as recently used, and closes the least recently used file if too many are open.
     pub(crate) fn used(&self, segment: &Segment) {
         let oldest = {
             let mut open = self.open.lock();
@@ -87,7 +85,7 @@ impl Archive {
         self.used(&segment);
     }
 
-    /// Takes out the segments that nothing refers to any more. The batch that said so must be durable.
+    /// Removes and returns the unreferenced segments. The deletion of their references must be durable.
     pub(crate) fn take_dead(&self) -> Vec<Arc<Segment>> {
         let mut dead = Vec::new();
         self.segments.write().retain(|_, a| {
@@ -125,12 +123,12 @@ impl Archive {
         stats
     }
 
-    /// The segment whose remnants are worth moving, if any is.
+    /// Returns a segment whose live entries are worth copying into rows.
     ///
-    /// Less than a quarter of it is kept, so moving writes at most a quarter of what it frees, over a segment's life. And
-    /// more than `dead_bytes_max` of the archive is dead: logs die oldest first, so most remnants go by themselves if they are
-    /// given the time. Together: the archive's files are at most `dead_bytes_max` and four times what is kept in them, and those
-    /// that can't be emptied: they don't count here, so that others are not emptied for them.
+    /// Less than a quarter of it must be live, so copying writes at most a quarter of what it frees. The archive must
+    /// also have more than `dead_bytes_max` of garbage: logs are compacted oldest first, so most segments empty
+    /// themselves in time. The archive is thus bounded by `dead_bytes_max` plus four times its live bytes, plus corrupt
+    /// segments. Those are not counted here, so they do not force others to be copied.
     pub(crate) fn gc_candidate(&self, dead_bytes_max: u64) -> Option<Arc<Segment>> {
         let segments = self.segments.read();
         let kept = || segments.values().filter(|a| a.live_bytes > 0 && !a.damaged);
@@ -143,12 +141,12 @@ impl Archive {
     }
 }
 
-/// Whether so little of a segment is kept that it is better written again.
+/// Whether so little of a segment is live that copying it is better than keeping the file.
 pub(crate) fn is_sparse(live_bytes: u64, segment: &Segment) -> bool {
     live_bytes < segment.file.capacity / 4
 }
 
-/// Changes of rows, and what they take from archived segments.
+/// A batch of row changes and the bytes it releases from archived segments.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) batch: KvBatch,
@@ -161,8 +159,8 @@ impl Changes {
         *self.released.entry(use_number).or_default() += bytes;
     }
 
-    /// Writes all of it in one batch, with the rows of the segments that it is about, and starts anew. Nobody else may
-    /// write what is about archived segments meanwhile: there is one background job at a time.
+    /// Writes the changes and the affected segments' rows in one batch, then resets `self`. Requires exclusive write
+    /// access to the archive, which holds because only one checkpoint job runs at a time.
     pub(crate) fn write(&mut self, shared: &Shared) -> KvResult<()> {
         let Changes { mut batch, released } = std::mem::take(self);
         let mut left = Vec::new();
@@ -170,9 +168,12 @@ impl Changes {
             let segments = shared.archive.segments.read();
             // A reference that an interrupted pass left is to a segment that was never archived.
             let Some(archived) = segments.get(&use_number) else { continue };
-            // Never less than nothing; should it ever be, a segment that stays for good is better than one that goes early.
+            // This should never underflow. If it does, leaking the segment is safer than freeing it early.
             let live_bytes = archived.live_bytes.checked_sub(bytes).unwrap_or_else(|| {
-                tracing::error!(use_number, "references to an archived segment are larger than its row says");
+                tracing::error!(
+                    use_number,
+                    "references to an archived segment exceed its recorded live bytes; keeping the segment"
+                );
                 1
             });
             match live_bytes {
@@ -202,11 +203,11 @@ pub(crate) fn free_dead(shared: &Shared) -> KvResult<()> {
     if !shared.archive.has_dead() {
         return Ok(());
     }
-    // A crash now may come back to the batch before, and then the references are there again.
+    // Without the flush, a crash could bring the references back.
     shared.kv.flush()?;
     let dead = shared.archive.take_dead();
     sometimes!("archived-segments-freed");
-    tracing::debug!(segments = dead.len(), "archived segments are free");
+    tracing::debug!(segments = dead.len(), "freed archived segments");
     let files = dead.into_iter().map(|s| Arc::clone(&s.file)).collect();
     shared.pool.recycle_archived(files);
     Ok(())
@@ -225,12 +226,12 @@ pub(crate) fn load(kv: &dyn Kv) -> Result<Vec<(u64, ArchivedRow)>, OpenError> {
         malformed.is_none()
     })?;
     match malformed {
-        Some(n) => Err(OpenError::Format(format!("the row of archived segment {n} is of an unknown version"))),
+        Some(n) => Err(OpenError::Format(format!("the row of archived segment {n} has an unsupported version"))),
         None => Ok(rows),
     }
 }
 
-/// Finds an archived segment's footer again. Its list is not read: whatever it says is checked against the frames.
+/// Loads an archived segment's footer header and incarnations. The frame list is verified on first read.
 pub(crate) fn open(segment: Segment, row: &ArchivedRow) -> Result<Segment, OpenError> {
     let mut front = [0; FOOTER_HEADER_BYTES];
     let damaged = |why: &str| {
@@ -238,17 +239,17 @@ pub(crate) fn open(segment: Segment, row: &ArchivedRow) -> Result<Segment, OpenE
         OpenError::Corrupt(format!("archived segment {use_number} in {path}: {why}"))
     };
     if row.footer_offset.saturating_add(FOOTER_HEADER_BYTES as u64) > segment.file.capacity {
-        return Err(damaged("its file is too short"));
+        return Err(damaged("file is truncated"));
     }
     let mut lost = LostBlocks::default();
     segment.file.read_lossy(&mut front, row.footer_offset, &mut lost)?;
-    let footer = FooterHeader::decode(&front, segment.seed).ok_or_else(|| damaged("its footer is damaged"))?;
+    let footer = FooterHeader::decode(&front, segment.seed).ok_or_else(|| damaged("footer is corrupt"))?;
     if footer.length != footer.bytes() || row.footer_offset.saturating_add(footer.length) > segment.file.capacity {
-        return Err(damaged("the length of its footer is not that of its list"));
+        return Err(damaged("footer length does not match its contents"));
     }
     let incarnations = footer.incarnations as usize * FOOTER_ITEM_BYTES;
     let mut bytes = vec![0; incarnations];
-    // Frames of an opening that is lost here are damaged for whoever reads them.
+    // If an incarnation is unreadable here, reads of its frames report corruption.
     segment.file.read_lossy(&mut bytes, row.footer_offset + footer.length - incarnations as u64, &mut lost)?;
     for item in bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FooterIncarnation::decode) {
         segment.begin_incarnation(item.offset.into(), item.incarnation);

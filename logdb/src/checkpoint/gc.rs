@@ -1,9 +1,9 @@
-//! Keeping the archive small: rows and references of entries that are gone are deleted at once, and what is left of segments
-//! that are nearly empty becomes rows.
+//! Garbage collection: deletes the rows and references of discarded entries, and copies the live entries of sparse
+//! archived segments into rows.
 //!
-//! Entries go when a compaction, a snapshot or a removal is durable in the journal. Their rows may be deleted then, long before
-//! that record is settled: a replay comes past it in any case, and nobody asks for what is before it. Each batch
-//! leaves the key-value store consistent, so a crash between two of them loses nothing and leaves nothing behind.
+//! Entries are discarded once a compaction, snapshot or removal is durable in the journal. Their rows can be deleted
+//! before that record is checkpointed, because every replay applies it before any read. Each batch leaves the key-value
+//! store consistent, so a crash between batches loses and leaks nothing.
 
 use crate::LogError;
 use crate::checkpoint::archive::{Changes, free_dead};
@@ -23,23 +23,23 @@ use std::sync::atomic::Ordering;
 /// Groups whose rows are looked at in one batch.
 const GROUPS_PER_BATCH: usize = 64;
 
-/// What rows of a frame's entries may be larger than the frame, besides its own length.
+/// Allowance for rows being larger than the frame they came from, on top of twice its length.
 const FRAME_SLACK_BYTES: usize = 4096;
 
-/// What comes next.
+/// The next step of a collection.
 #[derive(Debug)]
 enum Stage {
-    /// Delete what is not needed any more.
+    /// Delete dead rows.
     Dead,
     /// Choose a segment that is nearly empty.
     Choose,
-    /// Move what this segment's footer lists from this group on, of which what is before this index was moved.
+    /// Copy the segment's live entries, resuming at this group and index.
     Move { segment: Arc<Segment>, footer: Bytes, group: u32, from: Index },
     /// Give back the files that are free.
     Free,
 }
 
-/// One round of it.
+/// One round of garbage collection.
 #[derive(Debug)]
 pub(crate) struct Gc {
     stage: Stage,
@@ -59,7 +59,7 @@ impl Gc {
         shared.index.read().has_dead_rows() || shared.archive.has_dead() || candidate(shared).is_some()
     }
 
-    /// Does about `budget` bytes of it. Whether that was all.
+    /// Does about `budget` bytes of work. Returns true when finished.
     pub(crate) fn step(&mut self, shared: &Shared, budget: usize) -> Result<bool, Failed> {
         match &mut self.stage {
             Stage::Dead => {
@@ -92,8 +92,8 @@ impl Gc {
                         }
                         Moved::All => moved += FOOTER_ITEM_BYTES,
                         Moved::Damaged(group, why) => {
-                            // Who needs what can't be read is told when it is read; the others are not to suffer.
-                            tracing::warn!(%group, why, "entries of an archived segment can't be moved, they stay");
+                            // Readers of these entries get the error. Other groups must not be affected.
+                            tracing::warn!(%group, why, "cannot copy entries out of an archived segment; leaving them in place");
                             moved += ROW_BYTES;
                         }
                     }
@@ -103,16 +103,15 @@ impl Gc {
                     self.stage = Stage::Move { segment, footer, group: at, from };
                     return Ok(false);
                 }
-                // Everything that could be moved was: whatever the reason for the rest is, another attempt would do no more,
-                // and the one after it neither.
+                // Everything that can be copied has been, so a retry would make no progress.
                 if shared.archive.is_kept(segment.use_number) {
-                    skip_segment(shared, &segment, "not all that is kept in it could be moved");
+                    skip_segment(shared, &segment, "some live entries could not be copied");
                 }
                 self.stage = Stage::Free;
             }
             Stage::Free => {
                 free_dead(shared)?;
-                // The journal goes first: of a long archive one segment is emptied between two passes.
+                // Checkpoints have priority: only one segment is collected between two of them.
                 if is_behind(shared) || candidate(shared).is_none() {
                     return Ok(true);
                 }
@@ -122,7 +121,7 @@ impl Gc {
         Ok(false)
     }
 
-    /// Deletes rows of some groups that lost entries. Whether there were any.
+    /// Deletes the dead rows of some groups. Returns false if there were none.
     fn dead_rows(&mut self, shared: &Shared) -> Result<bool, Failed> {
         let groups = shared.index.write().take_dead_rows(GROUPS_PER_BATCH);
         self.dead_rows_of(shared, &groups)?;
@@ -134,13 +133,13 @@ impl Gc {
             let mut folded = load(shared, *id)?;
             let before = folded.rows;
             let kept_after = match shared.index.read().group(*id) {
-                // A group that was reset has nothing settled until a pass has met that, and deleted what was before.
+                // After a reset, all rows are dead until a checkpoint has passed the reset and deleted them.
                 Some(g) if !g.checkpointed.is_zero() => g.start.min(before.to),
                 _ => before.to,
             };
             drop_rows(shared, *id, &mut folded.rows, kept_after, &mut self.changes)?;
             if folded.rows != before {
-                // As of the same record: only what is in the other table changes.
+                // The state stays at the same checkpoint; only the row range changes.
                 self.changes.batch.put(Table::State, group_key(*id), group_row(&folded.state, folded.rows));
             }
         }
@@ -150,8 +149,8 @@ impl Gc {
         Ok(())
     }
 
-    /// Turns the next entries of one group, if the segment still has any that are kept, into a row. In one batch the row
-    /// comes and the reference moves behind it, so there is never a moment without a place for an entry.
+    /// Copies one group's next live entries into a row. One batch adds the row and trims the reference, so every entry
+    /// is always reachable.
     fn move_some(
         &mut self,
         shared: &Shared,
@@ -195,14 +194,14 @@ impl Gc {
     }
 }
 
-/// Deletes what is not needed any more of one group. False while a job is running: there is one at a time.
+/// Deletes one group's dead rows. Returns false while a checkpoint job is running.
 pub(crate) fn reclaim(shared: &Shared, group: GroupId) -> Result<bool, Failed> {
     if shared.is_closed() || shared.job_running.swap(true, Ordering::AcqRel) {
         return Ok(false);
     }
     let done = Gc::new().dead_rows_of(shared, &[group]).and_then(|()| Ok(free_dead(shared)?));
     shared.job_running.store(false, Ordering::Release);
-    // What a batch may have left half done is for nobody to go on from.
+    // The batch may be half done, so the store must stop.
     if let Err(failed) = &done {
         shared.fail(LogError::KeyValue(failed.to_string()));
     }
@@ -220,27 +219,26 @@ enum Moved {
     Some { bytes: usize, next: Index },
     /// Nothing refers to this group's frames any more.
     All,
-    /// What this group has there can't be read.
+    /// The group's entries are unreadable.
     Damaged(GroupId, String),
 }
 
-/// It stays for what refers to it, and goes with the last of that.
+/// Excludes a segment from collection. It is freed when its last reference is deleted.
 fn skip_segment(shared: &Shared, segment: &Segment, why: &str) {
-    tracing::warn!(path = %segment.file.path.display(), why, "an archived segment can't be emptied, it stays");
+    tracing::warn!(path = %segment.file.path.display(), why, "cannot garbage collect an archived segment; keeping it until its entries are compacted");
     shared.archive.set_damaged(segment.use_number);
 }
 
-/// Half of what the journal may have is what the archive may have for nothing.
+/// The archive may hold garbage up to half of the journal's size limit.
 fn candidate(shared: &Shared) -> Option<Arc<Segment>> {
     shared.archive.gc_candidate(shared.journal_bytes_max / 2)
 }
 
-/// The reference to what the group at this place of the footer has in the segment, if it is at or after `from`.
+/// Finds the reference to this segment, at or after `from`, of the group at position `at` in the footer.
 ///
-/// Entries before the first that is kept are gone, and segments ascend as entries do. So from the group's first frame here on
-/// there are rows of entries that were in this segment, then the reference if there is one, then what later segments have.
-/// Rows that start behind the start of its last frame are of that frame, or there is no reference: so not many more of them are
-/// passed than that frame fills.
+/// Entries ascend with segments. From the group's first frame on, the table therefore holds rows copied from this
+/// segment, then the reference if any, then later segments' data. If a reference exists, rows that start after the
+/// start of the last frame come from that frame, so the frame's size bounds the scan.
 fn reference(
     shared: &Shared,
     segment: &Segment,
@@ -282,8 +280,8 @@ pub(crate) fn items<'a>(
     bytes.chunks_exact(FOOTER_ITEM_BYTES).map(FrameAt::decode)
 }
 
-/// Deletes the rows of entries through `kept_after`, key by key: a range deletion per group and truncation would pile up.
-/// A reference that reaches beyond is made anew for what is left; a row stays whole.
+/// Deletes the rows of entries through `kept_after`. Uses point deletes, because one range tombstone per group and
+/// compaction would accumulate. A partly live reference is trimmed; a partly live row is kept whole.
 pub(crate) fn drop_rows(
     shared: &Shared,
     group: GroupId,

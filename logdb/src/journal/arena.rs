@@ -1,20 +1,19 @@
-//! What a segment's tallies have closed, put away until the segment's footer is written.
+//! A compressed arena that holds the finished parts of group summaries until the footer is written.
 //!
-//! Most groups of a young segment have their bootstrap here, a couple of hundred bytes that are much alike from group to group and
-//! that nobody looks at before the footer. So it is kept compressed, block by block: a silent group is not to cost more here than
-//! elsewhere. An item names the one of its group before it, which is how they are found again.
+//! In a new store most groups have their bootstrap record here: about 200 bytes, similar between groups and not read
+//! before the footer. Compressing them in blocks keeps the memory cost of a quiesced group low. Each item links to the
+//! previous item of its group.
 //!
-//! Invariant: what comes out for a group is what went in for it, in that order. Must not know: what the bytes mean.
+//! Invariant: a chain returns exactly the items pushed to it, in order. The bytes are opaque to this module.
 
 use lz4_flex::block::{compress, decompress};
 
-/// Raw bytes after which a block is compressed: enough that what is alike is found, few enough that the log writer does not
-/// stop for it.
+/// Uncompressed block size: large enough to find repetition, small enough not to stall the log writer.
 const BLOCK_BYTES: usize = 32 << 10;
-/// Before an item's bytes: the place of the item before it, and its own length.
+/// Item header: the link to the previous item, and the length.
 const HEAD_BYTES: usize = 8;
 
-/// A chain of items, by the place of its newest one plus one; zero for an empty chain.
+/// The offset of a chain's newest item plus one; zero for an empty chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chain(u32);
 
@@ -25,16 +24,16 @@ pub(crate) struct Arena {
     blocks: Vec<(usize, Box<[u8]>)>,
     /// Raw bytes in them.
     blocks_bytes: usize,
-    /// What follows them, raw.
+    /// The current, uncompressed block.
     open: Vec<u8>,
 }
 
 impl Arena {
-    /// Puts an item behind those of its chain.
+    /// Appends an item to a chain.
     pub(crate) fn push(&mut self, chain: &mut Chain, item: impl FnOnce(&mut Vec<u8>)) {
         let at = self.open.len();
         // All of it fits into a segment's footer, and a segment is far smaller than this.
-        let place = u32::try_from(self.blocks_bytes + at).expect("a segment's tallies are smaller than the segment");
+        let place = u32::try_from(self.blocks_bytes + at).expect("a segment's summaries are smaller than the segment");
         self.open.extend_from_slice(&chain.0.to_le_bytes());
         self.open.extend_from_slice(&[0; 4]);
         item(&mut self.open);
@@ -48,12 +47,12 @@ impl Arena {
         }
     }
 
-    /// Forgets all items. Chains that had some are of no use any more.
+    /// Removes all items, invalidating existing chains.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// All items, to be read.
+    /// Decompresses all items.
     pub(crate) fn open(&self) -> Unpacked {
         let mut raw = Vec::with_capacity(self.blocks_bytes + self.open.len());
         for (len, block) in &self.blocks {
@@ -64,11 +63,11 @@ impl Arena {
     }
 }
 
-/// The raw items of an [`Attic`].
+/// The decompressed items of an [`Arena`].
 #[derive(Debug)]
 pub(crate) struct Unpacked {
     raw: Vec<u8>,
-    /// Kept for its memory.
+    /// Scratch space, reused between calls.
     places: Vec<usize>,
 }
 

@@ -1,21 +1,21 @@
-//! The buffer of a write: bytes that start at a multiple of a block in memory, as a write past the page cache wants them.
+//! A block-aligned write buffer, as direct I/O requires.
 //!
-//! Large ones lie in huge pages. A disk takes what it writes by pieces that lie together in memory; of a megabyte in small
-//! pages there are 256, and with three writers at once that alone halved what a disk wrote in a second.
+//! Large buffers use huge pages. A disk transfers physically contiguous ranges, and a megabyte of small pages is 256 of
+//! them. With three concurrent writers, that alone halved disk throughput.
 
 use crate::journal::format::BLOCK;
 use longboat_io::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
 
-/// Bytes of a write from which on its buffer has huge pages: for each small page the kernel looks up where it is, at every
-/// write. Smaller ones are few pieces, and a host that writes little keeps no megabytes for it.
+/// Writes of at least this size use huge pages, because the kernel looks up every page on every write. Smaller writes
+/// span few pages, and a mostly idle host should not hold megabytes for them.
 const LARGE_BYTES: usize = 128 << 10;
 
 /// Bytes of one write, used again for the next.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuffer {
-    /// All that was ever asked for: what is asked for again is not cleared before.
+    /// Grows to the largest write so far. Not cleared between writes.
     bytes: Vec<u8>,
-    /// What is skipped at the front, so that the rest is aligned.
+    /// Alignment padding at the front.
     skipped: usize,
     /// Bytes of the write.
     len: usize,
@@ -36,13 +36,13 @@ impl WriteBuffer {
 
     /// Only the first `len` bytes are to be written.
     pub(crate) fn truncate(&mut self, len: usize) {
-        assert!(len <= self.len, "{len} of {} bytes", self.len);
+        assert!(len <= self.len, "cannot truncate to {len} bytes: the buffer holds {}", self.len);
         self.len = len;
     }
 
-    /// Takes other memory. Nothing of the old bytes is worth copying.
+    /// Allocates a larger buffer, discarding the contents.
     fn reallocate(&mut self, len: usize) {
-        // The old memory first: it may become part of the new one.
+        // Free the old buffer first, so that the allocator can reuse it.
         self.bytes = Vec::new();
         if len < LARGE_BYTES {
             self.bytes = Vec::with_capacity(len + BLOCK as usize);

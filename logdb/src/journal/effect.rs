@@ -1,14 +1,13 @@
-//! What frames do to their groups: one by one as they are carried out, and for each group of a sealed segment all of them
-//! together, in the segment's footer.
+//! The effect of a frame on its group, and the per-group summaries of effects in a segment's footer.
 //!
-//! Settling needs to know of a segment's frames what they say of their groups and not the entries in them. So it reads
-//! the footer, and nothing of the segment besides.
+//! A checkpoint needs the effects of a segment's frames but not their payloads, so it can read the footer alone.
 //!
-//! Invariant: effects that were joined do to a group what they did one after the other.
+//! Invariant: applying a joined effect equals applying its parts in order.
 //!
-//! Layout of one in a footer, little-endian: flags (4: cut 1, compaction 2, the group's last one 4), count of spans (4), length of
-//! the rare record (4), zero (4), term (8), vote (8), commit (8); then, where the flags say so, the cut (8) and the compaction
-//! point (16); the rare record, padded to 8; then per span term (8), first and last index (8, 8).
+//! Layout in a footer, little-endian: flags (4: truncation 1, compaction 2, last of its group 4), span count (4),
+//! metadata record length (4), zero (4), term (8), vote (8), commit (8); if flagged, the truncation index (8) and the
+//! compaction point (16); the metadata record, padded to 8; then per span the term, first index and last index (8
+//! each).
 
 use crate::codec::{Malformed, put_record, whole_record};
 use crate::journal::arena::{Arena, Chain, Unpacked};
@@ -26,7 +25,7 @@ const CUT: u32 = 1;
 const COMPACT: u32 = 2;
 const LAST: u32 = 4;
 
-/// Entries of one term, next to each other.
+/// Consecutive entries of one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TermSpan {
     pub(crate) term: Term,
@@ -34,30 +33,30 @@ pub(crate) struct TermSpan {
     pub(crate) last: Index,
 }
 
-/// What a frame or an update does, or several that were joined. The order inside of one is the contract of [`Update`]:
-/// record, cut, entries, compaction.
+/// The effect of one or more frames. Applied in the same order as an [`Update`]: record, truncation, entries,
+/// compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Effect {
     pub(crate) hard_state: HardState,
     pub(crate) cut_tail: Option<Index>,
     pub(crate) compact_to: Option<LogPos>,
-    /// Few have one, and all are kept until their record is durable.
+    /// Boxed, because few effects have one.
     pub(crate) record: Option<Box<Record>>,
-    /// Next to each other, no two neighbours of one term.
+    /// Contiguous. Adjacent spans have different terms.
     pub(crate) spans: SmallVec<[TermSpan; 1]>,
 }
 
 impl Effect {
-    /// Whether what follows at once may be joined to this, by whether that has a record or a cut: what those meet would be no
-    /// more what they met, and a frame with a record may mean nothing as a whole.
+    /// Whether the next effect can be joined to this one. Records and truncations prevent that: they would apply to a
+    /// different state, and a frame with a record may be ignored as a whole.
     ///
-    /// Entries may move before a compaction: that goes no further than the entries that were there, and takes from the front
-    /// what it took. Of several compactions the furthest has done what the others did.
+    /// Appends may be reordered before a compaction, which only removes a prefix of the entries that already existed.
+    /// The furthest of several compactions subsumes the others.
     fn takes(&self, record: bool, cut: bool) -> bool {
         !(self.record.is_some() || record || cut)
     }
 
-    /// Joins one that it takes.
+    /// Joins an effect that [`Effect::takes`] accepted.
     fn join(&mut self, hard_state: HardState, spans: impl Iterator<Item = TermSpan>, compact_to: Option<LogPos>) {
         self.hard_state = hard_state;
         spans.for_each(|span| append(&mut self.spans, span));
@@ -114,10 +113,10 @@ impl Effect {
         }
     }
 
-    /// Takes the next one off a footer whose checksum was right. Whether it is the last one of its group.
+    /// Decodes the next effect of a verified footer, and whether it is the last of its group.
     ///
     /// # Errors
-    /// When this build does not know what it says.
+    /// The encoding is invalid or unsupported.
     pub(crate) fn take(input: &mut &[u8]) -> Result<(Self, bool), Malformed> {
         let (flags, spans) = (input.try_get_u32_le()?, input.try_get_u32_le()? as usize);
         let record_len = input.try_get_u64_le()? as u32 as usize;
@@ -136,7 +135,7 @@ impl Effect {
         };
         let padded = record_len.next_multiple_of(8);
         if input.len() < padded || spans > (input.len() - padded) / SPAN_BYTES {
-            return Err(Malformed("footer: its lengths do not fit"));
+            return Err(Malformed("footer: lengths exceed its size"));
         }
         let record = match record_len {
             0 => None,
@@ -188,10 +187,10 @@ impl From<&Frame> for Effect {
     }
 }
 
-/// What one group's frames in a segment come to.
+/// The combined effects of one group's frames in a segment.
 #[derive(Debug)]
 struct Summary {
-    /// What nothing more is joined to, oldest first, as a footer has it.
+    /// Finished effects, encoded, oldest first.
     closed: Chain,
     last: Effect,
 }
@@ -201,7 +200,7 @@ impl Summary {
         Self { closed: Chain::default(), last: first }
     }
 
-    /// Adds what the group's next frame does. Returns how many more bytes a footer takes for that.
+    /// Adds the effect of the group's next frame. Returns the footer's growth in bytes.
     fn add(&mut self, next: Effect, arena: &mut Arena) -> usize {
         if !self.last.takes(next.record.is_some(), next.cut_tail.is_some()) {
             let bytes = next.encoded_len();
@@ -214,7 +213,7 @@ impl Summary {
         self.last.joinable_len() - before
     }
 
-    /// As [`Tally::add`], for one that is about to be written.
+    /// Like [`Summary::add`], for an update that is about to be written.
     fn add_update(&mut self, next: &Update, arena: &mut Arena) -> usize {
         if !self.last.takes(next.record.is_some(), next.cut_tail.is_some()) {
             return self.add(Effect::from(next), arena);
@@ -222,7 +221,7 @@ impl Summary {
         if let ([run], [.., last], None) = (&next.runs[..], &mut self.last.spans[..], next.compact_to)
             && run.term() == last.term
         {
-            // What comes without end: an append in the same term.
+            // Fast path: an append in the same term.
             (self.last.hard_state, last.last) = (next.hard_state, run.last());
             return 0;
         }
@@ -237,11 +236,10 @@ impl Summary {
     }
 }
 
-/// What the frames of the segment that is being written come to, by the slots of their groups in the index. A group without
-/// a frame there takes four bytes.
+/// The summaries of the active segment, by index slot. A group without frames there takes four bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
-    /// By slot the place in `all`, plus one; zero for none.
+    /// For each slot, its position in `all` plus one; zero for none.
     places: Vec<u32>,
     all: Vec<Summary>,
     closed: Arena,
@@ -249,7 +247,7 @@ pub(crate) struct Summaries {
 }
 
 impl Summaries {
-    /// Another segment begins.
+    /// Resets for a new segment.
     pub(crate) fn clear(&mut self) {
         self.places.fill(0);
         self.all.clear();
@@ -270,7 +268,7 @@ impl Summaries {
         &mut self.places[slot]
     }
 
-    /// Adds what this group's next frame does.
+    /// Adds the effect of the group's next frame.
     pub(crate) fn add(&mut self, slot: u32, next: Effect) {
         match *self.place(slot) {
             0 => self.begin(slot, next),
@@ -278,7 +276,7 @@ impl Summaries {
         }
     }
 
-    /// As [`Tallies::add`], for one that is about to be written.
+    /// Like [`Summaries::add`], for an update that is about to be written.
     pub(crate) fn add_update(&mut self, slot: u32, next: &Update) {
         match *self.place(slot) {
             0 => self.begin(slot, Effect::from(next)),
@@ -292,7 +290,7 @@ impl Summaries {
         *self.place(slot) = self.all.len() as u32;
     }
 
-    /// The tallies of these groups, back to back.
+    /// The summaries of these groups, back to back.
     pub(crate) fn encode(&self, slots: impl Iterator<Item = u32>) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes);
         let mut closed = self.closed.open();
@@ -337,7 +335,7 @@ mod tests {
         }
     }
 
-    /// A life of one group: appends over several terms, cuts, compactions, a leader's snapshot, a removal.
+    /// One group's history: appends over several terms, truncations, compactions, a leader's snapshot, a removal.
     fn life() -> Vec<Effect> {
         let meta = SnapshotMeta { pos: pos(4, 40), ..SnapshotMeta::default() };
         let snapshot = Record::Snapshot(SnapshotRecord { meta, bytes: 1, resets_log: true });

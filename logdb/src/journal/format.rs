@@ -1,11 +1,9 @@
-//! The bytes of a journal segment: header block, record header, directory, footer. `docs/log-format.md` says the same
-//! for people.
+//! The segment format: header block, record header, directory and footer. See `docs/log-format.md`, and
+//! [`super::frame`] for frames.
 //!
-//! Every checksum of a segment starts from a seed that its use id gives, so that what an earlier use of the same
-//! blocks left behind never looks valid. The headers of records and footers name the opening of the store that wrote them,
-//! a random number, and the checksums of what follows the header start from that, too: what an earlier opening of the
-//! store left of a record that it did not finish never goes with the header of a later one. Frames have a module of
-//! their own, [`crate::frame`].
+//! Checksums are seeded with the segment's use ID, so data left by an earlier use of the file never validates. Record
+//! and footer headers also carry the store's *incarnation*, a random ID drawn on every open, which seeds the checksums
+//! of their bodies. The remains of an unfinished record therefore never validate against a later incarnation's header.
 
 use bytes::{Buf, BufMut};
 use longboat_raft::crc::crc32c;
@@ -16,7 +14,7 @@ use longboat_raft::{GroupId, HostId, Index, StoreId};
 pub(crate) const BLOCK: u64 = 4096;
 /// The version of everything under the journal's directory.
 pub(crate) const JOURNAL_VERSION: u32 = 3;
-/// Bytes of a segment's header that mean something: they fit in one sector of any disk.
+/// Size of a segment header without padding. It fits in one sector of any disk.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
 /// Bytes of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 64;
@@ -41,24 +39,24 @@ pub(crate) fn crc(seed: u32, bytes: &[u8]) -> u32 {
     crc32c(seed, bytes)
 }
 
-/// What the checksums of a record or a footer start from, but for its header's: `seed` is that of the segment's use.
+/// The checksum seed for the body of a record or footer. `seed` is the segment's header seed.
 ///
-/// A checksum of given bytes is another one for every seed, so bytes of two openings are taken for each other only
-/// if their seeds are equal.
+/// The same bytes have a different CRC forevery seed, so two incarnations can be confused only if their seeds are
+/// equal.
 pub(crate) fn body_seed(seed: u32, incarnation: u64) -> u32 {
     crc(seed, &incarnation.to_le_bytes())
 }
 
-/// Why a segment's header block was not taken.
+/// Why a segment header was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderFault {
-    /// Never written, torn, or damaged.
+    /// Never written, torn, or corrupt.
     Invalid,
     /// Written by a version that this build can't read.
     Version(u32),
 }
 
-/// The front block of a segment: one use of it.
+/// The first block of a segment, which identifies one use of its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) store: StoreId,
@@ -72,7 +70,7 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// What every checksum of a header in this use starts from.
+    /// The checksum seed for record and footer headers in this use.
     pub(crate) fn seed(&self) -> u32 {
         crc(0, &self.use_id.to_le_bytes())
     }
@@ -113,7 +111,7 @@ impl SegmentHeader {
             use_id: b.get_u64_le(),
             first_seq: b.get_u64_le(),
         };
-        // Uses are counted from 1, and another one can always follow: no host has written anything else.
+        // Use numbers start at 1 and must have a successor.
         if header.use_number == 0 || header.use_number == u64::MAX {
             return Err(HeaderFault::Invalid);
         }
@@ -121,7 +119,7 @@ impl SegmentHeader {
     }
 }
 
-/// The front of a record: one batch of a host.
+/// The header of a record, which holds one host-wide write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) seq: u64,
@@ -129,7 +127,7 @@ pub(crate) struct RecordHeader {
     pub(crate) length: u64,
     pub(crate) frames: u32,
     pub(crate) directory_crc: u32,
-    /// The opening of the store that wrote it.
+    /// The incarnation that wrote it.
     pub(crate) incarnation: u64,
 }
 
@@ -181,23 +179,23 @@ impl DirectoryItem {
     }
 }
 
-/// The front of a footer: the segment is full, and all its records are durable.
+/// The header of a footer. A footer means that the segment is full and all its records are durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterHeader {
     /// The last record of the segment.
     pub(crate) last_seq: u64,
     /// Header and body, in bytes, without the padding.
     pub(crate) length: u64,
-    /// The use in which the journal goes on; its header block was durable before this footer was written.
+    /// The next segment's use ID. Its header block was durable before this footer was written.
     pub(crate) next_use_id: u64,
     pub(crate) groups: u32,
     pub(crate) frames: u32,
     pub(crate) body_crc: u32,
-    /// The opening of the store that wrote it.
+    /// The incarnation that wrote it.
     pub(crate) incarnation: u64,
-    /// How many openings have records in the segment.
+    /// How many incarnations have records in the segment.
     pub(crate) incarnations: u32,
-    /// Bytes that say what the groups' frames come to.
+    /// Size of the group summaries.
     pub(crate) summary_bytes: u32,
 }
 
@@ -235,14 +233,14 @@ impl FooterHeader {
         })
     }
 
-    /// Bytes of the header and of all that it says is behind it.
+    /// Size of the header and the body that it describes.
     pub(crate) fn bytes(&self) -> u64 {
         let items = [self.groups, self.frames, self.incarnations].map(u64::from);
         let items = items.iter().sum::<u64>() * FOOTER_ITEM_BYTES as u64;
         FOOTER_HEADER_BYTES as u64 + items + u64::from(self.summary_bytes)
     }
 
-    /// Where in the body the tallies are: behind the lists of groups and frames.
+    /// The range of the summaries in the body, after the group and frame lists.
     pub(crate) fn summaries(&self) -> std::ops::Range<usize> {
         let from = (self.groups as usize + self.frames as usize) * FOOTER_ITEM_BYTES;
         from..from + self.summary_bytes as usize
@@ -293,7 +291,7 @@ impl FrameAt {
     }
 }
 
-/// From where on the records of a segment were written under which opening of the store.
+/// The offset at which an incarnation's records start in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FooterIncarnation {
     pub(crate) incarnation: u64,

@@ -1,11 +1,12 @@
-//! Frames: what one group makes durable in one record.
+//! Frames: the encoding of one group's update in a record.
 //!
-//! Layout, little-endian: checksum (4), flags (4), group (8), term (8), vote (8), commit (8), count of runs (4), length
-//! of the rare record (4); then, where the flags say so, the cut (8), the compaction point (16) and the rare record,
-//! padded to 8; then the runs back to back.
+//! Layout, little-endian: checksum (4), flags (4), group (8), term (8), vote (8), commit (8), run count (4), metadata
+//! record length (4); if present, the truncation index (8), the compaction point (16) and the metadata record, padded
+//! to 8; then the runs.
 //!
-//! The checksum is summed with the record's seed in its place, over all that comes before the runs and each run's own
-//! header. That header holds the checksums of the rest of its run, so every byte is vouched for and none is summed twice.
+//! The checksum is computed with the record's seed in the checksum field. It covers everything before the runs, and
+//! each run's header. That header holds the checksums of the rest of the run, so every byte is checksummed exactly
+//! once.
 
 use crate::codec::{Malformed, put_record, whole_record};
 use crate::journal::format::crc;
@@ -21,7 +22,7 @@ const CUT: u32 = 1;
 const COMPACT: u32 = 2;
 const KNOWN_FLAGS: u32 = CUT | COMPACT;
 
-/// A frame, read back. Its runs stay where they are.
+/// A decoded frame. Its runs are located but not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) group: GroupId,
@@ -32,13 +33,13 @@ pub(crate) struct Frame {
     pub(crate) runs: SmallVec<[RunAt; 1]>,
 }
 
-/// Why a frame was not taken.
+/// Why a frame was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameFault {
-    /// A checksum does not match, or there is no telling where it is: torn or damaged.
+    /// A checksum is wrong or cannot be computed: the frame is torn or corrupt.
     #[error("{0}")]
     Corrupt(&'static str),
-    /// The checksums are right: somebody wrote this, and meant what this build does not know. Never a torn tail.
+    /// The checksums are valid, but this build does not support the contents. Never a torn tail.
     #[error("{0}")]
     Unsupported(&'static str),
 }
@@ -79,13 +80,14 @@ pub(crate) fn front_len(update: &Update) -> usize {
     len
 }
 
-/// Writes the frame of this update to bytes of just its length. The only copy that is made of a payload on its way to the disk.
+/// Encodes an update into a slice of exactly the frame's length. This is the only copy of a payload on its way to the
+/// disk.
 pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
     let flags = [(update.cut_tail.is_some(), CUT), (update.compact_to.is_some(), COMPACT)];
     let flags = flags.iter().map(|(set, flag)| if *set { *flag } else { 0 }).sum::<u32>();
     let HardState { term, vote, commit } = update.hard_state;
     let start = u64::from(seed) | u64::from(flags) << 32;
-    // Word by word where they stay: the sum reads words, and would wait for what was copied here in larger pieces.
+    // Store word by word, in place: the checksum loads words and would stall on wider copies.
     let fields = [start, update.group.0, term.0, vote.0, commit.0, update.runs.len() as u64];
     for (place, field) in out.as_chunks_mut::<8>().0.iter_mut().zip(fields) {
         *place = field.to_le_bytes();
@@ -94,7 +96,7 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
     if flags != 0 || update.record.is_some() {
         at = encode_optional(update, out);
     }
-    // All up to the first run and the header of that lie together: one sum, for most frames.
+    // Everything through the first run's header is contiguous, so most frames need one CRC call.
     let (mut sum, mut from) = (0, 0);
     for run in &update.runs {
         let [bytes, apart] = run.parts();
@@ -107,14 +109,14 @@ pub(crate) fn encode(update: &Update, seed: u32, out: &mut [u8]) {
         }
         from = at;
     }
-    assert_eq!(at, out.len(), "a frame is as long as it was said to be");
+    assert_eq!(at, out.len(), "encoded frame length differs from the computed length");
     if update.runs.is_empty() {
         sum = crc(0, out);
     }
     out[..4].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Writes what few frames have. Where the first run begins.
+/// Encodes the optional fields. Returns the offset of the first run.
 fn encode_optional(update: &Update, out: &mut [u8]) -> usize {
     let mut at = FRAME_HEADER_BYTES;
     let mut put = |bytes: &[u8]| {
@@ -140,7 +142,7 @@ fn encode_optional(update: &Update, out: &mut [u8]) -> usize {
 }
 
 impl Frame {
-    /// Reads the frame that `bytes` are, all of them, and checks its own checksum; the runs' bytes are not looked at.
+    /// Decodes a frame that fills `bytes` and verifies its checksum. Run contents are not verified.
     pub(crate) fn decode(bytes: &[u8], seed: u32) -> Result<Self, FrameFault> {
         if bytes.len() < FRAME_HEADER_BYTES {
             return Err(FrameFault::Corrupt("frame: too short"));
@@ -155,7 +157,7 @@ impl Frame {
         let record_at = FRAME_HEADER_BYTES + front[0] + front[1];
         let runs_at = record_at.saturating_add(record_len.next_multiple_of(8));
         if runs_at > bytes.len() || run_count > bytes.len() / RUN_HEADER_BYTES {
-            return Err(FrameFault::Corrupt("frame: its lengths do not fit"));
+            return Err(FrameFault::Corrupt("frame: lengths exceed its size"));
         }
         let mut fixed = [0; FRAME_HEADER_BYTES];
         fixed.copy_from_slice(&bytes[..FRAME_HEADER_BYTES]);
@@ -170,10 +172,10 @@ impl Frame {
         }
         let end = runs.last().map_or(runs_at, |r| (r.offset + r.length) as usize);
         if end != bytes.len() {
-            return Err(FrameFault::Unsupported("frame: bytes left over"));
+            return Err(FrameFault::Unsupported("frame: trailing bytes"));
         }
         if runs.iter().any(|r| Run::measure(&bytes[r.offset as usize..]).is_err()) {
-            return Err(FrameFault::Unsupported("frame: a run of an unknown kind"));
+            return Err(FrameFault::Unsupported("frame: unknown run kind"));
         }
         let cut_tail = (flags & CUT != 0).then(|| Index(b.get_u64_le()));
         let compact_to = (flags & COMPACT != 0).then(|| LogPos::new(Term(b.get_u64_le()), Index(b.get_u64_le())));
@@ -196,7 +198,7 @@ pub(crate) fn run_length(head: &[u8]) -> u64 {
     RUN_HEADER_BYTES as u64 + entries * DESCRIPTOR_BYTES as u64 + session + payload
 }
 
-/// Takes the runs out of a frame, checksums of their contents included.
+/// Decodes a frame's runs and verifies their checksums.
 pub(crate) fn runs(frame: &Frame, bytes: &Bytes) -> Result<SmallVec<[Run; 1]>, FrameFault> {
     frame
         .runs
@@ -208,7 +210,7 @@ pub(crate) fn runs(frame: &Frame, bytes: &Bytes) -> Result<SmallVec<[Run; 1]>, F
         .collect()
 }
 
-/// Checks the runs of a frame where they lie, checksums of their contents included.
+/// Verifies a frame's runs in place, including their checksums.
 pub(crate) fn check_runs(frame: &Frame, bytes: &[u8]) -> Result<(), FrameFault> {
     for at in &frame.runs {
         Run::verify(&bytes[at.offset as usize..(at.offset + at.length) as usize]).map_err(run_fault)?;
@@ -223,14 +225,14 @@ fn run_fault(e: RunError) -> FrameFault {
     }
 }
 
-/// Finds the runs by the lengths in their headers and sums those. Says nothing of what is in them.
+/// Locates the runs and checksums their headers, without reading their contents.
 fn walk_runs(
     bytes: &[u8],
     mut at: usize,
     count: usize,
     mut sum: u32,
 ) -> Result<(SmallVec<[RunAt; 1]>, u32), FrameFault> {
-    const BEYOND: FrameFault = FrameFault::Corrupt("frame: a run reaches beyond it");
+    const BEYOND: FrameFault = FrameFault::Corrupt("frame: run extends past the end of the frame");
     let mut runs = SmallVec::new();
     for _ in 0..count {
         let head = bytes[at..].get(..RUN_HEADER_BYTES).ok_or(BEYOND)?;
@@ -275,7 +277,7 @@ mod tests {
         }
     }
 
-    /// Over bytes that say something else before.
+    /// Encodes into a dirty buffer.
     fn encoded(update: &Update, seed: u32) -> Vec<u8> {
         let mut bytes = vec![0xaa; front_len(update) + runs_len(update)];
         encode(update, seed, &mut bytes);

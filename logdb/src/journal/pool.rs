@@ -11,17 +11,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-/// Free files that are there ahead of their use, and that are kept though the journal is over its bound. The writer is to
-/// find one whenever it needs it: making one takes longer than writing some megabytes. And while no more can be made, the
-/// last ones are for votes, compaction and what else must go on.
+/// Free files to keep ready, even above the journal's limit. Creating one takes longer than writing several megabytes,
+/// so the writer should never have to. On a full disk they are the reserve for votes, compactions and other essential
+/// writes.
 const FREE_FILES_READY: usize = 2;
 
-/// Bytes of a usual record from which on files are used as they are: the commit of a write to reserved blocks takes as long as
-/// a quarter of a megabyte of zeros.
+/// Average record size above which files are not zero-filled. Committing a write to reserved blocks takes as long as
+/// writing 256 KiB of zeros.
 const UNFILLED_RECORD_BYTES: u64 = 256 << 10;
 
-/// Looks for housekeeping that pass after a file could not be made, until the next attempt: about a second of a busy
-/// host's. A full disk stays full for longer than that.
+/// Polls for background work to skip after a file could not be created: about a second on a busy host. A full disk
+/// stays full for longer than that.
 const POLLS_UNTIL_PREPARE: u32 = 100;
 
 /// The journal's free files and its disk usage.
@@ -32,11 +32,11 @@ pub(crate) struct FilePool {
     segment_bytes: u64,
     journal_bytes_max: u64,
     files: Mutex<Files>,
-    /// Looks to let pass before the next attempt to prepare a file, after one that failed.
+    /// Backoff after a failed attempt to create a file.
     polls_until_prepare: Countdown,
-    /// The last attempt failed. Nothing is tried while no file is wanted, so that this may stay for long.
+    /// Whether the last attempt failed. May be stale, since there are no attempts while no file is needed.
     starved: AtomicBool,
-    /// Bytes of a record of late, about.
+    /// Moving average of the record size.
     record_bytes: AtomicU64,
 }
 
@@ -45,10 +45,10 @@ pub(crate) struct FilePool {
 pub(crate) struct Files {
     /// Not in use, oldest first.
     pub(crate) free: Vec<Arc<SegmentFile>>,
-    /// Being filled, and in no list meanwhile.
+    /// Files taken off the free list for zero-filling.
     pub(crate) filling: usize,
     pub(crate) next_number: u64,
-    /// The bytes of all, used and free, but not of those that are archived.
+    /// Total size of used and free files, excluding archived ones.
     pub(crate) bytes: u64,
 }
 
@@ -75,7 +75,7 @@ impl FilePool {
         self.starved.load(Ordering::Relaxed) && self.wants_file()
     }
 
-    /// A file for a new use: a free one, or else a new one, beyond the bound too: stopping would lose more.
+    /// Takes a free file or creates one, even above the size limit, because stopping would be worse.
     pub(crate) fn take_file(&self, capacity: u64) -> io::Result<Arc<SegmentFile>> {
         let mut files = self.files.lock();
         let usable = |f: &mut Arc<SegmentFile>| f.capacity >= capacity && Arc::get_mut(f).is_some();
@@ -101,13 +101,13 @@ impl FilePool {
             Err(error) => {
                 self.polls_until_prepare.set(POLLS_UNTIL_PREPARE);
                 self.starved.store(true, Ordering::Relaxed);
-                // Not needed yet: when it is, and there is still no room, the writer fails with the reason.
-                tracing::warn!(%error, "no journal segment could be prepared");
+                // Not fatal yet. If the disk is still full when the file is needed, the writer fails.
+                tracing::warn!(%error, "failed to preallocate a journal segment; check free disk space and the open file limit");
             }
         }
     }
 
-    /// Whether a look for housekeeping may come to a new file: not for a while after one could not be made.
+    /// Counts one poll. Returns false during the backoff after a failed attempt.
     pub(crate) fn may_prepare(&self) -> bool {
         self.polls_until_prepare.tick()
     }
@@ -116,14 +116,14 @@ impl FilePool {
         self.wants_one(&self.files.lock())
     }
 
-    /// Beyond the bound too there is always one: the writer would make it itself otherwise.
+    /// One free file is kept even above the limit, or the writer would have to create it.
     fn wants_one(&self, files: &Files) -> bool {
         let is_within = files.bytes + self.segment_bytes <= self.journal_bytes_max;
         let wanted = if is_within { FREE_FILES_READY } else { 1 };
         files.free.is_empty() || files.free.len() + files.filling < wanted
     }
 
-    /// Counts a file and lets go of the list, then makes the file: nobody waits for the disk who only wants a free one.
+    /// Accounts for a new file, then creates it without the lock, so that taking a free file never waits for the disk.
     fn create_file(&self, mut files: MutexGuard<'_, Files>, capacity: u64) -> io::Result<SegmentFile> {
         let number = files.next_number;
         files.next_number += 1;
@@ -136,12 +136,12 @@ impl FilePool {
         made
     }
 
-    /// One file of that length less.
+    /// Subtracts a file from the total size.
     fn forget(&self, capacity: u64) {
         self.files.lock().bytes -= capacity;
     }
 
-    /// Takes the length of one more record into account.
+    /// Updates the average record size.
     pub(crate) fn note_record(&self, bytes: u64) {
         const WINDOW: u64 = 16;
         let before = self.record_bytes.load(Ordering::Relaxed);
@@ -149,13 +149,13 @@ impl FilePool {
         self.record_bytes.store((before * (WINDOW - 1) + bytes) / WINDOW, Ordering::Relaxed);
     }
 
-    /// Whether a free file's blocks were never written, another one would stay in the list while they are, and that pays.
+    /// Whether zero-filling is worthwhile and a file can be taken for it, leaving another one free.
     pub(crate) fn has_unfilled(&self) -> bool {
         let pays = self.record_bytes.load(Ordering::Relaxed) < UNFILLED_RECORD_BYTES;
         pays && unfilled(&mut self.files.lock()).is_some()
     }
 
-    /// A free file whose blocks were never written, out of the list; another one stays in it.
+    /// Takes a file for zero-filling, leaving at least one free.
     pub(crate) fn take_unfilled(&self) -> Option<SegmentFile> {
         if !self.has_unfilled() {
             return None;
@@ -174,7 +174,7 @@ impl FilePool {
         files.free.push(Arc::new(file));
     }
 
-    /// Takes back files whose segments are settled; removes what is beyond the bound.
+    /// Frees the files of checkpointed segments, and deletes those above the size limit.
     pub(crate) fn recycle(&self, freed: Vec<Arc<SegmentFile>>) {
         for file in &freed {
             file.set_filled();
@@ -182,8 +182,8 @@ impl FilePool {
         self.files.lock().free.extend(freed);
         while let Some(file) = self.take_surplus() {
             if let Err(error) = self.disk.remove_file(&file.path) {
-                // Settling went well and the file is still good: one more look at the next pass.
-                tracing::warn!(%error, path = %file.path.display(), "a journal file beyond the bound stays");
+                // The checkpoint succeeded and the file is usable. Retry after the next one.
+                tracing::warn!(%error, path = %file.path.display(), "failed to remove a surplus journal file; will retry");
                 self.files.lock().free.push(file);
                 break;
             }
@@ -203,7 +203,7 @@ impl FilePool {
         self.recycle(freed);
     }
 
-    /// A free file beyond the bound, out of the list.
+    /// Takes a free file that exceeds the size limit.
     fn take_surplus(&self) -> Option<Arc<SegmentFile>> {
         let mut files = self.files.lock();
         let beyond = files.bytes > self.journal_bytes_max && files.free.len() > FREE_FILES_READY;
@@ -211,7 +211,7 @@ impl FilePool {
     }
 }
 
-/// Where in the list a file is that may be taken out and filled.
+/// The position of a free file that can be taken for zero-filling.
 fn unfilled(files: &mut Files) -> Option<usize> {
     if files.free.len() < 2 {
         return None;
@@ -219,7 +219,7 @@ fn unfilled(files: &mut Files) -> Option<usize> {
     files.free.iter_mut().position(|f| !f.is_filled() && Arc::get_mut(f).is_some())
 }
 
-/// Counts down from look to look.
+/// A delay measured in polls for background work.
 #[derive(Debug, Default)]
 pub(crate) struct Countdown(AtomicU32);
 
@@ -228,7 +228,7 @@ impl Countdown {
         self.0.store(polls, Ordering::Relaxed);
     }
 
-    /// Counts one look. Whether it had come to its end before.
+    /// Counts one poll. Returns whether the delay had already expired.
     pub(crate) fn tick(&self) -> bool {
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
     }

@@ -1,18 +1,18 @@
-//! Segment files ahead of their use: made, their blocks reserved, then filled with zeros.
+//! Preallocation: creates segment files before they are needed and fills them with zeros.
 //!
-//! A sync after a write into reserved blocks has the file system turn them into written ones and commit that, which takes as
-//! long as the write itself, and many times that while somebody else has the file system commit much. After a write over
-//! blocks that were written once the sync has only data to bring to the disk. So the files are written ahead in large direct
-//! writes, with one commit to a file: what that costs is a third of what it saves.
+//! Syncing a write to reserved blocks makes the file system mark them as written and commit its metadata. That takes as
+//! long as the write, and many times longer while the file system is busy with other commits. Syncing an overwrite only
+//! flushes data. Files are therefore zero-filled with large direct writes and one commit per file, which costs a third
+//! of what it saves.
 //!
-//! While records are large that does not pay: a file holds few of them, what their commits cost is little beside the writing,
-//! and zeros would be half of all that is written. So no file is filled then.
+//! Files are not filled while records are large: the few commits per file cost little, and zeros would be half of all
+//! bytes written.
 //!
-//! It takes a bounded share of the disk: at most one file is filled for each one that the journal takes for the first time,
-//! and a file that is used again is never filled. With snapshots in time all are.
+//! The extra I/O is bounded. At most one file is filled for each new file that the journal takes, and recycled files
+//! are never filled. With timely snapshots, all files are recycled.
 //!
-//! Invariant: a file that is being filled is in nobody's list: the writer can't take it until it is given back. At least
-//! one other file is free when it is taken out, and another is made while it is filled if the writer takes that one.
+//! Invariant: a file being filled is off the free list, so the writer cannot take it. At least one other file is free
+//! at that point, and another is created if the writer takes that one.
 
 use crate::journal::segment::SegmentFile;
 use crate::shared::Shared;
@@ -26,8 +26,8 @@ pub(crate) struct PreallocJob {
     file: Option<SegmentFile>,
 }
 
-/// A job, if a file is wanted or could be filled and no other job does so. Each call is a look that counts towards the next
-/// attempt after one that failed.
+/// Returns a job if a file needs creating or filling and no such job exists. Each call counts down the backoff after a
+/// failed attempt.
 pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
     let due = (shared.pool.may_prepare() && shared.pool.wants_file()) || shared.pool.has_unfilled();
     if !due || shared.prealloc_running.swap(true, Ordering::AcqRel) {
@@ -48,8 +48,8 @@ impl Job for PreallocJob {
         }
         let Some(file) = &mut self.file else { return JobState::Done };
         if let Err(error) = file.fill(budget as u64) {
-            // It stays usable as it is: only slower at its first use.
-            tracing::warn!(%error, "a journal segment could not be filled");
+            // The file is still usable, only slower on first use.
+            tracing::warn!(%error, "failed to zero-fill a journal segment; its first use will be slower");
             file.set_filled();
         }
         if file.is_filled() {

@@ -1,7 +1,7 @@
 //! Segment files and their uses.
 //!
-//! A file is used, settled, and used again for ever: overwriting blocks that were written once costs a quarter of
-//! extending a file. Names are integers and say nothing; the header block tells what a file holds.
+//! Files are recycled indefinitely, because overwriting blocks costs a quarter of extending a file. File names are
+//! arbitrary numbers; the header block identifies the contents.
 
 use crate::ReadError;
 use crate::journal::format::{
@@ -18,36 +18,36 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// A file of the journal. Readers share it; it is used again only when nobody else holds it.
+/// A journal file, shared by readers. It is reused only when none of them holds it.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
     /// The file's length in bytes: those with one huge entry are longer than the others.
     pub(crate) capacity: u64,
-    /// Its blocks before this place were written once, or are not worth writing ahead.
+    /// Blocks before this offset need no zero-filling.
     filled_to: AtomicU64,
     disk: SharedDisk,
     file: Mutex<Handle>,
-    /// While it is being filled.
+    /// The write handle, during zero-filling.
     filling: Option<Box<dyn DiskFile>>,
 }
 
-/// For reading a file.
+/// A cached read handle.
 #[derive(Debug)]
 struct Handle {
     open: Option<Arc<dyn DiskFile>>,
-    /// Whether it stays open once it is. Otherwise each read opens it for itself: what a reader opens after the file was let
-    /// go of is nobody's to close.
+    /// Whether to cache the handle. If not, each read opens its own, since nothing would close one cached after
+    /// eviction.
     keep: bool,
 }
 
 /// The end of the name of a segment's file.
 const EXTENSION: &str = "seg";
-/// Blocks of a segment that an opening does without: a megabyte, more than a disk loses at one place. Each may take it seconds to
-/// give up, and one that has lost more has failed as a whole.
+/// Unreadable blocks that recovery tolerates per segment: 1 MiB, more than a local defect. Each may take seconds to
+/// time out, and a disk with more has failed entirely.
 const LOST_BLOCKS_MAX: usize = 256;
 
-/// The blocks of a file that the disk can't read any more, by their places.
+/// The offsets of a file's unreadable blocks.
 #[derive(Debug, Default)]
 pub(crate) struct LostBlocks(BTreeSet<u64>);
 
@@ -57,7 +57,7 @@ impl LostBlocks {
         self.0.range(bytes.start / BLOCK * BLOCK..bytes.end).next().is_some()
     }
 
-    /// What is left of these blocks, in stretches.
+    /// The readable ranges within `blocks`.
     pub(crate) fn rest_of(&self, blocks: Range<u64>) -> Vec<Range<u64>> {
         let (mut stretches, mut from) = (Vec::new(), blocks.start);
         for lost in self.0.range(blocks.clone()).copied().chain([blocks.end]) {
@@ -71,7 +71,7 @@ impl LostBlocks {
 }
 
 impl SegmentFile {
-    /// Makes a file with its blocks reserved, durable but for its contents.
+    /// Durably creates a file and reserves its blocks.
     pub(crate) fn create(disk: &SharedDisk, dir: &Path, number: u64, capacity: u64) -> io::Result<Self> {
         let path = dir.join(Self::name(number));
         let mut file = disk.create(&path)?;
@@ -79,7 +79,7 @@ impl SegmentFile {
         if let Err(e) = reserved {
             // On a full disk every attempt would leave one more.
             if let Err(error) = disk.remove_file(&path) {
-                tracing::warn!(%error, path = %path.display(), "a journal segment without its space stays behind");
+                tracing::warn!(%error, path = %path.display(), "failed to remove a journal segment after its allocation failed");
             }
             return Err(e);
         }
@@ -91,17 +91,17 @@ impl SegmentFile {
         Self { path, capacity, filled_to: AtomicU64::new(filled_to), disk: Arc::clone(disk), file, filling: None }
     }
 
-    /// From here on it stays open, once it is.
+    /// Caches the read handle from now on.
     pub(crate) fn keep_open(&self) {
         self.file.lock().keep = true;
     }
 
-    /// From here on it is open only while it is read.
+    /// Keeps the file open only during reads from now on.
     pub(crate) fn close_when_idle(&self) {
         *self.file.lock() = Handle { open: None, keep: false };
     }
 
-    /// Closes it until somebody reads it.
+    /// Closes the file until the next read.
     pub(crate) fn close(&self) {
         self.file.lock().open = None;
     }
@@ -127,7 +127,7 @@ impl SegmentFile {
         };
         file.write_zeros(position, until - position)?;
         if until == self.capacity {
-            // One commit of the file system for all of the file: what costs a sync into reserved blocks one each.
+            // One file system commit for the whole file, instead of one per record.
             file.sync_data()?;
             self.filling = None;
         }
@@ -135,7 +135,7 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Puts an end to filling it, wherever that is.
+    /// Abandons zero-filling.
     pub(crate) fn stop_filling(&mut self) {
         self.filling = None;
     }
@@ -144,12 +144,12 @@ impl SegmentFile {
         self.filled_to.load(Ordering::Relaxed) >= self.capacity
     }
 
-    /// From here on its blocks are not worth writing ahead: they were written in a use, or that failed.
+    /// Marks the file as needing no zero-filling, because it was used or filling failed.
     pub(crate) fn set_filled(&self) {
         self.filled_to.store(self.capacity, Ordering::Relaxed);
     }
 
-    /// Opens a file of before.
+    /// Opens an existing file.
     pub(crate) fn open(disk: &SharedDisk, path: &Path) -> io::Result<Self> {
         let file = disk.open(path)?;
         let capacity = file.len()? / BLOCK * BLOCK;
@@ -172,9 +172,9 @@ impl SegmentFile {
         Ok(buf.into())
     }
 
-    /// Tells that all of it will be read soon.
+    /// Prefetches the whole file.
     pub(crate) fn will_read(&self) {
-        // Who reads it learns why it can't be opened.
+        // The read itself reports any error.
         if let Ok(file) = self.handle() {
             file.will_read();
         }
@@ -184,11 +184,11 @@ impl SegmentFile {
         self.handle()?.read_exact_at(buf, offset)
     }
 
-    /// As [`SegmentFile::read_into`], for an opening: blocks that are lost on the disk are noted, and zeros stand for them. These have
-    /// no checksum that is right, so that the rules for damage say what comes of it.
+    /// Like [`SegmentFile::read_into`], for recovery. Unreadable blocks are added to `lost` and read as zeros, which
+    /// fail their checksums and are handled as corruption.
     ///
     /// # Errors
-    /// What may be read a little later, and a disk that has lost more than some blocks.
+    /// A transient error, or too many unreadable blocks.
     pub(crate) fn read_lossy(&self, buf: &mut [u8], offset: u64, lost: &mut LostBlocks) -> io::Result<()> {
         match self.read_into(buf, offset) {
             Err(e) if is_lost_on_disk(&e) => {}
@@ -205,7 +205,7 @@ impl SegmentFile {
                 if !is_lost_on_disk(&error) || lost.0.len() >= LOST_BLOCKS_MAX {
                     return Err(error);
                 }
-                tracing::warn!(%error, path = %self.path.display(), block, "the disk can't read a block of the journal");
+                tracing::warn!(%error, path = %self.path.display(), block, "journal block is unreadable; check the disk");
                 part.fill(0);
                 lost.0.insert(block);
             }
@@ -215,7 +215,7 @@ impl SegmentFile {
     }
 }
 
-/// Where a sealed segment's footer is, and what it says.
+/// A sealed segment's footer header and its offset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sealed {
     pub(crate) offset: u64,
@@ -229,13 +229,13 @@ pub(crate) struct Segment {
     pub(crate) use_number: u64,
     pub(crate) use_id: u64,
     pub(crate) first_seq: u64,
-    /// What the checksums of headers start from.
+    /// The checksum seed for headers.
     pub(crate) seed: u32,
     /// Set when the footer is durable.
     pub(crate) sealed: OnceLock<Sealed>,
-    /// Set once the footer's list of frames was read and found to be what was written.
+    /// Set once the footer's frame list has been verified.
     list_checked: OnceLock<()>,
-    /// From where on the records were written under which opening of the store, ascending.
+    /// The offset at which each incarnation's records start, ascending.
     incarnations: Mutex<SmallVec<[FooterIncarnation; 1]>>,
 }
 
@@ -255,7 +255,7 @@ impl Segment {
         }
     }
 
-    /// The records from `offset` on were written under this opening of the store.
+    /// The records from `offset` on were written under this incarnation.
     pub(crate) fn begin_incarnation(&self, offset: u64, incarnation: u64) {
         let mut incarnations = self.incarnations.lock();
         if incarnations.last().is_none_or(|last| last.incarnation != incarnation) {
@@ -264,14 +264,14 @@ impl Segment {
         }
     }
 
-    /// What the checksums of a frame or a directory at this place start from.
+    /// The checksum seed for a frame or directory at `offset`.
     pub(crate) fn seed_at(&self, offset: u64) -> u32 {
         let incarnations = self.incarnations.lock();
         let at = incarnations.partition_point(|o| u64::from(o.offset) <= offset);
         body_seed(self.seed, at.checked_sub(1).map_or(0, |at| incarnations[at].incarnation))
     }
 
-    /// Bytes that were durable once.
+    /// Reads durable bytes.
     pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Bytes, ReadError> {
         self.file.read(offset, len).map_err(|e| {
             let why = format!("{}: {e}", self.file.path.display());
@@ -285,14 +285,13 @@ impl Segment {
         let length = sealed.footer.length as usize - FOOTER_HEADER_BYTES;
         let bytes = self.read(sealed.offset + FOOTER_HEADER_BYTES as u64, length)?;
         if crc(body_seed(self.seed, sealed.footer.incarnation), &bytes) != sealed.footer.body_crc {
-            return Err(ReadError::Damaged(format!("the footer of {} is damaged", self.file.path.display())));
+            return Err(ReadError::Damaged(format!("the footer of {} is corrupt", self.file.path.display())));
         }
         self.list_checked.get_or_init(|| ());
         Ok(bytes)
     }
 
-    /// Makes sure, once for as long as the segment is known, that its footer's list of frames is what was written. A list that
-    /// is wrong can lead to a frame that was overwritten, whose own checksums are right.
+    /// Verifies the footer's frame list, once. A corrupt list could point to a superseded frame with valid checksums.
     pub(crate) fn check_list(&self) -> Result<(), ReadError> {
         if self.list_checked.get().is_none() {
             self.footer_body()?;
@@ -300,7 +299,7 @@ impl Segment {
         Ok(())
     }
 
-    /// The openings that have records here.
+    /// The incarnations that have records here.
     pub(crate) fn incarnations(&self) -> SmallVec<[FooterIncarnation; 1]> {
         self.incarnations.lock().clone()
     }
@@ -314,7 +313,7 @@ pub(crate) struct Window<'a> {
     piece: Vec<u8>,
     /// Pieces are at least this long, in bytes.
     piece_bytes: usize,
-    /// Of all pieces so far.
+    /// Unreadable blocks found so far.
     pub(crate) lost: LostBlocks,
 }
 
@@ -323,7 +322,7 @@ impl<'a> Window<'a> {
         Self { file, base: 0, piece: Vec::new(), piece_bytes, lost: LostBlocks::default() }
     }
 
-    /// The bytes there, zeros for those that are lost; `None` when the file ends before.
+    /// Reads a range, with zeros for unreadable blocks. Returns `None` past the end of the file.
     pub(crate) fn bytes(&mut self, offset: u64, len: u64) -> io::Result<Option<&[u8]>> {
         let end = offset.saturating_add(len);
         if end > self.file.capacity {
@@ -331,7 +330,7 @@ impl<'a> Window<'a> {
         }
         if offset < self.base || end > self.base + self.piece.len() as u64 {
             let piece = padded(len).max(self.piece_bytes as u64).min(self.file.capacity - offset);
-            // What stays of the piece before is read over, and only what is new costs the filling.
+            // Reuse the buffer: only its growth is zeroed.
             self.piece.resize(piece as usize, 0);
             if let Err(e) = self.file.read_lossy(&mut self.piece, offset, &mut self.lost) {
                 self.piece.clear();

@@ -1,8 +1,11 @@
-//! The writing side of the journal: gathers batches into records, one write and one sync at a time.
+//! The journal writer: merges batches into records, with one write and one sync in flight at a time.
 //!
-//! Invariants: record n+1 is written only after n is durable; the header block of a new use is durable before the footer
-//! that names it, and that footer before the first record of the new use; the index learns of a record when it is
-//! durable; after the first error nothing is written any more.
+//! Invariants:
+//! - Record n+1 is written only after record n is durable.
+//! - A new segment's header is durable before the footer that points to it, and that footer before the segment's first
+//!   record.
+//! - A record is added to the index only when it is durable.
+//! - Nothing is written after the first error.
 
 use crate::fold::is_stale_removal;
 use crate::identity::Ids;
@@ -24,12 +27,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-/// Emptied batches that are kept for those who fill them, and the updates that one of them may have room for: a quarter of a
-/// megabyte each.
+/// Limits on the batches kept for reuse: their number, and the capacity of each (about 256 KiB).
 const SPARES_MAX: usize = 4;
 const SPARE_UPDATES_MAX: usize = 1500;
 
-/// The write that is under way.
+/// The write that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Io {
     /// The header block of the next segment's use.
@@ -47,7 +49,7 @@ struct Batch {
     updates: Vec<Update>,
 }
 
-/// A segment that is being written.
+/// A active segment.
 #[derive(Debug)]
 pub(crate) struct Active {
     pub(crate) file: Box<dyn DiskFile>,
@@ -56,26 +58,25 @@ pub(crate) struct Active {
     pub(crate) position: u64,
 }
 
-/// Where a journal goes on.
+/// Where writing resumes after recovery.
 #[derive(Debug)]
 pub(crate) struct ResumePoint {
     pub(crate) active: Active,
-    /// Drawn for this opening of the store.
+    /// The ID drawn when the store was opened.
     pub(crate) incarnation: u64,
     /// The last record that is durable.
     pub(crate) last_seq: u64,
-    /// What the records of the segment that is being written come to.
+    /// The summaries of the active segment.
     pub(crate) summaries: Summaries,
 }
 
-/// What the next record holds.
+/// The contents of the next record.
 #[derive(Debug, Default)]
 struct Gathered {
     batches: Vec<Vec<Update>>,
-    /// Every update, in order: what the index is to be told when it is durable. Where in the segment it is, it says once it is
-    /// encoded.
+    /// One item per update, in order, applied to the index once durable. Offsets are set during encoding.
     frames: Vec<Append>,
-    /// What the frames at these places do besides, ascending.
+    /// The changes of frames that are not plain appends, by ascending position.
     changes: Vec<(u32, Change)>,
     /// Bytes of all frames.
     bytes: usize,
@@ -83,17 +84,17 @@ struct Gathered {
     footer_bytes: usize,
     /// The last batch that is durable with this record.
     through: Seq,
-    /// It holds nothing and only states what is durable.
+    /// Whether this is a seal: an empty record that proves the earlier ones durable.
     seal: bool,
 }
 
-/// What the writer knows of the group with a slot.
+/// The writer's state for one group.
 #[derive(Debug, Default)]
 struct Slot {
     group: GroupId,
     tail: Tail,
-    /// The slot of the update that came after this group's the last time. Hosts write their groups in much the same order
-    /// again and again: so the next slot is where it was, and needs no look into a table that no cache holds.
+    /// The slot that followed this one last time. Groups tend to be written in the same order, so this prediction
+    /// usually avoids a hash lookup and its cache miss.
     next: u32,
 }
 
@@ -112,7 +113,7 @@ impl SlotTable {
         Self { slots: index.groups.iter().map(entry).collect(), last: 0 }
     }
 
-    /// The slot of a group. One that is new is given one.
+    /// Returns a group's slot, assigning one if needed.
     fn slot(&mut self, index: &mut RwLockUpgradableReadGuard<'_, LogIndex>, group: GroupId) -> u32 {
         let guess = self.slots.get(self.last as usize).map_or(0, |entry| entry.next);
         if self.slots.get(guess as usize).is_some_and(|entry| entry.group == group) {
@@ -129,7 +130,7 @@ impl SlotTable {
     }
 }
 
-/// The log of a group once all that was submitted is durable: what the next update is checked against.
+/// A group's log bounds including pending updates, used to validate the next update.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tail {
     pub(crate) start: Index,
@@ -138,7 +139,7 @@ pub(crate) struct Tail {
     pub(crate) replica: ReplicaId,
 }
 
-/// Figures of the writer.
+/// Writer statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriterStats {
     pub(crate) syncs: u64,
@@ -148,12 +149,12 @@ pub(crate) struct WriterStats {
     pub(crate) unfilled: u64,
 }
 
-/// The writing side.
+/// The journal writer.
 #[derive(Debug)]
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     ids: Ids,
-    /// Drawn when the store was opened: what is written carries it.
+    /// Drawn when the store was opened, and written into every record and footer.
     incarnation: u64,
     active: Active,
     /// The segment that follows, from the moment that its header is written until the footer is durable.
@@ -169,7 +170,7 @@ pub(crate) struct Writer {
     use_number: u64,
     gathered: Gathered,
     slots: SlotTable,
-    /// What was written to the segment comes to, with the record under way.
+    /// The summaries of the active segment, including the record in flight.
     summaries: Summaries,
     buffer: WriteBuffer,
     /// Emptied batches.
@@ -215,14 +216,14 @@ impl Writer {
         self.submitted
     }
 
-    /// States what is durable, unless the last record does already.
+    /// Requests a seal, unless the last record is one.
     pub(crate) fn want_seal(&mut self) {
         self.seal_wanted = !self.sealed && self.queue.is_empty() && self.gathered.batches.is_empty();
-        // A host that rests needs no memory for it.
+        // An idle host needs no spare batches.
         self.spares.clear();
     }
 
-    /// Lets go of buffers that were needed for large records, if no record is under way.
+    /// Frees the buffers, unless a write is in flight.
     pub(crate) fn shed(&mut self) {
         if self.in_flight() {
             return;
@@ -230,7 +231,7 @@ impl Writer {
         self.buffer = WriteBuffer::default();
         self.queue.shrink_to_fit();
         let g = &mut self.gathered;
-        assert!(g.frames.is_empty() && g.batches.is_empty(), "nothing is under way");
+        assert!(g.frames.is_empty() && g.batches.is_empty(), "idle journal writer has gathered updates");
         (g.frames, g.batches) = (Vec::new(), Vec::new());
         (g.changes, self.spares) = (Vec::new(), Vec::new());
     }
@@ -239,7 +240,7 @@ impl Writer {
         self.io.is_some() || self.next.is_some() || self.seal_wanted || self.durable < self.submitted
     }
 
-    /// Finishes what was under way, starts what comes next, and finishes that if it is done at once: at most one record.
+    /// Completes the pending write, then starts the next and completes it if possible. Starts at most one record.
     pub(crate) fn drive(&mut self) -> io::Result<()> {
         let mut started = false;
         loop {
@@ -270,8 +271,7 @@ impl Writer {
         }
     }
 
-    /// Makes durable what the store has to say itself, before anybody else submits anything: it has no place among the numbers of
-    /// batches.
+    /// Writes and syncs the store's own updates before the first submission. They use no batch number.
     pub(crate) fn write_first(&mut self, updates: Vec<Update>) -> io::Result<()> {
         assert_eq!(self.submitted, Seq(0), "nothing was submitted");
         self.queue.push_back(Batch { seq: Seq(0), updates });
@@ -283,7 +283,7 @@ impl Writer {
         while self.in_flight() || !self.queue.is_empty() || !self.gathered.frames.is_empty() {
             self.drive()?;
             if self.io.is_some() {
-                // A disk that completes later is made to complete now: a plain sync waits for what is under way.
+                // A blocking sync forces an asynchronous disk to complete the pending write.
                 self.active.file.sync_data()?;
                 if let Some(next) = &mut self.next {
                     next.file.sync_data()?;
@@ -303,7 +303,7 @@ impl Writer {
         }
         let record = RECORD_HEADER_BYTES + self.gathered.frames.len() * DIRECTORY_ITEM_BYTES + self.gathered.bytes;
         let record = padded(record as u64);
-        // The openings of before that have records here, and this one.
+        // Earlier incarnations with records in this segment, plus the current one.
         let incarnations = (self.active.segment.incarnations().len() + 1) * FOOTER_ITEM_BYTES;
         let listed = self.shared.index.read().footer_bytes() + self.summaries.bytes() + incarnations;
         let footer = |bytes: usize| padded((FOOTER_HEADER_BYTES + bytes) as u64);
@@ -345,7 +345,7 @@ impl Writer {
                     commit: update.hard_state.commit,
                 });
                 g.bytes += length;
-                // A group, a frame, and what it does: no more than the frame says before its runs, and their terms.
+                // A group item, a frame item and an effect, which is at most the frame's header plus one span per run.
                 g.footer_bytes += 2 * FOOTER_ITEM_BYTES + front + update.runs.len() * SPAN_BYTES;
                 taken += 1;
             }
@@ -391,9 +391,9 @@ impl Writer {
             self.summaries.add_update(frame.slot, update);
             (rest, offset) = (after, offset + length);
         }
-        // Up to the next block: what was there is of an earlier write.
+        // Zero the padding, which still holds an earlier write.
         rest.fill(0);
-        // They need not outlive the sync, and nobody waits for what frees them after that.
+        // Drop the updates now, so that freeing them does not delay completion after the sync.
         for mut batch in self.gathered.batches.drain(..) {
             if self.spares.len() < SPARES_MAX && batch.capacity() <= SPARE_UPDATES_MAX {
                 batch.clear();
@@ -434,7 +434,7 @@ impl Writer {
         self.sealed = self.gathered.seal;
         self.durable = self.durable.max(self.gathered.through);
         (self.gathered.bytes, self.gathered.footer_bytes, self.gathered.seal) = (0, 0, false);
-        // A batch of nothing behind this record has nothing more to wait for.
+        // Empty batches that follow this record are now durable too.
         while self.queue.front().is_some_and(|b| b.updates.is_empty()) {
             self.durable = self.queue.pop_front().expect("there is a front").seq;
         }
@@ -516,8 +516,8 @@ pub(crate) fn open_active(shared: &Shared, file: Arc<SegmentFile>, header: Segme
     Ok(Active { file: writing, segment: Arc::new(Segment::new(file, &header)), header, position: BLOCK })
 }
 
-/// Panics when an update contradicts what was submitted before it: the group's core or its worker is wrong, and
-/// what it would write could never be read back.
+/// Panics if an update conflicts with earlier ones. That is a bug in the caller, and the frame could never be read
+/// back.
 fn check_update(tail: &mut Tail, update: &Update) {
     let group = update.group;
     match update.record.as_deref() {
@@ -534,7 +534,7 @@ fn check_update(tail: &mut Tail, update: &Update) {
         return;
     }
     if let Some(from) = update.cut_tail {
-        assert!(from > tail.start, "group {group}: cut from {from}, the log starts after {}", tail.start);
+        assert!(from > tail.start, "group {group}: cannot truncate from {from}: the log starts after {}", tail.start);
         tail.last = tail.last.min(from.prev());
     }
     for run in &update.runs {
@@ -542,7 +542,7 @@ fn check_update(tail: &mut Tail, update: &Update) {
         tail.last = run.last();
     }
     if let Some(to) = update.compact_to {
-        assert!(to.index <= tail.last, "group {group}: compaction to {to:?}, the last entry is {}", tail.last);
+        assert!(to.index <= tail.last, "group {group}: cannot compact to {to:?}: the last entry is {}", tail.last);
         tail.start = tail.start.max(to.index);
     }
 }

@@ -1,11 +1,11 @@
-//! The twin of RocksDB in memory, for the simulator: rows live in maps, and a flush writes what has changed to one file of
-//! the host's disk. A crash of any kind takes it back to its last flush.
+//! An in-memory key-value store for the simulator. A flush appends the changes to one file on the host's disk, and any
+//! crash reverts the store to its last flush.
 //!
-//! File: magic (8), then records: length (4) and checksum (4) of the rest, then per change table (1), key length (4), value
-//! length (4, all ones for a deletion), key, value. The first record has every row of then.
+//! File layout: magic (8), then records. A record has a length (4) and a checksum (4), then per change: table (1), key
+//! length (4), value length (4, all ones for a deletion), key, value. The first record is a full image.
 //!
-//! Invariant: what was appended by another process is written anew before anybody relies on it: the page cache may show what the
-//! disk does not hold.
+//! Invariant: records appended by an earlier process are rewritten on open, because they may exist only in the page
+//! cache.
 
 use super::{Kv, KvBatch, KvError, KvResult, Row, Table};
 use crate::OpenError;
@@ -24,7 +24,7 @@ const FILE_NEXT: &str = "rows.next";
 const DELETED: u32 = u32::MAX;
 /// Length and checksum of a record.
 const RECORD_HEADER_BYTES: usize = 8;
-/// A file that is longer than its rows by this much and as much as they are is written anew.
+/// The file is rewritten when it exceeds twice the size of its rows plus this.
 const SLACK_BYTES: u64 = 64 << 10;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -51,7 +51,8 @@ struct Rows {
 impl MemKv {
     pub(crate) fn open(disk: SharedDisk, dir: &Path) -> Result<Self, OpenError> {
         disk.create_dir_all(dir)?;
-        // What is seen may be renamed and not yet durable, and what it lets go is overwritten before the next flush.
+        // The file's rename may not be durable yet, and the segments that it frees are overwritten before the next
+        // flush.
         disk.sync_dir(dir)?;
         let path = dir.join(FILE);
         let mut rows = Rows::default();
@@ -62,7 +63,7 @@ impl MemKv {
         let file = disk.open(&path)?;
         let mut bytes = vec![0; file.len()? as usize];
         file.read_exact_at(&mut bytes, 0)?;
-        let records = rows.load(&bytes).ok_or_else(|| OpenError::Corrupt(format!("{} is damaged", path.display())))?;
+        let records = rows.load(&bytes).ok_or_else(|| OpenError::Corrupt(format!("{} is corrupt", path.display())))?;
         let kv = kv(rows);
         if records > 1 {
             kv.save(&mut kv.rows.lock())?;
@@ -134,8 +135,7 @@ fn take_record<'a>(b: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl Rows {
-    /// Takes the rows of a file. Returns how many records there are, a torn one at the end among them; `None` if the first is not
-    /// whole.
+    /// Loads a file. Returns the number of records, including a torn last one, or `None` if the first is incomplete.
     fn load(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut b = bytes.strip_prefix(&MAGIC)?;
         let mut records = 0;

@@ -1,4 +1,4 @@
-//! RocksDB, set up to be the fold of the journal: no log of its own, both column families flushed together.
+//! The RocksDB store. Its write-ahead log is off, and both column families are flushed atomically.
 
 use super::{Kv, KvBatch, KvError, KvResult, Row, TABLES, Table};
 use crate::{OpenError, RocksEnv};
@@ -25,8 +25,8 @@ impl From<rocksdb::Error> for KvError {
     }
 }
 
-/// Whether what was to be read is damaged. A sector that the disk can't read is an input or output error to RocksDB, as are too many open
-/// files: which one it is says the system's text at the end, as in
+/// Whether an error means corrupt data. RocksDB reports both an unreadable sector and too many open files as I/O
+/// errors. Only the system's text at the end tells them apart, as in
 /// `IO error: While pread offset 0 len 4096: /data/kv/000012.sst: Input/output error`.
 fn is_damaged(kind: &ErrorKind, why: &str) -> bool {
     match kind {
@@ -68,14 +68,14 @@ impl RocksKv {
     }
 
     fn options() -> Result<Options, rocksdb::Error> {
-        // A failed write must stay failed: the journal's host stops on the first error, and a store that resumed by
-        // itself would go on after losing rows. And what no pass flushed is written by none: closing is no exception.
-        // The bindings have no calls for these two options.
+        // Disable automatic resume: the host stops on the first error, and a resumed store could have lost rows. Also
+        // disable the flush on close, since flushing is up to checkpoints. The bindings have no setters for these
+        // options.
         let mut options = Options::default()
             .get_options_from_string("max_bgerror_resume_count=0;avoid_flush_during_shutdown=true")?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        // Rows and the settled sequence that vouches for them are in both families, and there is no log to repair one.
+        // A checkpoint spans both column families, and there is no write-ahead log to repair either.
         options.set_atomic_flush(true);
         options.set_max_background_jobs(2);
         options.set_max_open_files(OPEN_FILES_MAX);
@@ -90,7 +90,7 @@ impl RocksKv {
         self.db.cf_handle(TABLES[table as usize]).expect("both families were opened")
     }
 
-    /// Keeps the first error for ever.
+    /// Keeps the first error forever.
     fn latch<T>(&self, result: Result<T, rocksdb::Error>) -> KvResult<T> {
         result.map_err(|e| self.failed.get_or_init(|| KvError::from(e)).clone())
     }
@@ -183,7 +183,7 @@ mod tests {
         }
     }
 
-    /// What RocksDB says of a call that failed with this error of the system, made of what it says of another one.
+    /// The RocksDB message for an errno, derived from a real message for another errno.
     fn message(dir: &Path, code: i32) -> String {
         const EISDIR: i32 = 21;
         let text = |code| {

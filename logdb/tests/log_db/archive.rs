@@ -1,4 +1,4 @@
-//! Segments that stay where they are when they are settled.
+//! Archived segments and their garbage collection.
 
 use crate::scenarios;
 use crate::support::*;

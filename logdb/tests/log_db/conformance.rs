@@ -1,4 +1,4 @@
-//! What any log store must do.
+//! The contract of `LogDb`, checked for every implementation.
 
 use crate::support::*;
 use longboat_logdb::{GroupState, LogReader, ReadError, Record, Update};

@@ -1,4 +1,4 @@
-//! Bytes of a journal that change behind everybody's back: groups whose frames are hit are quarantined, and nobody else.
+//! Corrupt frames quarantine their own groups and no others.
 
 use crate::damage::*;
 use crate::support::*;

@@ -1,7 +1,7 @@
-//! Kills, power losses and failed syncs, at every change of the disk that a list of steps makes.
+//! Kills, power losses and failed syncs at every disk operation of a workload.
 //!
-//! After each: what was reported durable is there, in whole batches; nothing is there that was not submitted; and what
-//! the store said that it held when it was opened is still there after another power loss right away.
+//! After each fault, every batch reported durable is present in full, nothing is present that was not submitted, and
+//! the recovered state survives another immediate power loss.
 
 use crate::scenarios::{Course, Crash, fail_everywhere, stop_everywhere};
 use crate::support::*;

@@ -1,4 +1,4 @@
-//! What becomes of a journal whose bytes change behind everybody's back, for tests with all rules in place and with one of them broken.
+//! Helpers and scenarios that corrupt a journal.
 
 use crate::driver::Driver;
 use crate::model::{ModelGroup, ModelGroups};

@@ -1,4 +1,4 @@
-//! Drives a store through steps beside the model, and says what may be found after a crash.
+//! Runs a workload against a store and the model, and checks the state recovered after a crash.
 
 use crate::model::{self, ModelGroup, ModelGroups};
 use crate::support::*;

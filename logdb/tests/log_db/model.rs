@@ -1,4 +1,4 @@
-//! The simplest store that can be right: a map of groups to their entries. Nothing is shared with the real code.
+//! The reference model: a map from groups to entries. It shares no code with the real store.
 
 use crate::support::Host;
 use longboat_io::Job;

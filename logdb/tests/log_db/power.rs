@@ -1,8 +1,7 @@
-//! Power that goes for journal and RocksDB at one moment: the journal on the simulated disk, RocksDB on the real one over its
-//! own `FaultInjectionTestFS`.
+//! Simultaneous power loss for the journal (on the simulated disk) and RocksDB (on its `FaultInjectionTestFS`).
 //!
-//! The moment is a number of changes, of either the one or the other: between any two steps of a settling pass, of RocksDB's
-//! flushes and of what it notes about its files. After it nothing of either is written any more.
+//! Power fails after a given number of operations on either one, so it can fail between any two steps of a checkpoint,
+//! a flush or a manifest update. Neither is written after that.
 
 use crate::driver::Driver;
 use crate::scenarios::keep_and_let_go;

@@ -1,4 +1,4 @@
-//! Crashes at moments that random steps seldom meet.
+//! Crashes at points that random workloads rarely hit.
 
 use crate::damage::removal;
 use crate::scenarios::stale_blocks_of_an_earlier_opening;

@@ -1,4 +1,4 @@
-//! Going round the journal many times: settling, pins, bounds.
+//! Segment recycling: checkpoints, pinned segments and size limits.
 
 use crate::driver::Driver;
 use crate::scenarios::{churn, overwrite_then_recycle, vote_then_recycle};

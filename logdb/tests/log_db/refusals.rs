@@ -1,4 +1,4 @@
-//! Directories that must not be opened, and damage that must be told from a torn tail.
+//! Directories that must fail to open, and corruption that must not be mistaken for a torn tail.
 
 use crate::driver::{Driver, Stopped};
 use crate::scenarios::churn;

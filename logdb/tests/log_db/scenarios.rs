@@ -1,4 +1,4 @@
-//! Scenarios that more than one test goes through: with all rules in place, and with one of them broken.
+//! Scenarios and fault injection loops shared by the tests.
 
 use crate::driver::{Driver, Stopped};
 use crate::support::*;

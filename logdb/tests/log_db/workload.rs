@@ -1,4 +1,4 @@
-//! Random but valid use of a store: steps are numbers, so that a failing list of them shrinks.
+//! Random valid workloads. Steps are plain numbers, so that a failing list can be shrunk.
 
 use crate::model::{ModelGroup, ModelGroups};
 use crate::support::*;
