@@ -3,7 +3,7 @@
 # twice. Select targets with --lib, --bin or --test.
 #
 # Cargo resolves features from the selected packages, and includes those of dev-dependencies only if a test, bench or
-# example is selected. Hence --workspace, and --examples, which selects nothing here.
+# example is selected. Hence --workspace, and --examples as the cheapest of the three.
 source "$(dirname "$0")/common.sh"
 
 [ $# -ge 1 ] || die "usage: scripts/cargo.sh build|test|doc ARGS..."
