@@ -24,9 +24,10 @@ demo-repair: setup ## lose two of three hosts and restore their groups from expo
 check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
 	@scripts/check.sh $(BASE)
 
-test: lint ## what CI runs: lint, then every ordinary test, including 200 simulator seeds
+test: lint ## what CI runs: lint, 200 simulator seeds, then every ordinary test
 	@python3 -B -m unittest discover --start-directory compat
 	@scripts/cargo.sh test --no-run
+	$(BIN)/longboat-sim --seeds 0..200 --threads $$(nproc) --json
 	@scripts/cargo.sh test --no-fail-fast
 
 verify: plants models compat chaos fuzz ## the long checks: the next five targets
