@@ -1,19 +1,22 @@
 //! `longboat-bench`: see `--help`.
 
+#![forbid(unsafe_code)]
+
 use clap::{Parser, Subcommand};
-use longboat_bench::contrast::{ContrastReport, Scenario};
-use longboat_bench::create::CreateReport;
-use longboat_bench::idle::IdleReport;
-use longboat_bench::interference::InterferenceReport;
-use longboat_bench::kill::KillReport;
-use longboat_bench::probe::Probe;
-use longboat_bench::replace::ReplaceReport;
-use longboat_bench::restart::RestartReport;
-use longboat_bench::snapshot::SnapshotReport;
-use longboat_bench::transfer::TransferReport;
-use longboat_bench::{
-    BoxError, all, contrast, create, idle, interference, journal, kill, process, replace, restart, snapshot,
-    throughput, transfer,
+use longboat_bench::BoxError;
+use longboat_bench::harness::probe::Probe;
+use longboat_bench::harness::process;
+use longboat_bench::scenarios::contrast::{ContrastReport, Scenario};
+use longboat_bench::scenarios::create::CreateReport;
+use longboat_bench::scenarios::idle::IdleReport;
+use longboat_bench::scenarios::interference::InterferenceReport;
+use longboat_bench::scenarios::kill::KillReport;
+use longboat_bench::scenarios::replace::ReplaceReport;
+use longboat_bench::scenarios::restart::RestartReport;
+use longboat_bench::scenarios::snapshot::SnapshotReport;
+use longboat_bench::scenarios::transfer::TransferReport;
+use longboat_bench::scenarios::{
+    all, contrast, create, idle, interference, journal, kill, replace, restart, snapshot, throughput, transfer,
 };
 use longboat_io::RealDisk;
 use longboat_logdb::{SharedLog, SharedLogConfig};

@@ -1,5 +1,7 @@
 //! What a run comes to: one line of JSON for programs, a table for people.
 
+pub mod plot;
+
 use hdrhistogram::Histogram;
 use serde::Serialize;
 

@@ -4,8 +4,8 @@
 //! per proposal. So as many calls of twice the proposals take hardly more memory, and a call of hundreds of proposals takes
 //! less than one allocation for each.
 
-use longboat_bench::cluster::{Cluster, ClusterConfig, leader_of};
-use longboat_bench::machine::{Counter, Load};
+use longboat_bench::harness::cluster::{Cluster, ClusterConfig, leader_of};
+use longboat_bench::machines::counter::{Counter, Load};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -4,9 +4,9 @@
 //! little, and no more than that because it was busy once. RocksDB takes its memory elsewhere, and is not counted: its part does not
 //! grow with silent groups.
 
-use longboat_bench::cluster::{Cluster, ClusterConfig};
-use longboat_bench::machine::Counter;
-use longboat_bench::restart::write_everywhere;
+use longboat_bench::harness::cluster::{Cluster, ClusterConfig};
+use longboat_bench::machines::counter::Counter;
+use longboat_bench::scenarios::restart::write_everywhere;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;

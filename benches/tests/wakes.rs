@@ -1,8 +1,8 @@
 //! How many threads a lone write wakes on its way over three hosts.
 
 use longboat::Threads;
-use longboat_bench::cluster::{Cluster, ClusterConfig, leader_of};
-use longboat_bench::machine::{Counter, Load};
+use longboat_bench::harness::cluster::{Cluster, ClusterConfig, leader_of};
+use longboat_bench::machines::counter::{Counter, Load};
 use std::time::Duration;
 
 /// Writes, one after the other, of which the wakes are counted together, and how often that is done. The fewest count: heartbeats

@@ -1,6 +1,12 @@
 //! Which faults are made, when, and how they end.
 
-use crate::planned::Failure;
+pub(crate) mod data_loss;
+pub(crate) mod disk;
+pub(crate) mod disk_counter;
+pub mod machine;
+pub(crate) mod shutdown;
+
+use crate::faults::machine::Failure;
 use crate::swarm::{FaultKind, Swarm};
 use crate::world::World;
 use longboat_io::sim::SimOp;

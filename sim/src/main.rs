@@ -1,9 +1,12 @@
 //! `longboat-sim`: runs seeds, replays one, plants bugs.
 
+#![forbid(unsafe_code)]
+
 use clap::{Parser, Subcommand};
-use longboat_raft::{GroupId, plant, sometimes};
-use longboat_sim::reduce::{Reduction, run_reduced, shrink};
-use longboat_sim::{Totals, Trace, campaign, model};
+use longboat_raft::{GroupId, sometimes};
+use longboat_sim::runner::campaign;
+use longboat_sim::runner::reduce::{Reduction, run_reduced, shrink};
+use longboat_sim::{Totals, Trace, model};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -123,7 +126,7 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 #[cfg(feature = "plant")]
 fn plant_bug(name: &str) -> Result<(), String> {
     check_name(name)?;
-    plant::set(Some(name));
+    longboat_raft::plant::set(Some(name));
     Ok(())
 }
 
@@ -211,7 +214,7 @@ fn plant_all(_only: &[String], _in_worlds: bool, _budget: Duration, _json: bool,
 
 #[cfg(feature = "plant")]
 fn plant_all(only: &[String], in_worlds: bool, budget: Duration, json: bool, page: bool) -> ExitCode {
-    use longboat_sim::mutants;
+    use longboat_sim::runner::mutants;
     if let Err(error) = only.iter().try_for_each(|name| check_name(name)) {
         eprintln!("{error}");
         return ExitCode::from(2);
@@ -276,7 +279,7 @@ fn check_models(config: Option<&str>, states: usize, json: bool, list: bool, pla
 /// Runs the seeds, in parts if a ledger is kept.
 fn run_all(arguments: &Arguments) -> Result<Totals, String> {
     if arguments.trace {
-        longboat_sim::timeline::show_engine(arguments.group.map(GroupId));
+        longboat_sim::runner::timeline::show_engine(arguments.group.map(GroupId));
     } else {
         // A panic is reported as the violation that it is.
         std::panic::set_hook(Box::new(|_| {}));

@@ -13,10 +13,10 @@ mod expect;
 mod scene;
 pub mod table;
 
-use crate::network::Streams;
-use crate::operator::Operations;
-use crate::planned::Failure;
+use crate::env::network::Streams;
+use crate::faults::machine::Failure;
 use crate::swarm::Swarm;
+use crate::workload::operator::Operations;
 use crate::{Trace, World};
 use expect::Expected;
 use longboat_raft::Rng;

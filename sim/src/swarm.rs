@@ -1,7 +1,9 @@
 //! What a seed's world is like: swarm testing, so that each seed switches faults and features on and off at random.
 
-use crate::network::{NetworkFaults, Streams};
-use crate::operator::Operations;
+pub(crate) mod large;
+
+use crate::env::network::{NetworkFaults, Streams};
+use crate::workload::operator::Operations;
 use longboat_engine::{EngineConfig, ReplicaConfig};
 use longboat_io::sim::SimDiskConfig;
 use longboat_logdb::{KeyValue, SharedLogConfig};

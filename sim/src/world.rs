@@ -3,19 +3,19 @@
 //! Invariant: whatever happens is a function of the seed. Rounds take a little simulated time each, so that what they
 //! cause lies after them and nothing can go on for ever at one moment.
 
-mod rest;
+mod convergence;
 
-use crate::client::{Clients, Outcomes};
-use crate::clock::SimClock;
+use crate::check::oracle::Oracle;
+use crate::env::clock::SimClock;
+use crate::env::host::{Role, SimHost, Surroundings};
+use crate::env::network::{Delivery, Network};
 use crate::faults::FaultPlan;
-use crate::host::{Role, SimHost, Surroundings};
-use crate::losses::Loss;
-use crate::network::{Delivery, Network};
-use crate::operator::Desk;
-use crate::oracle::Oracle;
-use crate::sessions::Sessions;
+use crate::faults::data_loss::Loss;
+use crate::runner::timeline;
 use crate::swarm::Swarm;
-use crate::timeline;
+use crate::workload::client::{Clients, Outcomes};
+use crate::workload::operator::Desk;
+use crate::workload::sessions::Sessions;
 use longboat_engine::GroupShared;
 use longboat_io::Clock;
 use longboat_raft::Rng;

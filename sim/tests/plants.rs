@@ -4,8 +4,9 @@
 
 use longboat_raft::plant;
 use longboat_sim::model::{self, Limits};
-use longboat_sim::reduce::{Reduction, kind, reduced};
-use longboat_sim::{Trace, replay, room, run, silence};
+use longboat_sim::runner::reduce::{Reduction, kind, reduced};
+use longboat_sim::scenarios::{disk_full, quiesce, replay};
+use longboat_sim::{Trace, run};
 use std::process::Command;
 use std::sync::Mutex;
 
@@ -43,9 +44,9 @@ fn every_planted_bug_is_caught_within_a_hundred_worlds() {
 fn every_planted_bug_of_silence_of_full_disks_and_of_replays_is_caught_by_its_scenario() {
     let _alone = PLANTING.lock();
     std::panic::set_hook(Box::new(|_| {}));
-    let missed: Vec<&str> = silence::GUARDS
+    let missed: Vec<&str> = quiesce::GUARDS
         .iter()
-        .chain(room::GUARDS)
+        .chain(disk_full::GUARDS)
         .chain(replay::GUARDS)
         .filter(|(name, scenario)| {
             plant::set(Some(name));
@@ -55,7 +56,7 @@ fn every_planted_bug_of_silence_of_full_disks_and_of_replays_is_caught_by_its_sc
         .collect();
     // A notice that is lost is made up for by the beats.
     plant::set(Some("gone-notice-dropped"));
-    let made_up_for = std::panic::catch_unwind(silence::a_lost_word_of_a_stopped_leader_is_found_by_the_beats).is_ok();
+    let made_up_for = std::panic::catch_unwind(quiesce::a_lost_word_of_a_stopped_leader_is_found_by_the_beats).is_ok();
     plant::set(None);
     let _ = std::panic::take_hook();
     assert!(missed.is_empty(), "not caught: {missed:?}");

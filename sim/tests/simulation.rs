@@ -4,9 +4,10 @@
 
 use longboat_raft::Rng;
 use longboat_raft::{HostId, Time};
-use longboat_sim::reduce::{Reduction, run_reduced};
+use longboat_sim::runner::reduce::{Reduction, run_reduced};
+use longboat_sim::scenarios::{disk_full, quiesce, replay};
 use longboat_sim::swarm::Swarm;
-use longboat_sim::{Report, Totals, Trace, World, replay, room, run, silence};
+use longboat_sim::{Report, Totals, Trace, World, run};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -202,7 +203,7 @@ fn a_published_snapshot_is_there_after_a_power_loss() {
 
 #[test]
 fn the_rules_of_silence_that_planted_bugs_break_hold() {
-    silence::GUARDS.iter().for_each(|(_, scenario)| scenario());
+    quiesce::GUARDS.iter().for_each(|(_, scenario)| scenario());
 }
 
 #[test]
@@ -212,57 +213,57 @@ fn failing_seeds_replay_and_shrink() {
 
 #[test]
 fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
-    room::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else();
+    disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else();
 }
 
 #[test]
 fn a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up() {
-    room::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up();
+    disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up();
 }
 
 #[test]
 fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
-    silence::a_dead_host_wakes_the_groups_that_it_led_and_no_others();
+    quiesce::a_dead_host_wakes_the_groups_that_it_led_and_no_others();
 }
 
 #[test]
 fn a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back() {
-    silence::a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back();
+    quiesce::a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back();
 }
 
 #[test]
 fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
-    silence::one_of_two_sides_wakes_from_quiesce_and_the_other_does_not();
+    quiesce::one_of_two_sides_wakes_from_quiesce_and_the_other_does_not();
 }
 
 #[test]
 fn silent_groups_survive_that_all_hosts_lose_power() {
-    silence::silent_groups_survive_that_all_hosts_lose_power();
+    quiesce::silent_groups_survive_that_all_hosts_lose_power();
 }
 
 #[test]
 fn a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind() {
-    silence::a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind();
+    quiesce::a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind();
 }
 
 #[test]
 fn silent_groups_send_nothing_but_their_hosts_beats() {
-    silence::silent_groups_send_nothing_but_their_hosts_beats();
+    quiesce::silent_groups_send_nothing_but_their_hosts_beats();
 }
 
 #[test]
 fn groups_of_a_dead_host_elect_within_two_election_timeouts() {
-    silence::groups_of_a_dead_host_elect_within_two_election_timeouts();
+    quiesce::groups_of_a_dead_host_elect_within_two_election_timeouts();
 }
 
 #[test]
 fn a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date() {
-    silence::a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date();
+    quiesce::a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date();
 }
 
 #[test]
 fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
-    silence::a_host_that_is_back_before_its_groups_turn_came_goes_on_leading();
+    quiesce::a_host_that_is_back_before_its_groups_turn_came_goes_on_leading();
 }
 
 #[test]

@@ -20,6 +20,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine"]),
     ("cli", &["nodehost"]),
     ("examples", &["nodehost"]),
+    ("compat", &["nodehost", "examples"]),
     ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost"]),
 ];
 

@@ -46,7 +46,7 @@ pub(super) fn rot(world: &mut World, host: HostId) {
 fn is_missed(world: &World, host: HostId, path: &Path, byte: usize) -> bool {
     let host = &world.hosts[host.0 as usize - 1];
     let copy = host.disk.fork();
-    copy.damage(path, |bytes| bytes[byte] ^= crate::losses::FLIPPED).expect("it is there");
+    copy.damage(path, |bytes| bytes[byte] ^= crate::faults::data_loss::FLIPPED).expect("it is there");
     let opened = SharedLog::open(copy.process(), world.around.swarm.store(host.id, host.store_seed()));
     !opened.is_ok_and(|opened| opened.groups.iter().all(|state| state.quarantined.is_none()))
 }

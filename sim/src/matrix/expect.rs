@@ -5,8 +5,8 @@
 use super::scene::{Scene, has_temporary};
 use super::{Fault, GROUP, Place, SECOND};
 use crate::World;
-use crate::client::applied_here;
-use crate::room::{command, leads};
+use crate::scenarios::disk_full::{command, leads};
+use crate::workload::client::applied_here;
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, Term, Time};
 use longboat_rsm::RequestError;
 use longboat_rsm::snapshot::SnapshotStore;

@@ -3,9 +3,9 @@
 
 use super::{FREE, GROUP, MILLI, Place, SECOND, SILENT_NANOS, aim};
 use crate::World;
-use crate::client::applied_here;
-use crate::placed::Placed;
-use crate::room::leads;
+use crate::env::placement::Placed;
+use crate::scenarios::disk_full::leads;
+use crate::workload::client::applied_here;
 use longboat_engine::GroupShared;
 use longboat_raft::{ConfigChange, HostId, Member, Run, StoreId};
 use std::sync::Arc;

@@ -442,7 +442,7 @@ impl Model {
         let mut node = self.nodes.at(id).clone();
         let ran = std::panic::catch_unwind(AssertUnwindSafe(|| self.input(&mut node, at, action, number, &mut said)));
         if let Err(panic) = ran {
-            said.wrong(|| format!("panic: {}", crate::report::panic_text(&*panic)));
+            said.wrong(|| format!("panic: {}", crate::runner::report::panic_text(&*panic)));
         }
         let stalls = !node.flying.is_empty();
         if said.wrong.is_none() {

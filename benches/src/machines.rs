@@ -1,0 +1,5 @@
+//! The state machines that the benchmarks run.
+
+pub mod bulk;
+pub mod chain;
+pub mod counter;

@@ -1,0 +1,14 @@
+//! The benchmarks behind the subcommands of `longboat-bench`.
+
+pub mod all;
+pub mod contrast;
+pub mod create;
+pub mod idle;
+pub mod interference;
+pub mod journal;
+pub mod kill;
+pub mod replace;
+pub mod restart;
+pub mod snapshot;
+pub mod throughput;
+pub mod transfer;

@@ -1,0 +1,8 @@
+//! The invariant checkers that run after every step.
+
+pub(crate) mod bounds;
+pub(crate) mod changes;
+pub(crate) mod membership;
+pub mod oracle;
+pub mod recorder;
+pub mod shadow;

@@ -1,0 +1,62 @@
+//! What a replica looked like after its worker's last round, so that the checkers are shown only those that have changed.
+
+use longboat_engine::replica::Replica;
+use longboat_raft::{GroupId, Index, LogPos, ReplicaId, Role, Term};
+use std::sync::atomic::Ordering;
+
+/// All of a replica that is checked after a round. What the checkers compare it with only ever grows: what held once holds
+/// until one of these is another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReplicaSummary {
+    group: GroupId,
+    replica: ReplicaId,
+    term: Term,
+    role: Role,
+    last: LogPos,
+    commit: Index,
+    applied: u64,
+    members: Index,
+    silent: bool,
+}
+
+impl ReplicaSummary {
+    pub(crate) fn at(replica: &Replica) -> Self {
+        let core = &replica.core;
+        Self {
+            group: replica.config.group,
+            replica: replica.config.replica,
+            term: core.term(),
+            role: core.role(),
+            last: core.last(),
+            commit: core.commit(),
+            applied: replica.shared.published.applied.load(Ordering::Relaxed),
+            members: core.membership().change_id,
+            silent: core.is_quiet(),
+        }
+    }
+}
+
+/// The replicas of a worker that are not what they were when this was last called, in their order.
+pub(crate) fn changed<'a>(
+    looks: &mut Vec<ReplicaSummary>,
+    replicas: impl Iterator<Item = &'a Replica>,
+    mut show: impl FnMut(&'a Replica),
+) {
+    let mut count = 0;
+    for (at, replica) in replicas.enumerate() {
+        let look = ReplicaSummary::at(replica);
+        match looks.get_mut(at) {
+            Some(known) if *known == look => {}
+            Some(known) => {
+                *known = look;
+                show(replica);
+            }
+            None => {
+                looks.push(look);
+                show(replica);
+            }
+        }
+        count = at + 1;
+    }
+    looks.truncate(count);
+}

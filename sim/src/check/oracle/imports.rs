@@ -1,0 +1,108 @@
+//! What an import does to what is known of a group: its history ends at the export, and goes on in another epoch.
+//!
+//! Checked: the imported replicas stand at the export's place, in one epoch, with the members that they were given.
+
+use super::{Fate, Group, Oracle};
+use crate::check::membership::History;
+use crate::check::shadow::{Fold, Shadow};
+use crate::workload::import;
+use crate::workload::sessions::Table;
+use longboat_logdb::GroupState;
+use longboat_raft::{GroupId, HostId, Index, LogPos, ReplicaId, sometimes};
+use longboat_rsm::RequestError;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A group as it was exported.
+#[derive(Debug)]
+pub(super) struct Exported {
+    entries: usize,
+    listed: usize,
+    sessions: Table,
+}
+
+impl Group {
+    /// What came after the export never was. Whoever was told of it knows of a history that has ended; nothing of it may come back.
+    fn roll_back(&mut self) {
+        let Some(exported) = self.exported.take() else { return };
+        self.committed.truncate(exported.entries);
+        sometimes!(exported.listed < self.list.len(), "import-rolled-back");
+        for serial in self.list.split_off(exported.listed) {
+            self.listed.remove(&serial);
+            self.writes.insert(serial, Fate::Refused(RequestError::Superseded));
+        }
+        self.floor = self.floor.min(exported.listed as u64);
+        self.sessions = exported.sessions;
+    }
+
+    /// The group's history ends at `at`; these go on from there.
+    fn imported(
+        &mut self,
+        at: Index,
+        members: &BTreeMap<HostId, ReplicaId>,
+        found: &BTreeMap<HostId, GroupState>,
+        left_out: Option<(HostId, ReplicaId)>,
+    ) -> Result<(), String> {
+        self.roll_back();
+        self.straggler = left_out.map(|(host, _)| host);
+        let (term, chain) =
+            self.committed_at(at).map(|c| (c.term, c.chain)).ok_or("an import of what is not committed")?;
+        let pos = LogPos::new(term, at);
+        let mut epochs = BTreeSet::new();
+        for (host, state) in found {
+            epochs.insert(state.bootstrap.epoch);
+            if state.bootstrap.replica != members[host] {
+                return Err(format!("host {host}: imported as {:?}, it is {}", state.bootstrap, members[host]));
+            }
+            if state.snapshot.is_none() && found.len() > 2 {
+                // Its import died half-way: it has nothing, and is to get it from the others.
+                self.shadows.insert(*host, Shadow::of(Fold::imported(state, 0)));
+                continue;
+            }
+            let there = import::stands(state);
+            let voters = &state.snapshot.as_ref().ok_or("an import without a snapshot")?.meta.membership;
+            let stands = there == pos && state.start == pos && state.last == pos;
+            if !stands || !voters.voters.iter().eq(members.values()) {
+                return Err(format!("host {host}: imported at {there:?} of {voters:?}, it is {pos:?} of {members:?}"));
+            }
+            self.shadows.insert(*host, Shadow::of(Fold::imported(state, chain)));
+            // Who is left out knows other members, and is not looked at any more.
+            self.history = History::new(voters.clone());
+        }
+        if epochs.len() != 1 {
+            return Err(format!("imported into the epochs {epochs:?}"));
+        }
+        // What the former history's replicas had, and who led it, says nothing about this one.
+        self.graves.clear();
+        self.leaders.clear();
+        self.told.clear();
+        self.leading.clear();
+        self.chains.clear();
+        self.applied.clear();
+        self.commits = [(term, pos)].into();
+        Ok(())
+    }
+}
+
+impl Oracle {
+    /// A group that rests was exported as it is.
+    pub fn exported(&self, group: GroupId) {
+        self.with(group, |g| {
+            let (entries, listed, sessions) = (g.committed.len(), g.list.len(), g.sessions.clone());
+            g.exported = Some(Exported { entries, listed, sessions });
+            Ok(())
+        });
+    }
+
+    /// A group goes on from an import at `at` on these hosts, whose stores hold this; somebody may be left out.
+    pub fn imported(
+        &self,
+        group: GroupId,
+        at: Index,
+        members: &BTreeMap<HostId, ReplicaId>,
+        found: &BTreeMap<HostId, GroupState>,
+        left_out: Option<(HostId, ReplicaId)>,
+    ) {
+        self.note(&[group.0, at.0, members.len() as u64]);
+        self.with(group, |g| g.imported(at, members, found, left_out));
+    }
+}

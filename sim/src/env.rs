@@ -1,0 +1,7 @@
+//! The simulated environment: hosts, clocks, background jobs and the network.
+
+pub mod clock;
+pub mod host;
+pub mod jobs;
+pub mod network;
+pub mod placement;

@@ -1,0 +1,489 @@
+//! One simulated host: a disk that outlives the lives of its process, and in each life the shipped engine's workers.
+
+mod rounds;
+
+pub use rounds::Role;
+pub(crate) use rounds::RunningJob;
+use rounds::{NEVER, Wake};
+
+use crate::check::changes::ReplicaSummary;
+use crate::check::oracle::Oracle;
+use crate::check::recorder::Recorder;
+use crate::env::clock::{HostClock, SimClock};
+use crate::env::jobs::SimSpawner;
+use crate::env::network::{Network, ShippedTransport};
+use crate::env::placement::Placed;
+use crate::faults::data_loss::Rot;
+use crate::faults::disk_counter::FaultCounter;
+use crate::faults::shutdown::{Closing, Midway};
+use crate::machines::in_memory::Watched;
+use crate::machines::on_disk::{self, DiskStorage, WatchedDisk};
+use crate::swarm::Swarm;
+use longboat_engine::shared::HostShared;
+use longboat_engine::{
+    GroupShared, Host, HostParts, Notifiers, Openings, PeerFile, PeerStores, QuarantinedReplica, Standing, Start,
+    StartError, StartSpec,
+};
+use longboat_io::Clock;
+use longboat_io::sim::SimDisk;
+use longboat_logdb::{LogError, OpenError, Opened, SharedLog};
+use longboat_raft::Rng;
+use longboat_raft::{Core, GroupId, HostId, ReplicaId, StoreId, Time, sometimes};
+use longboat_rsm::snapshot::SnapshotStore;
+use longboat_rsm::{DynMachine, WitnessMachine};
+use longboat_transport::Transport;
+use parking_lot::Mutex;
+use std::any::TypeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+/// When a process that could not open its store is started again, in nanoseconds.
+const REOPEN_NANOS: u64 = 50_000_000;
+
+/// What all lives of all hosts share.
+#[derive(Clone, Debug)]
+pub struct Surroundings {
+    /// The world's settings.
+    pub swarm: Arc<Swarm>,
+    /// The clock.
+    pub clock: Arc<SimClock>,
+    /// The network.
+    pub network: Arc<Network>,
+    /// The checkers.
+    pub oracle: Arc<Oracle>,
+}
+
+/// A life of a host.
+pub struct Life {
+    pub(crate) host: Host<Recorder<SharedLog>>,
+    notifiers: Notifiers,
+    spawner: Arc<SimSpawner>,
+    transport: Arc<dyn Transport>,
+    /// The same, in worlds with connections.
+    shipped: Option<Arc<ShippedTransport>>,
+    /// When that has something to do, though nothing happens.
+    shipped_due: Time,
+    disk: SimDisk,
+    clock: Arc<HostClock>,
+    /// How often the clock had been set when `due` of the workers was worked out.
+    clock_sets: u64,
+    /// Poller, step workers, apply workers, log writer.
+    wakes: Vec<Wake>,
+    /// The workers that had something to do when they were last looked at.
+    ready: Vec<Role>,
+    /// When another one has, if nobody tells it anything.
+    next: Time,
+    /// Somebody may have told one of them something since.
+    stirred: bool,
+    /// What the checkers have seen of each step worker's replicas.
+    looks: Vec<Vec<ReplicaSummary>>,
+    pub(crate) jobs: Vec<RunningJob>,
+    /// Rounds of its workers so far.
+    pub(crate) rounds: u64,
+    /// It is being closed.
+    pub(crate) closing: Option<Closing>,
+    /// Its disk hangs until then.
+    stalled_until: Time,
+    /// How long the steps of jobs take.
+    pace: Rng,
+    /// The replicas here.
+    pub groups: BTreeMap<GroupId, Arc<GroupShared>>,
+}
+
+/// A simulated host.
+pub struct SimHost {
+    /// Its id.
+    pub id: HostId,
+    /// Its disk.
+    pub disk: SimDisk,
+    /// Its clock, which goes on while its process does not run.
+    pub clock: Arc<HostClock>,
+    pub(crate) around: Surroundings,
+    /// Its replicas, whether its process runs or not.
+    pub replicas: BTreeMap<GroupId, Placed>,
+    lives: u64,
+    seed: u64,
+    /// What on-disk state machines have stored.
+    pub(crate) cabinets: Mutex<BTreeMap<(GroupId, ReplicaId), on_disk::Shared>>,
+    /// Calls of its disks that have failed because they were to.
+    pub(crate) strikes: FaultCounter,
+    /// A call of its disk fails, or has failed in this life.
+    pub(crate) disk_fails: bool,
+    /// Something on its disk can't be read any more, or could not be in this life.
+    pub(crate) is_worn: bool,
+    /// Its disk has a bound at present, which may be reached.
+    pub(crate) tight: bool,
+    /// Its process can open hardly any files, or change none: from when on it has given something up for that.
+    pub(crate) limited: Option<Time>,
+    /// Its process ends in the middle of a change of its disk.
+    pub(crate) dies: Option<Midway>,
+    /// So does the next one, while it starts.
+    pub(crate) dies_starting: Option<Midway>,
+    /// Its store failed, and its process will be stopped.
+    pub is_failing: bool,
+    /// A copy of its disk, and how far its store had come then.
+    pub(crate) copy: Option<(SimDisk, Standing)>,
+    /// The id of its store, when that was last open.
+    pub(crate) store: StoreId,
+    /// Its directory was put back to an earlier copy.
+    pub(crate) is_put_back: bool,
+    /// Whether a byte of its journal has changed.
+    pub(crate) rot: Rot,
+    /// Groups whose entries were found damaged when their replicas started.
+    pub(crate) unreadable: BTreeSet<GroupId>,
+    /// Its store does not open any more.
+    pub(crate) is_refused: bool,
+    /// It was wiped, and runs with the ids that its replicas had.
+    as_before: bool,
+    /// Its process, while it runs.
+    pub life: Option<Box<Life>>,
+    /// What its lives had, which goes with the world: within a host, groups and jobs hold what holds them.
+    lived: Vec<(Arc<HostShared>, Arc<SimSpawner>)>,
+    /// When its process starts again, while it does not run.
+    pub restart_at: Option<Time>,
+}
+
+impl SimHost {
+    /// A host that never ran.
+    pub fn new(id: HostId, seed: u64, around: Surroundings) -> Self {
+        let disk = SimDisk::new(seed, around.swarm.disk());
+        let here = around.swarm.groups.iter().filter(|(_, hosts)| hosts.contains(&id));
+        let replicas = here.map(|(group, _)| (*group, Placed::first(ReplicaId(id.0)))).collect();
+        let clock = HostClock::new(Arc::clone(&around.clock), around.swarm.drift_ppm(id));
+        Self {
+            id,
+            disk,
+            clock,
+            around,
+            replicas,
+            lives: 0,
+            seed,
+            cabinets: Mutex::default(),
+            strikes: FaultCounter::default(),
+            disk_fails: false,
+            is_worn: false,
+            tight: false,
+            limited: None,
+            dies: None,
+            dies_starting: None,
+            is_failing: false,
+            copy: None,
+            store: StoreId::ZERO,
+            is_put_back: false,
+            rot: Rot::None,
+            unreadable: BTreeSet::new(),
+            is_refused: false,
+            as_before: false,
+            life: None,
+            lived: Vec::new(),
+            restart_at: Some(Time::ZERO),
+        }
+    }
+
+    /// Starts the process: opens the store, starts all replicas.
+    pub fn start(&mut self) {
+        self.restart_at = None;
+        self.lives += 1;
+        self.disk_fails |= self.limited.is_some();
+        let around = &self.around;
+        self.disk.set_now(around.clock.now());
+        self.begin_to_die();
+        self.around.oracle.planned.started(self.id);
+        let around = &self.around;
+        let life_seed = self.seed.wrapping_mul(0x9E37_79B9).wrapping_add(self.lives << 32);
+        let disk = self.process();
+        let opened = match SharedLog::open(Arc::clone(&disk), around.swarm.store_in(self.lives, self.id, self.seed)) {
+            Ok(opened) => opened,
+            Err(error) => return self.not_opened(error),
+        };
+        sometimes!(self.rot == Rot::Unseen, "rotten-host-opened");
+        self.store = opened.store;
+        // Whose tombstone became durable is gone, whether anybody heard of it or not.
+        for state in &opened.groups {
+            let gone = |placed: &Placed| state.bootstrap.gone.contains(&placed.replica);
+            if self.replicas.get(&state.group).is_some_and(gone) {
+                self.replicas.remove(&state.group);
+            }
+        }
+        let found = self.note_rot(&opened.groups);
+        let around = &self.around;
+        around.oracle.recovered_store(self.id, &found);
+        // Its operator may not know either what it was told: then it is told again.
+        if self.lives.is_multiple_of(2) {
+            self.replicas.values_mut().filter(|p| p.told).for_each(|p| p.told = false);
+        }
+        let log = Recorder::new(opened.log, Arc::clone(&around.oracle), self.id);
+        let log = Opened { log, store: opened.store, place: opened.place, groups: opened.groups };
+        let file = PeerFile::new(Arc::clone(&disk), "/data");
+        let openings = match Openings::begin(file.clone(), log.store, self.clock.date(), log.place) {
+            Ok(openings) => openings,
+            Err(error) => return self.not_opened(error),
+        };
+        let config = around.swarm.engine_in(self.lives, self.id, life_seed, openings.incarnation());
+        let notifiers = Notifiers::separate(&config);
+        let (spawner, incarnation) = (SimSpawner::new(), openings.incarnation());
+        let shipped = around.swarm.streams.is_some();
+        let shipped = shipped.then(|| around.network.connect(self.id, log.store, incarnation, around.swarm.hosts));
+        let transport = match &shipped {
+            Some(shipped) => Arc::clone(shipped) as Arc<dyn Transport>,
+            None => around.network.join(self.id, log.store, incarnation),
+        };
+        let stores = match PeerStores::open(file) {
+            Ok(stores) => stores,
+            Err(error) => return self.not_opened(error.into()),
+        };
+        let parts = HostParts {
+            config,
+            clock: Arc::clone(&self.clock) as Arc<dyn Clock>,
+            log,
+            stores,
+            openings,
+            snapshots: SnapshotStore::new(disk, "/data/snapshots".into()),
+            spawner: Arc::clone(&spawner) as Arc<_>,
+            housekeeping: Arc::clone(&spawner) as Arc<_>,
+            transport: Arc::clone(&transport),
+        };
+        let host = Host::new(parts, &notifiers);
+        self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
+        let wakes = vec![Wake::told(); host.steps.len() + host.applies.len() + 2];
+        let groups = loop {
+            match host.starter.start(self.specs()) {
+                Ok(started) => break started.into_iter().map(|s| (s.group, s)).collect(),
+                // It has just ended.
+                Err(_) if self.disk.is_stopped() => return,
+                // What it reads of its log, or beside its storage, could not be read.
+                Err(StartError::Log { .. } | StartError::Machine { .. }) if self.may_not_read() => {
+                    return self.try_again();
+                }
+                // The others start without it.
+                Err(StartError::Log { group, .. }) if self.may_be_unreadable(group) => {
+                    self.unreadable.insert(group);
+                }
+                // Of before another one took its place here: whoever starts it sees what the directory is.
+                Err(StartError::OtherReplica { .. }) if self.is_put_back => {
+                    return self.refuse("host-refused-as-an-older-copy");
+                }
+                Err(error) => {
+                    let what = format!("host {} can't start its replicas: {error}", self.id);
+                    return self.around.oracle.violate(what);
+                }
+            }
+        };
+        let (disk, jobs, looks) = (self.disk.clone(), Vec::new(), vec![Vec::new(); host.steps.len()]);
+        let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(life_seed));
+        self.life = Some(Box::new(Life {
+            host,
+            notifiers,
+            spawner,
+            transport,
+            shipped,
+            shipped_due: NEVER,
+            disk,
+            clock,
+            clock_sets,
+            wakes,
+            ready: Vec::new(),
+            next: Time::ZERO,
+            stirred: true,
+            looks,
+            jobs,
+            rounds: 0,
+            closing: None,
+            stalled_until: Time::ZERO,
+            pace,
+            groups,
+        }));
+    }
+
+    fn not_opened(&mut self, error: OpenError) {
+        match error {
+            // It has just ended.
+            _ if self.disk.is_stopped() => {}
+            // The call that was to fail was one of these: nothing was promised, the process is started again.
+            OpenError::Io(_) | OpenError::KeyValue(_) if self.may_not_read() || self.tight => self.try_again(),
+            // Where a record begins or a segment does, a read that is lost refuses the host. It is right the next time here.
+            OpenError::Corrupt(_) if self.is_worn => self.try_again(),
+            OpenError::RolledBack(_) => self.refuse("host-refused-as-an-older-copy"),
+            OpenError::Corrupt(_) | OpenError::Format(_) if self.rot == Rot::Unseen => {
+                self.refuse("host-refused-as-rotten")
+            }
+            error => self.around.oracle.violate(format!("host {} can't open its store: {error}", self.id)),
+        }
+    }
+
+    /// The process does not come up any more: somebody must do something about its directory.
+    fn refuse(&mut self, point: &str) {
+        sometimes!(point == "host-refused-as-rotten", "host-refused-as-rotten");
+        sometimes!(point == "host-refused-as-an-older-copy", "host-refused-as-an-older-copy");
+        self.stop(false, Time::ZERO);
+        self.restart_at = None;
+        self.is_refused = true;
+    }
+
+    /// Its directory is lost. It comes up with an empty one, without replicas, or as it was.
+    pub(crate) fn wipe(&mut self, seed: u64, as_before: bool) {
+        self.replace_disk(SimDisk::new(seed, self.around.swarm.disk()));
+        self.disk.set_now(self.around.clock.now());
+        self.seed = seed;
+        self.cabinets.lock().clear();
+        if !as_before {
+            self.replicas.clear();
+        }
+        // What runs as before runs on another store, with nothing of what was damaged.
+        self.replicas.values_mut().for_each(|placed| placed.rotten = false);
+        self.copy = None;
+        self.unreadable.clear();
+        (self.rot, self.is_put_back, self.is_refused, self.as_before) = (Rot::None, false, false, as_before);
+        if self.restart_at.is_none() {
+            self.restart_at = Some(self.around.clock.now());
+        }
+    }
+
+    /// The process did not come up, through no fault of its own: it is started again.
+    fn try_again(&mut self) {
+        let restart_at = self.around.clock.now().plus_nanos(REOPEN_NANOS);
+        self.stop(false, restart_at);
+    }
+
+    /// What its store draws its ids from.
+    pub(crate) fn store_seed(&self) -> u64 {
+        self.seed
+    }
+
+    fn specs(&self) -> Vec<StartSpec> {
+        let runs = |group: &GroupId, p: &Placed| {
+            p.wanted && !p.told && !p.useless && !p.rotten && !self.unreadable.contains(group)
+        };
+        let wanted = self.replicas.iter().filter(|(group, placed)| runs(group, placed));
+        wanted.map(|(group, placed)| self.spec(*group, *placed)).collect()
+    }
+
+    pub(crate) fn spec(&self, group: GroupId, placed: Placed) -> StartSpec {
+        let swarm = &self.around.swarm;
+        let first = || Arc::new(swarm.first_members(group));
+        let machine: (Box<dyn DynMachine>, TypeId) = if placed.witness {
+            (Box::new(WitnessMachine), TypeId::of::<WitnessMachine>())
+        } else if let Some(flush_every) = swarm.on_disk.get(&group) {
+            let oracle = Arc::clone(&self.around.oracle);
+            let new = || DiskStorage::new(*flush_every);
+            let cabinet = Arc::clone(self.cabinets.lock().entry((group, placed.replica)).or_insert_with(new));
+            let machine = WatchedDisk::new(oracle, group, self.id, &cabinet, swarm.ballast);
+            (Box::new(machine), TypeId::of::<WatchedDisk>())
+        } else {
+            let oracle = Arc::clone(&self.around.oracle);
+            let has_views = swarm.with_views.contains(&group);
+            (Box::new(Watched::new(oracle, group, self.id, swarm.ballast, has_views)), TypeId::of::<Watched>())
+        };
+        StartSpec {
+            start: match placed {
+                Placed { imported: true, .. } => Start::Restart,
+                Placed { joins: true, .. } => Start::Join,
+                _ => Start::Bootstrap(first()),
+            },
+            config: swarm.replica(group, placed.replica, placed.witness),
+            machine: machine.0,
+            machine_type: machine.1,
+        }
+    }
+
+    /// Ends the process. Its memory is gone; with `power` also what the disk has not synced.
+    pub fn stop(&mut self, power: bool, restart_at: Time) {
+        self.disk.set_now(self.around.clock.now());
+        if power {
+            self.disk.power_loss()
+        } else {
+            self.disk.kill()
+        }
+        self.clear_faults();
+        (self.is_failing, self.dies) = (false, None);
+        self.around.network.leave(self.id, power);
+        if let Some(life) = self.life.take() {
+            // Whoever still holds a part of the former life can do nothing with it.
+            life.transport.close();
+        }
+        self.cabinets.lock().values().for_each(|cabinet| cabinet.lock().stop(power));
+        self.restart_at = Some(restart_at);
+    }
+
+    /// The world has ended: what its lives had is let go of. Returns what tells whether it has really gone.
+    pub fn end(&mut self) -> Vec<Weak<HostShared>> {
+        self.disk.discard();
+        self.life = None;
+        let end = |(shared, spawner): (Arc<HostShared>, Arc<SimSpawner>)| {
+            // As in a host that closes: first the jobs, which leave their words to the workers as they end.
+            while !spawner.take_new().is_empty() {}
+            shared.forget_commands();
+            shared.let_go();
+            Arc::downgrade(&shared)
+        };
+        self.lived.drain(..).map(end).collect()
+    }
+
+    /// Whether its store is not what it was, and nobody has noticed yet.
+    pub(crate) fn lacks_something(&self) -> bool {
+        self.as_before || self.is_put_back
+    }
+}
+
+impl Life {
+    /// The groups that are here and never run again as what they were.
+    pub(crate) fn quarantined(&self) -> Vec<QuarantinedReplica> {
+        self.host.starter.quarantined()
+    }
+
+    /// How far this host's store has come.
+    pub(crate) fn own_standing(&self) -> Standing {
+        let openings = &self.host.shared.openings;
+        Standing { incarnation: openings.incarnation(), place: openings.place(), ..Standing::default() }
+    }
+
+    /// What this host knows of another one's store.
+    pub(crate) fn standing_of(&self, host: HostId) -> Option<Standing> {
+        self.host.shared.stores.standing(host)
+    }
+
+    /// The protocol state of a group's replica here.
+    pub fn core(&self, group: GroupId) -> Option<&Core> {
+        let mut replicas = self.host.steps.iter().flat_map(|s| s.replicas());
+        replicas.find(|r| r.config.group == group).map(|r| &r.core)
+    }
+
+    /// Whether this host takes another one to be dead.
+    pub fn suspects(&self, other: HostId) -> bool {
+        self.host.shared.peers.is_suspected(other)
+    }
+
+    /// A group whose replica here is awake.
+    pub fn awake(&self) -> Option<GroupId> {
+        let mut replicas = self.host.steps.iter().flat_map(|s| s.replicas());
+        replicas.find(|r| !r.core.is_quiet()).map(|r| r.config.group)
+    }
+
+    /// What the replica of a group here is like.
+    pub fn describe(&self, group: GroupId) -> Option<String> {
+        let replica = self.host.steps.iter().flat_map(|s| s.replicas()).find(|r| r.config.group == group)?;
+        let core = &replica.core;
+        let applied = replica.shared.published.applied.load(Ordering::Relaxed);
+        Some(format!(
+            "{}{} {:?} of term {} led by {:?}: log {:?} to {:?}, durable {}, commit {}, handed {}, applied {applied}",
+            core.replica(),
+            if core.is_quiet() { ", silent," } else { "" },
+            core.role(),
+            core.term(),
+            core.leader(),
+            core.start(),
+            core.last(),
+            core.durable(),
+            core.commit(),
+            core.handed()
+        ))
+    }
+
+    /// Closes its store, and ends.
+    pub(crate) fn seal(self, now: Time) -> Result<(), LogError> {
+        let sealed = self.host.writer.close(now);
+        self.transport.close();
+        sealed
+    }
+}

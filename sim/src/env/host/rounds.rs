@@ -1,0 +1,277 @@
+//! Whose turn it is on a host: which of its workers and jobs have something to do, and what a round of one is.
+
+use super::{Life, Surroundings};
+use crate::check::changes;
+use crate::env::clock::HostClock;
+use longboat_engine::{Work, Worker};
+use longboat_io::{Clock, Job, JobState};
+use longboat_raft::{HostId, Time};
+
+/// Bytes of work of one step of a job: little, so that much happens in between.
+const STEP_BYTES: usize = 16 << 10;
+/// How long a job that waits is left alone at first, in nanoseconds, as on the shipped pool. Each time it is longer: most of what is waited
+/// for takes many times that.
+const BLOCKED_NANOS: u64 = 500_000;
+/// And at most.
+const BLOCKED_NANOS_MAX: u64 = 16 * BLOCKED_NANOS;
+
+/// When the log writer looks again at a write that should be over, in nanoseconds.
+const LOOK_AGAIN_NANOS: u64 = 5_000;
+
+pub(super) const NEVER: Time = Time(u64::MAX);
+
+/// The workers of a host, in the order in which the driver counts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Reads what has arrived.
+    Poller,
+    /// A step worker.
+    Step(usize),
+    /// An apply worker.
+    Apply(usize),
+    /// The log writer.
+    Writer,
+    /// A background job.
+    Job(usize),
+}
+
+/// When a worker runs next.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Wake {
+    /// It was told that there is something to do.
+    pending: bool,
+    /// It wants a round at this moment of the host's clock.
+    next: Option<Time>,
+    /// When that is in the world; never if it wants none.
+    due: Time,
+    /// Its thread is not scheduled before this moment.
+    paused_until: Time,
+}
+
+impl Wake {
+    /// Of one that has something to do at once.
+    pub(super) fn told() -> Self {
+        Self { pending: true, due: NEVER, ..Self::default() }
+    }
+}
+
+/// A job that is not done.
+pub(crate) struct RunningJob {
+    job: Box<dyn Job>,
+    not_before: Time,
+    /// How long it is left alone if it waits.
+    blocked_nanos: u64,
+}
+
+/// When a host's clock shows `next`, in the world.
+fn due(clock: &HostClock, next: Option<Time>) -> Time {
+    next.map_or(NEVER, |next| clock.in_world(next))
+}
+
+impl Life {
+    /// The workers that have something to do now.
+    ///
+    /// They are looked at only when that may have changed. Invariant: whatever tells a worker something is a round of this host, an
+    /// arrival, or something that the driver does, which says so with [`Self::stir`]. [`Self::is_surprised`] looks whether it holds.
+    pub fn runnable(&mut self, now: Time, job_step_nanos: u64) -> &[Role] {
+        if self.stirred || self.next <= now || self.shipped.as_ref().is_some_and(|shipped| shipped.is_pending()) {
+            self.look_at_workers(now, job_step_nanos);
+        }
+        &self.ready
+    }
+
+    /// The same, as they were when that was last called.
+    pub(crate) fn ready(&self) -> &[Role] {
+        &self.ready
+    }
+
+    /// Somebody may have told a worker something.
+    pub fn stir(&mut self) {
+        self.stirred = true;
+    }
+
+    /// Whether a worker has something to do that [`Self::runnable`] does not know of.
+    pub(crate) fn is_surprised(&mut self, now: Time, job_step_nanos: u64) -> bool {
+        let known = self.runnable(now, job_step_nanos).to_vec();
+        self.look_at_workers(now, job_step_nanos);
+        known != self.ready
+    }
+
+    fn look_at_workers(&mut self, now: Time, job_step_nanos: u64) {
+        self.stirred = false;
+        self.take_jobs(now, job_step_nanos);
+        if self.clock.sets() != self.clock_sets {
+            self.clock_sets = self.clock.sets();
+            self.wakes.iter_mut().for_each(|wake| wake.due = due(&self.clock, wake.next));
+        }
+        self.ready.clear();
+        self.next = NEVER;
+        for at in 0..self.wakes.len() {
+            let role = self.role(at);
+            let (notified, due) = match role {
+                Role::Step(i) => (self.notifiers.step[i].take(), NEVER),
+                Role::Apply(i) => (self.notifiers.apply[i].take(), NEVER),
+                Role::Writer => (self.notifiers.writer.take(), NEVER),
+                // Its transport has times of its own.
+                Role::Poller => (self.shipped.as_ref().is_some_and(|s| s.take_pending()), self.shipped_due),
+                Role::Job(_) => (false, NEVER),
+            };
+            let wake = &mut self.wakes[at];
+            wake.pending |= notified || due <= now;
+            let at = if wake.pending { Time::ZERO } else { wake.due.min(due) }.max(wake.paused_until);
+            if at <= now {
+                self.ready.push(role);
+            } else {
+                self.next = self.next.min(at);
+            }
+        }
+        for (i, job) in self.jobs.iter().enumerate() {
+            if job.not_before <= now {
+                self.ready.push(Role::Job(i));
+            } else {
+                self.next = self.next.min(job.not_before);
+            }
+        }
+    }
+
+    /// Its disk hangs: whoever reads or writes does nothing until then.
+    pub fn stall(&mut self, until: Time) {
+        self.stalled_until = self.stalled_until.max(until);
+        self.jobs.iter_mut().for_each(|job| job.not_before = job.not_before.max(until));
+    }
+
+    /// Whether none of its workers has anything to do, and nothing is being written.
+    pub(crate) fn rests(&self) -> bool {
+        let busy = self.wakes.iter().enumerate().any(|(at, wake)| wake.pending && self.role(at) != Role::Poller);
+        !busy && self.jobs.is_empty() && self.disk.next_completion().is_none()
+    }
+
+    /// Where jobs are slow, the first step takes as long as the others.
+    fn take_jobs(&mut self, now: Time, takes_nanos_max: u64) {
+        for job in self.spawner.take_new() {
+            let not_before = now.plus_nanos(self.pace.below(takes_nanos_max + 1)).max(self.stalled_until);
+            self.jobs.push(RunningJob { job, not_before, blocked_nanos: BLOCKED_NANOS });
+        }
+    }
+
+    fn role(&self, at: usize) -> Role {
+        let steps = self.host.steps.len();
+        match at {
+            0 => Role::Poller,
+            at if at <= steps => Role::Step(at - 1),
+            at if at == self.wakes.len() - 1 => Role::Writer,
+            at => Role::Apply(at - 1 - steps),
+        }
+    }
+
+    /// When a worker has something to do that has nothing now, if nobody tells it anything.
+    pub fn next(&self) -> Option<Time> {
+        (self.next != NEVER).then_some(self.next)
+    }
+
+    /// Frames have arrived.
+    pub fn arrived(&mut self) {
+        self.wakes[0].pending = true;
+        self.stir();
+    }
+
+    /// The thread of one worker is not scheduled for a while.
+    pub fn pause(&mut self, worker: u64, until: Time) {
+        let at = (worker % self.wakes.len() as u64) as usize;
+        self.wakes[at].paused_until = until;
+    }
+
+    /// None of its threads is scheduled for a while.
+    pub fn suspend(&mut self, until: Time) {
+        self.wakes.iter_mut().for_each(|wake| wake.paused_until = until);
+        self.jobs.iter_mut().for_each(|job| job.not_before = job.not_before.max(until));
+    }
+
+    /// Runs one round of a worker, and what is checked after it.
+    pub fn run(&mut self, role: Role, now: Time, around: &Surroundings, id: HostId) {
+        self.disk.set_now(now);
+        self.rounds += 1;
+        self.stir();
+        let at = match role {
+            Role::Job(i) => return self.run_job(i, now, around.swarm.job_step_nanos),
+            Role::Poller => 0,
+            Role::Step(i) => 1 + i,
+            Role::Apply(i) => 1 + self.host.steps.len() + i,
+            Role::Writer => self.wakes.len() - 1,
+        };
+        self.wakes[at].pending = false;
+        let here = self.clock.now();
+        let work = match role {
+            Role::Step(i) => {
+                let worker = &mut self.host.steps[i];
+                let work = worker.run_round(here);
+                let show = |replica| around.oracle.observe(id, replica);
+                changes::changed(&mut self.looks[i], worker.replicas(), show);
+                work
+            }
+            Role::Apply(i) => self.host.applies[i].run_round(here),
+            Role::Writer => self.write(now, here),
+            Role::Poller | Role::Job(_) => {
+                let work = self.host.poller.run_round(here);
+                self.shipped_due = self.shipped.as_ref().and_then(|shipped| shipped.due()).unwrap_or(NEVER);
+                work
+            }
+        };
+        self.wakes[at].pending |= work.again;
+        (self.wakes[at].next, self.wakes[at].due) = (work.next, due(&self.clock, work.next));
+    }
+
+    /// While a write is under way there is nothing to do before it completes.
+    fn write(&mut self, now: Time, here: Time) -> Work {
+        let work = self.host.writer.run_round(here);
+        if !work.again {
+            return work;
+        }
+        // What has completed already was a job's, or this one would have seen it.
+        let under_way = self.disk.next_completion_after(now).map_or(0, |completes| completes.nanos_since(now));
+        let completes = here.plus_nanos(under_way.max(LOOK_AGAIN_NANOS));
+        let next = work.next.filter(|t| *t > here).map_or(completes, |t| t.min(completes));
+        Work { again: false, next: Some(next), ..work }
+    }
+
+    fn run_job(&mut self, at: usize, now: Time, takes_nanos_max: u64) {
+        let job = &mut self.jobs[at];
+        match job.job.step(STEP_BYTES) {
+            JobState::Again => {
+                let next = now.plus_nanos(self.pace.below(takes_nanos_max + 1));
+                (job.not_before, job.blocked_nanos) = (next.max(self.stalled_until), BLOCKED_NANOS);
+            }
+            JobState::Blocked => {
+                job.not_before = now.plus_nanos(job.blocked_nanos);
+                job.blocked_nanos = (2 * job.blocked_nanos).min(BLOCKED_NANOS_MAX);
+            }
+            JobState::Done => drop(self.jobs.remove(at)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::world::{Trace, World};
+    use longboat_raft::HostId;
+
+    #[test]
+    fn a_word_to_a_worker_that_the_driver_does_not_know_of_is_found() {
+        let mut world = World::new(1, Trace::default());
+        let until = world.now().plus_nanos(100_000_000);
+        world.run_until(until, |_| false);
+        let now = world.now();
+        let life = world.hosts[0].life.as_mut().expect("it runs");
+        for _ in 0..1000 {
+            let Some(role) = life.runnable(now, 0).first().copied() else { break };
+            life.run(role, now, &world.around, HostId(1));
+        }
+        assert!(life.ready().is_empty());
+        assert!(!life.is_surprised(now, 0));
+        life.notifiers.step[0].notify();
+        assert!(life.is_surprised(now, 0));
+        life.notifiers.writer.notify();
+        life.stir();
+        assert!(!life.is_surprised(now, 0), "this time it was said");
+    }
+}

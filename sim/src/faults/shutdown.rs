@@ -1,0 +1,155 @@
+//! How processes end besides being killed between two rounds: in the middle of a change of their disk, also while they start; and in
+//! order, as a host that is closed does.
+//!
+//! Must not know: what a process has done, or what it does when it starts.
+
+use crate::env::host::{Life, SimHost};
+use crate::world::World;
+use longboat_io::Clock;
+use longboat_raft::{HostId, Time, sometimes};
+use std::sync::atomic::Ordering;
+
+const SECOND: u64 = 1_000_000_000;
+/// Changes of its disk that a process makes before it ends in the middle of the next, at most.
+const CHANGES_MAX: u64 = 60;
+/// How long a host that closes waits for what clients have asked it, in nanoseconds.
+const DRAIN_NANOS: u64 = SECOND;
+/// How long closing may take, in nanoseconds. Whoever closes it loses patience then.
+const CLOSE_NANOS: u64 = 10 * SECOND;
+
+/// A process that ends in the middle of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Midway {
+    /// Changes that it makes before.
+    changes: u64,
+    /// Whether the power goes, too.
+    power: bool,
+}
+
+/// A process that is being closed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Closing {
+    drains_until: Time,
+    by: Time,
+    stopped: bool,
+}
+
+impl SimHost {
+    /// The process that starts now may be one that does not live to its end.
+    pub(crate) fn begin_to_die(&mut self) {
+        if let Some(midway) = self.dies_starting.take() {
+            self.disk.stop_after(midway.changes);
+            self.dies = Some(midway);
+        }
+    }
+
+    /// Nothing is to end it any more.
+    pub(crate) fn spare(&mut self) {
+        self.dies_starting = None;
+        if !self.disk.is_stopped() {
+            self.dies = None;
+        }
+    }
+
+    /// The process has closed all but its store, which it seals. Its disk may fail in that.
+    fn seal(&mut self) {
+        let Some(life) = self.life.take() else { return };
+        // Who closes a store waits for the disk.
+        self.disk.set_now(self.around.clock.now());
+        self.disk.set_delays(0, 0);
+        let sealed = life.seal(self.clock.now());
+        let delays = self.around.swarm.disk();
+        self.disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
+        sometimes!(sealed.is_ok(), "host-closed-in-order");
+        let may_fail = self.may_not_read() || self.tight || self.disk.is_stopped();
+        if let Err(error) = sealed.map_err(|e| e.to_string())
+            && !may_fail
+        {
+            self.around.oracle.violate(format!("host {} can't be closed: {error}", self.id));
+        }
+    }
+}
+
+impl Life {
+    /// It takes no requests any more, answers those that it has, stops its replicas, and ends.
+    pub(crate) fn close(&mut self, now: Time) {
+        self.host.shared.closing.store(true, Ordering::SeqCst);
+        let (drains_until, by) = (now.plus_nanos(DRAIN_NANOS), now.plus_nanos(CLOSE_NANOS));
+        self.closing.get_or_insert(Closing { drains_until, by, stopped: false });
+    }
+
+    /// Goes on with closing. Returns whether nothing is left but its store.
+    fn has_closed(&mut self, now: Time) -> bool {
+        let Some(closing) = self.closing else { return false };
+        let mut groups: Vec<_> = self.host.shared.groups.read().values().cloned().collect();
+        groups.sort_unstable_by_key(|group| group.group);
+        if !closing.stopped {
+            let drained = groups.iter().all(|group| {
+                let queued = group.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
+                !queued && group.published.under_way.load(Ordering::Acquire) == 0
+            });
+            if !drained && now < closing.drains_until {
+                return false;
+            }
+            for group in groups {
+                self.host.starter.stop(group.group);
+            }
+            self.closing = Some(Closing { stopped: true, ..closing });
+            return false;
+        }
+        groups.is_empty() && self.rests()
+    }
+}
+
+impl World {
+    /// A process ends in the middle of one of the next changes of its disk, or of those that it makes as it starts.
+    pub(crate) fn end_midway(&mut self, host: HostId) {
+        let rng = self.plan.rng_mut();
+        let midway = Midway { changes: rng.magnitude(1, CHANGES_MAX), power: rng.chance(500) };
+        let (starting, at) = (rng.chance(500), host.0 as usize - 1);
+        self.say(|_| {
+            let when = if starting { "its next process ends" } else { "it ends" };
+            format!("host {host}: {when} in the middle of change {} of its disk", midway.changes)
+        });
+        if starting {
+            self.hosts[at].dies_starting = Some(midway);
+            self.kill(host);
+        } else if self.hosts[at].life.is_some() {
+            self.hosts[at].disk.stop_after(midway.changes);
+            self.hosts[at].dies = Some(midway);
+        }
+    }
+
+    /// A host is closed in order, and started again.
+    pub(crate) fn close(&mut self, host: HostId) -> bool {
+        let now = self.now();
+        let Some(life) = &mut self.hosts[host.0 as usize - 1].life else { return false };
+        life.close(now);
+        self.say(|_| format!("host {host}: is closed"));
+        true
+    }
+
+    /// Looks whether a host has come to its end in what it has just done.
+    pub(crate) fn bury(&mut self, host: HostId) {
+        let (now, at) = (self.now(), host.0 as usize - 1);
+        if self.hosts[at].dies.is_some()
+            && self.hosts[at].disk.is_stopped()
+            && let Some(midway) = self.hosts[at].dies.take()
+        {
+            sometimes!(self.hosts[at].life.is_none(), "process-ended-while-starting");
+            sometimes!("process-ended-midway");
+            self.plan.strike();
+            let nanos = self.plan.downtime_nanos();
+            return self.stop(host, midway.power, nanos);
+        }
+        let Some(life) = &mut self.hosts[at].life else { return };
+        if life.has_closed(now) {
+            self.hosts[at].seal();
+            let nanos = self.plan.downtime_nanos();
+            self.stop(host, false, nanos);
+        } else if life.closing.is_some_and(|closing| closing.by <= now) {
+            let nanos = self.plan.downtime_nanos();
+            self.stop(host, false, nanos);
+        }
+    }
+}

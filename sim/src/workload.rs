@@ -1,0 +1,7 @@
+//! The requests of a simulation run: client traffic and operator actions.
+
+pub mod client;
+pub(crate) mod import;
+pub(crate) mod maintenance;
+pub mod operator;
+pub(crate) mod sessions;

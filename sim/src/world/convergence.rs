@@ -1,0 +1,168 @@
+//! What must come about once all faults have healed: progress, then rest, with equal replicas, and silence where groups fall silent.
+
+use super::World;
+use crate::env::host::SimHost;
+use longboat_raft::{GroupId, HostId, Time};
+
+/// After all faults healed, every group acknowledges a write within this time, in nanoseconds.
+const PROGRESS_NANOS: u64 = 10_000_000_000;
+/// Or within so many election timeouts, where these are long.
+const PROGRESS_ELECTIONS: u64 = 25;
+/// After all faults healed, all replicas are equal within this time, in nanoseconds: a snapshot transfer whose last
+/// words were lost is given up by its sender after 30 s.
+const CONVERGE_NANOS: u64 = 45_000_000_000;
+/// After everything has come to rest, all groups are silent within this time beyond their idle time, in nanoseconds.
+const SILENCE_NANOS: u64 = 20_000_000_000;
+/// Time between the writes that look for progress, in nanoseconds.
+const PROBE_NANOS: u64 = 200_000_000;
+/// Time between looks at whether the world has come to rest, in nanoseconds.
+const LOOK_NANOS: u64 = 50_000_000;
+
+impl World {
+    /// Checks that every group makes progress and that all replicas come to the same state; and, where groups fall silent, that all
+    /// of them do, and wake again.
+    pub fn converge(&mut self) {
+        let healed = self.now();
+        self.progress();
+        if self.around.swarm.operations.is_on() {
+            self.come_to_settle(self.now());
+        }
+        self.come_to_rest(self.now().max(healed));
+        if self.around.swarm.quiesce_after_nanos > 0 {
+            self.fall_silent();
+            self.clients.expect_progress();
+            let woken = self.now();
+            self.progress();
+            self.come_to_rest(woken);
+        }
+        if self.around.swarm.imports && !self.around.oracle.is_violated() {
+            self.import_one();
+        }
+    }
+
+    /// Every group acknowledges a write.
+    pub(crate) fn progress(&mut self) {
+        let groups = self.around.swarm.groups.clone();
+        let (healed, mut probe) = (self.now(), self.now());
+        // Where members change, the one that makes up the majority may have to be sent a snapshot first.
+        let operated = self.around.swarm.operations.is_on();
+        let elections = PROGRESS_ELECTIONS * self.around.swarm.election_timeout_nanos;
+        let progress_by = healed.plus_nanos(if operated { CONVERGE_NANOS } else { PROGRESS_NANOS.max(elections) });
+        while self.now() < progress_by && !self.around.oracle.is_violated() {
+            let waiting: Vec<_> = groups.iter().filter(|g| !self.clients.has_progressed(g.0)).collect();
+            if waiting.is_empty() {
+                break;
+            }
+            for (group, _) in waiting {
+                let hosts = self.hosts_of(*group);
+                let host = *self.requests.pick(&hosts);
+                self.probe(*group, host);
+            }
+            probe = probe.plus_nanos(PROBE_NANOS);
+            self.run_until(probe, |_| false);
+        }
+        for (group, _) in &groups {
+            if !self.clients.has_progressed(*group) && !self.around.oracle.is_violated() {
+                let what = self.describe(*group);
+                self.around.oracle.violate(format!("group {group}: no progress after all faults healed: {what}"));
+            }
+        }
+    }
+
+    /// No membership change is under way, and nothing is left of replicas that are no members.
+    pub(crate) fn come_to_settle(&mut self, healed: Time) {
+        let by = healed.plus_nanos(CONVERGE_NANOS);
+        let settled = self.comes_to(by, |w| w.clients.open() == 0 && w.unsettled().is_none());
+        if !settled && !self.around.oracle.is_violated() {
+            let what = self.unsettled().unwrap_or_else(|| self.clients.describe());
+            let groups = self.around.swarm.groups.clone();
+            let groups: Vec<String> = groups.iter().map(|g| format!("group {}: {}", g.0, self.describe(g.0))).collect();
+            self.around
+                .oracle
+                .violate(format!("members do not settle after all faults healed: {what}; {}", groups.join("; ")));
+        }
+    }
+
+    /// All replicas come to the same state.
+    pub(crate) fn come_to_rest(&mut self, healed: Time) {
+        let groups = self.around.swarm.groups.clone();
+        let by = healed.plus_nanos(CONVERGE_NANOS);
+        let converged =
+            self.comes_to(by, |w| w.clients.open() == 0 && w.differing().or_else(|| w.leftover()).is_none());
+        if converged {
+            self.compare();
+        } else if !self.around.oracle.is_violated() {
+            let groups: Vec<String> = groups.iter().map(|g| format!("group {}: {}", g.0, self.describe(g.0))).collect();
+            let open = || format!("requests are open for ever: {}; {}", self.clients.describe(), groups.join("; "));
+            let what = self.differing().or_else(|| self.leftover()).unwrap_or_else(open);
+            self.around.oracle.violate(format!("no convergence after all faults healed: {what}"));
+        }
+    }
+
+    /// Every replica falls silent.
+    fn fall_silent(&mut self) {
+        self.say(|_| "-- all groups are to fall silent --".to_owned());
+        let by = self.now().plus_nanos(SILENCE_NANOS + self.around.swarm.quiesce_after_nanos);
+        let silent = self.comes_to(by, |w| w.awake().is_none());
+        if let Some((group, host)) = self.awake().filter(|_| !silent && !self.around.oracle.is_violated()) {
+            let what = self.describe(group);
+            self.around.oracle.violate(format!("group {group} does not fall silent on host {host}: {what}"));
+        }
+    }
+
+    /// Runs until `is_so`, which takes long to find out and is asked every `LOOK_NANOS`, or until `by`. Whether it came to be so.
+    fn comes_to(&mut self, by: Time, is_so: impl Fn(&Self) -> bool) -> bool {
+        let mut look = self.now();
+        self.run_until(by, |w| {
+            if w.now() < look {
+                return false;
+            }
+            look = w.now().plus_nanos(LOOK_NANOS);
+            is_so(w)
+        })
+    }
+
+    /// A replica that is awake.
+    pub fn awake(&self) -> Option<(GroupId, HostId)> {
+        self.hosts.iter().find_map(|h| Some((h.life.as_ref()?.awake()?, h.id)))
+    }
+
+    fn probe(&mut self, group: GroupId, host: HostId) {
+        let deadline = self.now_at(host).plus_nanos(5 * PROBE_NANOS);
+        if let Some(shared) = self.replica(host, group).filter(|s| !s.witness) {
+            self.clients.write(host, &shared, 0, deadline);
+        }
+    }
+
+    /// The first replica that has not applied all that others have.
+    fn differing(&self) -> Option<String> {
+        for (group, _) in &self.around.swarm.groups {
+            let hosts = &self.hosts_of(*group);
+            let last = self.around.oracle.last_applied(*group);
+            for host in hosts {
+                let Some(shared) = self.replica(*host, *group) else { return Some(format!("host {host} is down")) };
+                let applied = shared.published.applied.load(std::sync::atomic::Ordering::Relaxed);
+                if applied != last.0 {
+                    return Some(format!("group {group} on host {host} has applied {applied} of {last}"));
+                }
+            }
+        }
+        None
+    }
+
+    /// The first host with files that nothing needs, and which.
+    fn leftover(&self) -> Option<String> {
+        self.hosts.iter().find_map(SimHost::leftover)
+    }
+
+    fn compare(&self) {
+        for (group, _) in &self.around.swarm.groups {
+            for host in &self.hosts_of(*group) {
+                if let Some(shared) = self.replica(*host, *group).filter(|s| !s.witness) {
+                    let state = shared.machine.lock().state_hash();
+                    self.around.oracle.at_rest(*host, *group, self.around.oracle.last_applied(*group), state);
+                }
+            }
+        }
+    }
+}
