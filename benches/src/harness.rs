@@ -1,10 +1,10 @@
 //! Clusters, clients and measurements shared by the scenarios.
 
-pub mod children;
+pub(crate) mod child;
 pub mod client;
 pub mod cluster;
+pub(crate) mod driver;
 pub mod load;
-pub mod obey;
 pub mod probe;
 pub mod process;
 pub mod slow_link;

@@ -13,14 +13,8 @@ const HEAD_BYTES: usize = 24;
 
 /// The pattern. It does not compress.
 static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let mut x = 0x9e37_79b9_7f4a_7c15u64;
-    let mut word = || {
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        x
-    };
-    (0..BLOCK_BYTES / 8).flat_map(|_| word().to_le_bytes()).collect()
+    let mut rng = longboat_raft::Rng::new(0);
+    (0..BLOCK_BYTES / 8).flat_map(|_| rng.next().to_le_bytes()).collect()
 });
 
 /// What is proposed.

@@ -2,5 +2,5 @@
 
 mod house;
 mod load;
-mod replace;
+mod processes;
 mod snapshot;
