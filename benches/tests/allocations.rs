@@ -4,10 +4,12 @@
 //! per proposal. So as many calls of twice the proposals take hardly more memory, and a call of hundreds of proposals takes
 //! less than one allocation for each.
 
+#[path = "support/counting_allocator.rs"]
+mod counting_allocator;
+
+use counting_allocator::process_allocations;
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig, leader_of};
 use longboat_bench::machines::counter::{Counter, Load};
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Calls of each size that are counted.
@@ -21,44 +23,17 @@ const PER_CALL_MAX: u64 = 100;
 const PER_PROPOSAL_MAX: f64 = 0.02;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
-
-struct Counting;
-
-// SAFETY: everything is passed on to the system's allocator as it came; counting touches none of it.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
-        // SAFETY: the caller's promises are those that the system's allocator asks for.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: as above; `at` came from the system's allocator, by this one's `alloc` or `realloc`.
-        unsafe { System.dealloc(at, layout) }
-    }
-
-    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
-        // SAFETY: as above.
-        unsafe { System.realloc(at, layout, size) }
-    }
-}
-
-#[global_allocator]
-static COUNTING: Counting = Counting;
-
 /// Allocations of the whole process during [`CALLS`] calls of so many proposals, one after the other.
 fn allocations(cluster: &Cluster<Counter>, batch: usize) -> u64 {
     let handles = &cluster.groups[0];
     let leader = leader_of(handles).expect("the group has a leader");
-    let before = ALLOCATIONS.load(Ordering::Relaxed);
+    let before = process_allocations();
     for _ in 0..CALLS {
         let commands = std::iter::repeat_n(Load::Sent(&[7; 16]), batch);
         let pending = handles[leader].propose_batch(commands, TIMEOUT).expect("the queue has room");
         assert!(pending.wait().iter().all(Result::is_ok));
     }
-    ALLOCATIONS.load(Ordering::Relaxed) - before
+    process_allocations() - before
 }
 
 #[test]

@@ -1,44 +1,16 @@
 //! What the steady path allocates: counted by an allocator that stands before the system's.
 
+#[path = "../../../benches/tests/support/counting_allocator.rs"]
+mod counting_allocator;
+
 use crate::support::*;
 use bytes::Bytes;
+use counting_allocator::thread_allocations;
 use longboat_raft::{
     Body, EntryKind, GroupEpoch, GroupId, Index, LogPos, Message, Origin, ReplicaId, RunBuilder, Term,
 };
 use longboat_transport::wire::{FrameBuilder, messages};
 use longboat_transport::{Lane, Sent, Transport};
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
-thread_local! {
-    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
-}
-
-struct Counting;
-
-#[global_allocator]
-static COUNTING: Counting = Counting;
-
-// SAFETY: every call is passed on to the system's allocator as it is; counting does not allocate.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let _ = ALLOCATIONS.try_with(|count| count.set(count.get() + 1));
-        // SAFETY: the caller's promises are those that the system's allocator asks for.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
-        // SAFETY: as above.
-        unsafe { System.dealloc(ptr, layout) }
-    }
-}
-
-/// How often this thread allocates while `work` runs.
-fn allocations(work: impl FnOnce()) -> usize {
-    let before = ALLOCATIONS.get();
-    work();
-    ALLOCATIONS.get() - before
-}
 
 /// A round's messages: an append, an acknowledgement and a commit for each of 100 groups.
 fn round() -> Vec<(GroupId, Message)> {
@@ -73,12 +45,12 @@ fn building_sending_and_decoding_do_not_allocate_per_message() {
     for n in 0..rounds {
         two.seen.frames.clear();
         let mut sent = None;
-        let built = allocations(|| build(&mut builder, &round));
-        let sends = allocations(|| sent = Some(one.transport.send(two.id, Lane::Bulk, &builder.finish())));
+        let built = thread_allocations(|| build(&mut builder, &round));
+        let sends = thread_allocations(|| sent = Some(one.transport.send(two.id, Lane::Bulk, &builder.finish())));
         assert_eq!(sent, Some(Sent::Queued));
         until("the frame", &mut [&mut two], |hosts| !hosts[0].seen.frames.is_empty());
         let frame: Bytes = two.seen.frames.pop().unwrap().2;
-        let reads = allocations(|| decoded += messages(frame).filter(Result::is_ok).count());
+        let reads = thread_allocations(|| decoded += messages(frame).filter(Result::is_ok).count());
         // The first rounds find out how large the buffers must be.
         if n >= 10 {
             building += built;
