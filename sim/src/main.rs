@@ -187,13 +187,13 @@ fn main() -> ExitCode {
     }
     // A planted bug is to be caught, anything else is to find nothing.
     let as_expected = (totals.violations > 0) == arguments.plant.is_some();
-    if looks_where_it_matters(arguments.points, &totals) && as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if has_enough_coverage(&arguments, &totals) && as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Whether the seeds met every point often enough, and enough happened in them.
-fn looks_where_it_matters(points: Option<u64>, totals: &Totals) -> bool {
+fn has_enough_coverage(arguments: &Arguments, totals: &Totals) -> bool {
     let is_large = campaign::is_large(totals);
-    let least = points.unwrap_or(if is_large { campaign::POINTS_LEAST } else { 0 });
+    let least = arguments.points.unwrap_or(if is_large { campaign::POINTS_LEAST } else { 0 });
     let rare = campaign::rarely_met(least, &totals.points_before);
     for (point, count) in &rare {
         eprintln!("met {count} times only: {point}");
@@ -203,7 +203,15 @@ fn looks_where_it_matters(points: Option<u64>, totals: &Totals) -> bool {
     if is_large && !is_dense {
         eprintln!("too little happens: {operations} operations and {faults} faults in a simulated minute");
     }
-    rare.is_empty() && (is_dense || !is_large)
+    // These floors are calibrated for the default seeds with the full workload; a ledger lacks some of the counts.
+    let is_default_run = arguments.seeds == campaign::DEFAULT_SEEDS
+        && arguments.seed.is_none()
+        && arguments.plant.is_none()
+        && arguments.ledger.is_none()
+        && !arguments.unattended;
+    let missing = if is_default_run { campaign::missing_activity(totals) } else { Vec::new() };
+    missing.iter().for_each(|what| eprintln!("too little activity: {what}"));
+    missing.is_empty() && rare.is_empty() && (is_dense || !is_large)
 }
 
 #[cfg(not(feature = "plant"))]

@@ -1,11 +1,10 @@
 //! Tests of the tests: planted bugs are caught, by few seeds and by few states of models. A plant holds for the whole
 //! process: one test at a time plants.
-#![cfg(feature = "plant")]
 
 use longboat_raft::plant;
 use longboat_sim::model::{self, Limits};
 use longboat_sim::runner::reduce::{Reduction, kind, reduced};
-use longboat_sim::scenarios::{disk_full, quiesce, replay};
+use longboat_sim::scenarios::{DETECTORS, quiesce};
 use longboat_sim::{Trace, run};
 use std::process::Command;
 use std::sync::Mutex;
@@ -44,10 +43,8 @@ fn every_planted_bug_is_caught_within_a_hundred_worlds() {
 fn every_planted_bug_of_silence_of_full_disks_and_of_replays_is_caught_by_its_scenario() {
     let _alone = PLANTING.lock();
     std::panic::set_hook(Box::new(|_| {}));
-    let missed: Vec<&str> = quiesce::GUARDS
+    let missed: Vec<&str> = DETECTORS
         .iter()
-        .chain(disk_full::GUARDS)
-        .chain(replay::GUARDS)
         .filter(|(name, scenario)| {
             plant::set(Some(name));
             std::panic::catch_unwind(scenario).is_ok()

@@ -4,6 +4,7 @@
 //! only whole blocks are in the ledger. Must not know: what a seed's world is like.
 
 use crate::runner::report::{Report, Totals};
+use crossbeam_channel::Sender;
 use longboat_raft::sometimes;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -11,7 +12,9 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{self, Sender};
+
+/// The seeds that `make test` runs.
+pub const DEFAULT_SEEDS: Range<u64> = 0..200;
 
 /// Seeds that a ledger's line stands for at most.
 pub const BLOCK: u64 = 1_000;
@@ -46,7 +49,7 @@ pub fn run(
         }
     };
     std::thread::scope(|scope| {
-        let (reports, ended) = mpsc::channel();
+        let (reports, ended) = crossbeam_channel::unbounded();
         for _ in 0..threads.max(1) {
             let reports = reports.clone();
             scope.spawn(|| work(reports));
@@ -96,6 +99,23 @@ pub struct Known {
 /// Whether what a campaign of so many seeds does not meet says something: by default it then fails.
 pub fn is_large(totals: &Totals) -> bool {
     totals.seeds >= LARGE_SEEDS
+}
+
+/// The kinds of activity that were too rare in a run of [`DEFAULT_SEEDS`]. An idle simulation would pass every checker.
+pub fn missing_activity(totals: &Totals) -> Vec<String> {
+    let (seeds, minutes) = (totals.seeds, totals.nanos as f64 / 60e9);
+    let floors = [
+        ("operations", totals.operations, (OPERATIONS_LEAST as f64 * minutes) as u64),
+        ("faults", totals.faults, (FAULTS_LEAST as f64 * minutes) as u64),
+        ("seeds that archived a segment", totals.archiving, seeds / 40),
+        ("client sessions", totals.sessions, 2 * seeds),
+        ("attempts at retryable commands", totals.attempts, 5 * totals.sessions),
+        ("membership changes", totals.changes, seeds),
+        ("leader transfers", totals.transfers, seeds / 2),
+        ("removed replicas", totals.buried, seeds / 2),
+    ];
+    let missing = floors.into_iter().filter(|(_, count, floor)| count <= floor);
+    missing.map(|(what, count, floor)| format!("{count} {what}, expected more than {floor}")).collect()
 }
 
 /// What this ledger knows of these seeds at this commit; nothing if there is none. Lines of other seeds are passed over. Of those that
@@ -200,6 +220,13 @@ mod tests {
         let fickle = |seed| Report { hash: calls.fetch_add(1, Ordering::Relaxed), ..report(seed) };
         let totals = run(90..110, 1, fickle, |_| true);
         assert_eq!(totals.failing, [99]);
+    }
+
+    #[test]
+    fn an_idle_campaign_lacks_activity() {
+        let idle = Totals { seeds: 200, ..Totals::default() };
+        assert_eq!(missing_activity(&idle).len(), 8);
+        assert_eq!(missing_activity(&Totals { changes: 201, ..idle }).len(), 7);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! Must not know: what a bug breaks.
 
 use crate::model::{self, Limits};
-use crate::scenarios::{disk_full, quiesce, replay};
+use crate::scenarios::DETECTORS;
 use crate::{Trace, run};
 use longboat_raft::plant;
 use std::collections::BTreeSet;
@@ -144,9 +144,8 @@ fn by_models(row: &mut Row) {
 }
 
 fn by_scenarios(row: &mut Row) {
-    let guards = quiesce::GUARDS.iter().chain(disk_full::GUARDS).chain(replay::GUARDS);
-    let mut guards = guards.filter(|(name, _)| *name == row.name);
-    if row.by.is_none() && guards.any(|(_, scenario)| std::panic::catch_unwind(scenario).is_err()) {
+    let mut detectors = DETECTORS.iter().filter(|(name, _)| *name == row.name);
+    if row.by.is_none() && detectors.any(|(_, scenario)| std::panic::catch_unwind(scenario).is_err()) {
         row.by = Some("a scenario of whole hosts".to_owned());
     }
 }

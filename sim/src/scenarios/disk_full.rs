@@ -12,10 +12,6 @@ use longboat_rsm::RequestError;
 const SECOND: u64 = 1_000_000_000;
 const GROUPS: u64 = 6;
 
-/// Planted bugs, each with the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] =
-    &[("commands-fill-the-disk", a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else)];
-
 fn busy_world(seed: u64) -> World {
     let mut rng = Rng::new(seed);
     let mut swarm = Swarm::quiet(&mut rng, GROUPS);

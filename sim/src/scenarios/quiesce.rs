@@ -14,13 +14,6 @@ const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLI;
 const GROUPS: u64 = 12;
 
-/// Planted bugs, each with the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] = &[
-    ("gone-notice-dropped", followers_of_a_replica_that_stops_are_told_before_the_next_beat),
-    ("beat-hash-ignored", a_lost_word_of_a_stopped_leader_is_found_by_the_beats),
-    ("suspicion-missed-while-agreeing", followers_whose_disks_hang_while_their_leader_dies_elect_another),
-];
-
 fn pass(world: &mut World, nanos: u64) {
     let until = world.now().plus_nanos(nanos);
     world.run_until(until, |_| false);

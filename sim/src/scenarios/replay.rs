@@ -8,13 +8,6 @@ use crate::runner::report::run;
 use crate::swarm::FaultKind;
 use crate::world::Trace;
 
-/// Planted bugs, and the scenario that catches each.
-pub const GUARDS: &[(&str, fn())] = &[
-    ("hash-order-on-the-wire", a_second_run_of_a_seed_is_the_same_run),
-    ("shrunk-without-its-schedule", a_smaller_world_fails_as_it_was_seen_to),
-    ("another-failure-shrunk", a_smaller_world_fails_alike),
-];
-
 /// Seeds that a campaign runs twice, in whose worlds replicas are stopped on hosts with several others.
 const TWICE: [u64; 2] = [399, 599];
 

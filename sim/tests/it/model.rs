@@ -8,11 +8,8 @@ const STATES: usize = 300_000;
 
 #[test]
 fn no_rule_is_broken_in_a_small_depth_of_every_configuration() {
-    // A panic is a broken rule, and reported as one.
-    std::panic::set_hook(Box::new(|_| {}));
     let outcomes: Vec<_> =
         model::all().into_iter().map(|c| (c.name, model::explore(&c, Limits { states: STATES }))).collect();
-    let _ = std::panic::take_hook();
     assert!(outcomes.len() >= 8);
     for (name, outcome) in outcomes {
         println!("{}", outcome.json(name));

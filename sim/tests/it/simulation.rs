@@ -5,14 +5,10 @@
 use longboat_raft::Rng;
 use longboat_raft::{HostId, Time};
 use longboat_sim::runner::reduce::{Reduction, run_reduced};
-use longboat_sim::scenarios::{disk_full, quiesce, replay};
 use longboat_sim::swarm::Swarm;
-use longboat_sim::{Report, Totals, Trace, World, run};
+use longboat_sim::{Report, Trace, World, run};
 
 const SECOND: u64 = 1_000_000_000;
-
-/// The seeds that every test run lives through.
-const SEEDS: u64 = 200;
 
 /// A named seed, in the world that it had when it was named.
 fn live(seed: u64) -> Report {
@@ -30,24 +26,6 @@ fn judge(report: Report, way: &str) -> Report {
         panic!("seed {seed}: {violation}\nreplay: cargo run --release -p longboat-sim -- --seed {seed} --trace{way}");
     }
     report
-}
-
-#[test]
-fn every_rule_holds_in_two_hundred_worlds() {
-    let mut totals = Totals::default();
-    (0..SEEDS).for_each(|seed| totals.add(&judge(run(seed, Trace::default()), "")));
-    println!("{}", totals.json());
-    let minutes = totals.nanos as f64 / 60e9;
-    assert!(totals.operations as f64 > 500.0 * minutes, "hours of silent groups count for nothing: {totals:?}");
-    assert!(totals.archiving > SEEDS / 40, "segments are hardly ever archived: {totals:?}");
-    assert!(
-        totals.sessions > 2 * SEEDS && totals.attempts > 5 * totals.sessions,
-        "sessions are hardly used: {totals:?}"
-    );
-    assert!(totals.faults as f64 > 20.0 * minutes, "worlds without faults count for nothing: {totals:?}");
-    let (changes, transfers, buried) = (totals.changes, totals.transfers, totals.buried);
-    assert!(changes > SEEDS && transfers > SEEDS / 2, "operators hardly do anything: {totals:?}");
-    assert!(buried > SEEDS / 2, "hardly any replica is seen off and removed: {totals:?}");
 }
 
 #[test]
@@ -115,26 +93,21 @@ fn a_replica_without_state_tells_its_leader_of_a_later_term() {
 }
 
 #[test]
-fn worlds_that_have_ended_let_go_of_their_hosts() {
-    let mut lives = 0;
-    for seed in 0..6 {
+fn runs_are_deterministic_and_release_their_hosts() {
+    let (mut hashes, mut incarnations) = (Vec::new(), 0);
+    for seed in 0..8 {
+        let first = run(seed, Trace::default());
         let mut world = World::new(seed, Trace::default());
         world.live();
-        let (lived, held) = world.end();
-        assert_eq!(held, None, "seed {seed}");
-        lives += lived;
-    }
-    assert!(lives > 20, "hosts are hardly ever started anew");
-}
-
-#[test]
-fn two_runs_of_a_seed_are_the_same_run() {
-    let mut hashes = Vec::new();
-    for seed in 0..8 {
-        let (first, second) = (run(seed, Trace::default()), run(seed, Trace::default()));
-        assert_eq!(first, second, "seed {seed} gives two runs");
+        let oracle = &world.around.oracle;
+        let second = Report { seed, violation: oracle.violation(), hash: oracle.hash(), counts: world.counts() };
+        assert_eq!(first, second, "two runs of seed {seed} differ");
         hashes.push(first.hash);
+        let (started, leaked) = world.end();
+        assert_eq!(leaked, None, "seed {seed}");
+        incarnations += started;
     }
+    assert!(incarnations > 27, "hosts were started only {incarnations} times");
     hashes.sort_unstable();
     hashes.dedup();
     assert_eq!(hashes.len(), 8, "other seeds give other runs");
@@ -199,71 +172,6 @@ fn a_footer_that_a_power_loss_tore_does_not_refuse_the_host() {
 #[test]
 fn a_published_snapshot_is_there_after_a_power_loss() {
     live(999);
-}
-
-#[test]
-fn the_rules_of_silence_that_planted_bugs_break_hold() {
-    quiesce::GUARDS.iter().for_each(|(_, scenario)| scenario());
-}
-
-#[test]
-fn failing_seeds_replay_and_shrink() {
-    replay::GUARDS.iter().for_each(|(_, scenario)| scenario());
-}
-
-#[test]
-fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
-    disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else();
-}
-
-#[test]
-fn a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up() {
-    disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up();
-}
-
-#[test]
-fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
-    quiesce::a_dead_host_wakes_the_groups_that_it_led_and_no_others();
-}
-
-#[test]
-fn a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back() {
-    quiesce::a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back();
-}
-
-#[test]
-fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
-    quiesce::one_of_two_sides_wakes_from_quiesce_and_the_other_does_not();
-}
-
-#[test]
-fn silent_groups_survive_that_all_hosts_lose_power() {
-    quiesce::silent_groups_survive_that_all_hosts_lose_power();
-}
-
-#[test]
-fn a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind() {
-    quiesce::a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind();
-}
-
-#[test]
-fn silent_groups_send_nothing_but_their_hosts_beats() {
-    quiesce::silent_groups_send_nothing_but_their_hosts_beats();
-}
-
-#[test]
-fn groups_of_a_dead_host_elect_within_two_election_timeouts() {
-    quiesce::groups_of_a_dead_host_elect_within_two_election_timeouts();
-}
-
-#[test]
-fn a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date() {
-    quiesce::a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date();
-}
-
-#[test]
-fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
-    quiesce::a_host_that_is_back_before_its_groups_turn_came_goes_on_leading();
 }
 
 #[test]

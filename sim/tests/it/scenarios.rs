@@ -1,0 +1,30 @@
+//! Runs each scripted scenario of the library as a test with the same name.
+
+macro_rules! scenario_tests {
+    ($($module:ident::$name:ident,)*) => {$(
+        #[test]
+        fn $name() {
+            longboat_sim::scenarios::$module::$name();
+        }
+    )*};
+}
+
+scenario_tests! {
+    disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else,
+    disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up,
+    quiesce::groups_of_a_dead_host_elect_within_two_election_timeouts,
+    quiesce::followers_whose_disks_hang_while_their_leader_dies_elect_another,
+    quiesce::a_host_that_is_back_before_its_groups_turn_came_goes_on_leading,
+    quiesce::a_dead_host_wakes_the_groups_that_it_led_and_no_others,
+    quiesce::followers_of_a_replica_that_stops_are_told_before_the_next_beat,
+    quiesce::a_lost_word_of_a_stopped_leader_is_found_by_the_beats,
+    quiesce::a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back,
+    quiesce::a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date,
+    quiesce::one_of_two_sides_wakes_from_quiesce_and_the_other_does_not,
+    quiesce::silent_groups_survive_that_all_hosts_lose_power,
+    quiesce::a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind,
+    quiesce::silent_groups_send_nothing_but_their_hosts_beats,
+    replay::a_second_run_of_a_seed_is_the_same_run,
+    replay::a_smaller_world_fails_as_it_was_seen_to,
+    replay::a_smaller_world_fails_alike,
+}
