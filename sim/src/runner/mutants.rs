@@ -11,8 +11,8 @@ use crate::model::{self, Limits};
 use crate::scenarios::DETECTORS;
 use crate::{Trace, run};
 use longboat_raft::plant;
-use std::collections::BTreeSet;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// The distinct states of a model in which a bug that it names must show.
@@ -42,39 +42,14 @@ impl Row {
     }
 }
 
-/// What the tests of crates catch.
-struct Tests {
-    caught: BTreeSet<String>,
-}
+/// Bugs that need real processes or storage, each with the test in `examples/tests/plants.rs` that detects it.
+const IN_EXAMPLES: &[(&str, &str)] =
+    &[("two-of-five", "writes_that_are_lost_are_found"), ("storage-not-synced", "storage_that_is_not_synced_is_found")];
 
-impl Tests {
-    /// Runs them.
-    fn run() -> Self {
-        const PACKAGES: [&str; 6] =
-            ["longboat-raft", "longboat-rsm", "longboat-logdb", "longboat-transport", "longboat-engine", "longboat"];
-        let mut tables = PACKAGES.map(|package| Self::of(package, "plants").unwrap_or_default()).to_vec();
-        let orders = ["longboat-rsm", "longboat-engine"].map(|package| Self::of(package, "interleavings"));
-        tables.extend(orders.into_iter().flatten());
-        // A line for each bug: its name, how many of its guards notice, of how many.
-        let whole = |line: &str| {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            matches!(words[..], [_, n, "of", m, ..] if n == m && n != "0").then(|| words[0].to_owned())
-        };
-        Self { caught: tables.iter().flat_map(|table| table.lines()).filter_map(whole).collect() }
-    }
-
-    /// What a crate's tests of planted bugs print; nothing if they fail.
-    fn of(package: &str, test: &str) -> Option<String> {
-        let arguments = ["test", "--quiet", "--release", "-p", package, "--features", "plant", "--test", test];
-        let done = Command::new(env!("CARGO")).current_dir(env!("CARGO_MANIFEST_DIR")).args(arguments).output().ok()?;
-        if !done.status.success() {
-            // Else worlds would look for all that they know of, for very long.
-            let why = String::from_utf8_lossy(&done.stderr);
-            eprintln!("the tests of {package} fail, and count for nothing: {}", why.trim());
-        }
-        done.status.success().then(|| String::from_utf8_lossy(&done.stdout).into_owned())
-    }
-}
+/// The output of the interleaving tests, which run once. They print `NAME 1 of 1` for each bug that they detect.
+static INTERLEAVINGS: LazyLock<String> = LazyLock::new(|| {
+    ["longboat-rsm", "longboat-engine"].map(|package| cargo_test(package, &["interleavings"])).concat()
+});
 
 /// The bugs of these names, in the order of the registry; all if no name is given.
 fn named(only: &[String]) -> impl Iterator<Item = &'static str> + '_ {
@@ -103,7 +78,6 @@ pub fn worlds(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> 
 
 /// Plants these bugs in turn, or every one if none is named. `told` is given each row as it is known.
 pub fn all(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> Vec<Row> {
-    let mut tests = None;
     named(only)
         .map(|name| {
             let begun = Instant::now();
@@ -116,9 +90,7 @@ pub fn all(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> Vec
             }
             plant::set(None);
             row.seconds = begun.elapsed().as_secs_f64();
-            if row.by.is_none() && tests.get_or_insert_with(Tests::run).caught.contains(name) {
-                row.by = Some("the tests of its crate".to_owned());
-            }
+            row.by = row.by.or_else(|| by_tests(name));
             if row.by.is_none() && !crate::plants::IN_WORLDS.contains(&name) {
                 let begun = Instant::now();
                 plant::set(Some(name));
@@ -146,8 +118,29 @@ fn by_models(row: &mut Row) {
 fn by_scenarios(row: &mut Row) {
     let mut detectors = DETECTORS.iter().filter(|(name, _)| *name == row.name);
     if row.by.is_none() && detectors.any(|(_, scenario)| std::panic::catch_unwind(scenario).is_err()) {
-        row.by = Some("a scenario of whole hosts".to_owned());
+        row.by = Some("a simulator scenario".to_owned());
     }
+}
+
+fn by_tests(name: &str) -> Option<String> {
+    if let Some((_, test)) = IN_EXAMPLES.iter().find(|(bug, _)| *bug == name) {
+        let passed = cargo_test("longboat-examples", &["plants", test]).contains("ok. 1 passed");
+        return passed.then(|| "a test of the example servers".to_owned());
+    }
+    INTERLEAVINGS.lines().any(|line| line == format!("{name} 1 of 1")).then(|| "an interleaving test".to_owned())
+}
+
+/// Runs a test target, optionally followed by a filter, with planted bugs. Returns its output, or nothing if it fails.
+fn cargo_test(package: &str, target: &[&str]) -> String {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["test", "--quiet", "--release", "-p", package, "--features", "plant", "--test"]).args(target);
+    let error = match cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output() {
+        Ok(output) if output.status.success() => return String::from_utf8_lossy(&output.stdout).into_owned(),
+        Ok(output) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        Err(error) => error.to_string(),
+    };
+    eprintln!("{cargo:?} failed, so its bugs fall back to a slow search by random seeds: {}", error.trim());
+    String::new()
 }
 
 fn by_worlds(row: &mut Row, begun: Instant, budget: Duration) {

@@ -15,12 +15,11 @@ fn the_page_is_what_the_table_says() {
 fn every_planted_bug_has_a_row_in_its_page() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/planted-bugs.md");
     let page = std::fs::read_to_string(page).expect("the page is there");
-    let missing =
-        longboat_sim::plants::all().into_iter().map(|(name, _)| name).filter(|n| !page.contains(&format!("| `{n}` |")));
-    let missing: Vec<&str> = missing.collect();
-    assert!(
-        missing.is_empty(),
-        "docs/planted-bugs.md lacks {missing:?}: `longboat-sim mutants --page` prints its rows"
+    let listed: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
+    let registered: Vec<_> = longboat_sim::plants::all().into_iter().map(|(name, _)| name).collect();
+    assert_eq!(
+        listed, registered,
+        "docs/planted-bugs.md is out of date: `longboat-sim mutants --page` prints its rows"
     );
 }
 
