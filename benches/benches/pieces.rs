@@ -1,6 +1,6 @@
-//! Micro-benches of the pieces that every proposal goes through.
+//! Microbenchmarks of the components on the proposal path.
 //!
-//! `cargo bench -p longboat-bench` runs them all; a word after `--` picks those that have it in their name.
+//! `cargo bench -p longboat-bench` runs them all; an argument after `--` filters by name.
 
 use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};

@@ -1,6 +1,6 @@
-//! Micro-benches of what a worker does with groups, besides moving bytes: the protocol, deadlines, who is ready.
+//! Microbenchmarks of a worker's per-group work: the protocol, deadlines and ready flags.
 //!
-//! `cargo bench -p longboat-bench --bench rounds` runs them all; a word after `--` picks those that have it in their name.
+//! `cargo bench -p longboat-bench --bench rounds` runs them all; an argument after `--` filters by name.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use longboat_engine::notify::Notifier;

@@ -1,7 +1,7 @@
-//! The load generator of Longboat: a cluster of three hosts in one process, closed-loop clients, and a report.
+//! Longboat's load generator: a cluster of three hosts, clients and reports.
 //!
-//! It uses the public API alone, as any other program would; there is no path through the engine that only a benchmark
-//! takes. `process` and `probe` look at the machine.
+//! It uses the public API like any other program; the engine has no benchmark-only path. The one exception is
+//! [`scenarios::journal`], which measures the log store directly.
 
 #![forbid(unsafe_code)]
 

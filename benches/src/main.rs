@@ -28,10 +28,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use tracing_subscriber::EnvFilter;
 
-/// Load on Longboat, and what this machine allows.
+/// Benchmarks for Longboat and for the machine that it runs on.
 ///
-/// Three hosts run in this process and speak over loopback TCP; every write is synced before it counts.
-/// What the hosts have to say goes to standard error; RUST_LOG sets how much.
+/// Three hosts run in this process and communicate over loopback TCP; every write is synced before it counts.
+/// Logs go to standard error; RUST_LOG sets the level.
 #[derive(Parser)]
 #[command(version, propagate_version = true)]
 struct Arguments {
@@ -41,48 +41,48 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// A fixed number of operations under way in each of many groups.
+    /// Measure throughput and latency with a fixed number of operations in flight per group.
     ///
-    /// Each operation is made on its group's leader through the public API; what completes is replaced at once.
+    /// Operations go to the group's leader through the public API. Each completed operation is replaced immediately.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
     Throughput(throughput::Options),
-    /// As `throughput`, of linearizable reads alone, or so many in a hundred as --reads says.
+    /// Like `throughput`, with 100% linearizable reads unless --reads is given.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
     Reads(throughput::Options),
-    /// As `throughput`, half of it linearizable reads, or so many in a hundred as --reads says.
+    /// Like `throughput`, with 50% linearizable reads unless --reads is given.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
     Mixed(throughput::Options),
-    /// The log store alone: batches of many groups, one sync each, then a reopening.
+    /// Measure the log store alone: write multi-group batches with one sync each, then reopen it.
     ///
-    /// One thread encodes runs, submits a batch and waits until it is durable; settling into RocksDB goes on beside it.
+    /// One thread encodes runs, submits a batch and waits until it is durable. Checkpoints to RocksDB run in the background.
     #[command(after_long_help = JOURNAL_FIELDS)]
     Journal(journal::Options),
-    /// Many groups created on three open hosts, until each has completed a write.
+    /// Time the creation of many groups on three hosts, until each has completed a write.
     Create(create::Options),
-    /// Three hosts with many groups stopped in order and opened again, until each group has completed a write.
+    /// Time a clean restart of three hosts with many groups, until each group has completed a write.
     Restart(restart::Options),
-    /// Many groups with nothing to do: processor time, memory and messages, awake or silent.
+    /// Measure the CPU time, memory and messages of idle groups, awake or quiesced.
     Idle(idle::Options),
-    /// All scenarios in turn, each in a process of its own: under six minutes.
+    /// Run all scenarios, each in its own process (under six minutes).
     All(all::Options),
-    /// Half of the load on one group: does it reach the others' latency?
+    /// Put half of the load on one group and measure the latency of the others.
     Skewed(contrast::Options),
-    /// One host behind a slow link: does it reach the groups' throughput?
+    /// Put one host behind a slow link and measure the effect on throughput.
     SlowFollower(contrast::Options),
-    /// One host closed: does it reach the groups' throughput, and what does it keep in memory?
+    /// Close one host and measure the effect on throughput and memory.
     DeadFollower(contrast::Options),
-    /// Leadership of all groups moved from one host to another under load: three hosts and a client, each in a process.
+    /// Transfer the leadership of all groups to another host under load (three host processes and a client).
     Transfer(transfer::Options),
-    /// One replica of every group replaced under load, by a caller that is killed half-way and another that goes on: four hosts
-    /// and a client, each in a process.
+    /// Replace one replica of every group under load, killing the caller half-way and resuming from another host
+    /// (four host processes and a client).
     Replace(replace::Options),
-    /// Load in a process that is killed at random moments; what was acknowledged is looked for each time.
+    /// Kill a loaded process at random times and check that no acknowledged write is lost.
     Kill(kill::Options),
-    /// Snapshots of many groups saved, sent and recovered from, against what this machine allows for the same bytes.
+    /// Measure saving, sending and recovering snapshots, relative to this machine's raw speed.
     Snapshot(snapshot::Options),
-    /// What this machine allows: fdatasync, loopback round trip, sequential writes.
+    /// Measure this machine: fdatasync latency, loopback round trips and sequential writes.
     Probe {
-        /// Where a file of 64 MiB is made and removed [default: a new directory in the present one]
+        /// Directory for a temporary 64 MiB file [default: a new directory in the current one]
         #[arg(long)]
         dir: Option<PathBuf>,
         /// Print one line of JSON instead of a table.
@@ -91,37 +91,36 @@ enum Command {
     },
 }
 
-/// What goes to standard error unless `RUST_LOG` says otherwise. The hosts of one process learn each other's ports one after
-/// the other, and refuse who comes too early: nothing to warn of.
+/// The default log filter. Hosts learn each other's ports one by one and refuse early connections, which is harmless.
 const LOG_DEFAULT: &str = "warn,longboat_transport=error";
 
 const THROUGHPUT_FIELDS: &str = "\
-Fields of the JSON line. Counts and times are those of the measured seconds, unless said otherwise.
+Fields of the JSON line. Counts and times cover the measured interval unless noted.
   system, scenario          longboat, throughput
   groups, payload, inflight as given
   proposals_per_s           proposals that were committed, applied and seen by their client, per second
   reads_per_s               linearizable reads that were answered, per second
   cpu_us_per_op             user and system time of the whole process, clients included, per proposal or read, in us
-  cores                     processor time over elapsed time
+  cores                     CPU time over elapsed time
   p50_us, p99_us, p999_us   latency from call to completion as the client sees it, in us
   fdatasyncs                syncs of the three hosts' journals
   entries_per_fdatasync     log entries per sync; a proposal is an entry on each of three hosts
-  peak_rss_mb               the most memory that the process held, from its start
+  peak_rss_mb               peak resident memory since the process started
   rss_per_replica_kb        memory per replica once all groups have leaders, before load
-  start_s                   from the first host's opening until all replicas were started
-  elected_s                 from the first host's opening until all groups had leaders
-  errors                    operations that failed or were refused; others took their place";
+  start_s                   from opening the first host until all replicas were started
+  elected_s                 from opening the first host until all groups had leaders
+  errors                    operations that failed or were refused; each was replaced by a new one";
 
 const JOURNAL_FIELDS: &str = "\
 Fields of the JSON line.
   system, scenario               longboat, journal
   groups, per_group, payload     as given
   entries_per_s                  durable entries per second
-  cpu_us_per_entry               user and system time of the process per entry, settling included, in us
-  writer_cpu_us_per_entry        that of the writing thread alone, with its encoding
+  cpu_us_per_entry               user and system time of the process per entry, checkpoints included, in us
+  writer_cpu_us_per_entry        the same for the writer thread only, encoding included
   write_p50_us, write_p99_us     from a batch's submission until it is durable
   journal_bytes_per_entry        bytes written to the journal per entry, padding included
-  reopen_s                       from opening the closed store until everything is known again
+  reopen_s                       time to reopen and recover the store
   entries                        entries written";
 
 fn main() -> ExitCode {
@@ -243,7 +242,10 @@ fn in_dir(dir: Option<PathBuf>, f: impl FnOnce(&Path) -> Result<(), BoxError>) -
     let dir = dir.as_deref().or(made.as_ref().map(tempfile::TempDir::path)).expect("given or made");
     std::fs::create_dir_all(dir)?;
     if process::is_in_memory(dir) {
-        eprintln!("note: {} is in memory, where a sync costs nothing", dir.display());
+        eprintln!(
+            "note: {} is on an in-memory file system, where fsync is free; pass --dir to use a disk",
+            dir.display()
+        );
     }
     f(dir)
 }

@@ -1,4 +1,4 @@
-//! What a run comes to: one line of JSON for programs, a table for people.
+//! Benchmark results, as one line of JSON or as a table.
 
 pub mod plot;
 
@@ -19,7 +19,7 @@ impl Quantiles {
     ///
     /// Panics when there are none.
     pub fn of_nanos(mut nanos: Vec<u64>) -> Self {
-        assert!(!nanos.is_empty(), "quantiles of nothing");
+        assert!(!nanos.is_empty(), "the latency histogram is empty");
         nanos.sort_unstable();
         let at = |p: f64| nanos[((nanos.len() - 1) as f64 * p) as usize] as f64 / 1e3;
         Self { p50: at(0.5), p99: at(0.99) }
@@ -73,7 +73,7 @@ pub struct Report {
     pub reads_per_s: f64,
     /// User and system time of the whole process, clients included, per completed operation, in microseconds.
     pub cpu_us_per_op: f64,
-    /// Processor time over elapsed time.
+    /// CPU time over elapsed time.
     pub cores: f64,
     /// Median latency from call to completion, in microseconds.
     pub p50_us: f64,
@@ -93,7 +93,7 @@ pub struct Report {
     pub start_s: f64,
     /// From the first host's opening until every group had a leader.
     pub elected_s: f64,
-    /// Operations in the measured time that ended in an error and were made again. Not counted as completed.
+    /// Operations in the measured time that ended in an error and were retried. Not counted as completed.
     pub errors: u64,
 }
 
@@ -115,7 +115,7 @@ impl Report {
             ("latency p50", format!("{:.0} us", self.p50_us)),
             ("latency p99", format!("{:.0} us", self.p99_us)),
             ("latency p99.9", format!("{:.0} us", self.p999_us)),
-            ("processor time per operation", format!("{:.3} us", self.cpu_us_per_op)),
+            ("CPU time per operation", format!("{:.3} us", self.cpu_us_per_op)),
             ("cores in use", format!("{:.2}", self.cores)),
             ("fdatasyncs", format!("{}", self.fdatasyncs)),
             ("entries per fdatasync", format!("{:.1}", self.entries_per_fdatasync)),

@@ -1,8 +1,7 @@
-//! How often memory is taken on the way of a proposal, from its call to its answer, over three hosts and their client.
+//! Counts the allocations of a proposal across three hosts and their client.
 //!
-//! A program of its own, because its allocator counts for the whole process. What is promised: memory is taken per batch, not
-//! per proposal. So as many calls of twice the proposals take hardly more memory, and a call of hundreds of proposals takes
-//! less than one allocation for each.
+//! Memory must be allocated per batch, not per proposal: doubling the batch size adds almost no allocations. This is a
+//! separate binary because it counts for the whole process.
 
 #[path = "support/counting_allocator.rs"]
 mod counting_allocator;

@@ -1,8 +1,7 @@
-//! What a silent replica takes of the heap.
+//! Measures the heap usage of a quiesced replica.
 //!
-//! A program of its own, because its allocator counts for the whole process. What is promised: a group with nothing to do takes
-//! little, and no more than that because it was busy once. RocksDB takes its memory elsewhere, and is not counted: its part does not
-//! grow with silent groups.
+//! An idle group must use little memory, even if it was once busy. RocksDB uses another allocator and is not counted;
+//! its share does not grow with quiesced groups. This is a separate binary because it counts for the whole process.
 
 #[path = "support/counting_allocator.rs"]
 mod counting_allocator;

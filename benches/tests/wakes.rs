@@ -1,4 +1,4 @@
-//! How many threads a lone write wakes on its way over three hosts.
+//! Counts the thread wakeups of a single write across three hosts.
 
 use longboat::Threads;
 use longboat_bench::harness::cluster::{Cluster, ClusterConfig, leader_of};

@@ -1,4 +1,4 @@
-//! Configurations in files of their users: refused, or checked to the last field.
+//! Configuration files: each is rejected or fully validated.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

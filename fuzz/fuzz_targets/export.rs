@@ -1,4 +1,4 @@
-//! An exported snapshot's directory: refused, or looked at to its end.
+//! Exported snapshot directories: each is rejected or inspected completely.
 #![no_main]
 
 use longboat_rsm::snapshot::fuzzing;

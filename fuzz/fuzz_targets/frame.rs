@@ -1,5 +1,5 @@
-//! What another host sends, over a connection: it is refused, or what it says can be said again and is understood alike. What a core
-//! makes of the messages in it is at worst a violation.
+//! Frames from a peer: each is rejected or survives an encoding round trip. A core that receives its messages may
+//! report an invariant violation but must not panic.
 #![no_main]
 
 use longboat_raft::{Core, CoreConfig, Member, Membership, ReplicaId, Restored, Time};

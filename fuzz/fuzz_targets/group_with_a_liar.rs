@@ -1,4 +1,4 @@
-//! A whole group whose members are also sent messages that nobody sent: a violation at worst, never a panic.
+//! A group whose members also receive forged messages. They may report an invariant violation but must not panic.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

@@ -1,4 +1,4 @@
-//! What a stranger says first on a connection, in pieces: refused with a word that fits, or understood.
+//! Fragmented handshakes: each is accepted, or rejected with the matching reason.
 #![no_main]
 
 use longboat_transport::tcp::fuzzing;

@@ -1,4 +1,5 @@
-//! A whole host, whatever others send it: a contradiction costs the replica that it is told, and no assertion fails.
+//! A host that receives arbitrary messages. An invariant violation stops only the addressed replica, and nothing
+//! panics.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

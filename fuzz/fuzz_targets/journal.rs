@@ -1,4 +1,4 @@
-//! A log store over a journal that anybody may have changed, checksums and all.
+//! A log store opened on an arbitrarily modified journal, including its checksums.
 #![no_main]
 
 use longboat_logdb::fuzzing;

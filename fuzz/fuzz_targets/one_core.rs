@@ -1,4 +1,4 @@
-//! One core, and whatever anybody may send it or ask of it: a violation at worst, never a panic.
+//! One core under arbitrary messages and requests. It may report an invariant violation but must not panic.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

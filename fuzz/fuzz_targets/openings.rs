@@ -1,4 +1,4 @@
-//! The file `openings` of a host's directory, its checksum made right: refused, or the host's lives go on from what it says.
+//! An arbitrary `openings` file with a valid checksum: it is rejected, or the host's incarnations continue from it.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

@@ -1,4 +1,4 @@
-//! The file `peers` of a host's directory, its checksum made right: refused, or the host goes on with what it says.
+//! An arbitrary `peers` file with a valid checksum: it is rejected, or the host runs with it.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

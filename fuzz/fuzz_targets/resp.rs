@@ -1,4 +1,4 @@
-//! What a client of the example server sends, in pieces: commands, or a protocol error; the same however it is cut.
+//! Client input to the example server: it parses to the same commands or protocol error however it is fragmented.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

@@ -1,4 +1,4 @@
-//! Bytes that are to be a run of log entries: refused, or all that is done with runs works on it.
+//! Encoded runs of log entries: each is rejected or supports all operations on runs.
 #![no_main]
 
 #[path = "../../raft/tests/scenarios/decoding.rs"]

@@ -1,4 +1,4 @@
-//! A snapshot file, received, read back and imported: refused, or read to its end.
+//! Snapshot files that are received, read back and imported: each is rejected or read completely.
 #![no_main]
 
 use longboat_rsm::snapshot::fuzzing;

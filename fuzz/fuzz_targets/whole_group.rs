@@ -1,4 +1,4 @@
-//! A whole group under faults that the input chooses: what Raft promises is kept.
+//! A group under faults chosen by the input. Raft's safety properties must hold.
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 

@@ -1,4 +1,4 @@
-//! Which faults are made, when, and how they end.
+//! Fault injection: chooses faults, schedules them and heals them.
 
 pub(crate) mod data_loss;
 pub(crate) mod disk;
@@ -335,7 +335,7 @@ impl World {
     fn set_clock(&mut self, host: HostId, nanos: i64) -> bool {
         sometimes!(nanos > 0, "clock-set-on");
         sometimes!(nanos < 0, "clock-set-back");
-        self.say(|_| format!("host {host}: its clock is set by {} ms", nanos / MILLI as i64));
+        self.say(|_| format!("host {host}: its clock jumps by {} ms", nanos / MILLI as i64));
         self.hosts[host.0 as usize - 1].clock.set(nanos);
         self.runs(host)
     }
@@ -408,7 +408,7 @@ impl World {
         let host = self.around.swarm.worn_host();
         let skip = self.plan.rng.magnitude(1, READS_MAX) - 1;
         let killed = self.plan.rng.chance(500) && self.kill(host);
-        self.say(|_| format!("host {host}: after {skip} reads one will be lost"));
+        self.say(|_| format!("host {host}: a read will fail after {skip} more"));
         self.hosts[host.0 as usize - 1].lose_read(skip);
         killed
     }
@@ -417,8 +417,7 @@ impl World {
     fn limit(&mut self, host: HostId, handles: Option<usize>, until: Time) -> bool {
         let (now, until) = (self.now(), self.while_faults_last(until));
         self.say(|_| {
-            let what =
-                handles.map_or("its disk can only be read".to_owned(), |n| format!("it can open {n} more files"));
+            let what = handles.map_or("its disk is read-only".to_owned(), |n| format!("it can open {n} more files"));
             format!("host {host}: {what}, for {} ms", until.nanos_since(now) / MILLI)
         });
         let limited = &mut self.hosts[host.0 as usize - 1];
@@ -430,8 +429,7 @@ impl World {
         self.runs(host)
     }
 
-    /// The host's disk has room, and its process may do with it what it likes. Where it has given something up for want of that, it is
-    /// started again.
+    /// Lifts the space and access limits of the host's disk, and restarts the host if they made something fail.
     pub(crate) fn make_room(&mut self, host: HostId) {
         let (now, limited) = (self.now(), &mut self.hosts[host.0 as usize - 1]);
         let gives_up = limited.limited;

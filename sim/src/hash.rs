@@ -1,4 +1,4 @@
-//! Hashes for comparing: two runs of a seed, and what replicas hold. Not for adversaries.
+//! A non-cryptographic hash for comparing runs and replica states.
 
 use longboat_raft::{EntryRef, Origin, SessionCall};
 

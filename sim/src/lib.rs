@@ -1,10 +1,11 @@
-//! The seeded simulator of Longboat: whole hosts on one thread, with faults and checkers.
+//! Longboat's deterministic simulator: whole hosts on one thread, with fault injection and invariant checks.
 //!
-//! The shipped step, log-writer, apply and snapshot code of several hosts runs from one thread in seeded order, over a
-//! simulated clock, network and disk. [`run`] lives through the world of one seed; the [`oracle`] checks after every step.
-//! Equal seeds give equal runs: [`Report::hash`] stands for all that went in and out.
+//! The production step, log writer, apply and snapshot code of several hosts runs in seeded order over a simulated
+//! clock, network and disk. A [`World`] is the state of one simulation run. [`run`] runs one seed, and the
+//! [`check::oracle`] checks invariants after every step. Equal seeds give equal runs: [`Report::hash`] covers all
+//! inputs and outputs.
 //!
-//! Must not know: threads, real time, sockets, files, the machine's random numbers.
+//! A run must not use threads, real time, sockets, files or system randomness.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! `longboat-sim`: runs seeds, replays one, plants bugs.
+//! `longboat-sim`: runs and replays seeds, checks models, and enables planted bugs.
 
 #![forbid(unsafe_code)]
 
@@ -12,50 +12,50 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// A world takes and gives back memory all the time.
+/// Simulation runs allocate heavily.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Runs whole Longboat hosts on one thread, from seeds, with faults and checkers.
+/// Deterministic simulation of Longboat hosts, with fault injection and invariant checks.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Seeds to run, from..to.
+    /// Seeds to run, as FROM..TO (TO is excluded). The default range also fails if its runs show too little activity.
     #[arg(long, value_parser = seeds, default_value = "0..200")]
     seeds: Range<u64>,
     /// One seed to replay.
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// Print what happens, as a timeline.
+    /// Print a timeline of events.
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// With --trace: only what concerns this group, and its messages.
+    /// With --trace: hide other groups, and show this group's messages.
     #[arg(long, requires = "trace")]
     group: Option<u64>,
-    /// Without operators, who in half of the worlds change members, move leaders, stop and remove replicas.
+    /// Disable the operator, which in half of the runs changes membership, transfers leaders, and stops and removes replicas.
     #[arg(long)]
     unattended: bool,
-    /// Run the seed without this: hosts=3, group=1, without=Kill, calm-network .. as --shrink prints it.
+    /// Apply reductions as printed by --shrink, such as hosts=3,group=1,without=Kill,calm-network.
     #[arg(long, requires = "seed", value_delimiter = ',')]
     reduce: Vec<Reduction>,
-    /// Look for a smaller world in which the seed still fails.
+    /// Search for a smaller configuration in which the seed still fails.
     #[arg(long, requires = "seed", conflicts_with = "trace")]
     shrink: bool,
     /// Threads to run seeds on.
     #[arg(long, default_value_t = 1)]
     threads: usize,
-    /// Go on after the seeds that this file has a line for, and add lines to it.
+    /// Append results to this file, and resume after the seeds already recorded in it.
     #[arg(long, conflicts_with = "seed")]
     ledger: Option<PathBuf>,
-    /// Fail if any of the points that a search must come past was met less often: 20 times from 5,000 seeds on.
+    /// Fail if a coverage point is reached fewer times [default: 20 for 5,000 seeds or more, otherwise 0]
     #[arg(long, value_name = "TIMES")]
     points: Option<u64>,
     /// Print one line of JSON at the end.
     #[arg(long)]
     json: bool,
-    /// Plant a bug and stop at the first seed that catches it (builds with the feature `plant` only).
+    /// Enable a planted bug and stop at the first seed that detects it (requires the `plant` feature).
     #[arg(long)]
     plant: Option<String>,
     /// List the bugs that can be planted.
@@ -66,12 +66,12 @@ struct Arguments {
 /// What to do instead of running seeds.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Walks through the states of small groups over the shipped core, and checks the rules in each.
+    /// Model-check small groups: explore the states of the production Raft core and check the invariants in each.
     Model {
-        /// The configuration; all of them if not given.
+        /// The configuration to check [default: all]
         #[arg(long)]
         config: Option<String>,
-        /// How many distinct states to visit in each.
+        /// Distinct states to visit per configuration.
         #[arg(long, default_value_t = 1_000_000)]
         states: usize,
         /// Print a line of JSON for each configuration.
@@ -80,15 +80,15 @@ enum Command {
         /// List the configurations.
         #[arg(long)]
         list: bool,
-        /// Plant a bug, which is to be caught (builds with the feature `plant` only).
+        /// Enable a planted bug and fail unless it is detected (requires the `plant` feature).
         #[arg(long)]
         plant: Option<String>,
     },
-    /// Prints the page of the fault matrix.
+    /// Print docs/fault-matrix.md.
     Matrix,
-    /// Plants every bug of the registry in turn and looks whether it is caught (builds with the feature `plant` only).
+    /// Enable each planted bug in turn and check that it is detected (requires the `plant` feature).
     Mutants {
-        /// The time for each, in minutes or seconds: 10m, 30s.
+        /// Time limit of the random search for each bug, such as 10m or 30s.
         #[arg(long, value_parser = duration, default_value = "10m")]
         budget: Duration,
         /// Print one line of JSON at the end.
@@ -97,10 +97,10 @@ enum Command {
         /// Print the rows of docs/planted-bugs.md.
         #[arg(long, conflicts_with = "json")]
         page: bool,
-        /// These only: may be given several times, or as a list.
+        /// Check only these bugs (repeatable or comma-separated).
         #[arg(long, value_delimiter = ',')]
         plant: Vec<String>,
-        /// Look for them in whole worlds alone, from seed 0 on, whatever else would catch them.
+        /// Use only random simulation runs, starting at seed 0; skip models, scenarios and tests.
         #[arg(long)]
         worlds: bool,
     },
@@ -112,15 +112,15 @@ fn duration(text: &str) -> Result<Duration, String> {
     match unit {
         "s" | "" => Ok(Duration::from_secs(number)),
         "m" => Ok(Duration::from_secs(60 * number)),
-        _ => Err(format!("{text}: minutes are given as 10m, seconds as 30s")),
+        _ => Err(format!("{text}: expected minutes or seconds, such as 10m or 30s")),
     }
 }
 
 fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let (from, to) = text.split_once("..").ok_or("seeds are given as from..to")?;
+    let (from, to) = text.split_once("..").ok_or("expected a range such as 0..200")?;
     let number = |s: &str| s.parse::<u64>().map_err(|e| format!("{s}: {e}"));
     let range = number(from)?..number(to)?;
-    if range.is_empty() { Err(format!("{text} holds no seed")) } else { Ok(range) }
+    if range.is_empty() { Err(format!("the range {text} is empty")) } else { Ok(range) }
 }
 
 #[cfg(feature = "plant")]
@@ -133,7 +133,7 @@ fn plant_bug(name: &str) -> Result<(), String> {
 #[cfg(feature = "plant")]
 fn check_name(name: &str) -> Result<(), String> {
     let is_known = longboat_sim::plants::all().iter().any(|(known, _)| *known == name);
-    if is_known { Ok(()) } else { Err(format!("no planted bug is called {name}: see --list-bugs")) }
+    if is_known { Ok(()) } else { Err(format!("unknown planted bug {name}: see --list-bugs")) }
 }
 
 #[cfg(not(feature = "plant"))]
@@ -190,18 +190,18 @@ fn main() -> ExitCode {
     if has_enough_coverage(&arguments, &totals) && as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Whether the seeds met every point often enough, and enough happened in them.
+/// Whether the seeds reached every coverage point often enough and showed enough activity.
 fn has_enough_coverage(arguments: &Arguments, totals: &Totals) -> bool {
     let is_large = campaign::is_large(totals);
     let least = arguments.points.unwrap_or(if is_large { campaign::POINTS_LEAST } else { 0 });
     let rare = campaign::rarely_met(least, &totals.points_before);
     for (point, count) in &rare {
-        eprintln!("met {count} times only: {point}");
+        eprintln!("coverage point reached only {count} times: {point}");
     }
     let (operations, faults) = totals.density();
     let is_dense = operations >= campaign::OPERATIONS_LEAST && faults >= campaign::FAULTS_LEAST;
     if is_large && !is_dense {
-        eprintln!("too little happens: {operations} operations and {faults} faults in a simulated minute");
+        eprintln!("too little activity: {operations} operations and {faults} faults per simulated minute");
     }
     // These floors are calibrated for the default seeds with the full workload; a ledger lacks some of the counts.
     let is_default_run = arguments.seeds == campaign::DEFAULT_SEEDS
@@ -240,7 +240,7 @@ fn plant_all(only: &[String], in_worlds: bool, budget: Duration, json: bool, pag
     if page {
         print!("{}", mutants::page(&rows));
     }
-    // Which ones chance finds is what is asked of worlds alone.
+    // With --worlds an undetected bug is a result, not a failure.
     let as_expected = in_worlds || rows.iter().all(|row| row.by.is_some());
     if as_expected && !rows.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -257,7 +257,7 @@ fn check_models(config: Option<&str>, states: usize, json: bool, list: bool, pla
         None => model::all(),
         Some(Some(config)) => vec![config],
         Some(None) => {
-            eprintln!("no configuration is called {}: see --list", config.unwrap_or_default());
+            eprintln!("unknown configuration {}: see --list", config.unwrap_or_default());
             return ExitCode::from(2);
         }
     };
@@ -265,7 +265,7 @@ fn check_models(config: Option<&str>, states: usize, json: bool, list: bool, pla
         eprintln!("{error}");
         return ExitCode::from(2);
     }
-    // A panic is reported as the violation that it is.
+    // Panics are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
     let mut violations = 0;
     for config in configs {
@@ -289,7 +289,7 @@ fn run_all(arguments: &Arguments) -> Result<Totals, String> {
     if arguments.trace {
         longboat_sim::runner::timeline::show_engine(arguments.group.map(GroupId));
     } else {
-        // A panic is reported as the violation that it is.
+        // Panics are reported as violations.
         std::panic::set_hook(Box::new(|_| {}));
     }
     let seeds = arguments.seed.map_or(arguments.seeds.clone(), |seed| seed..seed + 1);
@@ -301,7 +301,10 @@ fn run_all(arguments: &Arguments) -> Result<Totals, String> {
     (totals.points_before, totals.nanos_before) = (known.points, totals.nanos);
     if totals.commits.iter().any(|other| *other != commit) {
         let others = &totals.commits;
-        eprintln!("seeds before {} were run at {others:?}: points count from {commit} on alone", known.next);
+        eprintln!(
+            "seeds before {} ran at {others:?}: only coverage points reached at {commit} are counted",
+            known.next
+        );
     }
     totals.commits.insert(commit.clone());
     for from in (known.next..seeds.end).step_by(campaign::BLOCK as usize) {
@@ -330,7 +333,7 @@ fn run_part(arguments: &Arguments, seeds: Range<u64>) -> Totals {
     })
 }
 
-/// What the seeds are run at, if this is a checkout.
+/// The current commit, if this is a git checkout.
 fn commit() -> String {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let asked = std::process::Command::new("git").args(["rev-parse", "--short", "HEAD"]).current_dir(here).output();
@@ -340,7 +343,7 @@ fn commit() -> String {
 
 fn shrink_seed(arguments: &Arguments) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
-    let seed = arguments.seed.expect("asked for with a seed only");
+    let seed = arguments.seed.expect("--shrink requires --seed");
     let fails = |with: &[Reduction]| run_reduced(seed, !arguments.unattended, with, Trace::default()).violation;
     let told = |with: &[Reduction], what: &str| {
         eprintln!("still fails: {what}\n  {}", replay(arguments, seed, with));

@@ -1,12 +1,12 @@
-//! One fault at one place: the scenarios of the fault matrix.
+//! The scenarios of the fault matrix: one fault on a host in one state.
 //!
-//! A world of four hosts, with groups on the first three. The fault strikes one host when it leads, follows, joins, sleeps, saves a
-//! snapshot, or while the members change ([`scene`] sees to it that this is so). While it lasts the groups go on without that host,
-//! wherever a majority can; when it is over all replicas come to the same state, members settle, and everything falls silent again.
-//! All checkers run after every step; what is required beyond that is in [`expect`]. Where the fault is between hosts, these have the
-//! shipped transport over simulated connections.
+//! Four hosts run, with groups on the first three. The fault hits a host that leads, follows, joins, is quiesced, saves
+//! a snapshot or changes the membership; [`scene`] sets that up. During the fault, groups with a majority must progress
+//! without that host. Afterwards state and membership must converge, and groups must quiesce again. All checkers run
+//! after every step, and [`expect`] adds the requirements of each cell. Network faults use the production transport
+//! over simulated connections.
 //!
-//! What else there is in `docs/fault-matrix.md` is in [`table`].
+//! [`table`] holds the contents of `docs/fault-matrix.md`.
 
 mod aim;
 mod expect;
@@ -33,12 +33,12 @@ const FREE: HostId = HostId(4);
 const WATCHED_NANOS: u64 = 15 * SECOND;
 /// How long a disk refuses something, in nanoseconds.
 const LIMITED_NANOS: u64 = 3 * SECOND;
-/// How long nobody asks silent groups for anything before the fault strikes, and after it has, in nanoseconds: many election timeouts.
+/// How long quiesced groups get no requests before and after the fault: many election timeouts.
 const SILENT_NANOS: u64 = SECOND;
 /// Bytes that a connection takes before somebody reads them, where hosts have connections: fewer than many frames have, which come in
 /// pieces then.
 const WINDOW_BYTES: usize = 4 << 10;
-/// What is left of what a host keeps free when there is little room, in percent: less than it takes snapshots with.
+/// The share of the host's space reserve that is free on a nearly full disk: too little for snapshots.
 const LITTLE_PERCENT: u64 = 20;
 
 /// What strikes.
@@ -56,7 +56,7 @@ pub enum Fault {
     PutBack,
     /// A sync fails.
     FailedSync,
-    /// Next to no room is left on the disk for three seconds.
+    /// The disk is nearly full for three seconds.
     LittleRoom,
     /// The disk is full for three seconds.
     NoRoom,
@@ -101,7 +101,7 @@ pub enum Place {
     Follower,
     /// A host whose new replica is being sent a snapshot.
     Joining,
-    /// A host whose groups are silent.
+    /// A host whose groups are quiesced.
     Quiesced,
     /// A host that saves a snapshot.
     Snapshotting,
@@ -215,7 +215,7 @@ fn begin(world: &mut World, fault: Fault, target: HostId) -> Time {
         Fault::Wiped => world.wipe(target),
         Fault::PutBack => {
             world.put_back(target);
-            assert!(world.describe_loss().is_some(), "nobody knows more than the copy");
+            assert!(world.describe_loss().is_some(), "no peer has seen a newer state than the copy");
         }
         Fault::FailedSync => world.hosts[at].fail_sync(),
         Fault::LittleRoom => {

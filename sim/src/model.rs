@@ -1,23 +1,23 @@
-//! Model checking: every order of events of a small group is walked through, over the shipped core.
+//! The model checker: explores the event orders of a small group running the production Raft core.
 //!
-//! A *state* is all replicas (core, disk, batches under way), the network, what is left of the budgets of faults and
-//! requests, and what the checks remember. From each state every *action* that is possible leads to another one; equal
-//! states are visited once. [`explore`] goes breadth first through half of the states that it is given, so that every
-//! short history is walked, and then dives from there along random paths, so that long histories are walked too.
+//! A *state* consists of all replicas (core, disk, batches in flight), the network, the remaining fault and request
+//! budgets, and the checkers' history. Every enabled *action* leads to another state, and equal states are visited
+//! once. [`explore()`] spends half of its states covering all short histories, and the rest on random walks that reach
+//! long ones.
 //!
-//! What is real: [`longboat_raft::Core`] with all that it puts out and is given back: batches and their order, held and
-//! early messages, hand-outs and `applied`, snapshots, cold reads. What is modelled: the disk (a batch is on it whole or
-//! not at all, in order), the network (links in order, with budgets of lost, repeated and delayed packets), time.
+//! [`longboat_raft::Core`] is real, with all its inputs and outputs: ordered batches, held and early messages,
+//! committed entries and `applied`, snapshots and log reads. Time, the disk (atomic, ordered batches) and the network
+//! (ordered links, with budgets for loss, duplication and delay) are modelled.
 //!
-//! Time enters as events: an election timeout passes, a heartbeat is due, nothing was heard for long. The core's
-//! clock moves by a nanosecond or by more than two election timeouts, and by [`longboat_raft::Core::hash_timeless`]'s
-//! argument no more of it matters than whether a leader was heard within an election timeout. Chance decides nothing but
-//! the length of timeouts, hence nothing here.
+//! Time appears as events: an election timeout, a due heartbeat, or a long period without messages. The core's clock
+//! advances by one nanosecond or by more than two election timeouts; as [`longboat_raft::Core::hash_timeless`]
+//! explains, it only matters whether a leader was heard within an election timeout. Randomness only affects the length
+//! of timeouts, so it has no effect here.
 //!
-//! What makes it fast: an action changes one replica. Replicas and packets are interned, a state is a few numbers, and
-//! the core runs once for each pair of a replica's state and an input; whatever follows is a look-up.
+//! For speed, replicas and packets are interned and a state is a few integers. An action changes one replica, so the
+//! core runs once per pair of replica state and input, and the result is cached.
 //!
-//! Must not know: hosts, workers, the simulator's world.
+//! The model must not depend on hosts, workers or the rest of the simulator.
 
 mod act;
 mod check;

@@ -2,8 +2,8 @@
 
 /// The name of each planted bug, and the rule that it breaks.
 pub const PLANTS: &[(&str, &str)] = &[
-    ("shrunk-without-its-schedule", "the simulator prints a smaller world without the schedule under which it fails"),
-    ("another-failure-shrunk", "the simulator takes any failure of a smaller world for the one that it looks for"),
+    ("shrunk-without-its-schedule", "the simulator prints a shrunk run without the schedule under which it fails"),
+    ("another-failure-shrunk", "the simulator accepts a shrunk run that fails in a different way"),
 ];
 
 /// The planted bugs that random simulation runs detect within a few seeds. Scenarios and models detect the others.

@@ -1,4 +1,4 @@
-//! What a seed's world is like: swarm testing, so that each seed switches faults and features on and off at random.
+//! The configuration of a run. Each seed enables a random subset of faults and features (swarm testing).
 
 pub(crate) mod large;
 
@@ -175,7 +175,7 @@ pub struct Swarm {
     compaction_overhead: u64,
     /// Snapshots that a replica keeps.
     pub snapshots_kept: u32,
-    /// It lives for minutes.
+    /// The run lasts minutes.
     pub is_long: bool,
     /// A group is imported in the end.
     pub imports: bool,
@@ -187,7 +187,7 @@ pub struct Swarm {
     pub(crate) snapshot_bytes_per_s: (u64, u64),
     pre_vote: bool,
     check_quorum: bool,
-    /// Without anything to do for this long groups fall silent; 0 for never. In nanoseconds.
+    /// Idle time before groups quiesce; 0 for never.
     pub quiesce_after_nanos: u64,
     pub(crate) segment_bytes: u64,
     segments_max: u64,
@@ -207,7 +207,7 @@ pub struct Swarm {
     pub job_step_nanos: u64,
     /// How much faster each host's clock goes than the world's, in millionths, or slower; nothing of those that don't drift.
     pub drift_ppm: BTreeMap<HostId, i64>,
-    /// Every other life of a host has other settings than the one before.
+    /// A host alternates between two configurations across restarts.
     pub varies: bool,
 }
 
@@ -378,7 +378,7 @@ impl Swarm {
             pre_vote: true,
             check_quorum: true,
             quiesce_after_nanos: 400 * MILLI,
-            // A leader whose disk hangs holds all that it commits in memory: there is room for a minute of it.
+            // A leader with a stalled disk keeps all committed entries in memory; allow a minute's worth.
             log_memory_bytes_max: 1 << 30,
             ..Self::draw(rng)
         }
@@ -395,7 +395,7 @@ impl Swarm {
         NetworkFaults { latency_nanos: 100_000, jitter_nanos: 200_000, ..NetworkFaults::default() }
     }
 
-    /// Settings of a host's engine, in one life of it.
+    /// Settings of a host's engine, in one incarnation of it.
     pub fn engine(&self, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
         EngineConfig {
             host,
@@ -423,7 +423,7 @@ impl Swarm {
         }
     }
 
-    /// As [`Self::engine`], in this life of a host.
+    /// As [`Self::engine`], in this incarnation of a host.
     pub(crate) fn engine_in(&self, life: u64, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
         let config = self.engine(host, seed, incarnation);
         if !self.varies || life.is_multiple_of(2) {
@@ -438,7 +438,7 @@ impl Swarm {
         }
     }
 
-    /// As [`Self::store`], in this life of a host.
+    /// As [`Self::store`], in this incarnation of a host.
     pub(crate) fn store_in(&self, life: u64, host: HostId, seed: u64) -> SharedLogConfig {
         let config = self.store(host, seed);
         if !self.varies || life.is_multiple_of(2) {

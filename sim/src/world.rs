@@ -1,7 +1,7 @@
-//! The driver: one thread runs all workers of all hosts in seeded order over simulated time, and makes the faults.
+//! The driver: one thread runs all workers of all hosts in seeded order over simulated time, and injects faults.
 //!
-//! Invariant: whatever happens is a function of the seed. Rounds take a little simulated time each, so that what they
-//! cause lies after them and nothing can go on for ever at one moment.
+//! Invariant: a run is determined by its seed. Every round takes some simulated time, so effects follow their causes
+//! and nothing can loop forever at one instant.
 
 mod convergence;
 
@@ -39,7 +39,7 @@ const SESSIONS: u64 = 0x5E55_1075;
 const MACHINES: u64 = 0x0D15_C0DE;
 /// The same for clocks, schedulers and links.
 const SURROUNDINGS: u64 = 0xC10C_0A7E;
-/// The same for long lives, and for larger worlds.
+/// The same for long runs and larger configurations.
 const LENGTH: u64 = 0x0A6E_5EED;
 /// The same for hosts that lose what they have.
 const LOSSES: u64 = 0x105E_D15C;
@@ -65,7 +65,7 @@ pub struct Counts {
     pub nanos: u64,
 }
 
-/// What is shown while a world lives.
+/// The trace settings of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     /// Whether anything is.
@@ -256,18 +256,18 @@ impl World {
         false
     }
 
-    /// Nothing happens any more: its hosts let go of what they had. Returns how many lives of hosts there were, and what of the world
-    /// is still held by something, if anything is.
+    /// Ends the run and releases its hosts. Returns the number of host incarnations, and a description of any leak.
     pub fn end(mut self) -> (usize, Option<String>) {
         let lived: Vec<_> = self.hosts.iter_mut().flat_map(SimHost::end).collect();
         let network = Arc::downgrade(&self.around.network);
         drop(self);
-        let host = lived.iter().find_map(|host| Some(format!("a life of host {}", host.upgrade()?.config.host)));
+        let host =
+            lived.iter().find_map(|host| Some(format!("an incarnation of host {}", host.upgrade()?.config.host)));
         let held = host.or_else(|| (network.strong_count() > 0).then(|| "the network".to_owned()));
         (lived.len(), held)
     }
 
-    /// Faults first, then healing, then progress: the life of a seed.
+    /// Runs the seed: injects faults, heals them, then checks progress.
     pub fn live(&mut self) {
         let healing = self.started.plus_nanos(self.around.swarm.fault_nanos);
         self.run_until(healing, |_| false);
@@ -356,7 +356,9 @@ impl World {
         let lives = self.hosts.iter_mut().filter_map(|host| Some((host.id, host.life.as_mut()?)));
         for (id, life) in lives {
             if life.is_surprised(now, job_step_nanos) {
-                self.around.oracle.violate(format!("a worker of host {id} was told something, and the driver not"));
+                self.around
+                    .oracle
+                    .violate(format!("a worker of host {id} has new input, but the driver was not notified"));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Tests of the tests: planted bugs are caught, by few seeds and by few states of models. A plant holds for the whole
-//! process: one test at a time plants.
+//! Checks that planted bugs are detected within a few seeds or model states. A bug is enabled for the whole process, so
+//! these tests take turns.
 
 use longboat_raft::plant;
 use longboat_sim::model::{self, Limits};

@@ -1,11 +1,11 @@
-//! One thread that keeps operations under way in many groups, through the public API.
+//! A client thread that keeps operations in flight in many groups, through the public API.
 //!
-//! Each group is a [`Lane`]: proposals and reads as batches, in the order in which they were called. What is completed is replaced
-//! at once, so that the number under way stays the same (a closed loop); or, with a rate, operations are called when their time has
-//! come, whatever is under way, and their latency counts from that time on (an open loop). A lane has one waker: when its oldest batch
-//! completes, the lane goes on the ready list and the thread is unparked, once, whatever number of lanes is ready.
+//! Each group has a [`Lane`] of proposal and read batches in submission order. In a closed loop, completed operations
+//! are replaced immediately. In an open loop, operations are submitted on a schedule and their latency counts from the
+//! scheduled time. Each lane has one waker: when its oldest batch completes, the lane joins the ready list and the
+//! thread is unparked, once for any number of ready lanes.
 //!
-//! An operation that fails is not counted as completed; another takes its place at the group's present leader.
+//! A failed operation does not count as completed; a new one goes to the group's current leader.
 
 use crate::harness::cluster::{HOSTS, leader_of};
 use crate::machines::counter::{Counter, Load};

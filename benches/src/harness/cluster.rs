@@ -44,7 +44,7 @@ pub struct ClusterConfig {
     pub heartbeat_interval_ms: u64,
     /// How commands are compressed.
     pub entry_compression: Compression,
-    /// When idle groups fall silent, 0 for never; `None` for the engine's default.
+    /// Idle time before groups quiesce; 0 for never, `None` for the engine's default.
     pub quiesce_after_ms: Option<u64>,
 }
 
@@ -65,7 +65,7 @@ pub struct Cluster<S: StateMachine> {
     pub elected: Duration,
 }
 
-/// What the hosts have sent, and who is silent.
+/// The hosts' traffic and quiescence counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostFigures {
     /// Frames sent.
@@ -95,7 +95,7 @@ impl<S: StateMachine + Default> Cluster<S> {
     pub fn start(config: &ClusterConfig) -> Result<Self, BoxError> {
         for dir in host_dirs(config) {
             if dir.exists() {
-                return Err(format!("{} exists already: give an empty directory", dir.display()).into());
+                return Err(format!("{} exists already: pass an empty directory with --dir", dir.display()).into());
             }
         }
         Self::open(config)
@@ -125,7 +125,7 @@ impl<S: StateMachine + Default> Cluster<S> {
     fn await_leaders(&self) -> Result<(), BoxError> {
         let begun = Instant::now();
         for handles in &self.groups {
-            // What a closed host last believed does not count.
+            // Ignore the stale view of a closed host.
             while leader_of(handles).is_none_or(|leader| Some(leader) == self.closed) {
                 if begun.elapsed() > ELECTION_PATIENCE {
                     return Err(format!("group {} has no leader after {ELECTION_PATIENCE:?}", handles[0].id()).into());
@@ -147,7 +147,7 @@ impl<S: StateMachine + Default> Cluster<S> {
         sum
     }
 
-    /// What the running hosts have sent so far, and how many of their replicas are silent.
+    /// The counters of the running hosts.
     pub fn host_figures(&self) -> HostFigures {
         let mut sum = HostFigures::default();
         for host in self.hosts.iter().enumerate().filter(|(n, _)| Some(*n) != self.closed).map(|(_, host)| host) {

@@ -1,4 +1,4 @@
-//! Load on the groups of a running cluster, and what is read at both ends of the measured time.
+//! Runs load on a cluster, and samples counters at the start and end of the measurement.
 
 use crate::harness::client::{self, ClientConfig, Counts, Phase};
 use crate::harness::cluster::{Cluster, LogFigures};
@@ -21,14 +21,14 @@ pub struct Class {
     pub threads: usize,
 }
 
-/// What the measured time came to.
+/// The results of the measured interval.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// By class.
     pub counts: Vec<Counts>,
     /// Seconds.
     pub elapsed: f64,
-    /// Processor time of the process, in seconds.
+    /// CPU time of the process, in seconds.
     pub cpu: f64,
     /// What the hosts' journals did.
     pub log: LogFigures,

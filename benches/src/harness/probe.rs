@@ -1,4 +1,4 @@
-//! What the machine allows: a sync, a round trip, a stream of bytes. Figures of the engine mean little without these.
+//! Measures the machine's fsync latency, round-trip time and bandwidth, as a baseline for the engine's results.
 
 use crate::report::Quantiles;
 use serde::Serialize;
@@ -129,7 +129,7 @@ fn round_trips() -> io::Result<Quantiles> {
 /// Bytes that are written, sent or read at once by the probes for snapshots.
 const SNAPSHOT_BLOCK_BYTES: usize = 256 << 10;
 
-/// What the machine allows for a step of a snapshot's life: so many bytes, in a directory; millions of bytes per second.
+/// Measures the machine's raw speed, in MB/s, for one snapshot phase of the given size in a directory.
 pub type SnapshotProbe = fn(&Path, u64) -> io::Result<f64>;
 
 fn blocks(bytes: u64) -> impl Iterator<Item = (u64, usize)> {

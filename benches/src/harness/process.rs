@@ -1,4 +1,4 @@
-//! What this process has used: processor time and memory. Linux only, as the engine is.
+//! CPU time and memory usage of this process. Linux only, like the engine.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::os::unix::fs::MetadataExt;
@@ -34,7 +34,7 @@ pub fn memory() -> Memory {
 
 /// The peak is counted anew from here on, where the kernel allows that.
 pub fn forget_peak() {
-    // 5 is the kernel's word for it, see proc(5); without it the peak stays that of the whole life.
+    // Writing 5 resets the peak, see proc(5); otherwise it covers the whole process lifetime.
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 

@@ -1,4 +1,4 @@
-//! A TCP relay that lets only so many bytes a second through: a slow link in front of one host.
+//! A rate-limited TCP relay that simulates a slow link to one host.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

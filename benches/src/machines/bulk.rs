@@ -1,5 +1,5 @@
-//! A state machine as large as it is told to be, that holds none of it: what it saves is generated, and what it recovers is
-//! checked, block by block. So the memory that is measured is the engine's.
+//! A state machine of configurable size that stores no data, so that the measured memory is the engine's. It generates
+//! blocks when it saves and verifies them when it recovers.
 
 use bytes::BytesMut;
 use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};
@@ -39,7 +39,7 @@ impl Codec for BulkCommand {
                 out.extend_from_slice(&[0]);
                 out.extend_from_slice(bytes);
             }
-            Self::Heard => unreachable!("what was applied is not proposed again"),
+            Self::Heard => unreachable!("a decoded command is never proposed"),
         }
     }
 
@@ -47,7 +47,7 @@ impl Codec for BulkCommand {
         match payload.as_slice() {
             [0, ..] => Ok(Self::Heard),
             [1, bytes @ ..] if bytes.len() == 8 => Ok(Self::Resize(word(bytes, 0))),
-            _ => Err(CodecError("neither noise nor a size".to_owned())),
+            _ => Err(CodecError("unknown bulk command".to_owned())),
         }
     }
 }
@@ -114,7 +114,7 @@ impl StateMachine for Bulk {
                 blocks = self.blocks();
             }
             if block[..HEAD_BYTES] != self.head(number) || block[HEAD_BYTES..] != PATTERN[HEAD_BYTES..] {
-                return Err(MachineError::user(format!("block {number} is not what was saved")));
+                return Err(MachineError::user(format!("recovered block {number} differs from the saved one")));
             }
             number += 1;
         }

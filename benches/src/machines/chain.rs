@@ -1,4 +1,4 @@
-//! A state machine that remembers its whole history as a chain of hashes, so that what is lost, doubled or out of order shows.
+//! A state machine that keeps its history as a hash chain, which reveals lost, duplicated and reordered commands.
 
 use bytes::BytesMut;
 use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};

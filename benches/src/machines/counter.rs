@@ -1,4 +1,4 @@
-//! The state machine under load: it counts commands and their bytes, so that what is measured is the engine.
+//! A state machine that only counts commands and bytes, so that the benchmark measures the engine.
 
 use bytes::BytesMut;
 use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};
@@ -22,7 +22,7 @@ impl Codec for Load {
     fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Sent(bytes) => out.extend_from_slice(bytes),
-            Self::Received { .. } => unreachable!("what was applied is not proposed again"),
+            Self::Received { .. } => unreachable!("a decoded command is never proposed"),
         }
     }
 

@@ -27,7 +27,7 @@ pub fn throughput_by_groups(points: &[Point]) -> Result<String, BoxError> {
     let mut points = points.to_vec();
     points.sort_by(|a, b| a.groups.total_cmp(&b.groups));
     let (Some(first), Some(last)) = (points.first(), points.last()) else {
-        return Err("no run of proposals to plot".into());
+        return Err("no proposal results to plot".into());
     };
     let most = |value: fn(&Point) -> f64| points.iter().map(value).fold(1.0, f64::max) * 2.0;
     let groups = (first.groups * 0.8).max(0.8)..last.groups * 1.25;

@@ -1,4 +1,4 @@
-//! All scenarios in turn, each in a process of its own, and a table of what they came to.
+//! Runs all scenarios, each in its own process, and tabulates the results.
 
 use crate::BoxError;
 use crate::report::plot;
@@ -42,7 +42,7 @@ const RUNS: &[(&str, &str)] = &[
 const COLUMNS: &[(&str, &str)] = &[
     ("proposals_per_s", "proposals/s"),
     ("reads_per_s", "reads/s"),
-    ("worse_per_s", "then, proposals/s"),
+    ("worse_per_s", "degraded proposals/s"),
     ("throughput_ratio", "ratio"),
     ("p99_ratio", "ratio of p99"),
     ("entries_per_s", "entries/s"),
@@ -67,16 +67,16 @@ const COLUMNS: &[(&str, &str)] = &[
 /// What to do with the results.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// Also write `latest.json`, `latest.md` and `latest.svg` there.
+    /// Also write `latest.json`, `latest.md` and `latest.svg` to this directory.
     #[arg(long)]
     pub out: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     pub json: bool,
-    /// Only the runs whose title contains this.
+    /// Run only the benchmarks whose title contains this text.
     #[arg(long)]
     pub only: Option<String>,
 }
@@ -186,7 +186,7 @@ fn table(outcomes: &[Outcome]) -> String {
 fn markdown(outcomes: &[Outcome]) -> String {
     let mut out = String::from(
         "# The last report\n\nThree hosts in one process over loopback TCP, fsync on. Written by `make bench-report`.\n\n\
-         | run | arguments | what it came to |\n| --- | --- | --- |\n",
+         | run | arguments | result |\n| --- | --- | --- |\n",
     );
     for outcome in outcomes {
         let shown: Vec<String> = outcome.shown().iter().map(|(name, v)| format!("{name} {}", amount(*v))).collect();

@@ -1,4 +1,4 @@
-//! The same groups under load twice, with one thing made worse the second time: does it reach those that it should not?
+//! Runs the same load twice, the second time with one condition degraded, to measure the effect on the rest.
 
 use crate::harness::client::ClientConfig;
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig};
@@ -42,19 +42,19 @@ pub struct Options {
     /// Raft groups, each with a replica on each of the three hosts.
     #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u32).range(2..=100_000))]
     pub groups: u32,
-    /// Bytes of a proposal's command.
+    /// Size of a command, in bytes.
     #[arg(long, default_value_t = 128)]
     pub payload: usize,
-    /// Proposals under way per group.
+    /// Proposals in flight per group.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(2..=1_000_000))]
     pub inflight: u32,
     /// Seconds of load before each measurement.
     #[arg(long, value_name = "S", default_value_t = 2.0)]
     pub warmup: f64,
-    /// Seconds that are counted, each time.
+    /// Duration of each measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     pub duration: f64,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -99,14 +99,14 @@ impl ContrastReport {
     /// The report as a table.
     pub fn table(&self) -> String {
         let table = [
-            ("proposals before", format!("{:.0}/s", self.before_per_s)),
-            ("proposals then", format!("{:.0}/s", self.worse_per_s)),
+            ("proposals, baseline", format!("{:.0}/s", self.before_per_s)),
+            ("proposals, degraded", format!("{:.0}/s", self.worse_per_s)),
             ("ratio", format!("{:.2}", self.throughput_ratio)),
             ("p99 before", format!("{:.0} us", self.before_p99_us)),
             ("p99 then", format!("{:.0} us", self.worse_p99_us)),
             ("ratio of p99", format!("{:.2}", self.p99_ratio)),
-            ("memory before", format!("{:.0} MB", self.before_rss_mb)),
-            ("memory then", format!("{:.0} MB", self.worse_rss_mb)),
+            ("memory, baseline", format!("{:.0} MB", self.before_rss_mb)),
+            ("memory, degraded", format!("{:.0} MB", self.worse_rss_mb)),
             ("errors", format!("{}", self.errors)),
         ];
         let (groups, inflight) = (self.groups, self.inflight);

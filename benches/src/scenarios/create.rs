@@ -1,4 +1,4 @@
-//! Creating many groups on three open hosts: until all have leaders, and until each has taken a write.
+//! Times the creation of many groups on three hosts, until all have leaders and each has completed a write.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS};
 use crate::harness::process;
@@ -15,7 +15,7 @@ pub struct Options {
     /// Raft groups, each with a replica on each of the three hosts.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub groups: u32,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -23,7 +23,7 @@ pub struct Options {
     pub json: bool,
 }
 
-/// What creating came to.
+/// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct CreateReport {
     /// Always `longboat`.
@@ -38,7 +38,7 @@ pub struct CreateReport {
     pub leaders_s: f64,
     /// From the first call until every group had completed a write.
     pub all_written_s: f64,
-    /// Processor time of the process from the first call to the last write, in seconds.
+    /// CPU time of the process from the first call to the last write, in seconds.
     pub cpu_s: f64,
     /// Memory per replica once each group has completed a write, in KiB.
     pub rss_per_replica_kb: f64,
@@ -53,8 +53,8 @@ impl CreateReport {
         let table = [
             ("all replicas started after", format!("{:.2} s", self.create_s)),
             ("all leaders elected after", format!("{:.2} s", self.leaders_s)),
-            ("a write completed in each after", format!("{:.2} s", self.all_written_s)),
-            ("processor time", format!("{:.2} s", self.cpu_s)),
+            ("all groups written after", format!("{:.2} s", self.all_written_s)),
+            ("CPU time", format!("{:.2} s", self.cpu_s)),
             ("memory per replica", format!("{:.1} KB", self.rss_per_replica_kb)),
             ("disk, all hosts", format!("{:.1} MB", self.disk_mb)),
         ];

@@ -1,4 +1,4 @@
-//! Groups with nothing to do: what they cost, awake or silent, and with one host closed.
+//! Measures the cost of idle groups: awake or quiesced, and with one host closed.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS, HostFigures};
 use crate::harness::process;
@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a silent group was idle before it fell silent, in milliseconds.
+/// Idle time before a group quiesces.
 const QUIESCE_AFTER_MS: u64 = 2_000;
-/// Between two looks whether all are silent.
+/// The time between two polls for quiescence.
 const LOOK: Duration = Duration::from_millis(50);
 /// After this long with a group awake the run is given up.
 const SILENCE_PATIENCE: Duration = Duration::from_secs(120);
@@ -26,19 +26,19 @@ pub struct Options {
     /// Raft groups, each with a replica on each of the three hosts.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub groups: u32,
-    /// Groups never fall silent: leaders heartbeat.
+    /// Disable quiescing, so that leaders keep sending heartbeats.
     #[arg(long, group = "state")]
     pub awake: bool,
-    /// All groups have fallen silent before anything is measured.
+    /// Wait until all groups have quiesced before measuring.
     #[arg(long, group = "state")]
     pub quiesced: bool,
-    /// One of the three hosts is closed before anything is measured.
+    /// Close one of the three hosts before measuring.
     #[arg(long)]
     pub one_host_down: bool,
-    /// Seconds that are measured.
+    /// Duration of the measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = crate::scenarios::throughput::seconds)]
     pub duration: f64,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -55,11 +55,11 @@ pub struct IdleReport {
     pub scenario: &'static str,
     /// Groups, each with three replicas.
     pub groups: u32,
-    /// Whether they were silent.
+    /// Whether they were quiesced.
     pub quiesced: bool,
     /// Whether one of the three hosts was closed.
     pub one_host_down: bool,
-    /// Processor time of the process over elapsed time.
+    /// CPU time of the process over elapsed time.
     pub cores: f64,
     /// Memory per running replica, in KiB, with its state machine.
     pub rss_per_replica_kb: f64,
@@ -69,16 +69,16 @@ pub struct IdleReport {
     pub bytes_per_s: f64,
     /// Syncs of the hosts' journals, per second.
     pub syncs_per_s: f64,
-    /// Replicas that were silent at the end.
+    /// Replicas that were quiesced at the end.
     pub silent: u64,
-    /// From the last write, or from the closing of the host, until all were silent; 0 for awake ones.
+    /// From the last write, or from the closing of the host, until all were quiesced; 0 for awake ones.
     pub silent_after_s: f64,
 }
 
 impl IdleReport {
     /// The report as a table.
     pub fn table(&self) -> String {
-        let state = if self.quiesced { "silent" } else { "awake" };
+        let state = if self.quiesced { "quiesced" } else { "awake" };
         let down = if self.one_host_down { ", one of them closed" } else { "" };
         let head = format!("idle: {} groups, {state}, on three hosts in this process{down}\n", self.groups);
         let table = [
@@ -87,8 +87,8 @@ impl IdleReport {
             ("messages", format!("{:.1} /s", self.messages_per_s)),
             ("bytes", format!("{:.0} /s", self.bytes_per_s)),
             ("syncs", format!("{:.1} /s", self.syncs_per_s)),
-            ("silent replicas", self.silent.to_string()),
-            ("silent after", format!("{:.2} s", self.silent_after_s)),
+            ("quiesced replicas", self.silent.to_string()),
+            ("quiesced after", format!("{:.2} s", self.silent_after_s)),
         ];
         head + &rows(&table)
     }
@@ -112,7 +112,7 @@ impl Sample {
 /// Measures idle groups in directories under `dir`.
 ///
 /// # Errors
-/// When the cluster can't be started or closed, or groups that are to be silent are not.
+/// When the cluster can't be started or closed, or groups that are to be quiesced are not.
 pub fn run(options: &Options, dir: PathBuf) -> Result<IdleReport, BoxError> {
     let before = process::memory();
     let quiesce_after_ms = if options.quiesced { QUIESCE_AFTER_MS } else { 0 };
@@ -162,7 +162,7 @@ fn await_silence(cluster: &Cluster<Counter>, replicas: u64) -> Result<(), BoxErr
             return Ok(());
         }
         if begun.elapsed() > SILENCE_PATIENCE {
-            return Err(format!("{silent} of {replicas} replicas are silent after {SILENCE_PATIENCE:?}").into());
+            return Err(format!("only {silent} of {replicas} replicas quiesced within {SILENCE_PATIENCE:?}").into());
         }
         thread::sleep(LOOK);
     }

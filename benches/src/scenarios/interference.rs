@@ -1,7 +1,7 @@
-//! Do snapshots reach the latency of proposals in other groups? Three hosts, load on 48 groups at half of what they can do,
-//! and the same again while eight large groups of one host are saved, over and over.
+//! Measures how snapshots affect proposal latency in other groups. Three hosts run 48 groups at half their peak
+//! throughput, first alone and then while one host repeatedly saves eight large groups.
 //!
-//! The load is open: proposals are made when they are due, whether earlier ones have completed or not.
+//! The load is an open loop: proposals are submitted on schedule even if earlier ones are outstanding.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS, leader_of};
 use crate::machines::bulk::{Bulk, BulkCommand};
@@ -73,7 +73,7 @@ impl InterferenceReport {
     /// The report as a table.
     pub fn table(&self) -> String {
         let table = [
-            ("top load", format!("{:.0}/s", self.top_per_s)),
+            ("peak throughput", format!("{:.0}/s", self.top_per_s)),
             ("offered", format!("{:.0}/s", self.offered_per_s)),
             ("p50 before, during", format!("{:.0} us, {:.0} us", self.before_p50_us, self.during_p50_us)),
             ("p99 before, during", format!("{:.0} us, {:.0} us", self.before_p99_us, self.during_p99_us)),
@@ -179,7 +179,7 @@ fn batch(group: &Group<Bulk>, count: usize) -> Option<PendingBatch<u64>> {
     group.propose_batch(vec![BulkCommand::Noise(&NOISE); count], PATIENCE).ok()
 }
 
-/// What an open load came to.
+/// The results of an open-loop load.
 #[derive(Debug, Default)]
 struct Measured {
     latencies: Latencies,

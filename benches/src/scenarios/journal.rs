@@ -1,7 +1,6 @@
-//! The log store alone: batches of many groups, one sync each, then a reopening.
+//! Measures the log store alone: writes multi-group batches with one sync each, then reopens the store.
 //!
-//! This measures `longboat-logdb` below the public API, with the encoding of runs that the engine does, for comparing it with
-//! other log stores.
+//! It calls `longboat-logdb` directly and encodes runs as the engine does, for comparison with other log stores.
 
 use crate::BoxError;
 use crate::harness::process;
@@ -37,13 +36,13 @@ pub struct Options {
     /// Seconds of writing.
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     pub duration: f64,
-    /// End after this many batches, if that is sooner.
+    /// Stop early after this many batches.
     #[arg(long)]
     pub batches: Option<u64>,
     /// Compact each group's log to its last N entries as it grows, as periodic snapshots do; 0 keeps all.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub keep: u64,
-    /// Where the store's directory is made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the store's temporary data directory [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -51,7 +50,7 @@ pub struct Options {
     pub json: bool,
 }
 
-/// What writing and reopening came to.
+/// The results of the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct JournalReport {
     /// Always `longboat`.
@@ -66,9 +65,9 @@ pub struct JournalReport {
     pub payload: usize,
     /// Durable entries per second.
     pub entries_per_s: f64,
-    /// Processor time of the process per entry, encoding and settling included, in microseconds.
+    /// CPU time of the process per entry, encoding and settling included, in microseconds.
     pub cpu_us_per_entry: f64,
-    /// Processor time of the writing thread alone per entry, with its encoding, in microseconds.
+    /// CPU time of the writing thread alone per entry, with its encoding, in microseconds.
     pub writer_cpu_us_per_entry: f64,
     /// From a batch's submission until it is durable.
     pub write_p50_us: f64,
@@ -87,8 +86,8 @@ impl JournalReport {
     pub fn table(&self) -> String {
         let rows = [
             ("entries", format!("{:.0}/s", self.entries_per_s)),
-            ("processor time per entry", format!("{:.3} us", self.cpu_us_per_entry)),
-            ("of it, the writing thread", format!("{:.3} us", self.writer_cpu_us_per_entry)),
+            ("CPU time per entry", format!("{:.3} us", self.cpu_us_per_entry)),
+            ("writer thread's share", format!("{:.3} us", self.writer_cpu_us_per_entry)),
             ("batch durable after, p50", format!("{:.0} us", self.write_p50_us)),
             ("batch durable after, p99", format!("{:.0} us", self.write_p99_us)),
             ("journal bytes per entry", format!("{:.1}", self.journal_bytes_per_entry)),

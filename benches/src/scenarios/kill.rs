@@ -1,8 +1,7 @@
-//! Load in a process of its own that is killed at a random moment, again and again; after each time the hosts are opened
-//! and everything that was acknowledged is looked for.
+//! Repeatedly kills a loaded process at a random time, reopens its hosts and checks all acknowledged writes.
 //!
-//! The child prints one line an acknowledgement, and only when its completion has been seen. A kill keeps what the operating
-//! system has in its caches: what a power failure takes is the simulator's subject.
+//! The child prints an acknowledgement only after it has seen the completion. A kill preserves the page cache; the
+//! simulator covers power loss.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, leader_of};
 use crate::machines::chain::{Chain, Link, Serial};
@@ -23,7 +22,7 @@ const BATCHES: usize = 4;
 const BATCH: usize = 16;
 /// Applied entries between snapshots: several are taken in each round.
 const SNAPSHOT_ENTRIES: u64 = 5_000;
-/// The shortest and the longest time that a child lives once its groups have leaders, in milliseconds.
+/// The range of a child's lifetime once its groups have leaders.
 const LIFE_MS: std::ops::Range<u64> = 100..1500;
 /// The deadline of a request.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,24 +32,24 @@ const READY: &str = "ready";
 /// How often.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Times that the load is killed.
+    /// How many times to kill the process.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rounds: u32,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     pub json: bool,
-    /// Be the process under load; for this program's own use.
+    /// Internal: run as the process under load.
     #[arg(long, hide = true)]
     pub child: bool,
-    /// The seed of the moments of killing [default: the time of day]
+    /// Seed for the kill times [default: the current time]
     #[arg(long)]
     pub seed: Option<u64>,
 }
 
-/// What the rounds came to.
+/// The results of all rounds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct KillReport {
     /// Always `longboat`.
@@ -72,7 +71,7 @@ impl KillReport {
     pub fn table(&self) -> String {
         let table = [
             ("acknowledged proposals", format!("{}", self.acknowledged)),
-            ("of them lost", format!("{}", self.lost)),
+            ("lost", format!("{}", self.lost)),
             ("longest reopening", format!("{:.2} s", self.reopen_s_max)),
         ];
         format!("kill: {} times SIGKILL under load, three hosts in one process\n", self.rounds) + &rows(&table)
@@ -120,8 +119,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<KillReport, BoxError> {
     Ok(report)
 }
 
-/// One child, killed `life` after it is ready. Notes the newest acknowledged link of each group; returns how many
-/// proposals were acknowledged.
+/// Runs one child and kills it `life` after it is ready. Records each group's newest acknowledged link, and returns the
+/// number of acknowledged proposals.
 fn one_life(dir: &Path, life: Duration, newest: &mut [Link]) -> Result<u64, BoxError> {
     let mut child = Command::new(std::env::current_exe()?)
         .args(["kill", "--child", "--dir"])
@@ -149,7 +148,7 @@ fn one_life(dir: &Path, life: Duration, newest: &mut [Link]) -> Result<u64, BoxE
         let Some(whole) = line.strip_suffix('\n') else { break };
         let fields: Option<Vec<u64>> = whole.split(' ').map(|f| f.parse().ok()).collect();
         let Some(&[group, fresh, count, hash]) = fields.as_deref() else {
-            return Err(format!("the process under load said {whole:?}").into());
+            return Err(format!("unexpected output from the process under load: {whole:?}").into());
         };
         acknowledged += fresh;
         let slot = &mut newest[group as usize];
@@ -170,7 +169,11 @@ fn look(dir: &Path, newest: &[Link]) -> Result<u64, BoxError> {
         for replica in group {
             let here = replica.read(acknowledged.count, TIMEOUT)?.wait()?;
             if here != *acknowledged {
-                eprintln!("group {} replica {}: {acknowledged:?} became {here:?}", replica.id(), replica.replica());
+                eprintln!(
+                    "group {} replica {}: expected {acknowledged:?}, found {here:?}",
+                    replica.id(),
+                    replica.replica()
+                );
                 lost += (acknowledged.count - here.count).max(1);
             }
         }

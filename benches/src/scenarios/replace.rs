@@ -37,24 +37,24 @@ const SNAPSHOT_ENTRIES: u64 = 500;
 /// How many groups, under how much load.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Groups of which one replica is replaced.
+    /// Raft groups; one replica of each is replaced.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub groups: u32,
-    /// Time between the end of a write in a group and the next one there, in milliseconds.
+    /// Pause between consecutive writes to a group, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 5)]
     pub every_ms: u64,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     pub json: bool,
-    /// Be this host; for this program's own use.
+    /// Internal: run as this host.
     #[arg(long, hide = true, value_name = "ID")]
     pub child: Option<u64>,
 }
 
-/// What it came to.
+/// The results of the benchmark.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ReplaceReport {
     /// Always `longboat`.
@@ -71,7 +71,7 @@ pub struct ReplaceReport {
     pub replaced: u64,
     /// Of these, those that were under way when the caller died, and were ended by another's call.
     pub resumed: u64,
-    /// Calls that were refused without effect, and made again.
+    /// Calls that were refused without effect, and retried.
     pub retries: u64,
     /// Calls that failed otherwise.
     pub failed: u64,
@@ -79,9 +79,9 @@ pub struct ReplaceReport {
     pub acknowledged: u64,
     /// Acknowledged writes that some replica lacked in the end, or had in another order.
     pub lost: u64,
-    /// Writes that were refused without effect, and made again.
+    /// Writes that were refused without effect, and retried.
     pub writes_repeated: u64,
-    /// Writes whose outcome is not known: most were at the host that was killed. They are not made again.
+    /// Writes whose outcome is not known: most were at the host that was killed. They are not retried.
     pub writes_unknown: u64,
     /// The longest that an acknowledged write took, its repetitions included, in milliseconds.
     pub write_ms_max: f64,
@@ -93,13 +93,13 @@ impl ReplaceReport {
         let head = format!("replace: {} groups, four hosts and a client, each in a process\n", self.groups);
         head + &rows(&[
             ("replaced", self.replaced.to_string()),
-            ("in", format!("{:.2} s", self.seconds)),
+            ("elapsed", format!("{:.2} s", self.seconds)),
             ("resumed after the caller's death", self.resumed.to_string()),
-            ("calls made again", self.retries.to_string()),
+            ("calls retried", self.retries.to_string()),
             ("calls failed", self.failed.to_string()),
             ("writes acknowledged", self.acknowledged.to_string()),
-            ("of them lost", self.lost.to_string()),
-            ("writes repeated", self.writes_repeated.to_string()),
+            ("writes lost", self.lost.to_string()),
+            ("writes retried", self.writes_repeated.to_string()),
             ("writes of unknown outcome", self.writes_unknown.to_string()),
             ("longest write", format!("{:.1} ms", self.write_ms_max)),
         ])

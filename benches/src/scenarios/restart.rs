@@ -1,4 +1,5 @@
-//! Restarting three hosts with many groups and a log that is kept: until all have leaders and take writes again.
+//! Times the restart of three hosts with many groups and retained logs, until all groups have leaders and accept
+//! writes.
 
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, leader_of};
 use crate::harness::process;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 const PAYLOAD: &[u8] = &[7; 16];
 /// The deadline of a write: groups may elect meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Times that a refused or failed write is made again.
+/// Times that a refused or failed write is retried.
 const ATTEMPTS: usize = 5;
 
 /// What is restarted.
@@ -22,10 +23,10 @@ pub struct Options {
     /// Raft groups, each with a replica on each of the three hosts.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub groups: u32,
-    /// Entries in the logs of all groups together when the hosts stop.
+    /// Total log entries across all groups when the hosts stop.
     #[arg(long, default_value_t = 1_000_000)]
     pub entries: u64,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -33,7 +34,7 @@ pub struct Options {
     pub json: bool,
 }
 
-/// What restarting came to. All times are from the first host's opening.
+/// The results of the benchmark. All times count from opening the first host.
 #[derive(Clone, Debug, Serialize)]
 pub struct RestartReport {
     /// Always `longboat`.
@@ -54,7 +55,7 @@ pub struct RestartReport {
     pub first_write_s: f64,
     /// Until every group had completed a write.
     pub all_written_s: f64,
-    /// Processor time of the process, in seconds.
+    /// CPU time of the process, in seconds.
     pub cpu_s: f64,
 }
 
@@ -67,8 +68,8 @@ impl RestartReport {
             ("all replicas started after", format!("{:.2} s", self.started_s)),
             ("all leaders elected after", format!("{:.2} s", self.leaders_s)),
             ("first write completed after", format!("{:.2} s", self.first_write_s)),
-            ("a write completed in each after", format!("{:.2} s", self.all_written_s)),
-            ("processor time", format!("{:.2} s", self.cpu_s)),
+            ("all groups written after", format!("{:.2} s", self.all_written_s)),
+            ("CPU time", format!("{:.2} s", self.cpu_s)),
         ];
         head + &rows(&table)
     }
@@ -108,7 +109,7 @@ pub fn run(options: &Options, dir: PathBuf) -> Result<RestartReport, BoxError> {
     Ok(report)
 }
 
-/// A write under way, which can be made again.
+/// A write under way, which can be retried.
 struct Write<'a> {
     group: &'a [Group<Counter>; 3],
     count: u64,
@@ -125,7 +126,7 @@ impl Write<'_> {
                 Some(_) => self.results = call(self.group, self.count)?,
             }
         }
-        unreachable!("the loop ends by its attempts")
+        unreachable!("the last attempt returns")
     }
 }
 

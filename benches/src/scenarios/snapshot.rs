@@ -1,8 +1,7 @@
-//! Snapshots of many groups: saved, sent to another host, recovered from, each against what the machine allows for the same
-//! bytes.
+//! Measures saving, sending and recovering the snapshots of many groups, relative to the machine's raw speed.
 //!
-//! Two hosts in this process. Every group has one voter, on the first; a non-voting member that starts late, on the second,
-//! is sent its snapshot; then the second host is opened again and recovers.
+//! Two hosts run in this process. Every group has one voter on the first. A non-voting member starts later on the
+//! second and receives a snapshot; then the second host is reopened and recovers.
 
 use crate::BoxError;
 use crate::harness::probe::{self, SnapshotProbe};
@@ -32,20 +31,20 @@ pub struct Options {
     /// Raft groups.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub groups: u64,
-    /// Bytes of all their states together: a number, or one with K, M or G.
+    /// Total state size of all groups in bytes, with an optional K, M or G suffix.
     #[arg(long, default_value = "1G", value_parser = bytes)]
     pub bytes: u64,
     /// Measure the latency of proposals in other groups, without snapshots and while eight are saved at once.
     #[arg(long)]
     pub interference: bool,
-    /// Seconds of each measurement of latency.
+    /// Duration of each latency measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 5.0)]
     pub duration: f64,
-    /// Bytes of private memory that the process may have at all, threads' stacks and all maps included (`RLIMIT_DATA`): a number,
-    /// or one with K, M or G. Beyond it an allocation fails, and the run with it.
+    /// Limit on the process's private memory in bytes, including stacks and mappings (`RLIMIT_DATA`), with an optional
+    /// K, M or G suffix. The run fails if an allocation exceeds it.
     #[arg(long, value_parser = bytes)]
     pub memory_limit: Option<u64>,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -61,10 +60,10 @@ fn bytes(text: &str) -> Result<u64, String> {
         _ => (text, 0),
     };
     let number: u64 = number.parse().map_err(|e| format!("{e}"))?;
-    number.checked_shl(shift).filter(|b| b >> shift == number).ok_or_else(|| "too much".to_owned())
+    number.checked_shl(shift).filter(|b| b >> shift == number).ok_or_else(|| "the size is too large".to_owned())
 }
 
-/// What it came to. Rates are in millions of bytes per second.
+/// The results of the benchmark. Rates are in millions of bytes per second.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotReport {
     /// Always `longboat`.
@@ -111,7 +110,7 @@ impl SnapshotReport {
             ("transfer", row(self.transfer_mb_s, self.transfer_probe_mb_s, self.transfer_ratio)),
             ("recover", row(self.recover_mb_s, self.recover_probe_mb_s, self.recover_ratio)),
             ("memory, idle", format!("{:.0} MB", self.idle_rss_mb)),
-            ("memory, at most", format!("{:.0} MB", self.peak_rss_mb)),
+            ("memory, peak", format!("{:.0} MB", self.peak_rss_mb)),
             ("memory, limit", format!("{:.0} MB", self.memory_limit_mb)),
         ];
         format!("snapshot: {} groups, {} MB\n", self.groups, self.bytes >> 20) + &rows(&table)
@@ -224,7 +223,7 @@ pub(crate) fn save_all(groups: &[Group<Bulk>]) -> Result<(), BoxError> {
     for pending in asked {
         match pending.wait()? {
             SnapshotOutcome::Saved { .. } => {}
-            other => return Err(format!("a snapshot was to be saved: {other:?}").into()),
+            other => return Err(format!("expected a saved snapshot, got {other:?}").into()),
         }
     }
     Ok(())
@@ -274,7 +273,7 @@ fn wait(what: &str, mut done: impl FnMut() -> bool) -> Result<(), BoxError> {
     let begun = Instant::now();
     while !done() {
         if begun.elapsed() > PATIENCE {
-            return Err(format!("no {what} after {PATIENCE:?}").into());
+            return Err(format!("timed out after {PATIENCE:?} waiting for: {what}").into());
         }
         thread::sleep(LOOK);
     }

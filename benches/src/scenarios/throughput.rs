@@ -1,4 +1,4 @@
-//! The load: as many operations under way as asked for, measured after a warm-up.
+//! Measures throughput and latency with a fixed number of operations in flight, after a warm-up.
 
 use crate::harness::client::{ClientConfig, Counts};
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS};
@@ -14,26 +14,26 @@ pub struct Options {
     /// Raft groups, each with a replica on each of the three hosts.
     #[arg(long, default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub groups: u32,
-    /// Bytes of a proposal's command.
+    /// Size of a command, in bytes.
     #[arg(long, default_value_t = 16)]
     pub payload: usize,
-    /// Operations under way per group, all the time.
+    /// Operations kept in flight per group.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub inflight: u32,
-    /// Operations per second, called when their time has come (an open loop; --inflight is only the largest call then)
+    /// Submit this many operations per second on a fixed schedule (open loop); --inflight then only limits the batch size
     /// [default: as fast as they complete]
     #[arg(long, value_name = "N", value_parser = rate)]
     pub rate: Option<f64>,
-    /// Linearizable reads among a hundred operations; the others are proposals.
+    /// Percentage of operations that are linearizable reads; the rest are proposals.
     #[arg(long, value_name = "PCT", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: u32,
-    /// Seconds of load before anything is counted.
+    /// Seconds of load before the measurement starts.
     #[arg(long, value_name = "S", default_value_t = 3.0, value_parser = seconds)]
     pub warmup: f64,
-    /// Seconds that are counted.
+    /// Duration of the measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = seconds)]
     pub duration: f64,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -42,7 +42,7 @@ pub struct Options {
     /// Client threads; the groups are divided among them.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub clients: u32,
-    /// The most operations of one call: what completes together is replaced by one call, or by several of this size
+    /// Maximum operations per call; operations that complete together are replaced in batches of up to this size
     /// [default: no limit]
     #[arg(long)]
     pub call_max: Option<usize>,
@@ -52,13 +52,13 @@ pub struct Options {
     /// Apply workers of a host [default: the engine's]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub apply_workers: usize,
-    /// Which thread runs which worker.
+    /// How workers are assigned to threads.
     #[arg(long, value_enum, default_value_t = Layout::Auto)]
     pub threads: Layout,
-    /// Applied entries between snapshots of a group; 0 takes none.
+    /// Applied entries between snapshots of a group; 0 disables snapshots.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub snapshot_entries: u64,
-    /// How commands are compressed; theirs are of one byte again and again, which shows the least that it costs.
+    /// Command compression. The payload repeats one byte, so this shows the minimum cost.
     #[arg(long, value_enum, default_value_t = Compress::None)]
     pub compress: Compress,
     /// Smallest election timeout of a group, in milliseconds [default: the engine's]
@@ -81,7 +81,7 @@ impl Options {
 /// How commands are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Compress {
-    /// Not at all.
+    /// No compression.
     None,
     /// LZ4.
     Lz4,
@@ -92,18 +92,18 @@ pub enum Compress {
 /// How a host's workers share threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Layout {
-    /// As the engine chooses, by the number of cores.
+    /// Chosen by the engine from the number of cores.
     Auto,
-    /// One for each worker, and one for the sockets.
+    /// One thread per worker, and one for the sockets.
     Separate,
-    /// One for all workers, and one for the log writer.
+    /// One thread for all workers, and one for the log writer.
     Compact,
 }
 
 pub(crate) fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(s) if (0.0..=86_400.0).contains(&s) => Ok(s),
-        Ok(s) => Err(format!("{s} seconds, not between 0 and 86400")),
+        Ok(s) => Err(format!("expected 0 to 86400 seconds, got {s}")),
         Err(e) => Err(e.to_string()),
     }
 }
@@ -111,7 +111,7 @@ pub(crate) fn seconds(text: &str) -> Result<f64, String> {
 fn rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(n) if (1.0..=1e9).contains(&n) => Ok(n),
-        Ok(n) => Err(format!("{n} per second, not between 1 and a billion")),
+        Ok(n) => Err(format!("expected 1 to 1000000000 operations per second, got {n}")),
         Err(e) => Err(e.to_string()),
     }
 }

@@ -28,21 +28,21 @@ pub struct Options {
     /// Groups whose leadership moves.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub groups: u32,
-    /// Time between the end of a write in a group and the next one there, in milliseconds.
+    /// Pause between consecutive writes to a group, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 100)]
     pub every_ms: u64,
-    /// Where the hosts' directories are made, and removed afterwards [default: a new directory in the present one]
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
     #[arg(long)]
     pub json: bool,
-    /// Be this host; for this program's own use.
+    /// Internal: run as this host.
     #[arg(long, hide = true, value_name = "ID")]
     pub child: Option<u64>,
 }
 
-/// What it came to.
+/// The results of the benchmark.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct TransferReport {
     /// Always `longboat`.
@@ -65,7 +65,7 @@ pub struct TransferReport {
     pub writes: u64,
     /// Of these, while leadership moved.
     pub writes_meanwhile: u64,
-    /// Writes that were refused without effect, and made again.
+    /// Writes that were refused without effect, and retried.
     pub writes_repeated: u64,
     /// Writes whose outcome is not known, or that were refused for too long.
     pub writes_failed: u64,
@@ -83,8 +83,8 @@ impl TransferReport {
             ("transfers", outcomes.join(", ")),
             ("led by the target after", self.led_by_target.to_string()),
             ("writes", self.writes.to_string()),
-            ("writes meanwhile", self.writes_meanwhile.to_string()),
-            ("writes repeated", self.writes_repeated.to_string()),
+            ("writes during the transfers", self.writes_meanwhile.to_string()),
+            ("writes retried", self.writes_repeated.to_string()),
             ("writes failed", self.writes_failed.to_string()),
             ("longest write", format!("{:.1} ms", self.write_ms_max)),
         ])

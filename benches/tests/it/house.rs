@@ -1,4 +1,4 @@
-//! Rules of the house that no compiler checks.
+//! Repository conventions that the compiler does not check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

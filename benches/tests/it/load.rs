@@ -1,4 +1,4 @@
-//! The program as others call it.
+//! The `throughput` command, run as a user runs it.
 
 use std::process::{Command, Output};
 

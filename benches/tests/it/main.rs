@@ -1,4 +1,4 @@
-//! Tests of the house as a whole. They are here because this crate is above all others.
+//! Tests of the benchmark binary and, since this crate is the top layer, of the repository's conventions.
 
 mod house;
 mod load;

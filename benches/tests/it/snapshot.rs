@@ -1,4 +1,4 @@
-//! A snapshot that is larger than the memory there is.
+//! A snapshot larger than the available memory.
 
 use std::process::Command;
 

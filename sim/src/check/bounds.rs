@@ -1,9 +1,8 @@
-//! What a host may hold: of memory, requests, saves, transfers and open files while it runs, and of files once all has come to rest.
+//! Checks a host's resource usage: memory, requests, saves, transfers and open files while it runs, and leftover files
+//! once it is idle.
 //!
-//! Each is compared with the limit that is set for it, and with what one round may bring beyond that. What takes a while to count is
-//! looked at once in [`LOOK_EVERY`] rounds: what has no bound is found by then, too.
-//!
-//! Must not know: how a bound is kept.
+//! Each is compared with its configured limit plus the slack of one round, regardless of how the engine enforces it.
+//! Expensive counts are taken every [`LOOK_EVERY`] rounds, which still detects unbounded growth.
 
 use crate::env::host::{Life, SimHost};
 use crate::swarm::Swarm;
@@ -30,7 +29,7 @@ const DATA: &str = "/data";
 const EXPORTS: &str = "/data/exports";
 
 impl SimHost {
-    /// What must not have happened in this life.
+    /// Describes an unexpected failure in this incarnation, if any.
     pub(crate) fn complaint(&self) -> Option<String> {
         let life = self.life.as_ref()?;
         let counters = &life.host.shared.counters;
@@ -52,13 +51,14 @@ impl SimHost {
             ));
         }
         let beyond = life.rounds.is_multiple_of(LOOK_EVERY).then(|| self.beyond_bounds(life))?;
-        beyond.map(|what| format!("host {id} is beyond its bounds: {what}"))
+        beyond.map(|what| format!("host {id} exceeds a resource limit: {what}"))
     }
 
     fn beyond_bounds(&self, life: &Life) -> Option<String> {
         let (shared, swarm) = (&life.host.shared, &self.around.swarm);
         let config = &shared.config;
-        let over = |what: &str, holds: u64, max: u64| (holds > max).then(|| format!("{holds} {what}, {max} at most"));
+        let over =
+            |what: &str, holds: u64, max: u64| (holds > max).then(|| format!("{holds} {what}, the limit is {max}"));
         // It takes the command that goes beyond its bound.
         let queue_bytes_max = config.queue_bytes_max as u64 + swarm.command_bytes_max();
         let queue = |group: &longboat_engine::GroupShared| {
@@ -79,9 +79,9 @@ impl SimHost {
         let files = journal + (FILES_OF_A_JOB * life.jobs.len() + OTHER_FILES) as u64;
         over("bytes of log are in memory", memory, memory_max)
             .or_else(|| life.groups.values().find_map(|group| queue(group)))
-            .or_else(|| over("snapshots are saved that nobody asked for", saves, config.snapshot_saves_max as u64))
-            .or_else(|| over("snapshots are sent", sent, config.snapshot_sends_max as u64))
-            .or_else(|| over("snapshots come", coming, config.snapshot_receives_max as u64))
+            .or_else(|| over("automatic snapshots are being saved", saves, config.snapshot_saves_max as u64))
+            .or_else(|| over("snapshots are being sent", sent, config.snapshot_sends_max as u64))
+            .or_else(|| over("snapshots are being received", coming, config.snapshot_receives_max as u64))
             .or_else(|| over("files are open", self.disk.handles() as u64, files))
     }
 
@@ -89,7 +89,7 @@ impl SimHost {
     pub(crate) fn leftover(&self) -> Option<String> {
         let life = self.life.as_ref()?;
         let temporary = temporary(&self.disk.process(), Path::new(DATA));
-        let found = temporary.map(|path| format!("{} is left", path.display()));
+        let found = temporary.map(|path| format!("{} was not removed", path.display()));
         let found = found.or_else(|| self.leftover_snapshot(life)).or_else(|| leftover_log(life, &self.around.swarm));
         found.map(|what| format!("host {}: {what}", self.id))
     }
@@ -102,7 +102,7 @@ impl SimHost {
         };
         replicas.into_iter().find_map(|(group, replica)| {
             if !life.has(group, replica) {
-                return Some(format!("there are snapshots of replica {replica} of group {group}, which is not here"));
+                return Some(format!("orphaned snapshots of replica {replica} of group {group}"));
             }
             let kept = store.list(group, replica).map_or(usize::MAX, |kept| kept.len());
             let max = self.around.swarm.snapshots_kept as usize;
@@ -144,7 +144,7 @@ fn leftover_log(life: &Life, swarm: &Swarm) -> Option<String> {
     let archive_max = swarm.journal_bytes_max() / 2 + 4 * log.log_bytes + swarm.segment_bytes;
     let (memory, memory_max) = (life.host.shared.log_memory.bytes(), life.host.shared.config.log_memory_bytes_max);
     let is_over = log.pressure_percent > 100 || log.archived_file_bytes > archive_max || memory > memory_max;
-    is_over.then(|| format!("its log takes too much, {memory} bytes of memory, and on the disk {log:?}"))
+    is_over.then(|| format!("the log is too large: {memory} bytes in memory, {log:?} on disk"))
 }
 
 /// The first temporary file or directory below this one. Exports are their users', and so is what a crash leaves of them.

@@ -1,4 +1,4 @@
-//! What a replica looked like after its worker's last round, so that the checkers are shown only those that have changed.
+//! Summarises each replica after its worker's round, so that the checkers inspect only those that changed.
 
 use longboat_engine::replica::Replica;
 use longboat_raft::{GroupId, Index, LogPos, ReplicaId, Role, Term};

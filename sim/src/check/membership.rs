@@ -1,9 +1,7 @@
-//! Whose group it is, as its committed log says: the memberships one after the other, and what must agree with them.
+//! Derives a group's membership history from its committed log alone, and checks replicas and clients against it.
 //!
-//! Checked: every replica that knows a membership knows the one that the log gives at its change id; a removed id stays removed;
-//! a change that was refused for good is never made; one that was reported done is.
-//!
-//! Must not know: how replicas come to know their membership.
+//! Every replica's membership matches the log at its change ID, a removed ID stays removed, a definitively rejected
+//! change never takes effect, and an acknowledged one does.
 
 use longboat_raft::{ConfigChange, HostId, Index, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +17,7 @@ pub(crate) struct History {
     all: Vec<Membership>,
     /// Known to some replica before their change was applied by any state machine.
     ahead: BTreeMap<Index, Membership>,
-    /// The change id of each host's replica when it was last looked at in its present life.
+    /// The change id of each host's replica when it was last looked at in its current incarnation.
     seen: BTreeMap<HostId, (ReplicaId, Index)>,
     /// Ids whose addition was refused for good, and how.
     never: BTreeMap<ReplicaId, String>,
@@ -39,7 +37,7 @@ impl History {
 
     /// The newest membership.
     pub(crate) fn last(&self) -> &Membership {
-        self.all.last().expect("a group has first members")
+        self.all.last().expect("a group has initial members")
     }
 
     /// Those that may have been in effect at the leader that committed the entry at `index`.
@@ -52,11 +50,11 @@ impl History {
         let change = ConfigChange::decode(payload).map_err(|e| format!("a committed change can't be read: {e}"))?;
         let (last, next) = (self.last(), self.last().after(&change, index));
         if !last.removed.is_subset(&next.removed) || next.removed.iter().any(|r| next.contains(*r)) {
-            return Err(format!("a removed id is back: {next:?} after {last:?}"));
+            return Err(format!("a removed ID is a member again: {next:?} after {last:?}"));
         }
         if let Some((id, why)) = self.never.iter().find(|(id, _)| next.contains(**id)) {
             return Err(format!(
-                "replica {id} is added at {index}, and who asked for it was told that it never will be: {why}"
+                "replica {id} is added at {index}, although the request was definitively rejected: {why}"
             ));
         }
         if let Some(told) = self.ahead.remove(&index)
@@ -81,8 +79,7 @@ impl History {
         self.told(membership).map_err(|e| format!("replica {replica} on host {host} {e}"))
     }
 
-    /// The replica on this host has begun another life: whatever it takes for the membership then is compared, though it may be one that it
-    /// had known before.
+    /// Records a restart of the host's replica, so that its membership is checked again even if unchanged.
     pub(crate) fn begins_anew(&mut self, host: HostId) {
         self.seen.remove(&host);
     }
@@ -91,10 +88,16 @@ impl History {
         let change = membership.change_id;
         let known = match self.all.binary_search_by_key(&change, |m| m.change_id) {
             Ok(at) => &self.all[at],
-            Err(at) if at < self.all.len() => return Err(format!("knows a change at {change}, where there is none")),
+            Err(at) if at < self.all.len() => {
+                return Err(format!("reports a membership change at {change}, where the log has none"));
+            }
             Err(_) => self.ahead.entry(change).or_insert_with(|| membership.clone()),
         };
-        if known == membership { Ok(()) } else { Err(format!("takes {membership:?} for the members, it is {known:?}")) }
+        if known == membership {
+            Ok(())
+        } else {
+            Err(format!("has the wrong membership {membership:?}, expected {known:?}"))
+        }
     }
 
     /// A change was reported to be in effect: it added and removed these.
@@ -126,7 +129,7 @@ impl History {
         match known.find(|m| m.contains(id)) {
             None => Ok(()),
             Some(m) => Err(format!(
-                "replica {id} was added by {}, and who asked for it is told that it never will be: {why}",
+                "replica {id} was added by {}, but the request is definitively rejected: {why}",
                 m.change_id
             )),
         }

@@ -1,11 +1,16 @@
-//! The checkers: told of everything as it happens, they remember what must never be contradicted.
+//! Observes every event of a run and checks the safety invariants:
 //!
-//! Checked: one leader per term; log matching over durable entries; leader completeness; a leader commits by counting in
-//! its own term only; commits and applies rest on a durable quorum and on the own disk; equal state at equal index; nothing
-//! leaves a host before what it rests on is durable; stores recover what was durable; no acknowledged write is lost, none
-//! is applied twice, none that was refused is applied, and one that a session's client sent again has one answer; the history of each group is linearizable.
+//! - Election safety, log matching over durable entries, and leader completeness.
+//! - A leader commits by counting replicas only in its own term.
+//! - Committed and applied entries are durable on a quorum and locally.
+//! - Replicas have equal state at equal indexes.
+//! - No message leaves a host before the state that it depends on is durable.
+//! - Stores recover all durable data.
+//! - No acknowledged write is lost, no write is applied twice, and no refused write is applied.
+//! - A write retried in a session has one result.
+//! - Each group's history is linearizable.
 //!
-//! The first violation is kept: what follows it is consequence.
+//! Only the first violation is kept, since later ones follow from it.
 
 mod imports;
 mod leaders;
@@ -123,7 +128,7 @@ impl Group {
         self.begins_anew(host);
     }
 
-    /// The replica on a host begins another life: nothing that it was seen to have holds for that.
+    /// Records a restart of the host's replica, which invalidates earlier observations of it.
     fn begins_anew(&mut self, host: HostId) {
         self.applied.remove(&host);
         self.leading.remove(&host);
@@ -160,7 +165,7 @@ impl Group {
         for (index, mark) in written {
             let known = *self.chains.entry((*index, mark.term)).or_insert(mark.chain);
             if known != mark.chain {
-                return Err(format!("log matching: host {host} has another log through {}/{index}", mark.term));
+                return Err(format!("log matching: host {host} has a different log through {}/{index}", mark.term));
             }
         }
         Ok(())
@@ -210,7 +215,7 @@ impl Group {
                 Some(known) if (known.term, known.entry) == (entry.term, hash) => continue,
                 Some(known) => {
                     return Err(format!(
-                        "host {host} applies {pos:?}, another entry than {}'s applied before",
+                        "host {host} applies {pos:?}, but an entry of term {} was applied at that index",
                         known.term
                     ));
                 }
@@ -263,7 +268,11 @@ impl Group {
     fn state_at(&mut self, host: HostId, index: Index, state: u64) -> Result<(), String> {
         let Some(at) = (index.0 as usize).checked_sub(1) else { return Ok(()) };
         let known = *self.committed[at].state.get_or_insert(state);
-        if known == state { Ok(()) } else { Err(format!("host {host} has another state than others at index {index}")) }
+        if known == state {
+            Ok(())
+        } else {
+            Err(format!("host {host} has a different state from other replicas at index {index}"))
+        }
     }
 }
 
@@ -346,7 +355,7 @@ impl Oracle {
         for incoming in wire::messages(frame) {
             match incoming {
                 Ok(incoming) => self.with(incoming.group, |g| g.sent(host, &incoming.message)),
-                Err(error) => self.violate(format!("host {host} sent a frame that can't be read: {error}")),
+                Err(error) => self.violate(format!("host {host} sent a malformed frame: {error}")),
             }
         }
     }
@@ -535,7 +544,10 @@ impl Oracle {
     pub fn read_here(&self, shared: &GroupShared, index: Index, floor: u64) {
         let applied = client::applied_here(shared);
         if applied < index && shared.refusal().is_none() {
-            self.violate(format!("group {}: a read at {index} may be made where {applied} is applied", shared.group));
+            self.violate(format!(
+                "group {}: a read at index {index} was allowed with only {applied} applied",
+                shared.group
+            ));
         }
         if let Some(count) = client::length_here(shared) {
             self.read_done(shared.group, count, floor);
@@ -606,7 +618,7 @@ impl Oracle {
         self.note(&[group.0, leader.0, term.0]);
         self.with(group, |g| match g.leaders.get(&term) {
             Some(known) if *known == leader => Ok(()),
-            known => Err(format!("a client is told that {leader} leads term {term}; known is {known:?}")),
+            known => Err(format!("a client is told that {leader} leads term {term}; expected {known:?}")),
         });
     }
 }

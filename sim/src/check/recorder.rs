@@ -1,4 +1,4 @@
-//! Shows the oracle what a host's store takes and what it reports durable.
+//! Reports to the oracle the updates that a host's store accepts and makes durable.
 
 use crate::check::oracle::Oracle;
 use longboat_io::Job;

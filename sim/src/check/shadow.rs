@@ -1,7 +1,8 @@
-//! What a host's journal must hold: the fold of the updates that its store took, and of those that it reported durable.
+//! A reference model of a host's journal: the fold of the updates that its store accepted, and of those reported
+//! durable.
 //!
-//! It is computed from the updates alone, with code that shares nothing with the store, and compared with what the store
-//! recovers after a crash and with every message that leaves the host.
+//! It shares no code with the store. It is compared with the state recovered after a crash and with every outgoing
+//! message.
 
 use crate::hash::{chain, entry_hash};
 use longboat_logdb::{Bootstrap, GroupState, Record, Seq, SnapshotRecord, Update};
@@ -31,7 +32,7 @@ pub struct Fold {
     /// The hash of the log through `start`.
     pub start_chain: u64,
     entries: VecDeque<Mark>,
-    /// How it came to be, as its last bootstrap record says.
+    /// The last bootstrap record.
     begun: Option<Box<Bootstrap>>,
     /// The snapshot that was recorded last.
     snapshot: Option<Box<SnapshotRecord>>,
@@ -72,7 +73,7 @@ impl Change {
         matches!(self.record.as_deref(), Some(Record::Removed { .. }))
     }
 
-    /// Whether another replica is there after it, or another life of this one's history.
+    /// Whether another replica is there after it, or another incarnation of this one's history.
     fn begins_anew(&self) -> bool {
         self.removes() || matches!(self.record.as_deref(), Some(Record::Bootstrap(_)))
     }

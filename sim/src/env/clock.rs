@@ -1,6 +1,6 @@
-//! Simulated time: one clock for the whole world, moved by the driver alone, and each host's own, which drifts and jumps.
+//! Simulated time: a global clock that only the driver advances, and per-host clocks that drift and jump.
 //!
-//! Invariant: no clock ever goes back, as no monotonic one does: what is set back stands still until it has caught up.
+//! Invariant: all clocks are monotonic. A clock that is set back stands still until it has caught up.
 
 use longboat_io::Clock;
 use longboat_raft::Time;

@@ -1,4 +1,4 @@
-//! One simulated host: a disk that outlives the lives of its process, and in each life the shipped engine's workers.
+//! A simulated host: a disk that survives restarts, and the production engine's workers for each incarnation.
 
 mod rounds;
 
@@ -41,7 +41,7 @@ use std::sync::{Arc, Weak};
 /// When a process that could not open its store is started again, in nanoseconds.
 const REOPEN_NANOS: u64 = 50_000_000;
 
-/// What all lives of all hosts share.
+/// What all incarnations of all hosts share.
 #[derive(Clone, Debug)]
 pub struct Surroundings {
     /// The world's settings.
@@ -54,7 +54,7 @@ pub struct Surroundings {
     pub oracle: Arc<Oracle>,
 }
 
-/// A life of a host.
+/// An incarnation of a host.
 pub struct Life {
     pub(crate) host: Host<Recorder<SharedLog>>,
     notifiers: Notifiers,
@@ -108,9 +108,9 @@ pub struct SimHost {
     pub(crate) cabinets: Mutex<BTreeMap<(GroupId, ReplicaId), on_disk::Shared>>,
     /// Calls of its disks that have failed because they were to.
     pub(crate) strikes: FaultCounter,
-    /// A call of its disk fails, or has failed in this life.
+    /// A call of its disk fails, or has failed in this incarnation.
     pub(crate) disk_fails: bool,
-    /// Something on its disk can't be read any more, or could not be in this life.
+    /// Something on its disk can't be read any more, or could not be in this incarnation.
     pub(crate) is_worn: bool,
     /// Its disk has a bound at present, which may be reached.
     pub(crate) tight: bool,
@@ -138,7 +138,7 @@ pub struct SimHost {
     as_before: bool,
     /// Its process, while it runs.
     pub life: Option<Box<Life>>,
-    /// What its lives had, which goes with the world: within a host, groups and jobs hold what holds them.
+    /// The state of past incarnations, released when the run ends: groups and jobs form reference cycles within a host.
     lived: Vec<(Arc<HostShared>, Arc<SimSpawner>)>,
     /// When its process starts again, while it does not run.
     pub restart_at: Option<Time>,
@@ -399,14 +399,14 @@ impl SimHost {
         (self.is_failing, self.dies) = (false, None);
         self.around.network.leave(self.id, power);
         if let Some(life) = self.life.take() {
-            // Whoever still holds a part of the former life can do nothing with it.
+            // Disable any remaining references to the previous incarnation.
             life.transport.close();
         }
         self.cabinets.lock().values().for_each(|cabinet| cabinet.lock().stop(power));
         self.restart_at = Some(restart_at);
     }
 
-    /// The world has ended: what its lives had is let go of. Returns what tells whether it has really gone.
+    /// Releases all incarnations at the end of the run. Returns weak references for the leak check.
     pub fn end(&mut self) -> Vec<Weak<HostShared>> {
         self.disk.discard();
         self.life = None;

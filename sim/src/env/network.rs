@@ -1,14 +1,14 @@
-//! The network between simulated hosts, of one of two kinds.
+//! The simulated network, in two modes.
 //!
-//! In half of the worlds hosts have the shipped transport ([`shipped`]) over simulated connections ([`wires`]). In the others whole frames
-//! travel by themselves, and are lost, delayed, reordered and duplicated: no connection does that to a host, but the engine must stand it,
-//! and meets orders of things in it that streams bring about rarely.
-//! Both know one-way cuts, connections that are reset and links that are slow.
+//! Half of the runs use the production transport ([`shipped`]) over simulated connections ([`wires`]). In the others,
+//! individual frames are lost, delayed, reordered and duplicated. No real connection does that, but the engine must
+//! tolerate it, and it produces orders that streams rarely do. Both modes have one-way partitions, connection resets
+//! and slow links.
 //!
-//! A host is introduced to another with the first frame of each of its lives, and after each reset, as a handshake does.
+//! The first frame of each incarnation, and the first after a reset, acts as the handshake.
 //!
-//! Frames with forwarded proposals are never duplicated: the real transport is a stream, and a forwarded proposal that
-//! arrives twice is two proposals. All other messages are claims that must stand being repeated.
+//! Frames with forwarded proposals are never duplicated: the real transport is a stream, and a duplicate would be a
+//! second proposal. All other messages must be idempotent.
 
 use crate::check::oracle::Oracle;
 use crate::env::clock::SimClock;
@@ -63,15 +63,15 @@ struct Flight {
     from: HostId,
     to: HostId,
     lane: u8,
-    /// Of this life of the sender.
+    /// Of this incarnation of the sender.
     life: Life,
     frame: Bytes,
 }
 
-/// One life of a host: what a handshake shows of it, and its place among all of them.
+/// One incarnation of a host: its handshake data and its global sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Life {
-    /// Grows with each life of any host. Incarnations do so for one store alone: the next store's first one may be less.
+    /// Increases with every start of any host. Incarnation numbers increase only within one store.
     number: u64,
     store: StoreId,
     incarnation: u64,
@@ -105,12 +105,12 @@ struct Net {
     wires: Wires,
 }
 
-/// What has arrived for one life of a host.
+/// What has arrived for one incarnation of a host.
 #[derive(Debug, Default)]
 pub struct Port {
     arrived: Mutex<VecDeque<(HostId, Lane, Bytes)>>,
     connected: Mutex<Vec<(HostId, StoreId, u64)>>,
-    /// The newest life of each host that has been introduced here.
+    /// The newest incarnation of each host that has been introduced here.
     introduced: Mutex<BTreeMap<HostId, Life>>,
 }
 
@@ -170,7 +170,7 @@ impl Network {
         self.net.lock().wires.streams = streams;
     }
 
-    /// The shipped transport, in a new life of a host. `hosts` is how many there are.
+    /// The production transport, in a new incarnation of a host. `hosts` is how many there are.
     pub fn connect(self: &Arc<Self>, host: HostId, store: StoreId, life: u64, hosts: u64) -> Arc<ShippedTransport> {
         ShippedTransport::join(self, host, store, life, hosts)
     }
@@ -205,7 +205,7 @@ impl Network {
         net.dropped += u64::from(sent != Sent::Queued);
     }
 
-    /// A host's end in a new life of it. What is on the way to its former life arrives here too.
+    /// The endpoint of a host's new incarnation. It also receives frames in flight to the previous one.
     pub fn join(self: &Arc<Self>, host: HostId, store: StoreId, incarnation: u64) -> Arc<SimTransport> {
         let port = Arc::new(Port::default());
         let mut net = self.net.lock();
@@ -371,10 +371,10 @@ impl Network {
 }
 
 impl Port {
-    /// Frames of this life come from now on. Returns whether that is news.
+    /// Records a handshake from this incarnation. Returns whether it is new.
     fn introduce(&self, host: HostId, life: Life) -> bool {
         let mut introduced = self.introduced.lock();
-        // What is left of a former life is no handshake.
+        // A late frame from a previous incarnation is not a handshake.
         let is_new = introduced.get(&host).is_none_or(|known| known.number < life.number);
         if is_new {
             introduced.insert(host, life);
@@ -383,7 +383,7 @@ impl Port {
         is_new
     }
 
-    /// Whether this life was on a store that the host has no more: the shipped transport closes the connections of those.
+    /// Whether this incarnation was on a store that the host has no more: the production transport closes the connections of those.
     fn is_of_lost_store(&self, host: HostId, life: Life) -> bool {
         let introduced = self.introduced.lock();
         introduced.get(&host).is_some_and(|newest| newest.number > life.number && newest.store != life.store)
@@ -436,7 +436,7 @@ impl Net {
         faults.latency_nanos + self.rng.below(extra + 1) + bytes
     }
 
-    /// Whether a slow link has room for more.
+    /// Whether a slow link has spare capacity.
     fn has_room(&self, now: Time, from: HostId, to: HostId) -> bool {
         let Some(slow) = self.slow.get(&(from, to)) else { return true };
         u128::from(slow.busy_until.nanos_since(now)) * u128::from(slow.bytes_per_s) < SLOW_QUEUE_BYTES_MAX * SECOND
@@ -454,7 +454,7 @@ fn carries_proposals(frame: &Bytes) -> bool {
     wire::messages(frame.clone()).any(|m| m.is_ok_and(|m| matches!(m.message.body, Body::Forward(_))))
 }
 
-/// One host's end of the network of whole frames, in one life of the host.
+/// One host's end of the network of whole frames, in one incarnation of the host.
 #[derive(Debug)]
 pub struct SimTransport {
     network: Arc<Network>,

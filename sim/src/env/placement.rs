@@ -1,4 +1,4 @@
-//! What is known of a replica on its host, whether its process runs or not; and starting, stopping and removing one by itself.
+//! The replicas placed on a host, tracked across restarts, and starting, stopping and removing them individually.
 
 use crate::env::host::{Life, SimHost};
 use longboat_engine::StartError;

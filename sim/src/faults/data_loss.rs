@@ -1,17 +1,15 @@
-//! Hosts that lose their directory, whose directory is put back from an earlier copy, or whose journal rots: and the operator, who
-//! replaces what was there by new replicas.
+//! Data loss on a host, and the operator's replacement of the affected replicas.
 //!
-//! - A *wiped* host comes up with an empty directory. Sometimes it is started as it was, with the ids of its former replicas, before
-//!   anybody looks: nobody may believe them.
-//! - A host that is *put back* has a copy of its directory of some time ago. Others know better: it must find out, and is then wiped.
-//! - Where a journal *rots*, a byte of it changes while the process does not run. The store may refuse to open; if it opens, what it
-//!   recovers must be what it had, but for groups that it has quarantined, and these stay so until their data is removed. Some time
-//!   later it is wiped, as it would be after a scrub, or, where groups are quarantined, only these are replaced under new ids.
+//! - A *wiped* host starts with an empty directory, sometimes with its former replica IDs. Peers must fence these
+//!   replicas.
+//! - A *rolled-back* host starts from an old copy of its directory. It must learn this from its peers, and is then
+//!   wiped.
+//! - A *corrupt* journal has one byte changed while the process is down. The store may refuse to open. If it opens, it
+//!   must recover everything except quarantined groups, which stay quarantined until their data is removed. Later the
+//!   host is wiped, as after a scrub, or only its quarantined replicas are replaced under new IDs.
 //!
-//! One host at a time: what it had is not forgotten by a second one before new replicas have taken over. Whoever has a voter there
-//! has two elsewhere.
-//!
-//! Must not know: how any of it is noticed.
+//! No second host loses data until the replacements have taken over, and every group with a voter on the affected host
+//! has two voters elsewhere. This module must not depend on how the engine detects the loss.
 
 use crate::env::placement::Placed;
 use crate::swarm::{FaultKind, Swarm};
@@ -28,7 +26,7 @@ use std::path::{Path, PathBuf};
 const MILLI: u64 = 1_000_000;
 /// How long a copy of a directory lies before it is put back at most, in milliseconds.
 const COPY_MILLIS_MAX: u64 = 8_000;
-/// How long a host goes on with a rotten journal that it could open at most, in milliseconds.
+/// How long a host goes on with a corrupt journal that it could open at most, in milliseconds.
 const ROTTEN_MILLIS_MAX: u64 = 3_000;
 /// How long a wiped host may run as it was before the operator looks, in milliseconds.
 const AS_BEFORE_MILLIS_MAX: u64 = 2_000;
@@ -124,7 +122,7 @@ impl World {
         let standing = self.hosts[at].life.as_ref()?.own_standing();
         let disk = self.hosts[at].disk.fork();
         disk.kill();
-        // What is copied is files: neither a sync that was to fail nor a lack of room goes with them.
+        // Only files are copied, not armed sync failures or space limits.
         disk.clear_faults();
         disk.lift_limits();
         self.hosts[at].copy = Some((disk, standing));
@@ -151,7 +149,7 @@ impl World {
         if met.is_empty() || !all_know || !self.may_lose(host) {
             return;
         }
-        self.say(|_| format!("host {host}: its directory is put back to what it was at record {}", copied.place));
+        self.say(|_| format!("host {host}: its directory is rolled back to record {}", copied.place));
         self.reserve(host, true);
         let nanos = self.plan.downtime_nanos();
         self.stop(host, false, nanos);
@@ -191,7 +189,7 @@ impl World {
     /// This byte of the host's journal changes. Its process does not run.
     pub(crate) fn rot_at(&mut self, host: HostId, path: &Path, byte: usize) {
         let at = self.at(host);
-        self.say(|_| format!("host {host}: byte {byte} of {} rots", path.display()));
+        self.say(|_| format!("host {host}: byte {byte} of {} is corrupted", path.display()));
         self.hosts[at].disk.damage(path, |bytes| bytes[byte] ^= FLIPPED).expect("just listed");
         self.hosts[at].rot = Rot::Unseen;
         self.reserve(host, false);
@@ -220,7 +218,7 @@ impl World {
         let (size, path) = self.plan_rng().pick(&files).clone();
         let byte = self.plan_rng().below(size as u64) as usize;
         let nanos = self.plan.downtime_nanos();
-        self.say(|_| format!("host {host}: byte {byte} of {} rots", path.display()));
+        self.say(|_| format!("host {host}: byte {byte} of {} is corrupted", path.display()));
         self.stop(host, false, nanos);
         sometimes!("snapshot-file-rots");
         self.hosts[at].disk.damage(&path, |bytes| bytes[byte] ^= FLIPPED).expect("just listed");
@@ -245,7 +243,7 @@ impl World {
         let until = now.plus_nanos(self.desk.rng.magnitude(50, AS_BEFORE_MILLIS_MAX) * MILLI);
         let nanos = self.plan.downtime_nanos();
         self.say(|_| {
-            format!("host {host}: its directory is lost{}", if as_before { ", and nobody notices" } else { "" })
+            format!("host {host}: its directory is lost{}", if as_before { ", unnoticed by the operator" } else { "" })
         });
         self.stop(host, false, nanos);
         self.clients.exports.retain(|export| export.host != host);
@@ -267,7 +265,7 @@ impl World {
         if quarantined.is_empty() || quarantined.iter().any(|q| q.replica.is_none()) || !self.desk.rng.chance(700) {
             return false;
         }
-        self.say(|_| format!("host {host}: what is quarantined is given up: {quarantined:?}"));
+        self.say(|_| format!("host {host}: abandoning the quarantined replicas {quarantined:?}"));
         let loss = self.loss.as_mut().expect("it is reserved");
         loss.replicas.retain(|group, _| quarantined.iter().any(|q| q.group == *group));
         (loss.wiped, loss.mended) = (true, true);
@@ -323,7 +321,7 @@ impl World {
     /// The operator has noticed: the host begins anew, without replicas.
     fn empty(&mut self, host: HostId) {
         let (at, nanos) = (self.at(host), self.plan.downtime_nanos());
-        self.say(|_| format!("host {host}: begins anew without replicas"));
+        self.say(|_| format!("host {host}: restarts without replicas"));
         self.stop(host, false, nanos);
         self.clients.exports.retain(|export| export.host != host);
         let fresh = self.desk.rng.next();
@@ -382,7 +380,7 @@ impl World {
         let Some(shared) = self.replica(asked, group) else { return };
         let what = Replacement { old, new, member: Member { host, store: StoreId::ZERO } };
         let deadline = self.now_at(asked).plus_nanos(REPLACE_NANOS);
-        self.say(|_| format!("group {group}: {new} takes the place of {old}, which host {host} lost"));
+        self.say(|_| format!("group {group}: {new} replaces {old}, which host {host} lost"));
         if let Ok(pending) = shared.request(deadline, |reply| Rare::Replace(what, reply)) {
             let change = Asked::Change { adds: vec![new], removes: vec![old], one_step: false, pending };
             self.clients.ask(asked, group, change);
@@ -412,8 +410,7 @@ impl World {
     pub(crate) fn describe_loss(&self) -> Option<String> {
         let loss = self.loss.as_ref()?;
         let unnoticed = loss.put_back && !loss.wiped;
-        let what =
-            if unnoticed { "was put back to an earlier copy of its directory, and goes on" } else { "is not replaced" };
+        let what = if unnoticed { "keeps running although its directory was rolled back" } else { "is not replaced" };
         Some(format!("host {} {what}: {loss:?}", loss.host))
     }
 

@@ -1,4 +1,4 @@
-//! What may be wrong with a host's disk, and what a host does about it.
+//! Disk faults, and how a simulated host responds to them.
 
 use crate::env::host::{Life, SimHost};
 use longboat_io::sim::{SimDisk, SimOp};
@@ -47,7 +47,7 @@ impl SimHost {
         self.disk_fails = true;
     }
 
-    /// Its disk has room again, and its process may do with it what it likes.
+    /// Lifts the space and access limits of the disk.
     pub fn make_room(&mut self) {
         (self.tight, self.limited) = (false, None);
         self.disk.lift_limits();

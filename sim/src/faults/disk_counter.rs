@@ -1,7 +1,5 @@
-//! A host's disk as its processes have it: the same calls, with a count of those that have failed because they were to. Until then such a
-//! fault has not struck, and a restart may clear it unused.
-//!
-//! Must not know: which calls are to fail.
+//! Wraps a host's disk to count the injected failures that occur. An armed fault does not count until a call fails,
+//! since a restart may clear it unused.
 
 use crate::env::host::SimHost;
 use crate::faults::disk::EIO;

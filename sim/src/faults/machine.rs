@@ -1,6 +1,4 @@
-//! State machines that fail because the simulation wants them to: the next call of one returns an error, or panics.
-//!
-//! Must not know: what becomes of its replica.
+//! Injected state machine failures: the next call returns an error or panics.
 
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::MachineError;
@@ -20,7 +18,7 @@ pub enum Failure {
 #[derive(Debug, Default)]
 pub struct Planned {
     failures: Mutex<BTreeMap<(HostId, GroupId), Failure>>,
-    /// By host, in the present life of its process.
+    /// By host, in the current incarnation of its process.
     struck: Mutex<BTreeMap<HostId, u64>>,
 }
 
@@ -40,7 +38,7 @@ impl Planned {
         self.struck.lock().remove(&host);
     }
 
-    /// How many have failed in the present life of a host's process.
+    /// How many have failed in the current incarnation of a host's process.
     pub fn struck(&self, host: HostId) -> u64 {
         self.struck.lock().get(&host).copied().unwrap_or(0)
     }

@@ -1,7 +1,5 @@
-//! How processes end besides being killed between two rounds: in the middle of a change of their disk, also while they start; and in
-//! order, as a host that is closed does.
-//!
-//! Must not know: what a process has done, or what it does when it starts.
+//! Process exits other than a kill between rounds: a crash during a disk operation, including at startup, and a clean
+//! shutdown.
 
 use crate::env::host::{Life, SimHost};
 use crate::world::World;
@@ -14,7 +12,7 @@ const SECOND: u64 = 1_000_000_000;
 const CHANGES_MAX: u64 = 60;
 /// How long a host that closes waits for what clients have asked it, in nanoseconds.
 const DRAIN_NANOS: u64 = SECOND;
-/// How long closing may take, in nanoseconds. Whoever closes it loses patience then.
+/// The timeout for closing a host.
 const CLOSE_NANOS: u64 = 10 * SECOND;
 
 /// A process that ends in the middle of a change.
@@ -108,7 +106,7 @@ impl World {
         let midway = Midway { changes: rng.magnitude(1, CHANGES_MAX), power: rng.chance(500) };
         let (starting, at) = (rng.chance(500), host.0 as usize - 1);
         self.say(|_| {
-            let when = if starting { "its next process ends" } else { "it ends" };
+            let when = if starting { "its next process will crash" } else { "it will crash" };
             format!("host {host}: {when} in the middle of change {} of its disk", midway.changes)
         });
         if starting {
@@ -125,7 +123,7 @@ impl World {
         let now = self.now();
         let Some(life) = &mut self.hosts[host.0 as usize - 1].life else { return false };
         life.close(now);
-        self.say(|_| format!("host {host}: is closed"));
+        self.say(|_| format!("host {host}: closing"));
         true
     }
 

@@ -1,7 +1,6 @@
-//! The same list with lookups and saves off a point-in-time view, while commands are applied.
+//! The list as a concurrent state machine: lookups and saves use a point-in-time view while commands are applied.
 //!
-//! Invariant: a view shows the list as it was when it was made: serial numbers are only ever added behind what it shows, and a
-//! recovery begins another list.
+//! Invariant: a view never changes. Serial numbers are only appended past its end, and recovery starts a new list.
 
 use crate::machines::in_memory::{Add, List, Seen};
 use longboat_raft::Index;

@@ -110,7 +110,7 @@ impl List {
                 return Ok(serials);
             }
             if count == 0 || !is_right {
-                return Err(MachineError::user("the snapshot's ballast is not what was saved"));
+                return Err(MachineError::user("the snapshot's padding is corrupt"));
             }
         }
     }

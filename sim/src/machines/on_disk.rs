@@ -1,4 +1,4 @@
-//! The same list on storage of its own: what it has not synced is lost with the power, and it says when it is given an entry
+//! The list as an on-disk state machine. It loses unsynced data on power loss, and reports an entry that is applied
 //! twice.
 
 use crate::check::oracle::Oracle;
@@ -33,7 +33,7 @@ impl Sheet {
     }
 }
 
-/// The storage of one replica: it outlives the lives of its process.
+/// The storage of one replica, which survives restarts.
 #[derive(Debug, Default)]
 pub struct DiskStorage {
     seen: Sheet,
@@ -75,7 +75,7 @@ pub struct DiskList {
 impl Drop for DiskList {
     fn drop(&mut self) {
         let mut cabinet = self.cabinet.lock();
-        // That of an earlier life of the process may be dropped when its successor uses the storage already.
+        // That of an earlier incarnation of the process may be dropped when its successor uses the storage already.
         if self.opened == cabinet.opened {
             cabinet.in_use = false;
         }
@@ -124,7 +124,10 @@ impl DiskMachine for DiskList {
         let cabinet = &mut *self.cabinet.lock();
         for (index, command) in commands {
             if index.0 <= cabinet.seen.applied {
-                return Err(user(format!("{index} is given, {} is applied", cabinet.seen.applied)));
+                return Err(user(format!(
+                    "asked to apply index {index}, but the storage is at {}",
+                    cabinet.seen.applied
+                )));
             }
             cabinet.seen.push(command.serial);
             cabinet.seen.applied = index.0;
@@ -174,7 +177,7 @@ impl DiskMachine for DiskList {
         let mut bytes = Vec::new();
         input.read_to_end(&mut bytes)?;
         let mut words = bytes.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().expect("eight bytes")));
-        let mut next = || words.next().ok_or_else(|| user("the snapshot ends early".to_owned()));
+        let mut next = || words.next().ok_or_else(|| user("the snapshot is truncated".to_owned()));
         let mut sheet = Sheet { applied: next()?, ..Sheet::default() };
         let count = next()?;
         for _ in 0..count {
@@ -182,7 +185,7 @@ impl DiskMachine for DiskList {
         }
         let ballast = &bytes[16 + 8 * count as usize..];
         if ballast.len() != self.ballast || ballast.iter().any(|b| *b != sheet.chain as u8) {
-            return Err(user("the snapshot's ballast is not what was saved".to_owned()));
+            return Err(user("the snapshot's padding is corrupt".to_owned()));
         }
         let cabinet = &mut *self.cabinet.lock();
         (cabinet.seen, cabinet.durable) = (sheet.clone(), sheet);

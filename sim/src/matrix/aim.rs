@@ -1,6 +1,4 @@
-//! What exactly of a disk a fault hits: tried on copies of it first, so that none strikes where nothing depends on it.
-//!
-//! Must not know: what is required then.
+//! Chooses the target of a disk fault by trying it on copies of the disk, so that it never hits unused data.
 
 use crate::World;
 use longboat_io::sim::SimDisk;
@@ -30,7 +28,7 @@ pub(super) fn has_torn_journal(disk: &SimDisk) -> bool {
     disk.torn_files().iter().any(|path| path.extension().is_some_and(|end| end == "seg"))
 }
 
-/// A byte of the host's journal rots that its store can't do without.
+/// Corrupts a byte of the host's journal that its store needs.
 pub(super) fn rot(world: &mut World, host: HostId) {
     assert!(world.begin_to_rot(host), "host {host} may not lose anything");
     for _ in 0..BYTES_MAX {
@@ -39,7 +37,7 @@ pub(super) fn rot(world: &mut World, host: HostId) {
             return world.rot_at(host, &path, byte);
         }
     }
-    panic!("nothing in the journal of host {host} matters");
+    panic!("the journal of host {host} has no live data to corrupt");
 }
 
 /// Whether the store would not open, or open without some group, if this byte of it were another one.

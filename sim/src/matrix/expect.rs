@@ -1,6 +1,5 @@
-//! What is required of the struck host and of the groups, beyond what all checkers look for. The words for it are in the table.
-//!
-//! Must not know: how a fault is made.
+//! The requirements on the faulty host and its groups beyond the general invariants, as described in the table. They
+//! must not depend on how a fault is injected.
 
 use super::scene::{Scene, has_temporary};
 use super::{Fault, GROUP, Place, SECOND};
@@ -56,10 +55,10 @@ impl Fault {
         }
     }
 
-    /// Whether it is a reason for silent groups to wake: for none, for those that the host led, or for any.
+    /// Whether it is a reason for quiesced groups to wake: for none, for those that the host led, or for any.
     fn disturbs(self) -> Disturbed {
         match self {
-            // Nobody needs the disk, and beats go on.
+            // Nobody needs the disk, and host heartbeats continue.
             Self::FailedSync | Self::Stall | Self::LittleRoom | Self::NoRoom | Self::NoHandles | Self::ReadOnly => {
                 Disturbed::None
             }
@@ -77,7 +76,7 @@ impl Fault {
     }
 }
 
-/// Which silent groups a fault may wake.
+/// Which quiesced groups a fault may wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disturbed {
     None,
@@ -94,7 +93,7 @@ pub(super) struct Expected {
     place: Place,
     seed: u64,
     pub(super) begun: Time,
-    /// The number of the host's life.
+    /// The number of the host's incarnation.
     incarnation: Option<u64>,
     replica: Option<ReplicaId>,
     /// All that it had.
@@ -127,7 +126,7 @@ fn replicas(world: &World, host: HostId) -> BTreeMap<GroupId, ReplicaId> {
     placed.map(|(group, placed)| (*group, placed.replica)).collect()
 }
 
-/// Whether the group's replica on this host runs and is not silent.
+/// Whether the group's replica on this host runs and is not quiesced.
 fn is_awake(world: &World, host: HostId, group: GroupId) -> bool {
     let life = world.hosts[host.0 as usize - 1].life.as_ref();
     life.and_then(|life| life.core(group)).is_some_and(|core| !core.is_quiet())
@@ -181,10 +180,10 @@ impl Expected {
 
     fn leads_nobody(&self, world: &World) {
         let led = groups(world).into_iter().find(|group| leads(world, self.target, *group));
-        assert_eq!(led, None, "it leads a group: {self}");
+        assert_eq!(led, None, "the host still leads a group: {self}");
     }
 
-    /// After a while in which nobody has asked the silent groups for anything.
+    /// After a while in which nobody has asked the quiesced groups for anything.
     pub(super) fn in_silence(&self, world: &World) {
         // Now and then a host has something of its own to write, which has failed then, or hangs.
         let hangs = world.hosts[self.target.0 as usize - 1].disk.next_completion().is_some();
@@ -200,7 +199,7 @@ impl Expected {
             };
             assert!(
                 may_wake || !is_awake(world, host, group),
-                "group {group} is awake on host {host} for nothing: {self}"
+                "group {group} woke on host {host} without cause: {self}"
             );
         }
     }
@@ -219,7 +218,7 @@ impl Expected {
         let refuses = matches!(self.fault, Fault::LittleRoom | Fault::NoRoom);
         for group in groups(world) {
             let waits = refuses && leads(world, self.target, group);
-            assert!(waits || world.clients.has_progressed(group), "group {group} is held up: {self}");
+            assert!(waits || world.clients.has_progressed(group), "group {group} makes no progress: {self}");
         }
         let host = &world.hosts[self.target.0 as usize - 1];
         if !refuses {
@@ -234,7 +233,7 @@ impl Expected {
             return;
         }
         for group in &self.led {
-            assert!(leads(world, self.target, *group), "it does not lead group {group} any more: {self}");
+            assert!(leads(world, self.target, *group), "the host no longer leads group {group}: {self}");
         }
         for group in host.replicas.keys() {
             let said = command(world, self.target, *group);
@@ -245,24 +244,24 @@ impl Expected {
     /// When the fault has lasted for a while, or has been over for a while.
     pub(super) fn after_a_while(&self, world: &World) {
         for group in groups(world) {
-            assert!(world.clients.has_progressed(group), "group {group} is held up: {self}");
+            assert!(world.clients.has_progressed(group), "group {group} makes no progress: {self}");
         }
         if self.fault.unseats() {
             assert!(leader(world).is_some_and(|host| host != self.target), "no other replica leads: {self}");
         }
         let now = incarnation(world, self.target);
         match if self.fails_to_receive() { None } else { self.fault.ends_the_process() } {
-            Some(true) => assert!(now > self.incarnation, "it was not started again: {self}"),
-            Some(false) => assert_eq!(now, self.incarnation, "its process ended: {self}"),
+            Some(true) => assert!(now > self.incarnation, "the host was not restarted: {self}"),
+            Some(false) => assert_eq!(now, self.incarnation, "the host's process exited: {self}"),
             None => {}
         }
         if matches!(self.fault, Fault::MachineError | Fault::MachinePanic) {
             let failed = world.around.oracle.planned.struck(self.target);
             assert_eq!(failed, 1, "no state machine has failed: {self}");
-            assert!(applied(world, self.target) > self.applied, "its replica was not started again: {self}");
+            assert!(applied(world, self.target) > self.applied, "the replica was not restarted: {self}");
         }
         if self.fault.is_fed() || self.fails_to_receive() {
-            assert!(applied(world, self.target) > self.applied, "it is sent nothing: {self}");
+            assert!(applied(world, self.target) > self.applied, "the host received nothing: {self}");
         }
         if self.fault.is_limit() {
             for group in world.hosts[self.target.0 as usize - 1].replicas.keys() {
@@ -271,7 +270,7 @@ impl Expected {
         }
     }
 
-    /// Its process is started again, its clock is set back once more, and it is started again: others must know the later life for one.
+    /// Restarts the host, sets its clock back and restarts it again. Peers must recognise the later incarnation.
     fn opens_as_a_later_life(&self, world: &mut World) {
         for set_back in [0, 5] {
             let before = incarnation(world, self.target);
@@ -279,7 +278,7 @@ impl Expected {
             world.stop(self.target, false, SECOND / 10);
             let by = world.now().plus_nanos(SECOND);
             world.run_until(by, |w| incarnation(w, self.target).is_some());
-            assert!(incarnation(world, self.target) > before, "its new life has an old number: {self}");
+            assert!(incarnation(world, self.target) > before, "the incarnation number did not increase: {self}");
         }
     }
 
@@ -296,7 +295,7 @@ impl Expected {
         }
         if self.fault == Fault::Rot {
             let now = replicas(world, self.target);
-            assert_ne!(now, self.replicas, "nothing of what was damaged is replaced: {self}");
+            assert_ne!(now, self.replicas, "no corrupt replica was replaced: {self}");
         }
         self.snapshots_are_whole(world);
     }

@@ -1,5 +1,4 @@
-//! Where a fault strikes: brings a world to the moment at which a host leads, follows, joins, sleeps, saves a snapshot or changes the
-//! members, and says whether that is still so. Must not know: what strikes then.
+//! Brings a host into the state in which a fault is injected, and checks that it is still in that state.
 
 use super::{FREE, GROUP, MILLI, Place, SECOND, SILENT_NANOS, aim};
 use crate::World;
@@ -61,7 +60,7 @@ impl Scene {
         }
         if !is_there(world) {
             let by = world.now().plus_nanos(20 * SECOND);
-            assert!(world.run_until(by, is_there), "seed {seed} does not come to {scene:?}");
+            assert!(world.run_until(by, is_there), "seed {seed} does not reach {scene:?}");
         }
         if place == Place::Quiesced {
             // What their hosts had to write for that is written.

@@ -1,6 +1,6 @@
-//! The fault matrix as data: which fault, where it hits, what is required then, and the test that shows it.
+//! The fault matrix as data: the requirement and the test for each fault and host state.
 //!
-//! `docs/fault-matrix.md` is printed from this, and a test compares. Must not know: how any of it is tested.
+//! `docs/fault-matrix.md` is generated from it.
 
 use super::Fault;
 use std::fmt::Write as _;
@@ -8,17 +8,17 @@ use std::path::Path;
 
 /// Where a fault hits: the columns.
 pub const PLACES: [&str; 6] =
-    ["leader", "follower", "joining", "silent", "saving a snapshot", "during a membership change"];
+    ["leader", "follower", "joining", "quiesced", "saving a snapshot", "during a membership change"];
 /// How the names of the simulated scenarios end, in that order.
 const ENDINGS: [&str; 6] =
     ["the_leader", "a_follower", "a_joining_replica", "a_silent_host", "a_saving_host", "the_leader_of_a_change"];
 /// What is required of the group there, whatever hits the host.
 const GROUPS: [&str; 6] = [
-    "its groups commit, whoever leads",
-    "the others commit",
-    "the members are as asked for in the end, and nobody is held up",
-    "its groups wake for the next request, and fall silent again",
-    "its snapshot is there whole, or not at all",
+    "its groups commit under any leader",
+    "the other replicas commit",
+    "the requested membership takes effect, and no replica is blocked",
+    "its groups wake for the next request, and quiesce again",
+    "its snapshot is either complete or absent",
     "the change is made everywhere or nowhere",
 ];
 
@@ -50,7 +50,7 @@ fn struck(strikes: Fault, fault: &'static str, begins: &str, host: &str) -> Row 
     let cell = |at: usize| {
         let group = match (PLACES[at], strikes) {
             ("leader", Fault::LittleRoom | Fault::NoRoom) => {
-                "those groups that it goes on leading wait for room, the others commit"
+                "the groups that it still leads wait for disk space, and the others commit"
             }
             ("leader", strikes) if strikes.unseats() => "another replica leads and commits",
             _ => GROUPS[at],
@@ -82,11 +82,11 @@ impl Row {
 }
 
 const JOINING: usize = 2;
-const SILENT: usize = 3;
+const QUIESCED: usize = 3;
 const SAVING: usize = 4;
 const CHANGING: usize = 5;
 const NOTHING_FORGOTTEN: &str =
-    "No case of its own: before it is a member it has said nothing that counts, after that it is a follower.";
+    "Not a separate case: it has promised nothing before it is a member, and is a follower afterwards.";
 
 /// All rows.
 pub fn rows() -> Vec<Row> {
@@ -100,112 +100,114 @@ pub fn rows() -> Vec<Row> {
 
 fn of_the_store() -> Vec<Row> {
     vec![
-        struck(Fault::Kill, "killed process", "a_killed_process", "comes back with all that was durable"),
+        struck(Fault::Kill, "killed process", "a_killed_process", "restarts with all durable data"),
         struck(
             Fault::TornTail,
             "power loss while the journal is written (torn tail)",
             "a_torn_tail",
-            "comes back with all that was durable, whatever became of the record under way",
+            "restarts with all durable data, regardless of the record being written",
         )
-        .not(SILENT, "No case of its own: it writes nothing."),
+        .not(QUIESCED, "Not a separate case: it writes nothing."),
         struck(
             Fault::Rot, "bit rot in the middle of the journal",
             "a_rotten_journal",
-            "opens without the groups whose frames are hit, which stay quarantined until they are replaced under new ids, or, where \
-             the directory is hit, not at all",
+            "opens with the affected groups quarantined until they are replaced under new IDs, or refuses to open if \
+             the directory is corrupt",
         )
         .not(JOINING, NOTHING_FORGOTTEN),
         anywhere(
-            "bit rot in the log after it was settled",
-            "The replica goes on voting and acknowledging; its state machine begins anew from a snapshot of the leader's that has \
-             the damaged entry.",
+            "bit rot in the checkpointed log",
+            "The replica keeps voting and acknowledging; its state machine recovers from a leader's snapshot that \
+             covers the corrupt entry.",
             "a_replica_that_needs_the_damaged_entry_goes_on_from_its_leaders_state",
         )
         .but(
             0,
-            "Who needs the damaged entry is sent a snapshot that has it; the leader saves one if it has none.",
+            "A follower that needs the corrupt entry receives a snapshot that covers it; the leader saves one if \
+             necessary.",
             "a_follower_gets_a_snapshot_that_has_the_damaged_entry",
         )
-        .not(JOINING, "As a follower that lags: what it needs is read at the leader.")
-        .not(SILENT, "No case of its own: such entries are read when a replica starts or a follower lags, and both wake the group.")
-        .not(4, "No case of its own: a save reads the state machine and not the log.")
-        .not(CHANGING, "No case of its own: a change is settled after it is in effect, and snapshots have the membership."),
+        .not(JOINING, "Same as a lagging follower: the leader reads the entries that it needs.")
+        .not(QUIESCED, "Not a separate case: such entries are read when a replica starts or a follower lags, and both wake the group.")
+        .not(4, "Not a separate case: a save reads the state machine and not the log.")
+        .not(CHANGING, "Not a separate case: a change is checkpointed after it takes effect, and snapshots contain the \
+             membership."),
         anywhere(
-            "damage in the files `peers` and `openings`",
-            "The host is not opened: without them nobody knows whom to believe, nor whether the directory is an older copy.",
+            "corrupt `peers` or `openings` file",
+            "The host refuses to open: it needs these files to fence peers and to detect a rolled-back directory.",
             "a_host_is_not_opened_with_a_damaged_byte_in_peers_or_openings",
         ),
         anywhere(
             "bit rot in RocksDB's files",
-            "What is damaged is never believed: the host is refused or stops where it can't do without, and else reads of the \
-             entries fail as those of other settled ones do.",
+            "Corrupt data is never used: the host refuses to open or stops if the data is essential; otherwise reads \
+             fail as for any corrupt checkpointed entry.",
             "what_rots_in_rocksdb_is_never_believed",
         ),
         struck(
             Fault::Wiped, "wiped directory, same host id",
             "a_wiped_directory",
-            "is not believed for what it had, and is replaced under new ids",
+            "has its old replicas fenced and replaced under new IDs",
         )
         .not(JOINING, NOTHING_FORGOTTEN),
         struck(
-            Fault::PutBack, "directory put back to an older copy",
+            Fault::PutBack, "directory rolled back to an older copy",
             "a_directory_put_back",
-            "finds out from the others, and is replaced under new ids",
+            "learns of the rollback from its peers, and its replicas are replaced under new IDs",
         )
         .not(JOINING, NOTHING_FORGOTTEN),
         anywhere(
             "another host's directory",
-            "The host is not opened, and nothing in the directory changes.",
+            "The host refuses to open and leaves the directory unchanged.",
             "a_directory_in_use_or_of_another_host_is_refused",
         ),
         struck(
             Fault::FailedSync, "EIO on fsync",
             "a_failed_sync",
-            "stops at once, releases nothing that depends on it, and is started again",
+            "stops immediately, releases nothing that depends on the sync, and is restarted",
         )
         .but(
             JOINING,
-            "A sync of the snapshot that the host receives costs the transfer alone, which begins anew; one of its journal stops it, as \
-             elsewhere.",
+            "A failed sync of the incoming snapshot only restarts the transfer; a failed journal sync stops the host.",
             "a_failed_sync_at_a_joining_replica",
         )
         .but(
             SAVING,
-            "A sync of the snapshot that the host saves costs that save alone; one of its journal stops it, as elsewhere.",
+            "A failed sync of the snapshot only fails that save; a failed journal sync stops the host.",
             "a_failed_sync_at_a_saving_host",
         ),
         struck(
             Fault::LittleRoom,
-            "disk with next to no room",
+            "nearly full disk",
             "a_nearly_full_disk",
-            "refuses commands, and takes them again by itself, in the same life, when there is room",
+            "refuses commands, and accepts them again without a restart once space is free",
         ),
         struck(
             Fault::NoRoom,
             "full disk (ENOSPC)",
             "a_full_disk",
-            "refuses commands, or stops if it can't do without more room, and takes commands when there is some",
+            "refuses commands, or stops if it cannot continue without space, and accepts commands once space is free",
         ),
         struck(
             Fault::ReadOnly,
             "read-only file system (EROFS on every change)",
             "a_read_only_disk",
-            "stops at its first write, and comes back when its disk can be written",
+            "stops at its first write, and restarts once the disk is writable",
         )
         .but(
             JOINING,
-            "The snapshot that the host receives is sent again when its disk can be written; it stops if its journal is written before.",
+            "The incoming snapshot is sent again once the disk is writable; the host stops if it writes its journal \
+             before then.",
             "a_read_only_disk_at_a_joining_replica",
         ),
         anywhere(
             "EIO on one write, or on one change of a directory",
-            "The store opens again with all that was durable.",
+            "The store reopens with all durable data.",
             "a_failed_write_or_directory_change_loses_nothing_durable",
         ),
-        struck(Fault::Stall, "fsync that hangs for a minute", "a_hanging_sync", "leads nobody while its disk hangs"),
+        struck(Fault::Stall, "fsync that hangs for a minute", "a_hanging_sync", "leads no group while its disk is stalled"),
         anywhere(
-            "crash at each step of settling, or of any write of the store",
-            "The store opens with all that was durable.",
+            "crash at each step of a checkpoint, or of any write of the store",
+            "The store reopens with all durable data.",
             "a_power_loss_at_any_change_loses_nothing_durable",
         ),
     ]
@@ -218,50 +220,46 @@ fn of_snapshots() -> Vec<Row> {
             Fault::RotSnapshot,
             "bit rot in a snapshot",
             "a_rotten_snapshot",
-            "sets the file aside when it starts, and has its state back from an older one and the log, or from the leader",
+            "sets the file aside at startup, and recovers from an older snapshot and the log, or from the leader",
         )
         .but(
             JOINING,
-            "What it receives is checked before it is installed, and asked for again.",
+            "The incoming snapshot is verified before it is installed, and requested again.",
             "a_snapshot_that_rots_on_its_way_is_sent_again",
         ),
         anywhere(
             "EIO on reading a snapshot",
-            "The file is set aside, as a damaged one is; an error of the moment (too many open files, no memory) stops its \
-             replica and leaves the file.",
+            "The file is set aside like a corrupt one; a transient error (too many open files, out of memory) stops \
+             the replica and keeps the file.",
             "a_snapshot_that_the_disk_cannot_read_is_replaced",
         )
         .not(
-            SILENT,
-            "No case of its own: snapshots are read when a replica starts or one is sent, and both wake the group.",
+            QUIESCED,
+            "Not a separate case: snapshots are read when a replica starts or one is sent, and both wake the group.",
         ),
         anywhere(
             "partial snapshot",
-            "What no record names is removed at the start.",
+            "Snapshots without a log record are removed at startup.",
             "snapshots_that_no_record_names_go_at_the_start",
         )
         .but(
             0,
-            "A transfer that breaks goes on from where it was, or with the next leader.",
+            "An interrupted transfer resumes, or the next leader takes over.",
             "a_sender_dies_and_another_leader_streams",
         )
         .but(
             JOINING,
-            "Chunks are kept apart until all are there and durable.",
+            "Chunks are staged until all have arrived and are durable.",
             "a_receiver_refuses_what_was_not_announced_and_leaves_nothing",
         )
-        .not(SILENT, "No case of its own: who saves, sends or receives one is awake."),
+        .not(QUIESCED, "Not a separate case: a replica that saves, sends or receives a snapshot is awake."),
         anywhere(
             "crash at each step of a snapshot",
-            "A whole snapshot is there or none, and the log goes on from it.",
+            "The snapshot is either complete or absent, and the log continues from it.",
             steps,
         )
-        .but(
-            JOINING,
-            "An install is there whole or not at all.",
-            "an_install_cut_off_at_any_step_leaves_a_whole_snapshot_or_none",
-        )
-        .not(SILENT, "No case of its own: who saves or installs one is awake."),
+        .but(JOINING, "The install is atomic.", "an_install_cut_off_at_any_step_leaves_a_whole_snapshot_or_none")
+        .not(QUIESCED, "Not a separate case: a replica that saves or installs a snapshot is awake."),
     ]
 }
 
@@ -269,69 +267,60 @@ fn of_time_and_machine() -> Vec<Row> {
     vec![
         struck(
             Fault::ClockForward,
-            "clock jumps on by a minute",
+            "clock jumps forward by a minute",
             "a_clock_that_jumps_on",
-            "goes on, and breaks no rule",
+            "keeps running and violates no invariant",
         ),
         struck(
             Fault::ClockBack,
             "clock set back",
             "a_clock_that_is_set_back",
-            "goes on, and the numbers of its lives grow all the same",
+            "keeps running, and its incarnation numbers still increase",
         ),
         struck(
             Fault::Suspended,
             "stopped process (SIGSTOP) for a minute",
             "a_stopped_process",
-            "finds the groups led by others when it goes on",
+            "finds its groups led by other hosts when it resumes",
         ),
         struck(
             Fault::NoHandles,
             "no file handles left (EMFILE)",
             "too_many_open_files",
-            "goes on with the files that it has open, or stops and is started again, and takes commands when there are handles",
+            "continues with its open files, or stops and is restarted, and accepts commands once handles are \
+             available",
         ),
     ]
 }
 
 fn of_the_network() -> Vec<Row> {
-    let garbage = "The connection is closed, and the next one is taken.";
+    let garbage = "The connection is closed, and the next one is accepted.";
     vec![
-        struck(Fault::CutOff, "partition", "a_partition", "leads nobody, and catches up"),
+        struck(Fault::CutOff, "partition", "a_partition", "leads no group, and catches up"),
         struck(
             Fault::Unheard,
-            "one-way cut, the host is not heard",
+            "one-way partition, outbound",
             "a_one_way_cut_from",
-            "leads nobody, though it hears the others",
+            "leads no group, although it receives messages",
         ),
         struck(
             Fault::Deaf,
-            "one-way cut, the host hears nobody",
+            "one-way partition, inbound",
             "a_one_way_cut_to",
-            "leads nobody, though the others hear it",
+            "leads no group, although its messages arrive",
         ),
         struck(
             Fault::Flapping,
             "flapping partition",
             "a_flapping_partition",
-            "is sent what it lacks in between, and holds nobody up",
+            "catches up between partitions, and blocks no other host",
         ),
-        struck(
-            Fault::SlowLink,
-            "slow link, both ways",
-            "a_slow_link",
-            "is sent what it lacks, at the pace of its link",
-        ),
-        struck(
-            Fault::Resets,
-            "connections that break in mid-frame",
-            "broken_connections",
-            "connects again, and is sent what it lacks",
-        ),
+        struck(Fault::SlowLink, "slow link, both ways", "a_slow_link", "catches up at the speed of its link"),
+        struck(Fault::Resets, "connections that break in mid-frame", "broken_connections", "reconnects and catches up"),
         anywhere("garbage frames", garbage, "a_bad_frame_closes_the_connection_after_a_good_handshake"),
         anywhere(
             "wrong host at an address",
-            "It is not spoken to.",
+            "No messages are sent to it.",
             "another_host_at_a_known_address_is_not_spoken_to",
         ),
     ]
@@ -339,53 +328,59 @@ fn of_the_network() -> Vec<Row> {
 
 fn of_users() -> Vec<Row> {
     let hangs = "a_state_machine_that_hangs_anywhere_holds_up_no_other_group";
-    let silent = "No case of its own: nothing is asked of a silent group's state machine before it wakes.";
+    let silent = "Not a separate case: the state machine of a quiesced group is not called until the group wakes.";
     vec![
         struck(
             Fault::MachineError,
             "state machine returns an error",
             "a_failing_state_machine",
-            "stops that replica alone, which can be started again",
+            "stops only that replica, which can be restarted",
         )
-        .not(SILENT, silent),
+        .not(QUIESCED, silent),
         struck(
             Fault::MachinePanic,
             "state machine panics",
             "a_panicking_state_machine",
-            "stops that replica alone, which can be started again",
+            "stops only that replica, which can be restarted",
         )
-        .not(SILENT, silent),
-        anywhere("state machine hangs", "Its replica waits; the host's other groups go on on spare threads.", hangs)
-            .but(
-                0,
-                "Another replica leads meanwhile; the host's other groups go on on spare threads.",
-                "a_leader_whose_state_machine_hangs_hands_over_to_another_host",
-            )
-            .not(SILENT, silent),
+        .not(QUIESCED, silent),
+        anywhere(
+            "state machine stalls",
+            "Its replica waits; the host's other groups continue on spare threads.",
+            hangs,
+        )
+        .but(
+            0,
+            "Another replica takes over as leader; the host's other groups continue on spare threads.",
+            "a_leader_whose_state_machine_hangs_hands_over_to_another_host",
+        )
+        .not(QUIESCED, silent),
         anywhere(
             "proposals past one group's limits",
-            "They are refused with `Busy` at once; other groups do not notice.",
+            "They are refused immediately with `Busy`; other groups are unaffected.",
             "a_group_that_is_asked_for_too_much_says_busy_and_others_do_not_notice",
         )
         .but(
             1,
-            "They are refused where they are made, before they are forwarded; neither the leader nor other groups notice.",
+            "They are refused before they are forwarded; the leader and other groups are unaffected.",
             "a_follower_that_is_asked_for_too_much_says_busy_and_nobody_else_notices",
         )
-        .not(JOINING, "Who has not joined takes no proposals.")
-        .not(SILENT, "A proposal wakes the group: then it is a leader's or a follower's."),
+        .not(JOINING, "A replica accepts no proposals until it has joined.")
+        .not(QUIESCED, "A proposal wakes the group, so the leader or follower case applies."),
     ]
 }
 
 /// The page.
 pub fn page() -> String {
     let mut page = String::from(
-        "# Fault matrix\n\nWhich fault, where it hits, what is required then, and the test that shows it. Printed by `longboat-sim \
-         matrix` from `sim/src/matrix/table.rs`; a test fails if this page is another one, if a cell is empty, or if nobody runs a test. \
-         Tests whose names end in the place are simulations of whole hosts (`sim/tests/matrix.rs`), each in one world or in as many as \
-         `LONGBOAT_MATRIX_SEEDS` says, with every checker after every step: what a cell requires of the host and of its group comes on top of these. Where \
-         the fault is between hosts, they have the shipped transport over simulated connections. Where \
-         a row has one test in all columns, what it requires does not depend on what the host's replicas do.\n\n",
+        "# Fault matrix\n\nEach cell gives the required behaviour for one fault (row) on a host in one state \
+             (column), and the test that checks it. A row has the same test in all columns if the requirement does \
+             not depend on that state.\n\nTests whose names end in the state simulate whole hosts \
+             (`sim/tests/it/matrix.rs`). Each runs one seed, or `LONGBOAT_MATRIX_SEEDS` seeds, and checks all \
+             invariants after every step in addition to the cell's requirement. Network faults use the production \
+             transport over simulated connections.\n\n`longboat-sim matrix` generates this page from \
+             `sim/src/matrix/table.rs`. A test fails if the page is out of date, a cell is empty, or a named test is \
+             missing or ignored.\n\n",
     );
     let _ = writeln!(page, "| fault | {} |", PLACES.join(" | "));
     let _ = writeln!(page, "| --- |{}", " --- |".repeat(PLACES.len()));

@@ -1,4 +1,4 @@
-//! What may happen next in a state, and what comes of it.
+//! The actions enabled in a state, and their successor states.
 
 use super::configs::Config;
 use super::hash::{ByHash, Hash128, Interner};
@@ -227,7 +227,7 @@ impl Model {
         } else {
             here.core.role() != Role::Follower || view.would_campaign
         };
-        // Whoever is silent has no timer.
+        // A quiesced replica has no timer.
         if self.config.silent && left(Budget::Suspicions) {
             actions.push(Action::Suspect { node });
             let others = (0..state.nodes.len() as u8).filter(|of| *of != node && view.leads);
@@ -483,7 +483,7 @@ impl Model {
             A::Suspect { .. } => {
                 node.core.suspect_leader(node.now());
                 if let Some(leader) = node.core.leader() {
-                    said.wrong(|| format!("replica {} suspects {leader} and goes on to follow it", node.id()));
+                    said.wrong(|| format!("replica {} suspects {leader} but still follows it", node.id()));
                 }
             }
             A::Doubt { of, still, .. } => {

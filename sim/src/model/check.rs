@@ -1,11 +1,16 @@
-//! The rules, checked in every state.
+//! The invariants, checked in every state.
 //!
-//! Of a replica alone, once for each state of it that is seen: votes and acknowledgements rest on the disk (where
-//! messages leave, in `node`), its membership is what its log or snapshot says, it has at most one membership change
-//! that it does not know to be committed, only voters lead. Of all replicas together, after each action: one leader per
-//! term, log matching, one history of what is committed, which grows only at a leader, rests on the disks of majorities, is never lost from a
-//! disk that had it, and is in the log of every later leader; nobody who lacks some of it could be elected; reads are
-//! given an index no lower than what was committed when they were asked (in `act`); what is told to be lost is never committed.
+//! Once per distinct state of a replica:
+//! - Votes and acknowledgements are durable before they are sent (checked in `node`).
+//! - Its membership matches its log or snapshot, with at most one change not known to be committed.
+//! - Only voters lead.
+//!
+//! Across all replicas, after each action:
+//! - Each term has at most one leader, and logs match.
+//! - There is one committed history. It grows only at a leader, is durable on a majority, is never lost from a disk,
+//!   and is in the log of every later leader. No replica that lacks part of it could be elected.
+//! - A read index is at least the commit index at the time of the request (checked in `act`).
+//! - A command reported as lost is never committed.
 
 use super::act::{Committed, Model, View};
 use super::hash::Hash128;
@@ -31,14 +36,14 @@ impl Model {
         if core.is_quiet() && node.disk.hard.commit < core.commit() {
             let saved = node.disk.hard.commit;
             said.wrong(|| {
-                format!("replica {id} falls silent with {} committed, and {saved} on its disk", core.commit())
+                format!("replica {id} quiesces with commit index {}, but {saved} on its disk", core.commit())
             });
         }
         if node.history.iter().any(|m| m.config) {
             self.check_membership(node, handed, said);
         }
         if core.role() == Role::Leader && !core.is_voter() && !core.helps_out() && self.config.step_down {
-            said.wrong(|| format!("replica {id} leads in term {} and is no voter", core.term()));
+            said.wrong(|| format!("replica {id} leads in term {} but is not a voter", core.term()));
         }
         if core.role() == Role::Leader && core.membership().witnesses.contains(&id) {
             said.wrong(|| format!("witness {id} leads in term {}", core.term()));
@@ -65,7 +70,9 @@ impl Model {
             let Some(change) = self.rules.changes.get(&mark.what) else { continue };
             let next = members.after(change, Index(at as u64 + 1));
             if !meet(&members, &next) {
-                said.wrong(|| format!("majorities of {members:?} and of the next one, {next:?}, need not meet"));
+                said.wrong(|| {
+                    format!("majorities of {members:?} and of the next membership {next:?} need not intersect")
+                });
             }
             members = next;
         }
@@ -248,14 +255,14 @@ impl Model {
         for node in now.nodes.iter().map(|id| self.nodes.at(*id)) {
             if let Some(at) = known.iter().position(|(mark, _)| node.forwarded.is_lost(mark)) {
                 let (id, index) = (node.id(), at + 1);
-                return Err(format!("replica {id} tells that a command is lost; it is committed at {index}"));
+                return Err(format!("replica {id} reports a command as lost, but it is committed at {index}"));
             }
         }
         Ok(())
     }
 
-    /// A silent leader and a silent follower of it have the same log, all of it committed, unless the follower was left out.
-    /// All other pairs of silent replicas differ in what their hosts compare: term and leader.
+    /// A quiesced leader and a quiesced follower of it have the same log, all of it committed, unless the follower was left out.
+    /// All other pairs of quiesced replicas differ in what their hosts compare: term and leader.
     fn check_silence(&self, now: &State) -> Result<(), String> {
         if !self.config.silent {
             return Ok(());
@@ -267,7 +274,7 @@ impl Model {
             for follower in silent().filter(follows).filter(|n| !leader.core.lagging().contains(&n.id())) {
                 if (follower.core.last(), follower.core.commit()) != (leader.core.last(), leader.core.commit()) {
                     let (a, b) = (leader.id(), follower.id());
-                    return Err(format!("leader {a} and replica {b} are silent in term {term} and not equal"));
+                    return Err(format!("leader {a} and replica {b} are quiesced in term {term} but differ"));
                 }
             }
         }
@@ -295,7 +302,7 @@ impl Model {
         if could_win {
             Ok(())
         } else {
-            Err("those who stay can't elect anybody without those who were told to go".to_owned())
+            Err("the remaining replicas cannot elect a leader without those notified of their removal".to_owned())
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The small groups that are checked: who is in them, what may happen how often, and which planted bugs each must catch.
+//! The model configurations: their members, their action budgets, and the planted bugs that each must detect.
 
 use super::node::{ELECTION, HEARTBEAT};
 use super::state::{BUDGETS, Budget};
@@ -33,7 +33,7 @@ pub struct Config {
     pub(crate) single: bool,
     /// Runs leave memory as soon as they may.
     pub(crate) cold: bool,
-    /// Idle groups fall silent.
+    /// Idle groups quiesce.
     pub(crate) silent: bool,
     /// Besides the group that never ran: one that replica 1 leads in term 1.
     pub(crate) led: bool,
@@ -159,7 +159,7 @@ fn voters3_crash() -> Config {
 
 fn voters2() -> Config {
     let mut c =
-        Config::new("voters2", "two voters, snapshots, forwarded proposals, appends apart from the rest", &[1, 2]);
+        Config::new("voters2", "two voters, snapshots, forwarded proposals, appends on a separate lane", &[1, 2]);
     c.allow(&[(Budget::Compactions, 1), (Budget::Delays, 2), (Budget::Stalls, 3)]);
     (c.lanes, c.forward, c.cold) = (true, true, true);
     c.plants = &["ack-before-durable", "request-vote-before-durable", "duplicate-append-acked-in-flight"];
@@ -175,7 +175,7 @@ fn voter_witness() -> Config {
 }
 
 fn joint_crash() -> Config {
-    let about = "three voters; one is replaced, or two go at once, through joint configurations";
+    let about = "three voters; one is replaced, or two are removed at once, by joint consensus";
     let mut c = Config::new("joint-crash", about, &[1, 2, 3]);
     let mut replace = ConfigChange::add_voter(ReplicaId(4), member(4));
     replace.changes.extend(ConfigChange::remove(ReplicaId(2)).changes);
@@ -189,11 +189,8 @@ fn joint_crash() -> Config {
 }
 
 fn transfer_prevote() -> Config {
-    let mut c = Config::new(
-        "transfer-prevote",
-        "three voters with pre-vote and check-quorum, leadership handed over",
-        &[1, 2, 3],
-    );
+    let mut c =
+        Config::new("transfer-prevote", "three voters with pre-vote, check-quorum and leader transfer", &[1, 2, 3]);
     c.allow(&[
         (Budget::Transfers, 2),
         (Budget::Lapses, 3),
@@ -215,7 +212,7 @@ fn read_index() -> Config {
 }
 
 fn quiesce() -> Config {
-    let mut c = Config::new("quiesce", "three voters that fall silent and wake", &[1, 2, 3]);
+    let mut c = Config::new("quiesce", "three voters that quiesce and wake", &[1, 2, 3]);
     c.allow(&[(Budget::Heartbeats, 6), (Budget::Suspicions, 2), (Budget::Stalls, 1)]);
     (c.silent, c.lanes) = (true, true);
     c.plants = &["quiesce-without-match", "quiesce-before-commit-durable", "suspected-leader-kept"];
@@ -223,7 +220,7 @@ fn quiesce() -> Config {
 }
 
 fn forwards() -> Config {
-    let about = "three voters, commands forwarded, and closed by who leads; what is told to be lost is never committed";
+    let about = "three voters, forwarded commands closed by the leader; a command reported as lost is never committed";
     let mut c = Config::new("forwards", about, &[1, 2, 3]);
     c.allow(&[(Budget::Closings, 2), (Budget::Delays, 2), (Budget::Stalls, 1)]);
     (c.lanes, c.forward) = (true, true);

@@ -1,10 +1,10 @@
-//! The search: cheapest histories first, and in turn with that dives along random paths from the edge and from the start, each
-//! for half of the states.
+//! The search: alternates between cheapest-first exploration and random walks from the frontier and the start, each for
+//! half of the states.
 //!
-//! A history costs what its actions cost: those of a good day little, faults more. So all histories up to some cost are walked,
-//! long ones without faults and shorter ones with some, where counting actions alone would stop at short ones full of faults.
+//! Normal actions are cheap and faults are expensive, so the search covers long fault-free histories as well as shorter
+//! faulty ones. Counting actions alone would stop at short histories full of faults.
 //!
-//! Invariant: the search is a function of the configuration and its limits; two runs visit the same states.
+//! Invariant: the search is determined by the configuration and its limits.
 
 use super::act::{Action, Model, Next};
 use super::configs::Config;
@@ -38,7 +38,7 @@ pub struct Found {
     pub trace: Vec<String>,
 }
 
-/// What a search came to.
+/// The result of a search.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
     /// Distinct states visited.

@@ -1,9 +1,7 @@
-//! What a replica of the model knows of the commands that it has forwarded, as the engine's tracker and its closings do.
+//! Tracks the commands that a model replica has forwarded, as the engine does.
 //!
-//! Invariant, checked over all replicas (`check`): what was told to be lost is never committed, in whatever life it was told.
-//! `raft/src/forwards.rs` argues why that holds.
-//!
-//! Must not know: which of these tellings is right.
+//! `check` verifies that a command reported as lost, in any incarnation, is never committed. The forwarding module of
+//! `longboat-raft` explains why that holds.
 
 use super::node::{Mark, command};
 use longboat_raft::{ClosedForwards, Forwards, Index, RefusedForward, ReplicaId, Term};

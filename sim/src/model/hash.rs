@@ -1,4 +1,4 @@
-//! Hashes of 128 bits for what is interned and for states. Not for adversaries.
+//! Non-cryptographic 128-bit hashes for states and interned values.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
@@ -116,7 +116,7 @@ impl<T> Interner<T> {
         if let Some(&known) = self.by_hash.get(&hash) {
             return (known, false);
         }
-        let id = u32::try_from(self.items.len()).expect("memory ends before numbers do");
+        let id = u32::try_from(self.items.len()).expect("memory runs out before IDs do");
         self.items.push(item);
         self.by_hash.insert(hash, id);
         (id, true)

@@ -1,10 +1,10 @@
-//! One replica of the model: the shipped core, what its disk has, and a driver that does what the engine does.
+//! One model replica: the production core, its disk, and a driver that mimics the step worker and log writer.
 //!
-//! The driver, as the engine's step worker and log writer: after every input the core's output is taken; early messages
-//! leave; a batch goes to the disk with its token and held messages; when the disk has it the messages leave, and then
-//! the core is told. A disk is *prompt*, which makes batches durable at once, unless an action says that it stalls; then
-//! batches wait, in order, for actions of their own. The state machine is prompt always. A crash loses memory and of the batches
-//! that wait all but a prefix of them, which may be empty: written or not, nobody was told.
+//! After every input the driver takes the core's output, sends the early messages, and submits a batch with its token
+//! and held messages. Once the batch is durable, it sends those messages and then notifies the core. Batches are
+//! durable immediately unless an action stalls the disk; then each completes, in order, by its own action. The state
+//! machine never stalls. A crash loses memory and keeps any prefix of the waiting batches, none of which was
+//! acknowledged.
 
 use super::forwarded::Forwarded;
 use super::hash::Hash128;
@@ -115,7 +115,7 @@ impl Node {
         let base = SnapshotMeta { pos: LogPos::ZERO, membership };
         let disk =
             Disk { hard: HardState::default(), base, start: LogPos::ZERO, runs: Vec::new(), history: Vec::new() };
-        let core = Core::new(config, disk.restored(), Time::ZERO).expect("an empty log hangs together");
+        let core = Core::new(config, disk.restored(), Time::ZERO).expect("an empty log is consistent");
         Self {
             core,
             disk,
@@ -173,7 +173,7 @@ impl Node {
                 return;
             }
         }
-        said.wrong(|| format!("replica {} never stops talking to itself", self.id()));
+        said.wrong(|| format!("replica {} produces output endlessly", self.id()));
     }
 
     fn trim(&mut self, rules: &Rules, said: &mut Said) {
@@ -184,7 +184,7 @@ impl Node {
         let mut again = Output::default();
         self.core.take_output(self.now(), &mut again);
         if !again.is_empty() {
-            said.wrong(|| format!("dropping runs from memory made replica {} say {again:?}", self.id()));
+            said.wrong(|| format!("evicting runs from memory made replica {} emit {again:?}", self.id()));
         }
     }
 
@@ -224,7 +224,7 @@ impl Node {
             let persist = out.persist.map(|p| Persisted::of(p, history));
             self.flying.push_back(Batch { persist, held: out.held });
         } else if !out.held.is_empty() || out.persist.is_some() {
-            said.wrong(|| format!("replica {} gives a batch without a token", self.core.replica()));
+            said.wrong(|| format!("replica {} emits a batch without a token", self.core.replica()));
         }
         out.snapshots_wanted.iter().for_each(|to| self.send_snapshot(*to, said));
         self.fetches.extend(out.fetches);
@@ -248,7 +248,7 @@ impl Node {
         self.flying.pop_front();
         match self.core.persisted_oldest() {
             Ok(true) => {}
-            Ok(false) => said.wrong(|| format!("replica {} knows of no batch under way", self.id())),
+            Ok(false) => said.wrong(|| format!("replica {} has no batch in flight", self.id())),
             Err(violation) => said.wrong(|| violation.to_string()),
         }
     }
@@ -358,7 +358,7 @@ impl Node {
         }
         let (commit, hard) = (self.core.commit(), self.disk.hard);
         if commit < hard.commit || self.core.term() != hard.term || self.core.vote() != hard.vote {
-            said.wrong(|| format!("replica {} came back as {:?} from {hard:?}", self.id(), self.core.hard_state()));
+            said.wrong(|| format!("replica {} restarted as {:?} from {hard:?}", self.id(), self.core.hard_state()));
         }
         self.settle(rules, false, None, said);
     }

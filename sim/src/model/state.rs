@@ -31,7 +31,7 @@ pub(crate) enum Budget {
     Heartbeats,
     /// Times that nobody was heard for long and no timer went off.
     Lapses,
-    /// Times that hosts suspect another one, or wake a silent replica.
+    /// Times that hosts suspect another one, or wake a quiesced replica.
     Suspicions,
     /// Crashes.
     Crashes,

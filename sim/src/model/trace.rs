@@ -1,4 +1,4 @@
-//! Starts, and histories of actions: replayed, shortened, shown.
+//! Initial states, and the replay, minimisation and display of action histories.
 
 use super::act::{Action, Model, Next};
 use super::check::show;
@@ -130,7 +130,7 @@ fn name(model: &Model, action: Action) -> String {
         A::Delay { packet: p } => format!("DELAYED {}", packet(p)),
         A::Timeout { node, stall } => format!("election timeout at {}{}", id(node), stalls(stall)),
         A::Heartbeat { node } => format!("heartbeats of {}", id(node)),
-        A::Lapse { node } => format!("{} heard nothing for long", id(node)),
+        A::Lapse { node } => format!("{} received nothing for a long time", id(node)),
         A::Suspect { node } => format!("{} is woken, or told that its leader's host is suspected", id(node)),
         A::Doubt { node, of, still } => {
             format!("{} is told that the host of {} is suspected: {still}", id(node), id(of))
@@ -143,7 +143,7 @@ fn name(model: &Model, action: Action) -> String {
         A::Close { node } => format!("{} asks its leader to close what it has forwarded", id(node)),
         A::Transfer { node, to } => format!("{} is to hand leadership to {}", id(node), id(to)),
         A::Compact { node } => format!("{} takes a snapshot and compacts its log", id(node)),
-        A::Fetch { node } => format!("{} has read what was cold", id(node)),
+        A::Fetch { node } => format!("{} finishes reading entries from disk", id(node)),
         A::Finish { node } => format!("the disk of {} finishes a batch", id(node)),
         A::Write { node } => format!("the disk of {} finishes a batch, and its core does not know yet", id(node)),
         A::Tell { node } => format!("the core of {} learns of a finished batch", id(node)),

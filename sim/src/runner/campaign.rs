@@ -1,7 +1,7 @@
-//! Many seeds: run side by side, added up, checked that they replay, and written to a ledger that a later campaign goes on from.
+//! Runs many seeds in parallel, sums their results, checks determinism, and records progress in a resumable ledger.
 //!
-//! Invariants: what a campaign finds does not depend on how many threads run it; seeds are added up in their order, and
-//! only whole blocks are in the ledger. Must not know: what a seed's world is like.
+//! Invariants: results do not depend on the number of threads, seeds are summed in order, and the ledger holds only
+//! complete blocks.
 
 use crate::runner::report::{Report, Totals};
 use crossbeam_channel::Sender;
@@ -90,7 +90,7 @@ fn checked(seed: u64, live: &impl Fn(u64) -> Report) -> Report {
 pub struct Known {
     /// The first seed that no line stands for.
     pub next: u64,
-    /// What the others came to.
+    /// The totals of the recorded seeds.
     pub totals: Totals,
     /// How often those that were run at the present commit met each point.
     pub points: BTreeMap<String, u64>,
@@ -134,7 +134,7 @@ pub fn resume(ledger: &Path, seeds: &Range<u64>, commit: &str) -> io::Result<Kno
         let row: serde_json::Value = serde_json::from_str(line)?;
         let number = |name: &str| row[name].as_u64();
         let (Some(from), Some(to)) = (number("from"), number("to")) else {
-            return Err(io::Error::other(format!("no line of a ledger: {line}")));
+            return Err(io::Error::other(format!("invalid ledger line: {line}")));
         };
         if from != known.next || to > seeds.end {
             continue;
@@ -162,7 +162,7 @@ pub fn resume(ledger: &Path, seeds: &Range<u64>, commit: &str) -> io::Result<Kno
     Ok(known)
 }
 
-/// Adds a line: what these seeds came to, at this commit, and how often they met each point of [`sometimes::ALL`].
+/// Adds a line: the totals of these seeds at this commit, and how often they met each point of [`sometimes::ALL`].
 ///
 /// # Errors
 /// When the file can't be written.

@@ -1,11 +1,8 @@
-//! Every planted bug against whatever is to catch it, within a budget each.
+//! Enables each planted bug in turn and reports which checker detects it.
 //!
-//! A bug is looked for by the models that name it, then by the scenario of silent groups that is its guard, then, if whole
-//! worlds are known to catch it within few seeds, by those; then by the tests of the crate that it is planted in, which are
-//! run by `cargo test` once and whose table is read; and what none of these knows is looked for by worlds until its budget is
-//! spent. A row says which it was. [`worlds`] asks worlds alone: which bugs would be found by chance?
-//!
-//! Must not know: what a bug breaks.
+//! The order is: the models that list the bug, its scenario, random seeds if they are known to find it quickly, the
+//! interleaving or example tests (through `cargo test`), and finally random seeds until the time budget is spent.
+//! [`worlds`] uses only random seeds, to show which bugs would be found by chance.
 
 use crate::model::{self, Limits};
 use crate::scenarios::DETECTORS;

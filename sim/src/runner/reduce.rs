@@ -1,10 +1,8 @@
-//! Smaller worlds of a seed: a failing one is easier to read with fewer hosts, groups, faults and requests.
+//! Shrinks a failing seed to fewer hosts, groups, faults and requests.
 //!
-//! A [`Reduction`] takes one thing away from the world that a seed draws, and is written as text, so that one command replays
-//! the smaller world. [`shrink`] tries them greedily. A smaller world is another run, in which the bug shows or not: each is
-//! lived through under a few schedules.
-//!
-//! Must not know: what is violated.
+//! A [`Reduction`] removes one thing from a seed's configuration, and has a text form so that one command replays the
+//! result. [`shrink`] applies reductions greedily. Each changes the run and may hide the bug, so it is tried under
+//! several schedules.
 
 use crate::env::network::NetworkFaults;
 use crate::runner::report::{Report, live};
@@ -53,12 +51,12 @@ pub enum Reduction {
     NoRequestedSnapshots,
     /// One worker of each kind.
     OneWorker,
-    /// Groups never fall silent.
+    /// Groups never quiesce.
     NeverSilent,
     /// Another schedule.
     Schedule(u64),
-    /// Neither a long life nor more hosts, groups and kinds of things than worlds had at first. Seeds that are named in tests found what
-    /// they found in such worlds.
+    /// Disables long runs and the larger configurations. The regression seeds in the tests need this to reproduce their
+    /// cases.
     Narrow,
 }
 
@@ -97,7 +95,7 @@ impl FromStr for Reduction {
             "group" => Self::Group(number()?),
             "without" => {
                 let kind = FaultKind::ALL.iter().find(|kind| format!("{kind:?}") == value);
-                Self::Without(*kind.ok_or_else(|| format!("{text}: there is no such fault"))?)
+                Self::Without(*kind.ok_or_else(|| format!("{text}: unknown fault"))?)
             }
             "fault-ms" => Self::FaultMillis(number()?),
             "request-ms" => Self::RequestMillis(number()?),
@@ -113,7 +111,7 @@ impl FromStr for Reduction {
             "never-silent" => Self::NeverSilent,
             "schedule" => Self::Schedule(number()?),
             "narrow" => Self::Narrow,
-            _ => return Err(format!("{text}: no reduction is called that")),
+            _ => return Err(format!("{text}: unknown reduction")),
         })
     }
 }
@@ -222,8 +220,9 @@ fn candidates(swarm: &Swarm) -> Vec<Reduction> {
     all
 }
 
-/// The reductions under which a seed still fails, and how; nothing if it does not fail as it is. `fails` lives through a world and
-/// says what was violated: anything of another kind does not count. `told` hears of each step.
+/// Returns the reductions under which a seed still fails, and the violation; `None` if the seed passes. `fails` runs a
+/// configuration and returns its violation, which counts only if it is of the original kind. `told` is called at each
+/// step.
 pub fn shrink(
     seed: u64,
     attended: bool,

@@ -1,11 +1,11 @@
-//! Running a seed from its first step to its verdict, and adding up what many seeds came to.
+//! Runs one seed to completion, and sums the results of many.
 
 use crate::world::{Counts, Trace, World};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-/// What a seed came to.
+/// The result of one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The seed.
@@ -44,14 +44,14 @@ pub fn live(seed: u64, mut world: World) -> Report {
     } else {
         // A campaign is thousands of worlds in one process, and a host that closes is to leave nothing behind either.
         let held = world.end().1;
-        report.violation = held.map(|what| format!("{what} is still held after the world has ended"));
+        report.violation = held.map(|what| format!("leak: {what} is still referenced after the run"));
     }
     report
 }
 
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|s| (*s).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "without words".to_owned())
+    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
 }
 
 /// The sums over many seeds.
@@ -96,7 +96,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Adds what a seed came to.
+    /// Adds the result of one seed.
     pub fn add(&mut self, report: &Report) {
         let counts = &report.counts;
         self.seeds += 1;
@@ -121,7 +121,7 @@ impl Totals {
         }
     }
 
-    /// Adds what other seeds came to. What was met before this process is the whole campaign's, not theirs.
+    /// Adds the totals of other seeds, except the `_before` fields, which belong to the whole campaign.
     pub fn extend(&mut self, other: &Self) {
         // Every field by its name: whoever adds one is told to add it up here.
         let Self {

@@ -1,5 +1,4 @@
-//! The timeline of a replayed seed: what the simulator does and what the engine says, with simulated time and the host that says it;
-//! all of it, or what concerns one group.
+//! The `--trace` timeline: simulator events and engine logs with simulated time and host, optionally for one group.
 
 use longboat_raft::{GroupId, HostId, Time};
 use std::fmt;

@@ -1,6 +1,4 @@
-//! Scenarios of hosts whose disks fill up: what they refuse, that they refuse nothing else, and that it ends by itself.
-//!
-//! Each is a function that panics when what its name says does not hold. Must not know: how room is looked for.
+//! Scenarios for full disks: a host refuses only the requests that it must, and recovers automatically.
 
 use crate::machines::in_memory::{Add, Ledger};
 use crate::swarm::Swarm;
@@ -46,8 +44,8 @@ pub(crate) fn command(world: &World, host: HostId, group: GroupId) -> Result<(),
     shared.enqueue::<Ledger>(commands, ProposeOptions::default(), deadline).map(drop)
 }
 
-/// A host with little room refuses commands, its own and forwarded ones; it takes other leaders' entries, answers reads, and does
-/// not fail; with room again it takes commands again.
+/// A host that is low on disk space refuses local and forwarded commands, but accepts other leaders' entries, serves
+/// reads and does not fail. It accepts commands again once space is free.
 pub fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
     for seed in 1..=3 {
         let (mut world, tight) = (busy_world(seed), HostId(seed));
@@ -58,7 +56,7 @@ pub fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
         let reads = world.clients.outcomes.reads;
         pass(&mut world, 5 * SECOND);
         for group in &groups {
-            let refused = command(&world, tight, *group).expect_err("there is no room");
+            let refused = command(&world, tight, *group).expect_err("the disk is full");
             assert!(matches!(refused, RequestError::DiskFull { .. }), "{refused}");
             let led_there = leads(&world, tight, *group);
             assert_eq!(world.clients.has_progressed(*group), !led_there, "group {group}, led there: {led_there}");
@@ -71,7 +69,7 @@ pub fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
     }
 }
 
-/// A host with next to no room refuses other leaders' entries too; its groups go on without it, and it catches up.
+/// A host with a full disk also refuses other leaders' entries. Its groups continue without it, and it catches up.
 pub fn a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up() {
     for seed in 4..=6 {
         let (mut world, tight) = (busy_world(seed), HostId(seed - 3));
@@ -87,8 +85,8 @@ pub fn a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up() {
         world.clients.expect_progress();
         pass(&mut world, 5 * SECOND);
         for (group, before) in followed.iter().zip(before) {
-            assert!(world.clients.has_progressed(*group), "group {group} is held up");
-            assert_eq!(applied(&world, *group), before, "group {group} takes entries without room");
+            assert!(world.clients.has_progressed(*group), "group {group} makes no progress");
+            assert_eq!(applied(&world, *group), before, "group {group} accepts entries although the disk is full");
         }
         world.hosts[tight.0 as usize - 1].make_room();
         end(world);

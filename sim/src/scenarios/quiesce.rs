@@ -1,9 +1,6 @@
-//! Scenarios of silent groups on whole hosts: what wakes them when a host dies, a replica stops, or a word is lost.
+//! Scenarios for quiesced groups: they must wake when a host dies, a replica stops or a notice is lost.
 //!
-//! Each is a function that panics when what its name says does not hold. They are in the library because both the tests and
-//! `longboat-sim mutants` play them: chance rarely stops a replica of a silent group just when its word is lost.
-//!
-//! Must not know: how silence is agreed upon.
+//! Random runs rarely stop a quiesced replica just when its notice is lost.
 
 use crate::swarm::Swarm;
 use crate::{Trace, World};
@@ -25,14 +22,14 @@ fn until(world: &mut World, what: &str, nanos: u64, holds: impl Fn(&World) -> bo
     let by = world.now().plus_nanos(nanos);
     let held = world.run_until(by, |w| holds(w));
     assert_eq!(world.around.oracle.violation(), None);
-    assert!(held, "not within {} ms: {what}", nanos / MILLI);
+    assert!(held, "timed out after {} ms waiting until: {what}", nanos / MILLI);
 }
 
 fn all_silent(world: &World) -> bool {
     world.hosts.iter().filter_map(|h| h.life.as_ref()).all(|life| life.awake().is_none())
 }
 
-/// A world in which every group has been used and has fallen silent.
+/// A world in which every group has been used and has quiesced.
 fn silent_world(seed: u64) -> World {
     let mut rng = Rng::new(seed);
     let mut swarm = Swarm::quiet(&mut rng, GROUPS);
@@ -40,7 +37,7 @@ fn silent_world(seed: u64) -> World {
     let mut world = World::with(rng, swarm, Trace::default());
     pass(&mut world, 2 * SECOND);
     world.busy = false;
-    until(&mut world, "all groups are silent", 10 * SECOND, all_silent);
+    until(&mut world, "all groups are quiesced", 10 * SECOND, all_silent);
     world
 }
 
@@ -80,11 +77,11 @@ fn some_leader(world: &World) -> (HostId, Vec<GroupId>) {
     hosts.find(|(_, led)| !led.is_empty() && led.len() < GROUPS as usize).expect("leaders are spread")
 }
 
-/// Every group takes a write, and all fall silent again with equal state.
+/// Every group takes a write, and all quiesce again with equal state.
 fn works(world: &mut World) {
     world.heal();
     world.converge();
-    until(world, "all are silent again", 20 * SECOND, all_silent);
+    until(world, "all groups are quiesced again", 20 * SECOND, all_silent);
 }
 
 fn write(world: &mut World, group: GroupId, host: HostId) {
@@ -104,14 +101,14 @@ pub fn groups_of_a_dead_host_elect_within_two_election_timeouts() {
         let (dead, led) = some_leader(&world);
         world.stop(dead, false, 30 * SECOND);
         let timeout = world.around.swarm.election_timeout_nanos;
-        // Beats stop; a timeout and a beat later the host is suspected, then a timeout at most until a campaign that nobody
-        // stands in the way of.
+        // The host is suspected one timeout and one host heartbeat after it dies; an uncontested campaign follows
+        // within another timeout.
         let found = |w: &World| led.iter().all(|g| leader_of(w, *g).is_some());
         until(&mut world, "the dead host's groups have leaders", timeout * 5 / 2 + 50 * MILLI, found);
     }
 }
 
-/// A host dies whose followers have agreed to fall silent and wait for their disks: they are not left behind a dead leader.
+/// A host dies whose followers have agreed to quiesce and wait for their disks: they are not left behind a dead leader.
 pub fn followers_whose_disks_hang_while_their_leader_dies_elect_another() {
     for seed in 1..4 {
         let mut world = silent_world(seed);
@@ -139,7 +136,7 @@ pub fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
     let mut world = World::with(rng, swarm, Trace::default());
     pass(&mut world, 2 * SECOND);
     world.busy = false;
-    until(&mut world, "all groups are silent", 20 * SECOND, all_silent);
+    until(&mut world, "all groups are quiesced", 20 * SECOND, all_silent);
     let led = |w: &World, host| (1..=900).map(GroupId).filter(|g| leader_of(w, *g) == Some(host)).collect::<Vec<_>>();
     let paused = HostId(1);
     let groups = led(&world, paused);
@@ -149,10 +146,10 @@ pub fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
     let suspects = |w: &World| others(paused).all(|h| by(w, h));
     until(&mut world, "it is suspected", 2 * SECOND, suspects);
     world.around.network.mend();
-    // What it sends for one group shows that it lives.
+    // A message for any group shows that the host is alive.
     write(&mut world, groups[0], paused);
     pass(&mut world, 2 * SECOND);
-    until(&mut world, "all are silent again", 20 * SECOND, all_silent);
+    until(&mut world, "all groups are quiesced again", 20 * SECOND, all_silent);
     let kept = led(&world, paused).iter().filter(|g| groups.contains(g)).count();
     assert!(kept * 2 > groups.len(), "it leads {kept} of {} groups", groups.len());
 }
@@ -174,11 +171,13 @@ pub fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
         // What is written meanwhile reaches the host when it is back, and nobody has to ask for it.
         let other = others(dead).next().expect("two others");
         groups().for_each(|g| write(&mut world, g, other));
-        until(&mut world, "written, and silent again", 10 * SECOND, |w| w.clients.open() == 0 && all_silent(w));
+        until(&mut world, "the group is written and quiesced again", 10 * SECOND, |w| {
+            w.clients.open() == 0 && all_silent(w)
+        });
         until(&mut world, "the host is back", 30 * SECOND, |w| w.hosts.iter().all(|h| h.life.is_some()));
         let equal = |w: &World| groups().all(|g| applied(w, g, dead) == applied(w, g, other));
         until(&mut world, "the host has everything", 10 * SECOND, equal);
-        until(&mut world, "all are silent again", 10 * SECOND, all_silent);
+        until(&mut world, "all groups are quiesced again", 10 * SECOND, all_silent);
         works(&mut world);
     }
 }
@@ -192,7 +191,7 @@ pub fn followers_of_a_replica_that_stops_are_told_before_the_next_beat() {
         let beat = world.around.swarm.election_timeout_nanos / 4;
         let told = |w: &World| others(host).all(|h| !silent_on(w, h, led[0]));
         until(&mut world, "the followers are awake", beat / 2, told);
-        until(&mut world, "another leads", 2 * SECOND, |w| leader_of(w, led[0]).is_some_and(|l| l != host));
+        until(&mut world, "another replica leads", 2 * SECOND, |w| leader_of(w, led[0]).is_some_and(|l| l != host));
     }
 }
 
@@ -204,22 +203,23 @@ fn stop_unheard(world: &mut World, host: HostId, group: GroupId) {
     world.around.network.mend();
 }
 
-/// A leader's replica stops on a live host and nobody hears it; the beats' sums find it, and wake nothing else.
+/// A leader's replica stops on a live host and the notice is lost. The hashes in host heartbeats reveal it and wake no
+/// other group.
 pub fn a_lost_word_of_a_stopped_leader_is_found_by_the_beats() {
     for seed in 1..4 {
         let mut world = silent_world(seed);
         let (host, led) = some_leader(&world);
         let sleeping: Vec<GroupId> = groups().filter(|g| *g != led[0]).collect();
         stop_unheard(&mut world, host, led[0]);
-        assert!(others(host).all(|h| silent_on(&world, h, led[0])), "the word was lost");
+        assert!(others(host).all(|h| silent_on(&world, h, led[0])), "the notice was lost");
         let found = |w: &World| leader_of(w, led[0]).is_some_and(|l| l != host);
-        until(&mut world, "another leads", 2 * SECOND, found);
+        until(&mut world, "another replica leads", 2 * SECOND, found);
         let slept = |w: &World| sleeping.iter().all(|g| (1..=3).all(|h| silent_on(w, HostId(h), *g)));
-        assert!(slept(&world), "only what differs is woken");
+        assert!(slept(&world), "only the groups that differ wake");
     }
 }
 
-/// A follower's replica stops; its group falls silent without it, and brings it up to date when it starts.
+/// A follower's replica stops; its group quiesces without it, and brings it up to date when it starts.
 pub fn a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back() {
     for seed in 1..4 {
         let mut world = silent_world(seed);
@@ -229,21 +229,21 @@ pub fn a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_i
         stop_unheard(&mut world, stopped, group);
         until(&mut world, "the leader wakes", 2 * SECOND, |w| !silent_on(w, host, group));
         let rest = others(stopped).collect::<Vec<_>>();
-        until(&mut world, "the others fall silent without it", 10 * SECOND, |w| {
+        until(&mut world, "the other replicas quiesce without it", 10 * SECOND, |w| {
             rest.iter().all(|h| silent_on(w, *h, group))
         });
         write(&mut world, group, host);
         until(&mut world, "written", 5 * SECOND, |w| w.clients.open() == 0);
-        until(&mut world, "silent again", 10 * SECOND, |w| rest.iter().all(|h| silent_on(w, *h, group)));
+        until(&mut world, "the group is quiesced again", 10 * SECOND, |w| rest.iter().all(|h| silent_on(w, *h, group)));
         world.hosts[stopped.0 as usize - 1].start_replica(group);
         let equal = |w: &World| applied(w, group, stopped) == applied(w, group, host);
-        until(&mut world, "it has everything", 5 * SECOND, equal);
-        until(&mut world, "all are silent", 10 * SECOND, all_silent);
+        until(&mut world, "the replica has caught up", 5 * SECOND, equal);
+        until(&mut world, "all replicas are quiesced", 10 * SECOND, all_silent);
         works(&mut world);
     }
 }
 
-/// A host is cut off from a silent group that takes a write meanwhile.
+/// A host is cut off from a quiesced group that takes a write meanwhile.
 pub fn a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date() {
     for seed in 1..4 {
         let mut world = silent_world(seed);
@@ -259,11 +259,13 @@ pub fn a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date() {
         write(&mut world, group, host);
         let rest: Vec<HostId> = others(cut).collect();
         until(&mut world, "written", 5 * SECOND, |w| w.clients.open() == 0);
-        until(&mut world, "silent without it", 10 * SECOND, |w| rest.iter().all(|h| silent_on(w, *h, group)));
+        until(&mut world, "the group quiesces without it", 10 * SECOND, |w| {
+            rest.iter().all(|h| silent_on(w, *h, group))
+        });
         world.around.network.mend();
         let equal = |w: &World| applied(w, group, cut) == applied(w, group, host);
-        until(&mut world, "it has everything", 5 * SECOND, equal);
-        until(&mut world, "all are silent", 10 * SECOND, all_silent);
+        until(&mut world, "the replica has caught up", 5 * SECOND, equal);
+        until(&mut world, "all replicas are quiesced", 10 * SECOND, all_silent);
     }
 }
 
@@ -281,18 +283,18 @@ pub fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
         pass(&mut world, 60 * MILLI);
         world.around.network.mend();
         until(&mut world, "the write has ended", 5 * SECOND, |w| w.clients.open() == 0);
-        until(&mut world, "all are silent", 10 * SECOND, all_silent);
+        until(&mut world, "all replicas are quiesced", 10 * SECOND, all_silent);
         works(&mut world);
     }
 }
 
-/// All hosts lose power while all is silent.
+/// All hosts lose power while all is quiesced.
 pub fn silent_groups_survive_that_all_hosts_lose_power() {
     for seed in 1..4 {
         let mut world = silent_world(seed);
         (1..=3).for_each(|h| world.stop(HostId(h), true, (h + 1) * 100 * MILLI));
         pass(&mut world, SECOND);
-        until(&mut world, "all are silent", 20 * SECOND, all_silent);
+        until(&mut world, "all replicas are quiesced", 20 * SECOND, all_silent);
         assert!(groups().all(|g| leader_of(&world, g).is_some()));
         works(&mut world);
     }
@@ -307,7 +309,7 @@ pub fn a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind() {
         pass(&mut world, 100 * MILLI);
         let found = |w: &World| led.iter().all(|g| leader_of(w, *g).is_some());
         until(&mut world, "its groups have leaders", 2 * SECOND, found);
-        until(&mut world, "all are silent", 20 * SECOND, all_silent);
+        until(&mut world, "all replicas are quiesced", 20 * SECOND, all_silent);
         works(&mut world);
     }
 }
@@ -319,8 +321,8 @@ pub fn silent_groups_send_nothing_but_their_hosts_beats() {
     let before = world.around.network.sent();
     pass(&mut world, 10 * SECOND);
     let frames = world.around.network.sent() - before;
-    // Six ways between three hosts, a beat each every quarter of the election timeout.
+    // Three hosts have six directed links, each with four host heartbeats per election timeout.
     let beats = 6 * (10 * SECOND / (timeout / 4));
-    assert!(frames <= beats + 6, "{frames} frames, {beats} beats");
+    assert!(frames <= beats + 6, "{frames} frames, {beats} host heartbeats");
     assert!(all_silent(&world));
 }

@@ -1,6 +1,4 @@
-//! What a failing seed is good for: it fails again when it is run again, and so does the smaller world that is found for it.
-//!
-//! Scenarios, which tests run as they are, and with the bug planted that each of them is to catch.
+//! Scenarios for reproducibility: a seed replays identically, and its shrunk form fails in the same way.
 
 use crate::runner::campaign;
 use crate::runner::reduce::{Reduction, shrink};
@@ -35,7 +33,7 @@ pub fn a_smaller_world_fails_as_it_was_seen_to() {
         shows.then(|| "a write is lost".to_owned())
     };
     let (smaller, what) = shrink(9, true, fails, |_, _| {}).expect("it fails as it is");
-    assert!(!smaller.is_empty(), "nothing could be taken away");
+    assert!(!smaller.is_empty(), "no reduction was found");
     assert_eq!(fails(&smaller), Some(what), "{smaller:?}");
 }
 

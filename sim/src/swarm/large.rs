@@ -1,11 +1,9 @@
-//! Worlds that are larger than most: long lives, more hosts, many groups, snapshots that are kept, less memory than that takes.
+//! Larger configurations: long runs, more hosts, many groups, retained snapshots and tight memory.
 //!
-//! Most worlds live for some ten seconds, in which something happens all the time. In a *long* life there is a fault every few
-//! seconds, over minutes: stores go through their segments many times over, directories age, terms and snapshots go by, groups fall
-//! silent and wake between two faults, and what takes half a minute to be given up is. Each is drawn by a generator of its own, so
-//! that the other worlds are as if these were none.
-//!
-//! Must not know: what faults do.
+//! Most runs are about ten seconds of constant activity. A long run lasts minutes, with a fault every few seconds:
+//! stores recycle their segments many times, directories age, terms and snapshots accumulate, groups quiesce and wake
+//! between faults, and 30-second timeouts expire. Each option has its own random generator, so it does not affect the
+//! seeds that lack it.
 
 use crate::env::network::Streams;
 use crate::swarm::{FaultKind, Swarm, members};
@@ -34,12 +32,12 @@ impl Swarm {
             self.fault_nanos = self.fault_nanos.min(5 * SECOND);
             self.large = (0, 0);
             self.ballast = self.ballast.min(1000);
-            // The journal has room for a frame of each group between two of its segments.
+            // The journal has space for a frame of each group between two of its segments.
             self.segment_bytes = self.segment_bytes.max(64 * 4096);
         }
     }
 
-    /// In some worlds replicas keep more than one snapshot, and files of them rot.
+    /// In some runs replicas retain several snapshots, and snapshot files are corrupted.
     pub fn draw_kept_snapshots(&mut self, rng: &mut Rng) {
         if !rng.chance(250) {
             return;
@@ -129,7 +127,8 @@ impl Swarm {
         }
         let takes = [Operation::Remove, Operation::Replace, Operation::Joint, Operation::AddWitness];
         self.operations.kinds.retain(|kind| !takes.contains(kind));
-        // What one host's snapshots have lost the others must have: either they rot, or hosts are lost.
+        // Data lost from one host's snapshots must survive elsewhere, so a run corrupts snapshots or loses hosts, never
+        // both.
         let kinds = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Rot];
         let rots = rng.chance(250);
         let kinds = if rots { &[FaultKind::RotSnapshot][..] } else { &kinds[..] };
@@ -155,7 +154,7 @@ impl Swarm {
         self.request_every_nanos = rng.magnitude(150, 500) * MILLI;
         self.timeout_nanos = rng.magnitude(500, 8_000) * MILLI;
         self.set_heartbeat(rng.between(40, 80) * MILLI, rng.between(4, 8));
-        // Large writes and files cost time, and show nothing that they don't show in short lives.
+        // Large writes and files are slow, and short runs already cover them.
         self.large = (0, 0);
         self.ballast = self.ballast.min(1000);
         self.operations.every_nanos *= 10;

@@ -1,4 +1,4 @@
-//! Clients of the simulated groups: they leave requests in the queues as the public API does, and learn the outcomes.
+//! Simulated clients, which enqueue requests as the public API does and collect the outcomes.
 
 mod in_session;
 
@@ -420,7 +420,8 @@ impl Clients {
                         Ok(index) => {
                             outcomes.index_reads += 1;
                             if index < *least {
-                                self.oracle.violate(format!("group {group}: {least} was waited for, and {index} came"));
+                                self.oracle
+                                    .violate(format!("group {group}: a wait for index {least} returned {index}"));
                             }
                             self.oracle.read_here(shared, index, *floor);
                         }
@@ -429,7 +430,7 @@ impl Clients {
                     false
                 }
             },
-            Request::Asked(_) | Request::Session(_) => unreachable!("looked at above"),
+            Request::Asked(_) | Request::Session(_) => unreachable!("handled above"),
             Request::Snapshot { pending } => match Pin::new(pending).poll(&mut cx) {
                 Poll::Pending => true,
                 Poll::Ready(outcome) => {
@@ -454,8 +455,9 @@ impl Clients {
                 Poll::Ready(Ok(changed)) => {
                     self.outcomes.changes += 1;
                     if changed.change_id != changed.membership.change_id {
-                        self.oracle
-                            .violate(format!("group {group}: another change id than the membership's: {changed:?}"));
+                        self.oracle.violate(format!(
+                            "group {group}: the change ID differs from the membership's: {changed:?}"
+                        ));
                     }
                     self.oracle.change_done(group, &changed.membership, adds, removes);
                 }
@@ -472,7 +474,7 @@ impl Clients {
                 Poll::Ready(Ok(done)) => {
                     self.outcomes.transfers += 1;
                     if done.leader != *to {
-                        self.oracle.violate(format!("group {group}: {to} was to lead, {done:?}"));
+                        self.oracle.violate(format!("group {group}: the leader transfer to {to} returned {done:?}"));
                     }
                     self.oracle.transferred(group, done.leader, done.term);
                 }

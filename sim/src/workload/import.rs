@@ -1,16 +1,16 @@
-//! The last resort of operators: groups go on from an export, imported on hosts that do not run, and one member is left out.
+//! Disaster recovery: a group continues from an export that is imported on stopped hosts, with one member left out.
 //!
-//! When a world has come to rest, a group is exported. In half of the worlds it goes on for a while, which the import takes back. All hosts
-//! are stopped, and the export is imported on all of its members but one, sometimes after a first try that dies half-way; where there are
-//! enough others it may be left at that. The one that is left out comes back with what it had, in an epoch that has ended. In half of
-//! the worlds faults begin again then, for some seconds, with clients as busy as before. In most worlds its data is removed after that,
-//! and a new member joins there.
+//! After a run has converged, one group is exported. In half of the runs it then takes more writes, which the import
+//! discards. All hosts stop, and the export is imported on all members but one. Sometimes a first attempt crashes
+//! half-way, and may not be repeated if enough other members remain. The omitted member restarts with its old data, in
+//! an ended epoch. In half of the runs faults then resume for a few seconds under full load. In most runs its data is
+//! finally removed and a new member joins on its host.
 //!
-//! Checked: the imported replicas stand where the export does, in the next epoch, with its members; they make progress, with equal
-//! state, also under faults and after them; the straggler decides nothing and is told that its history has ended, whatever happens
-//! meanwhile; who joins becomes a voter with the same state.
-//!
-//! Must not know: how an import is made.
+//! Checks:
+//! - Imported replicas start at the export's position, in the next epoch, with its members.
+//! - They make progress with equal state, during and after faults.
+//! - The omitted member decides nothing, and is always notified that its epoch has ended.
+//! - The new member becomes a voter with the same state.
 
 use crate::env::placement::Placed;
 use crate::swarm::Swarm;
@@ -97,7 +97,10 @@ impl World {
             match self.import_on(*host, &plan, &mut may_be_left) {
                 Ok(state) => drop(found.insert(*host, state)),
                 Err(error) => {
-                    return self.around.oracle.violate(format!("group {group}: no import on host {host}: {error}"));
+                    return self
+                        .around
+                        .oracle
+                        .violate(format!("group {group}: the import on host {host} failed: {error}"));
                 }
             }
         }
@@ -189,10 +192,10 @@ impl World {
             return Ok(state);
         }
         once()?;
-        let state = look()?.ok_or("nothing is there")?;
+        let state = look()?.ok_or("no replica found")?;
         host.disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
         if state.bootstrap.epoch == GroupEpoch(0) || state.start.index != plan.at {
-            return Err(format!("{state:?} is of epoch 0, or not of {}", plan.at));
+            return Err(format!("{state:?} has epoch 0, or does not belong to {}", plan.at));
         }
         Ok(state)
     }
@@ -218,7 +221,7 @@ impl World {
             if !told && !self.around.oracle.is_violated() {
                 let what = self.describe(group);
                 self.around.oracle.violate(format!(
-                    "group {group}: {replica} on host {host} is not told that its history has ended: {what}"
+                    "group {group}: {replica} on host {host} was not notified that its epoch has ended: {what}"
                 ));
                 return;
             }
@@ -265,7 +268,10 @@ impl World {
         self.desk.next = self.now();
         self.run_until(self.now().plus_nanos(BURIED_NANOS), |w| !w.hosts[at].replicas.contains_key(&group));
         let Some((new, member)) = self.place(group, false) else {
-            return self.around.oracle.violate(format!("group {group}: the data of {former} on host {host} stays"));
+            return self
+                .around
+                .oracle
+                .violate(format!("group {group}: the data of {former} on host {host} was not removed"));
         };
         // Nobody has emptied its state machine's storage.
         self.hosts[member.host.0 as usize - 1].hand_storage_on(group, former, new);

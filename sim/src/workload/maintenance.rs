@@ -1,8 +1,10 @@
-//! Whoever looks after the groups' data: exports snapshots, aborts them, compacts logs, pins and reads them.
+//! Maintenance requests: exporting and aborting snapshots, and compacting, pinning and reading logs.
 //!
-//! What is checked: an export that was reported is whole and has the state that its group had at its index; entries that a
-//! pin holds are read until its lease ends, the replica stops, or a leader's snapshot replaces the log; replicas that are compared
-//! have the state that their group had at that index; every request ends.
+//! Checks:
+//! - A successful export is complete and has the group's state at its index.
+//! - Pinned entries stay readable until the lease ends, the replica stops or a leader's snapshot replaces the log.
+//! - Compared replicas have the group's state at that index.
+//! - Every request completes.
 
 use crate::check::oracle::Oracle;
 use crate::machines::in_memory::Ledger;
@@ -29,7 +31,7 @@ const LEASE_NANOS_MAX: u64 = 2_000_000_000;
 /// Pins begin at most so many entries before what is applied.
 const PINNED_BEHIND: u64 = 30;
 
-/// What the keeper waits for.
+/// A pending maintenance request.
 #[derive(Debug)]
 pub enum Kept {
     /// An export.
@@ -101,7 +103,7 @@ fn installed(shared: &GroupShared) -> u64 {
 }
 
 impl Clients {
-    /// Looks at what the keeper asked for. Returns whether its outcome is open.
+    /// Polls a maintenance request. Returns whether it is still pending.
     pub(crate) fn look_kept(&mut self, host: HostId, group: GroupId, kept: &mut Kept, cx: &mut Context<'_>) -> bool {
         match kept {
             Kept::Export(pending) => match Pin::new(pending).poll(cx) {
@@ -110,7 +112,7 @@ impl Clients {
                     self.outcomes.exports += 1;
                     self.exports.push(Exported { host, group, index, dir });
                 }
-                Poll::Ready(Ok(other)) => self.violate(format!("group {group}: an export came to {other:?}")),
+                Poll::Ready(Ok(other)) => self.violate(format!("group {group}: unexpected export result {other:?}")),
                 Poll::Ready(Err(_)) => self.outcomes.errors += 1,
             },
             Kept::Compact(pending) => match Pin::new(pending).poll(cx) {
@@ -252,7 +254,7 @@ fn check_export(disk: &SharedDisk, oracle: &Oracle, ballast: usize, export: &Exp
     let mut reader = open_export(disk, dir)?;
     let header = reader.header().clone();
     if (header.group, header.meta.pos.index) != (group, index) {
-        oracle.violate(format!("group {group}: the export at {index} is of {header:?}"));
+        oracle.violate(format!("group {group}: the export at {index} has the wrong header {header:?}"));
     }
     // Those in memory write the same, with views or without.
     let mut machine: Box<dyn DynMachine> = match header.kind {

@@ -1,9 +1,9 @@
-//! Whoever runs the groups: changes members, moves leaders, stops and starts replicas, removes the data of those that are gone.
+//! The simulated operator: changes membership, transfers leadership, stops and starts replicas, and removes their data.
 //!
-//! A replica is placed on a host before it is added to its group, as users do, and stays there until its data was removed: when
-//! it was told that it is gone, or when its addition was refused for good. A host has one replica of a group at a time.
+//! A replica is placed on a host before it is added to its group, as users do. Its data is removed after it is notified
+//! of its removal, or its addition is definitively rejected. A host has at most one replica per group.
 //!
-//! Invariant: nothing that belongs to a member is removed.
+//! Invariant: a member's data is never removed.
 
 use crate::env::host::SimHost;
 use crate::env::placement::Placed;
@@ -222,7 +222,7 @@ impl World {
                 let placed = self.hosts[at].replicas[&group];
                 if told {
                     self.say(|_| {
-                        format!("host {id}: replica {} of group {group} was told that it is gone", placed.replica)
+                        format!("host {id}: replica {} of group {group} was notified of its removal", placed.replica)
                     });
                 }
                 if placed.rotten {
@@ -246,10 +246,10 @@ impl World {
         let host = self.hosts[at].id;
         match self.hosts[at].remove_data(group) {
             Some(Ok(pending)) => {
-                self.say(|_| format!("host {host}: the data of replica {replica} of group {group} is to go"));
+                self.say(|_| format!("host {host}: removing the data of replica {replica} of group {group}"));
                 self.clients.ask(host, group, Asked::Bury { replica, pending });
             }
-            // The host ends: its next life is asked.
+            // The host is stopping: retry after it restarts.
             Some(Err(RequestError::Stopped)) | None => {}
             // Nothing of it ever reached the store.
             Some(Err(_)) => drop(self.hosts[at].replicas.remove(&group)),
@@ -303,7 +303,7 @@ impl World {
         for (group, _) in &self.around.swarm.groups {
             let members = self.around.oracle.members(*group);
             if members.is_joint() || !members.promotions.is_empty() {
-                return Some(format!("group {group} has a change under way: {members:?}"));
+                return Some(format!("group {group} has a membership change in progress: {members:?}"));
             }
             for host in &self.hosts {
                 if let Some(placed) = host.replicas.get(group).filter(|p| !members.contains(p.replica)) {
@@ -325,7 +325,7 @@ impl World {
     fn transfer(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let members = Arc::clone(&shared.membership.lock());
         let Some(to) = self.any_member(&members) else { return };
-        self.say(|_| format!("group {}: {to} is to lead", shared.group));
+        self.say(|_| format!("group {}: transferring leadership to {to}", shared.group));
         if let Ok(pending) = shared.request(deadline, |reply| Rare::Transfer(to, reply)) {
             self.clients.ask(host, shared.group, Asked::Transfer { to, pending });
         }
@@ -391,7 +391,7 @@ impl World {
             }
         };
         self.desk.replacements.insert(group, what);
-        self.say(|_| format!("group {group}: {} takes the place of {}", what.new, what.old));
+        self.say(|_| format!("group {group}: {} replaces {}", what.new, what.old));
         if let Ok(pending) = shared.request(deadline, |reply| Rare::Replace(what, reply)) {
             let asked = Asked::Change { adds: vec![what.new], removes: vec![what.old], one_step: false, pending };
             self.clients.ask(host, group, asked);

@@ -1,8 +1,8 @@
-//! Clients that work in sessions and send their commands again and again, and what a group is to make of that.
+//! Clients that retry commands, and a reference model of session deduplication.
 //!
-//! A client may send a command again at any time in a session, also while earlier attempts are on their way, through any host.
-//! Without one it does so only when `Attempts` says that it may. [`Table`] says which of the attempts in the log
-//! counts: it is written from the description in `docs/sessions.md`, and shares no code with the table of the engine.
+//! In a session, a client may retry at any time through any host, even while earlier attempts are in flight. Without
+//! one, it retries only when `Attempts` allows it. [`Table`] decides which attempt in the log takes effect. It is
+//! written from `docs/sessions.md` and shares no code with the engine.
 
 use longboat_raft::Rng;
 use longboat_raft::{GroupId, Index, SessionCall, SessionId};

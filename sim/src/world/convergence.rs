@@ -1,4 +1,4 @@
-//! What must come about once all faults have healed: progress, then rest, with equal replicas, and silence where groups fall silent.
+//! Liveness checks after all faults have healed: groups make progress, converge, and quiesce if configured to.
 
 use super::World;
 use crate::env::host::SimHost;
@@ -11,7 +11,7 @@ const PROGRESS_ELECTIONS: u64 = 25;
 /// After all faults healed, all replicas are equal within this time, in nanoseconds: a snapshot transfer whose last
 /// words were lost is given up by its sender after 30 s.
 const CONVERGE_NANOS: u64 = 45_000_000_000;
-/// After everything has come to rest, all groups are silent within this time beyond their idle time, in nanoseconds.
+/// After everything has come to rest, all groups are quiesced within this time beyond their idle time, in nanoseconds.
 const SILENCE_NANOS: u64 = 20_000_000_000;
 /// Time between the writes that look for progress, in nanoseconds.
 const PROBE_NANOS: u64 = 200_000_000;
@@ -19,7 +19,7 @@ const PROBE_NANOS: u64 = 200_000_000;
 const LOOK_NANOS: u64 = 50_000_000;
 
 impl World {
-    /// Checks that every group makes progress and that all replicas come to the same state; and, where groups fall silent, that all
+    /// Checks that every group makes progress and that all replicas come to the same state; and, where groups quiesce, that all
     /// of them do, and wake again.
     pub fn converge(&mut self) {
         let healed = self.now();
@@ -77,9 +77,10 @@ impl World {
             let what = self.unsettled().unwrap_or_else(|| self.clients.describe());
             let groups = self.around.swarm.groups.clone();
             let groups: Vec<String> = groups.iter().map(|g| format!("group {}: {}", g.0, self.describe(g.0))).collect();
-            self.around
-                .oracle
-                .violate(format!("members do not settle after all faults healed: {what}; {}", groups.join("; ")));
+            self.around.oracle.violate(format!(
+                "membership does not converge after all faults healed: {what}; {}",
+                groups.join("; ")
+            ));
         }
     }
 
@@ -93,24 +94,25 @@ impl World {
             self.compare();
         } else if !self.around.oracle.is_violated() {
             let groups: Vec<String> = groups.iter().map(|g| format!("group {}: {}", g.0, self.describe(g.0))).collect();
-            let open = || format!("requests are open for ever: {}; {}", self.clients.describe(), groups.join("; "));
+            let open = || format!("requests never complete: {}; {}", self.clients.describe(), groups.join("; "));
             let what = self.differing().or_else(|| self.leftover()).unwrap_or_else(open);
             self.around.oracle.violate(format!("no convergence after all faults healed: {what}"));
         }
     }
 
-    /// Every replica falls silent.
+    /// Every replica quiesces.
     fn fall_silent(&mut self) {
-        self.say(|_| "-- all groups are to fall silent --".to_owned());
+        self.say(|_| "-- waiting for all groups to quiesce --".to_owned());
         let by = self.now().plus_nanos(SILENCE_NANOS + self.around.swarm.quiesce_after_nanos);
         let silent = self.comes_to(by, |w| w.awake().is_none());
         if let Some((group, host)) = self.awake().filter(|_| !silent && !self.around.oracle.is_violated()) {
             let what = self.describe(group);
-            self.around.oracle.violate(format!("group {group} does not fall silent on host {host}: {what}"));
+            self.around.oracle.violate(format!("group {group} does not quiesce on host {host}: {what}"));
         }
     }
 
-    /// Runs until `is_so`, which takes long to find out and is asked every `LOOK_NANOS`, or until `by`. Whether it came to be so.
+    /// Runs until `is_so` holds or until `by`, and returns whether it held. It is expensive, so it is polled every
+    /// `LOOK_NANOS`.
     fn comes_to(&mut self, by: Time, is_so: impl Fn(&Self) -> bool) -> bool {
         let mut look = self.now();
         self.run_until(by, |w| {

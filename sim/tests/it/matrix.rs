@@ -1,4 +1,4 @@
-//! The fault matrix: one test for each fault at each place, and that its page is what its table says.
+//! The fault matrix: one test per fault and host state, and checks that the generated pages are current.
 
 use longboat_sim::matrix::Fault::*;
 use longboat_sim::matrix::Place::*;

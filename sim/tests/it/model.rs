@@ -1,5 +1,4 @@
-//! A small depth of every model configuration; and with the feature `plant`, that each catches its planted bugs. The whole
-//! of it: `cargo run --release -p longboat-sim -- model --states N --json`.
+//! A shallow search of every model configuration. For a deeper one, run `longboat-sim model --states N`.
 
 use longboat_sim::model::{self, Limits};
 

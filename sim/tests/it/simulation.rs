@@ -1,6 +1,6 @@
-//! Whole hosts from seeds: every rule holds, runs repeat, one host's hung disk is its own affair.
+//! Regression seeds, determinism, and the isolation of a stalled disk.
 //!
-//! A failing seed is replayed by the command that the test prints.
+//! A failing test prints the command that replays its seed. `make test` runs seeds 0..200 through the binary.
 
 use longboat_raft::Rng;
 use longboat_raft::{HostId, Time};

@@ -1,4 +1,4 @@
-//! What the steady path allocates: counted by an allocator that stands before the system's.
+//! Counts the allocations of sending and receiving in the steady state.
 
 #[path = "../../../benches/tests/support/counting_allocator.rs"]
 mod counting_allocator;

@@ -1,6 +1,6 @@
-//! What an import does to what is known of a group: its history ends at the export, and goes on in another epoch.
+//! Tracks imports, which end a group's history at the export and continue it in a new epoch.
 //!
-//! Checked: the imported replicas stand at the export's place, in one epoch, with the members that they were given.
+//! Imported replicas must be at the export's position, in the same epoch, with the given members.
 
 use super::{Fate, Group, Oracle};
 use crate::check::membership::History;
@@ -45,13 +45,13 @@ impl Group {
         self.roll_back();
         self.straggler = left_out.map(|(host, _)| host);
         let (term, chain) =
-            self.committed_at(at).map(|c| (c.term, c.chain)).ok_or("an import of what is not committed")?;
+            self.committed_at(at).map(|c| (c.term, c.chain)).ok_or("an import of uncommitted entries")?;
         let pos = LogPos::new(term, at);
         let mut epochs = BTreeSet::new();
         for (host, state) in found {
             epochs.insert(state.bootstrap.epoch);
             if state.bootstrap.replica != members[host] {
-                return Err(format!("host {host}: imported as {:?}, it is {}", state.bootstrap, members[host]));
+                return Err(format!("host {host}: imported as {:?}, expected {}", state.bootstrap, members[host]));
             }
             if state.snapshot.is_none() && found.len() > 2 {
                 // Its import died half-way: it has nothing, and is to get it from the others.
@@ -62,7 +62,9 @@ impl Group {
             let voters = &state.snapshot.as_ref().ok_or("an import without a snapshot")?.meta.membership;
             let stands = there == pos && state.start == pos && state.last == pos;
             if !stands || !voters.voters.iter().eq(members.values()) {
-                return Err(format!("host {host}: imported at {there:?} of {voters:?}, it is {pos:?} of {members:?}"));
+                return Err(format!(
+                    "host {host}: imported at {there:?} with {voters:?}, expected {pos:?} with {members:?}"
+                ));
             }
             self.shadows.insert(*host, Shadow::of(Fold::imported(state, chain)));
             // Who is left out knows other members, and is not looked at any more.

@@ -1,4 +1,4 @@
-//! What replicas are like after their workers' rounds: who leads and what leaders commit, what others take for committed, who is silent.
+//! Checks leadership, commit indexes and quiescence after each worker round.
 
 use super::Group;
 use longboat_raft::{Core, HostId, Index, LogPos, Role};
@@ -21,14 +21,16 @@ impl Group {
         let known = self.commits.values().map(|c| c.index).max().unwrap_or_default();
         let known = self.told.values().copied().fold(known, Index::max);
         if commit > known {
-            return Err(format!("host {host} takes {commit} for committed, leaders have committed through {known}"));
+            return Err(format!(
+                "host {host} has commit index {commit}, but leaders have committed only through {known}"
+            ));
         }
         if core.is_quiet()
             && let Some(durable) = self.shadows.get(&host).map(|s| &s.durable)
             && (durable.hard.commit != commit || durable.last() != core.last() || durable.last().index != commit)
         {
             let what = (durable.hard, durable.last());
-            return Err(format!("host {host} is silent with a commit index of {commit}; durable are {what:?}"));
+            return Err(format!("host {host} is quiesced with commit index {commit}; its durable state is {what:?}"));
         }
         if applied > commit {
             return Err(format!("host {host} has applied {applied}, its commit index is {commit}"));

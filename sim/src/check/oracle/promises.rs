@@ -1,4 +1,4 @@
-//! What a message promises must be durable before it leaves its host: votes, terms, and entries that are acknowledged.
+//! Checks that votes, terms and acknowledged entries are durable before a message that depends on them is sent.
 
 use super::Group;
 use crate::check::shadow::Shadow;

@@ -1,4 +1,4 @@
-//! Each checker is told of something that must never happen, and of its like that may: it complains of the one and not of the other.
+//! Each checker must reject an invalid history and accept a similar valid one.
 
 use super::*;
 use longboat_logdb::{Bootstrap, Record, SnapshotRecord};
@@ -192,7 +192,7 @@ fn nobody_takes_for_committed_or_applies_what_no_leader_has_committed() {
         t.hears_of_commit(1, 1);
         t.sees(&follower(1, with_log(1, 1, 1)), 1);
     });
-    is_violated("takes 1 for committed", |t| t.sees(&follower(1, with_log(1, 1, 1)), 1));
+    is_violated("has commit index 1, but", |t| t.sees(&follower(1, with_log(1, 1, 1)), 1));
     is_violated("has applied 1", |t| t.sees(&follower(1, with_log(1, 1, 0)), 1));
 }
 
@@ -266,7 +266,7 @@ fn all_apply_the_same_entries_in_their_order() {
         t.oracle.applied(HostId(2), GROUP, Index(2), None);
         t.applies(2, 1, 2, &[8]);
     });
-    is_violated("another entry than 1's", |t| {
+    is_violated("an entry of term 1 was applied", |t| {
         t.has_list(&[7]);
         t.writes(3, appends(2, 1, &[8]));
         t.applies(3, 2, 1, &[8]);
@@ -287,7 +287,7 @@ fn state_is_equal_at_an_equal_index() {
         }
     };
     is_fine(states(5));
-    is_violated("host 2 has another state", states(6));
+    is_violated("host 2 has a different state", states(6));
     let compared = |hash| {
         move |t: &mut Told| {
             states(5)(t);
@@ -472,7 +472,7 @@ fn every_replica_knows_the_members_that_the_log_gives_in_each_of_its_lives() {
         follower(1, Restored { membership, ..with_log(1, 0, 0) })
     };
     is_fine(|t| t.sees(&knows(1..=3), 0));
-    is_violated("for the members", |t| t.sees(&knows(1..=2), 0));
+    is_violated("wrong membership", |t| t.sees(&knows(1..=2), 0));
     let begun = GroupState { group: GROUP, bootstrap: bootstrap(1), ..GroupState::default() };
     type Begins<'a> = &'a dyn Fn(&Oracle);
     let lives: [(&str, Begins<'_>); 3] = [
@@ -489,7 +489,7 @@ fn every_replica_knows_the_members_that_the_log_gives_in_each_of_its_lives() {
             })
         };
         assert_eq!(then(1..=3), None, "{name}");
-        assert!(then(1..=2).is_some_and(|what| what.contains("for the members")), "{name}");
+        assert!(then(1..=2).is_some_and(|what| what.contains("wrong membership")), "{name}");
     }
 }
 

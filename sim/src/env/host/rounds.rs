@@ -1,4 +1,4 @@
-//! Whose turn it is on a host: which of its workers and jobs have something to do, and what a round of one is.
+//! Scheduling within a host: finds the runnable workers and jobs, and runs one round of one of them.
 
 use super::{Life, Surroundings};
 use crate::check::changes;

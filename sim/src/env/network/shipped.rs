@@ -1,6 +1,4 @@
-//! The shipped transport on a simulated host: all of it but the operating system's sockets, in place of which there are [`wires`].
-//!
-//! [`wires`]: super::wires
+//! The production transport on a simulated host, with [`wires`](super::wires) in place of sockets.
 
 use super::wires::EndId;
 use super::{Delivery, Network};
@@ -32,7 +30,7 @@ fn host_at(address: SocketAddr) -> Option<HostId> {
     }
 }
 
-/// One life of a host, as its transport sees the network.
+/// One incarnation of a host, as its transport sees the network.
 #[derive(Debug)]
 struct SimSockets {
     network: Arc<Network>,
@@ -119,7 +117,7 @@ impl Listener for SimListener {
     }
 }
 
-/// The shipped transport of one life of a host, whose frames the checkers see.
+/// The production transport of one incarnation of a host, whose frames the checkers see.
 #[derive(Debug)]
 pub struct ShippedTransport {
     tcp: Arc<TcpTransport>,

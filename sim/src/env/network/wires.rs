@@ -1,10 +1,10 @@
-//! Connections between simulated hosts, as the shipped transport has them: streams of bytes.
+//! Simulated byte-stream connections for the production transport.
 //!
-//! What is lost on the way is sent again, and holds up what comes after it. A connection ends with the process of either end, breaks
-//! when nothing gets through for some seconds, and stays half open when the power of the other side goes: then whoever writes finds out
-//! once that is back. Each has a window, so that senders are left with what does not fit.
+//! Lost data is retransmitted and delays the data behind it. A connection closes when either process exits, breaks
+//! after a few seconds without progress, and stays half-open when the peer loses power; a writer finds out once the
+//! peer is back. A window applies backpressure to senders.
 //!
-//! Invariant: what arrives at an end is what was written at the other, in order, up to a byte that was changed on the way.
+//! Invariant: bytes arrive as written and in order, except for injected corruption.
 
 use super::Net;
 use longboat_raft::{HostId, Time, sometimes};
@@ -247,7 +247,7 @@ impl Net {
         let taken = take(one.arrived.make_contiguous());
         one.arrived.drain(..taken);
         one.unread -= taken;
-        // There is room for more.
+        // The window has opened.
         self.look((end.0, 1 - end.1));
         Ok(taken)
     }
@@ -319,7 +319,7 @@ impl Net {
         if ends[end.1].flying.front()?.0 > now {
             return None;
         }
-        // Written by this end, and read by nobody: its system goes on asking whether there is room for more.
+        // While this end's data is unread, its kernel keeps sending window probes.
         let asks = ends[1 - end.1].unread > 0;
         let powered = self.wires.stations.get(&to).is_some_and(|station| station.powered);
         let passes = powered && !self.cuts.contains(&(from, to));

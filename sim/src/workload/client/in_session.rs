@@ -1,4 +1,4 @@
-//! What clients in sessions wait for, and what becomes of it.
+//! Pending requests of clients that use sessions, and their outcomes.
 
 use super::{Clients, Request};
 use crate::machines::in_memory::{Add, Ledger};
@@ -127,7 +127,9 @@ impl Clients {
 
     fn not_as_asked(&mut self, group: GroupId, answer: Result<SessionAnswer, RequestError>, client: Option<usize>) {
         match answer {
-            Ok(answer) => self.oracle.violate(format!("group {group}: {answer:?} is no answer to what was asked")),
+            Ok(answer) => {
+                self.oracle.violate(format!("group {group}: the response {answer:?} does not match the request"))
+            }
             Err(_) => self.outcomes.errors += 1,
         }
         if let Some(client) = client {
