@@ -1,4 +1,4 @@
-//! A small RESP client, for what drives servers as their clients would.
+//! A minimal blocking RESP client for demos and tests.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,13 +7,13 @@ use std::time::Duration;
 /// A reply of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// A line.
+    /// A simple string.
     Simple(String),
     /// An error, with its kind in front.
     Error(String),
     /// A number.
     Integer(i64),
-    /// Bytes, or that there is no value.
+    /// A bulk string, or null.
     Bulk(Option<Vec<u8>>),
     /// Several replies.
     Array(Vec<Reply>),
@@ -26,10 +26,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects, within a second. No later call waits longer than `timeout` for the server.
+    /// Connects with a one-second timeout. Later reads and writes use `timeout`.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Fails on a socket error.
     pub fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, Duration::from_secs(1))?;
         stream.set_nodelay(true)?;
@@ -48,10 +48,10 @@ impl Client {
         }
     }
 
-    /// Sends commands that [`Client::write_command`] gathered.
+    /// Sends commands encoded by [`Client::write_command`].
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Fails on a socket error.
     pub fn send(&mut self, commands: &[u8]) -> io::Result<()> {
         self.stream.get_mut().write_all(commands)
     }
@@ -59,7 +59,7 @@ impl Client {
     /// Sends one command and waits for its reply.
     ///
     /// # Errors
-    /// Those of the socket, and a reply that is none.
+    /// Fails on a socket error or a malformed reply.
     pub fn ask(&mut self, args: &[&[u8]]) -> io::Result<Reply> {
         let mut command = Vec::new();
         Self::write_command(&mut command, args);
@@ -67,17 +67,17 @@ impl Client {
         self.reply()
     }
 
-    /// The next reply.
+    /// Reads the next reply.
     ///
     /// # Errors
-    /// Those of the socket, and a reply that is none.
+    /// Fails on a socket error or a malformed reply.
     pub fn reply(&mut self) -> io::Result<Reply> {
         let mut line = String::new();
         if self.stream.read_line(&mut line)? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let line = line.trim_end();
-        let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("reply {line:?}"));
+        let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("malformed reply {line:?}"));
         let (marker, rest) = line.split_at_checked(1).ok_or_else(bad)?;
         let number = || rest.parse::<i64>().map_err(|_| bad());
         match marker {

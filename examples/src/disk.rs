@@ -1,12 +1,11 @@
-//! A key-value state machine with storage of its own: one RocksDB for each replica.
+//! An on-disk key-value state machine with one RocksDB per replica.
 //!
-//! What it shows: the index of the last command goes into the same atomic write as what the command changed, so that after
-//! any crash the storage says exactly which commands it has; nothing is synced on the way, because the log still has what a
-//! power loss takes; a snapshot is written off a checkpoint while commands go on; a state that comes from elsewhere is built
-//! beside the old one, and takes its place in one step.
+//! - The applied index is written atomically with the commands' changes, so it is exact after any crash.
+//! - Applying does not sync, because the Raft log can replay whatever a power failure loses.
+//! - Snapshots are written from a checkpoint while commands continue.
+//! - A received snapshot is restored beside the old state and replaces it atomically.
 //!
-//! Layout of its directory: `current` names the subdirectory with the RocksDB; all others are left over from a crash,
-//! or still read by somebody.
+//! The file `current` names the active subdirectory. Other subdirectories are still being read or were left by a crash.
 
 mod state;
 

@@ -18,22 +18,22 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Hosts of other servers on the same ports are refused by it.
+/// The deployment ID, which keeps out other applications that use the same ports.
 const DEPLOYMENT: u64 = 0x6b76;
 
-/// What a host is started with. The same on every host but for `host_id` and `data`.
+/// A host's settings. All but `host_id` and `data` are the same on every host.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// This host.
     pub host_id: u64,
     /// The raft addresses of all hosts, this one included.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// Those of the hosts that have a replica of every group from the start; all when empty. The others have none before they
-    /// are told to join. A host that lost its directory must not be named to itself: see [`ReplicaStart::Bootstrap`].
+    /// The hosts that bootstrap every group, or all hosts if empty. Others must be told to join. A host that lost its
+    /// directory must not list itself: see [`ReplicaStart::Bootstrap`].
     pub members: BTreeSet<u64>,
     /// The number of groups; can't be changed later.
     pub groups: u16,
-    /// Where everything durable goes.
+    /// The data directory.
     pub data: PathBuf,
     /// See [`GroupConfig::snapshot_entries`].
     pub snapshot_entries: u64,
@@ -48,21 +48,20 @@ pub struct Settings {
 pub struct KvHost {
     host: NodeHost,
     settings: Settings,
-    /// By group, its replica here, if there is one.
+    /// The local replica of each group, if any.
     groups: RwLock<Vec<Option<Group<Kv>>>>,
 }
 
 impl KvHost {
-    /// Opens the host and starts a replica of every group; continues those that are in the directory. A replica that the log store
-    /// has quarantined is left out.
+    /// Opens the host and starts or restarts a replica of every group, skipping quarantined replicas.
     ///
     /// # Errors
-    /// A setting that is out of its limits, a directory or an address that can't be used.
+    /// Fails if a setting is invalid, or the directory or address cannot be used.
     pub fn open(settings: &Settings) -> Result<Self, Box<dyn Error>> {
         Self::open_with(settings, Listeners::default())
     }
 
-    /// As [`KvHost::open`], with listeners that are told what happens.
+    /// Like [`KvHost::open`], with event listeners.
     ///
     /// # Errors
     /// As [`KvHost::open`].
@@ -70,8 +69,10 @@ impl KvHost {
         if !(1..=SLOTS).contains(&settings.groups) {
             return Err(format!("groups is {}: must be from 1 to {SLOTS}", settings.groups).into());
         }
-        let own =
-            settings.peers.get(&settings.host_id).ok_or_else(|| format!("peers name no host {}", settings.host_id))?;
+        let own = settings
+            .peers
+            .get(&settings.host_id)
+            .ok_or_else(|| format!("peers contains no host {}; add this host's address", settings.host_id))?;
         let others = settings.peers.iter().filter(|(id, _)| **id != settings.host_id);
         let config = NodeHostConfig {
             data_dir: settings.data.clone(),
@@ -101,7 +102,7 @@ impl KvHost {
         }
     }
 
-    /// Starts what is in the directory, as what it is, and what is to be here from the start.
+    /// Restarts stored replicas in their roles and, on an initial member, bootstraps the remaining groups.
     fn start(&self) -> Result<(), StartError> {
         let settings = &self.settings;
         let first: Vec<u64> = match settings.members.is_empty() {
@@ -122,11 +123,11 @@ impl KvHost {
                 Err(StartError::OtherKind { kind: ReplicaKind::Witness, .. }) => {
                     self.host.start_witness(ReplicaStart::Restart, config)?;
                 }
-                // It was here from the start and is not any more.
+                // An initial member that has since been removed.
                 Err(StartError::Removed { .. }) => {}
-                // The disk damaged a part of this replica's log. The other groups are whole.
+                // This replica's log is corrupt. Other groups are unaffected.
                 Err(error @ (StartError::Rotten { .. } | StartError::RottenUnknown { .. })) => {
-                    tracing::error!(%error, "the host serves without this group");
+                    tracing::error!(%error, "skipping a corrupt replica; replace it under a new ID");
                 }
                 Err(error) => return Err(error),
             }
@@ -138,10 +139,10 @@ impl KvHost {
         self.groups.read()[shard].clone().ok_or(RequestError::NotHere(GroupId(shard as u64 + 1)))
     }
 
-    /// Ends the host in order. A host that is killed instead loses nothing that was acknowledged.
+    /// Shuts the host down cleanly. Killing it instead also loses no acknowledged write.
     ///
     /// # Errors
-    /// When work under way did not end in time.
+    /// Fails if in-flight work does not finish in time.
     pub fn close(&self, deadline: Duration) -> Result<(), Box<dyn Error>> {
         Ok(self.host.close(deadline)?)
     }

@@ -16,7 +16,7 @@ pub enum When {
     Present,
 }
 
-/// What is replicated.
+/// A replicated command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Sets a key.
@@ -40,7 +40,7 @@ pub enum Command {
     },
 }
 
-/// What a command came to.
+/// The result of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     /// The key was set.
@@ -49,11 +49,11 @@ pub enum Output {
     NotSet,
     /// Keys removed, or the number after an increment.
     Number(i64),
-    /// The value is no number, or the largest one; nothing changed.
+    /// The value is not an integer or would overflow; nothing changed.
     NoNumber,
 }
 
-/// What can be asked.
+/// A read-only query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     /// The value of a key.
@@ -89,8 +89,8 @@ const TAG_DEL: u8 = 4;
 const TAG_INCR: u8 = 5;
 const KEY_AT: usize = 5;
 
-/// Bytes of a key or value in a snapshot at most. Above any command that a host can be set to take (`payload_bytes_max` is at most
-/// 15 MiB), whatever this server's clients may send: what was applied once must be recovered.
+/// The maximum size of a key or value in a snapshot. It exceeds the 15 MiB ceiling of `payload_bytes_max`, so anything
+/// that was applied can be recovered.
 const ITEM_BYTES_MAX: usize = 16 << 20;
 
 /// A tag, the key's length in four bytes, the key, the value.
@@ -113,7 +113,7 @@ impl Codec for Command {
 
     fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
         let bytes = payload.as_slice();
-        let wrong = || CodecError(format!("{} bytes are no command", bytes.len()));
+        let wrong = || CodecError(format!("malformed command of {} bytes", bytes.len()));
         let (&tag, rest) = bytes.split_first().ok_or_else(wrong)?;
         let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(wrong)?;
         let (key, value) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(wrong)?;

@@ -1,5 +1,5 @@
-//! The parts of the examples: of `sharded_kv`, a key-value server whose hash slots are spread over Raft groups, and of `disk_kv`,
-//! whose state lies on the disk.
+//! Library code for the examples: `sharded_kv`, a key-value server that spreads hash slots over Raft groups, and
+//! `disk_kv`, which has an on-disk state machine.
 
 pub mod client;
 pub mod disk;

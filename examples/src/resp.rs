@@ -1,4 +1,4 @@
-//! RESP2: commands in, replies out.
+//! RESP2 command parsing and reply encoding.
 //!
 //! Every length is checked against a limit before anything is allocated for it.
 
@@ -18,7 +18,7 @@ const LENGTH_DIGITS_MAX: usize = 20;
 /// Longest line: a length, or an inline command.
 pub const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// The client does not speak RESP, or goes beyond a limit. Its connection is of no use any more.
+/// The client violated the protocol or a limit, so its connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProtocolError(pub String);
 
@@ -44,7 +44,7 @@ pub fn parse(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> 
     Ok(None)
 }
 
-/// The arguments' places, and where the command ends.
+/// The byte ranges of the arguments, and the end offset of the command.
 type Found = Option<(Vec<Range<usize>>, usize)>;
 
 fn find_args(input: &[u8]) -> Result<Found, ProtocolError> {
@@ -64,7 +64,7 @@ fn find_args(input: &[u8]) -> Result<Found, ProtocolError> {
         match input.get(end..end + 2) {
             None => return Ok(None),
             Some(b"\r\n") => {}
-            Some(_) => return refuse("expected a line's end after a bulk string"),
+            Some(_) => return refuse("expected CRLF after a bulk string"),
         }
         ranges.push(start..end);
         at = end + 2;
@@ -106,7 +106,7 @@ fn find_words(input: &[u8]) -> Result<Found, ProtocolError> {
     let line = &seen[..end.unwrap_or(seen.len())];
     let text = line.strip_suffix(b"\r").unwrap_or(line);
     if text.iter().any(|&b| b.is_ascii_control() && b != b'\t' || !b.is_ascii()) {
-        return refuse("bytes that are no command");
+        return refuse("invalid bytes in inline command");
     }
     let Some(end) = end else {
         return if seen.len() == LINE_BYTES_MAX { refuse("too big inline request") } else { Ok(None) };
@@ -124,7 +124,7 @@ fn find_words(input: &[u8]) -> Result<Found, ProtocolError> {
             _ => {}
         }
     }
-    // What a browser says to a port that it was sent to by a hostile page.
+    // Reject cross-protocol requests that a malicious page makes a browser send.
     if words.first().is_some_and(|w| matches!(&text[w.clone()], b"POST" | b"Host:")) {
         return refuse("this is not an HTTP server");
     }

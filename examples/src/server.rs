@@ -1,7 +1,7 @@
-//! The RESP server: few threads, each an epoll loop over its connections.
+//! The RESP server: a few threads, each running an epoll loop over its connections.
 //!
-//! A pass of a loop reads all connections that have input, gathers their commands into one batch per group, hands the
-//! batches over, and writes the replies of those that are over. It never waits for a group.
+//! Each pass reads all readable connections, submits one batch per group, and writes the replies of completed batches.
+//! It never blocks on a group.
 
 pub mod admin;
 mod commands;
@@ -25,13 +25,13 @@ use std::time::{Duration, Instant};
 
 /// The groups, as the server sees them.
 pub trait Shards: Send + Sync + 'static {
-    /// How many there are.
+    /// Returns the number of groups.
     fn count(&self) -> usize;
 
-    /// Replicates commands in one group, in their order.
+    /// Proposes commands to one group, in order.
     ///
     /// # Errors
-    /// When none of them was taken.
+    /// Fails if the batch is rejected, in which case no command was enqueued.
     fn propose(
         &self,
         shard: usize,
@@ -39,10 +39,10 @@ pub trait Shards: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<PendingBatch<Output>, RequestError>;
 
-    /// Asks one group, linearizably.
+    /// Performs linearizable reads in one group.
     ///
     /// # Errors
-    /// When none of the queries was taken.
+    /// Fails if the batch is rejected.
     fn read(
         &self,
         shard: usize,
@@ -50,7 +50,7 @@ pub trait Shards: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<PendingBatch<Answer>, RequestError>;
 
-    /// Carries out what an operator asks.
+    /// Runs an admin command.
     fn admin(&self, admin: Admin, timeout: Duration) -> Answering;
 
     /// Appends sections about the groups to the report that `INFO` shows.
@@ -59,7 +59,7 @@ pub trait Shards: Send + Sync + 'static {
 
 /// Most connections of one thread; further ones are closed at once.
 const CONNECTIONS_MAX: usize = 10_000;
-/// After a connection could not be accepted.
+/// The backoff after a failed `accept`.
 const ACCEPT_DELAY: Duration = Duration::from_millis(10);
 /// Read from one connection before the next has its turn.
 const READ_BYTES: usize = 64 << 10;
@@ -68,7 +68,7 @@ const EVENTS: usize = 256;
 const LISTENER: u64 = u64::MAX;
 const READY: u64 = u64::MAX - 1;
 
-/// What the server has counted.
+/// Server statistics.
 #[derive(Debug, Default)]
 struct Counters {
     connections: AtomicU64,
@@ -111,7 +111,7 @@ impl Server {
         Ok(Self { address, stop, loops })
     }
 
-    /// Where it listens.
+    /// Returns the listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -146,7 +146,7 @@ struct Slot {
     conn: Option<Conn>,
     generation: u32,
     interest: Option<epoll::EventFlags>,
-    /// Whether it is in the list of connections to look at.
+    /// Whether the connection is in `listed`.
     listed: bool,
 }
 
@@ -155,7 +155,7 @@ struct EventLoop<S> {
     listener: TcpListener,
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Connections to look at in this pass.
+    /// Connections to process in this pass.
     listed: Vec<u32>,
     rounds: Rounds<S>,
     counters: Arc<Counters>,
@@ -181,7 +181,7 @@ impl<S: Shards> EventLoop<S> {
         })
     }
 
-    /// Waits for something to do, and does all of it.
+    /// Waits for events and handles them.
     fn pass(&mut self, events: &mut Vec<epoll::Event>) -> io::Result<()> {
         self.wait(events)?;
         for event in events.drain(..) {
@@ -221,7 +221,7 @@ impl<S: Shards> EventLoop<S> {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
-                    // Most likely out of file descriptors, and the connection still waits: not at once again.
+                    // Probably out of file descriptors. The connection is still pending, so back off.
                     std::thread::sleep(ACCEPT_DELAY);
                     return;
                 }
@@ -232,7 +232,7 @@ impl<S: Shards> EventLoop<S> {
             let slot = match self.free.pop() {
                 Some(slot) => slot,
                 None if self.slots.len() == CONNECTIONS_MAX => {
-                    // Said if the socket takes it; the connection closes either way.
+                    // Best effort: the connection closes either way.
                     let _ = (&stream).write(b"-ERR max number of clients reached\r\n");
                     continue;
                 }
@@ -274,7 +274,7 @@ impl<S: Shards> EventLoop<S> {
             let Some(conn) = &mut slot.conn else { continue };
             let id = ConnId { slot: n, generation: slot.generation };
             let sink = &mut LoopSink { rounds: &mut self.rounds, counters: &self.counters, conn: id, now };
-            // Written first, and as long as there are replies that need no group: that makes room for commands.
+            // Flush first, and after each locally answered command, to free pipeline capacity.
             let mut flushed = conn.flush();
             while flushed.is_ok() && conn.advance(sink) {
                 flushed = conn.flush();
@@ -353,7 +353,7 @@ impl<S: Shards> EventLoop<S> {
             }
             self.list(op.conn.slot);
         }
-        // Judged once all failures of the batch are known: what failed together can be tried again together.
+        // Decide only after recording all the batch's failures, so that its tasks can be retried together.
         for (op, error) in failed {
             let Some(conn) = self.conn(op.conn) else { continue };
             if conn.may_retry(op.place) {
@@ -372,7 +372,7 @@ impl<S: Shards> EventLoop<S> {
     }
 }
 
-/// Whether the same request may well succeed a little later.
+/// Returns whether the error is transient.
 fn is_passing(error: &RequestError) -> bool {
     use RequestError::{Busy, DiskFull, Dropped, NoLeader, OutcomeUnknown, Timeout};
     matches!(error, Busy | DiskFull { .. } | Dropped | NoLeader | OutcomeUnknown | Timeout { .. })
@@ -383,7 +383,7 @@ fn failure(error: &RequestError) -> Outcome {
     Outcome::Failed(format!("{kind} {error}"))
 }
 
-/// What a connection's commands lead to, in the loop's hands.
+/// The event loop's `Sink`.
 struct LoopSink<'a, S> {
     rounds: &'a mut Rounds<S>,
     counters: &'a Counters,

@@ -1,5 +1,4 @@
-//! That tests find what they look for. Servers that lose writes, or answer reads with old ones, show the clients of `chaos` what no register
-//! shows; a log that lets go of what storage has not synced loses it with the power.
+//! Checks that `chaos` detects lost writes and stale reads, and that the power failure test detects a missing sync.
 
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
@@ -9,7 +8,7 @@ mod power;
 use longboat::plant;
 use std::process::Command;
 
-/// Runs at most, each with other faults and for another few seconds: which write is lost, and who reads it, is chance.
+/// The maximum number of runs per bug. Whether a client observes the bug depends on chance.
 const RUNS: u64 = 8;
 
 fn is_found(bug: &str) {
@@ -31,23 +30,23 @@ fn is_found(bug: &str) {
     panic!("{bug} was not found in {RUNS} runs");
 }
 
-/// A leader that commits alone goes on doing so while it is cut off.
+/// A leader that commits without a quorum keeps committing while partitioned.
 #[test]
 fn writes_that_are_lost_are_found() {
     is_found("two-of-five");
 }
 
-/// A leader that asks nobody whether it still leads shows its clients what others have overwritten.
+/// A leader that does not confirm its leadership serves overwritten values.
 #[test]
 fn stale_reads_are_found() {
     is_found("leader-reads-alone");
 }
 
-/// Servers of the other tests are processes of their own: what is planted here is not planted there.
+/// The other tests run their servers in child processes, so this bug does not affect them.
 #[test]
 fn storage_that_is_not_synced_is_found() {
     plant::set(Some("storage-not-synced"));
     let outcome = std::panic::catch_unwind(power::storage_that_loses_power_lacks_nothing_and_is_given_nothing_twice);
     plant::set(None);
-    assert!(outcome.is_err(), "a log let go of what its storage had not synced, and nobody noticed");
+    assert!(outcome.is_err(), "the power failure test missed storage-not-synced");
 }

@@ -1,7 +1,7 @@
-//! A replicated key-value store whose state lies on the disk, in a RocksDB of its own: one host, one group.
+//! A key-value store with an on-disk state machine backed by RocksDB: one host, one group.
 //!
-//! It may be killed at any moment. What was acknowledged is there afterwards, and nothing is applied twice: `load` adds one
-//! to a new key with every command, so that a key with a 2 would be a command that was applied again.
+//! It can be killed at any time without losing an acknowledged command or applying one twice. Each command of `load`
+//! increments a new key, so a value of 2 would reveal a duplicate.
 
 use bytes::Bytes;
 use clap::{Parser, Subcommand};
@@ -16,16 +16,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A replicated key-value store on the disk.
+/// A single-host key-value store with an on-disk state machine.
 #[derive(Debug, Parser)]
 struct Options {
     /// Directory for the log, the snapshots and the state.
     #[arg(long)]
     data: PathBuf,
-    /// Applied entries between snapshots, behind which the log is let go of.
+    /// Applied entries between snapshots, each of which compacts the log.
     #[arg(long, default_value_t = 1_000)]
     snapshot_entries: u64,
-    /// Entries kept behind a snapshot.
+    /// Log entries to retain before a snapshot.
     #[arg(long, default_value_t = 100)]
     compaction_overhead: u64,
     #[command(subcommand)]
@@ -34,26 +34,26 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Sets a key.
+    /// Set a key.
     Set {
         /// The key.
         key: String,
         /// Its value.
         value: String,
     },
-    /// Shows a key.
+    /// Print a key's value.
     Get {
         /// The key.
         key: String,
     },
-    /// Shows all keys and values.
+    /// Print all keys and values.
     Dump,
-    /// Exports a snapshot of the whole state into a directory.
+    /// Export a snapshot of the whole state to a directory.
     Export {
         /// An existing directory.
         to: PathBuf,
     },
-    /// Adds one to each of the keys FROM, FROM + 1 and so on, and prints each when that is acknowledged, until it is killed.
+    /// Increment the keys FROM, FROM + 1, ... until killed, printing each key once it is acknowledged.
     Load {
         /// The first key.
         from: u64,
@@ -61,7 +61,7 @@ enum Task {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Commands of `load` that are on their way at once.
+/// The number of in-flight commands during `load`.
 const WINDOW: usize = 64;
 
 fn main() -> ExitCode {
@@ -127,22 +127,22 @@ fn carry_out(group: &Group<OnDisk<DiskKv>>, task: &Task) -> Result<(), Box<dyn E
     Ok(())
 }
 
-/// Goes on until the process is killed, or something fails.
+/// Runs until the process is killed or a command fails.
 fn load(group: &Group<OnDisk<DiskKv>>, from: u64) -> Result<(), Box<dyn Error>> {
     let mut open = VecDeque::new();
     let mut out = std::io::stdout().lock();
-    // A snapshot in between is as good as a kill: both happen while commands are on their way.
+    // Keep commands in flight, so that they overlap with snapshots and kills.
     for n in from.. {
         open.push_back((n, group.propose(Change::Add(Bytes::from(n.to_string())), TIMEOUT)?));
         if open.len() >= WINDOW
             && let Some((n, pending)) = open.pop_front()
         {
             if pending.wait()? != Done::Number(1) {
-                return Err(format!("{n} was there before").into());
+                return Err(format!("key {n} already existed; start from an unused key").into());
             }
             writeln!(out, "{n}")?;
             out.flush()?;
         }
     }
-    unreachable!("numbers do not end")
+    unreachable!("the key range is unbounded")
 }

@@ -1,4 +1,4 @@
-//! Three hosts in one process replicate a counter; one of them stops, and the others go on.
+//! Three hosts in one process replicate a counter, which stays available after one of them stops.
 
 use longboat::{
     Group, GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,

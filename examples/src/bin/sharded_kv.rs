@@ -15,52 +15,52 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-/// One host of a replicated key-value server that speaks RESP, the protocol of Redis.
+/// Run one host of a replicated key-value server that speaks the Redis protocol (RESP).
 #[derive(Debug, Parser)]
 struct Options {
-    /// This host's id: one of the peers'.
+    /// This host's ID, which must appear in --peers.
     #[arg(long)]
     host_id: u64,
-    /// All hosts, this one included, and where each listens for the others.
+    /// Raft addresses of all hosts, including this one.
     #[arg(long, value_name = "ID=ADDRESS,..", value_delimiter = ',', value_parser = peer, required = true)]
     peers: Vec<(u64, SocketAddr)>,
-    /// Those of the hosts that have a replica of every group from the start; others join with LONGBOAT JOIN. Never start a host that
-    /// lost its directory as one of them: its replicas would begin anew under ids that have voted [default: all]
+    /// Hosts that bootstrap every group; others join with LONGBOAT JOIN. A host that lost its data directory must not
+    /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
     #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     members: Vec<u64>,
-    /// Where clients connect.
+    /// Address to listen on for clients.
     #[arg(long, value_name = "ADDRESS")]
     resp: SocketAddr,
-    /// Number of Raft groups; the same on every host, for ever.
+    /// Number of Raft groups, 1 to 16384. It must be the same on every host and cannot be changed later.
     #[arg(long, default_value_t = 64)]
     groups: u16,
     /// Directory for logs and snapshots.
     #[arg(long)]
     data: PathBuf,
-    /// Applied entries of a group between snapshots; 0 for none.
+    /// Applied entries between a group's snapshots; 0 disables snapshots.
     #[arg(long, default_value_t = 100_000)]
     snapshot_entries: u64,
-    /// Entries kept behind a snapshot for followers that lag.
+    /// Log entries to retain before a snapshot, for lagging followers.
     #[arg(long, default_value_t = 10_000)]
     compaction_overhead: u64,
-    /// Smallest election timeout.
+    /// Minimum election timeout in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 500)]
     election_timeout: u64,
-    /// Threads that serve clients.
+    /// Number of threads that serve clients.
     #[arg(long, default_value_t = 1)]
     resp_threads: usize,
-    /// Die when the process that started this one does.
+    /// Exit when the parent process exits.
     #[arg(long, hide = true)]
     die_with_parent: bool,
 }
 
-/// Ends the process when its host serves no more. That stays so until it is started again, which is up to who supervises it.
+/// Exits when the host fails. The failure lasts until a restart, which is left to the process supervisor.
 struct EndsWithItsHost;
 
 impl SystemEventListener for EndsWithItsHost {
     fn event(&self, event: &HostEvent) {
         if matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. }) {
-            eprintln!("sharded_kv: {event:?}");
+            eprintln!("sharded_kv: host failed, exiting: {event:?}");
             std::process::exit(1);
         }
     }
@@ -68,8 +68,8 @@ impl SystemEventListener for EndsWithItsHost {
 
 fn peer(text: &str) -> Result<(u64, SocketAddr), String> {
     let (id, address) = text.split_once('=').ok_or("must be ID=ADDRESS")?;
-    let id = id.parse().map_err(|error| format!("host id {id}: {error}"))?;
-    let address = address.parse().map_err(|error| format!("address {address}: {error}"))?;
+    let id = id.parse().map_err(|error| format!("invalid host ID {id}: {error}"))?;
+    let address = address.parse().map_err(|error| format!("invalid address {address}: {error}"))?;
     Ok((id, address))
 }
 
@@ -94,7 +94,7 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     }
     let peers: BTreeMap<_, _> = options.peers.iter().copied().collect();
     if peers.len() < options.peers.len() {
-        return Err("peers name a host twice".into());
+        return Err("--peers lists a host ID twice".into());
     }
     let settings = Settings {
         host_id: options.host_id,
@@ -108,7 +108,7 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     };
     let host = KvHost::open_with(&settings, Listeners { system: Some(Arc::new(EndsWithItsHost)), raft: None })?;
     let server = Server::start(options.resp, options.resp_threads, Arc::new(host))
-        .map_err(|error| format!("resp {}: {error}", options.resp))?;
+        .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
     println!("host {} serves {} groups at {}", options.host_id, options.groups, server.address());
     Ok(server.wait()?)
 }

@@ -11,18 +11,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Under which the last command's index is kept. Keys of users begin with another byte.
+/// The key of the applied index. User keys have a different prefix.
 const APPLIED_KEY: &[u8] = b"\0applied";
 /// The first byte of users' keys.
 const USER: u8 = 1;
-/// Bytes that one part of a snapshot has, about.
+/// The approximate size of one snapshot part.
 const PART_BYTES: usize = 256 << 10;
-/// Bytes of a key or value in a snapshot at most. Above any command that a host can be set to take (`payload_bytes_max` is at most
-/// 15 MiB): what was applied once must be recovered.
+/// The maximum size of a key or value in a snapshot. It exceeds the 15 MiB ceiling of `payload_bytes_max`, so anything
+/// that was applied can be recovered.
 const ITEM_BYTES_MAX: usize = 16 << 20;
 const POINTER: &str = "current";
 
-/// What is replicated.
+/// A replicated command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sets a key.
@@ -31,18 +31,18 @@ pub enum Change {
     Add(Bytes),
 }
 
-/// What came of it.
+/// The result of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Done {
     /// The key was set.
     Set,
     /// The number after the addition.
     Number(u64),
-    /// The value is no number; nothing changed.
+    /// The value is not a number; nothing changed.
     NoNumber,
 }
 
-/// What can be asked.
+/// A read-only query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
     /// The value of a key.
@@ -73,7 +73,7 @@ impl Codec for Change {
     }
 
     fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
-        let wrong = || CodecError(format!("{} bytes are no change", payload.len()));
+        let wrong = || CodecError(format!("malformed command of {} bytes", payload.len()));
         let (head, rest) = payload.split_at_checked(5).ok_or_else(wrong)?;
         let key_len = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
         let (key, value) = rest.split_at_checked(key_len).ok_or_else(wrong)?;
@@ -89,14 +89,14 @@ impl Codec for Change {
 /// The state of one replica, in a directory of its own.
 pub struct DiskKv {
     dir: PathBuf,
-    /// What its RocksDB does input and output through; the machine's file system if there is none.
+    /// The RocksDB environment, or `None` for the real file system.
     env: Option<Env>,
     db: Option<Arc<Storage>>,
     /// The last command that was applied.
     applied: Index,
 }
 
-/// An open RocksDB, shared with those who read it. The fields are dropped in this order: it is closed before its files go.
+/// An open RocksDB, shared with readers. Field order matters: the database must close before its files are deleted.
 pub struct Storage {
     db: DB,
     files: Files,
@@ -105,7 +105,7 @@ pub struct Storage {
 /// Its subdirectory.
 struct Files {
     dir: PathBuf,
-    /// Another state has taken its place.
+    /// A recovered snapshot has replaced this state.
     is_replaced: AtomicBool,
 }
 
@@ -120,7 +120,7 @@ impl Deref for Storage {
 impl Drop for Files {
     fn drop(&mut self) {
         if *self.is_replaced.get_mut() {
-            // What can't be removed now goes when the state machine is opened again.
+            // The next `open` removes any leftovers.
             let _ = fs::remove_dir_all(&self.dir);
         }
     }
@@ -143,7 +143,7 @@ pub struct View {
 impl Drop for View {
     fn drop(&mut self) {
         self.db = None;
-        // What can't be removed now goes when the state machine is opened again.
+        // The next `open` removes any leftovers.
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
@@ -158,7 +158,7 @@ fn user_key(key: &[u8]) -> Vec<u8> {
 
 fn applied_of(db: &DB) -> Result<Index, MachineError> {
     let Some(bytes) = db.get(APPLIED_KEY).map_err(failed)? else { return Ok(Index::ZERO) };
-    let bytes = bytes[..].try_into().map_err(|_| MachineError::user("the applied index is damaged"))?;
+    let bytes = bytes[..].try_into().map_err(|_| MachineError::user("the stored applied index is corrupt"))?;
     Ok(Index(u64::from_le_bytes(bytes)))
 }
 
@@ -168,7 +168,7 @@ impl DiskKv {
         Self { dir: dir.into(), env: None, db: None, applied: Index::ZERO }
     }
 
-    /// With RocksDB on another file system than the machine's: for tests, which take the power away.
+    /// Uses a custom RocksDB environment, for tests that simulate power failures.
     #[must_use]
     pub fn with_env(self, env: Env) -> Self {
         Self { env: Some(env), ..self }
@@ -185,10 +185,10 @@ impl DiskKv {
     }
 
     fn db(&self) -> &Arc<Storage> {
-        self.db.as_ref().expect("opened before anything else is asked")
+        self.db.as_ref().expect("open is called before any other method")
     }
 
-    /// Has all go on with the state in this subdirectory. The files of the one before go when the last who reads it lets go.
+    /// Switches to the state in `dir`. The previous state's files are deleted when its last reader is dropped.
     fn go_on_with(&mut self, db: DB, dir: PathBuf, applied: Index) {
         let storage = Storage { db, files: Files { dir, is_replaced: AtomicBool::new(false) } };
         if let Some(former) = self.db.replace(Arc::new(storage)) {
@@ -197,7 +197,7 @@ impl DiskKv {
         self.applied = applied;
     }
 
-    /// The name of the subdirectory that counts, if there is one.
+    /// Returns the name of the active subdirectory, if any.
     fn current(&self) -> io::Result<Option<String>> {
         match fs::read_to_string(self.dir.join(POINTER)) {
             Ok(name) => Ok(Some(name)),
@@ -206,7 +206,7 @@ impl DiskKv {
         }
     }
 
-    /// From here on this subdirectory counts, also after a power loss.
+    /// Durably makes `name` the active subdirectory.
     fn point_to(&self, name: &str) -> io::Result<()> {
         let next = self.dir.join("current.next");
         let mut file = File::create(&next)?;
@@ -216,7 +216,7 @@ impl DiskKv {
         File::open(&self.dir)?.sync_all()
     }
 
-    /// Removes what does not count.
+    /// Removes inactive subdirectories.
     fn clean(&self, current: &str) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
@@ -376,7 +376,7 @@ impl DiskMachine for DiskKv {
         // Made durable by a flush at the end, before anything points to it.
         unlogged.disable_wal(true);
         while let Some(key) = item(input)? {
-            let value = item(input)?.ok_or_else(|| MachineError::user("a key without a value"))?;
+            let value = item(input)?.ok_or_else(|| MachineError::user("snapshot is truncated: a key has no value"))?;
             batch.put(key, value);
             if batch.size_in_bytes() >= PART_BYTES {
                 db.write_opt(std::mem::take(&mut batch), &unlogged).map_err(failed)?;
@@ -394,10 +394,10 @@ impl DiskMachine for DiskKv {
 
 fn name_of(dir: &Path) -> Result<String, MachineError> {
     let name = dir.file_name().and_then(|name| name.to_str());
-    name.map(str::to_owned).ok_or_else(|| MachineError::user("a directory without a name"))
+    name.map(str::to_owned).ok_or_else(|| MachineError::user("the state directory has no UTF-8 name"))
 }
 
-/// Bytes after their length; nothing at the end.
+/// Reads a length-prefixed item, or returns `None` at the end of the input.
 fn item(input: &mut dyn Read) -> Result<Option<Vec<u8>>, MachineError> {
     let mut len = [0; 4];
     match input.read(&mut len[..1])? {
@@ -406,7 +406,7 @@ fn item(input: &mut dyn Read) -> Result<Option<Vec<u8>>, MachineError> {
     }
     let len = u32::from_le_bytes(len) as usize;
     if len > ITEM_BYTES_MAX {
-        return Err(MachineError::user(format!("a key or value of {len} bytes")));
+        return Err(MachineError::user(format!("snapshot item of {len} bytes exceeds the limit of {ITEM_BYTES_MAX}")));
     }
     let mut bytes = vec![0; len];
     input.read_exact(&mut bytes)?;

@@ -1,4 +1,4 @@
-//! What an operator asks of a host: carried out through the public API.
+//! Runs `LONGBOAT` admin commands through the public API.
 
 use super::KvHost;
 use crate::kv::Kv;
@@ -26,7 +26,7 @@ impl KvHost {
         match admin {
             Admin::Members { group } => {
                 let replica = self.replica(group)?;
-                // As of now, wherever it is asked: after an index that the leader names.
+                // A read index makes the answer current on any host.
                 let pending = replica.read_index(timeout).map_err(|error| failed(&error))?;
                 Ok(Box::pin(async move {
                     pending.await.map_err(|error| failed(&error))?;
@@ -80,7 +80,7 @@ impl KvHost {
             Admin::Snapshot { group, export_to } => {
                 let replica = self.replica(group)?;
                 let options = export_to.map_or_else(SnapshotOptions::default, SnapshotOptions::export_to);
-                // Of all that was acknowledged before, wherever it was: after an index that the leader names.
+                // A read index makes the snapshot include every acknowledged write.
                 let pending = replica.read_index(timeout).map_err(|error| failed(&error))?;
                 Ok(Box::pin(async move {
                     pending.await.map_err(|error| failed(&error))?;
@@ -102,7 +102,7 @@ impl KvHost {
         }
     }
 
-    /// The store that a host has, as far as it is known here.
+    /// Returns a host's store ID, as known locally.
     fn store(&self, host: u64) -> Result<String, String> {
         let own = self.host.info();
         let store = if own.host == HostId(host) { Some(own.store) } else { self.host.peer_store(HostId(host)) };
@@ -120,16 +120,16 @@ impl KvHost {
     }
 }
 
-/// An answer that is there already.
+/// Returns an immediately ready answer.
 fn at_once(said: Said) -> Answering {
     Box::pin(std::future::ready(Ok(said)))
 }
 
-/// The text of an error reply. As with commands on keys: `TRYAGAIN` had no effect and may succeed a moment later, `UNKNOWN` may have
-/// had it, and `ERR` stays refused.
+/// Formats an error reply. As for key commands, `TRYAGAIN` had no effect and can be retried, `UNKNOWN` may have taken
+/// effect, and `ERR` is permanent.
 fn failed(error: &RequestError) -> String {
     let kind = match error {
-        // A change that was answered is in effect where it was asked for. The leader, or its successor, may be a moment behind.
+        // A completed change is in effect at the host that requested it, but the leader may briefly lag.
         RequestError::ConfigRefused(ChangeError::InFlight | ChangeError::AlreadyJoint) => "TRYAGAIN",
         RequestError::TransferFailed(
             TransferError::Busy(_) | TransferError::LostLeadership | TransferError::TooFarBehind { .. },

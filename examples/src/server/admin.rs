@@ -1,13 +1,13 @@
-//! `LONGBOAT`: what an operator may ask of the groups, so that membership and leadership can be tried from redis-cli.
+//! Parses `LONGBOAT` admin commands, which manage membership, leadership and snapshots from redis-cli.
 //!
-//! Groups are named by their ids, from 1. A change that is asked for here is made through whichever host is asked.
+//! Group IDs start at 1. Any host accepts these commands.
 
 use crate::resp;
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::pin::Pin;
 
-/// What a member is to be.
+/// A member's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// It votes and has the data.
@@ -18,15 +18,15 @@ pub enum Kind {
     Witness,
 }
 
-/// One request of an operator.
+/// An admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admin {
-    /// Who the members of a group are.
+    /// Lists a group's members.
     Members {
         /// The group.
         group: u64,
     },
-    /// Hands leadership over.
+    /// Transfers leadership.
     Transfer {
         /// The group.
         group: u64,
@@ -39,18 +39,18 @@ pub enum Admin {
         group: u64,
         /// The new replica.
         replica: u64,
-        /// Where it lives.
+        /// Its host.
         host: u64,
-        /// What it is.
+        /// Its role.
         kind: Kind,
     },
-    /// Starts a replica, on the host that is asked, that joins a group which has added it.
+    /// Starts a local replica that joins an existing group.
     Join {
         /// The group.
         group: u64,
         /// The replica.
         replica: u64,
-        /// What the group has added it as.
+        /// Its role.
         kind: Kind,
     },
     /// Removes a member.
@@ -60,42 +60,42 @@ pub enum Admin {
         /// The replica.
         replica: u64,
     },
-    /// Removes what the host that is asked has of a group whose replica has stopped there: before another one of it can join.
+    /// Deletes a stopped local replica's data, so that another replica of the group can join here.
     Forget {
         /// The group.
         group: u64,
     },
-    /// Puts a new replica in the place of another.
+    /// Replaces a member.
     Replace {
         /// The group.
         group: u64,
-        /// The replica that goes.
+        /// The replica to remove.
         old: u64,
-        /// The one that comes.
+        /// The replica to add.
         new: u64,
-        /// Where it lives.
+        /// The new replica's host.
         host: u64,
     },
-    /// Takes a snapshot of a group's replica on the host that is asked, or exports one: all that was acknowledged before.
+    /// Saves or exports a snapshot of the local replica that includes every acknowledged write.
     Snapshot {
         /// The group.
         group: u64,
         /// The directory to export to; without one the snapshot is the replica's own.
         export_to: Option<PathBuf>,
     },
-    /// The store that the host which is asked knows a host to have; its own, if that is meant.
+    /// Returns the store ID of this host, or the last known one of a peer.
     Store {
         /// The host.
         host: u64,
     },
-    /// Figures of one group's replica on the host that is asked, or of the host.
+    /// Returns the statistics of a local replica, or of the host.
     Info {
         /// The group.
         group: Option<u64>,
     },
 }
 
-/// What is answered.
+/// The reply to an admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Said {
     /// One line.
@@ -153,7 +153,7 @@ pub(crate) fn interpret(args: &[Bytes]) -> Result<Admin, String> {
         (b"REPLACE", 4) => Ok(Admin::Replace { group: number(0)?, old: number(1)?, new: number(2)?, host: number(3)? }),
         (b"SNAPSHOT", 1) => Ok(Admin::Snapshot { group: number(0)?, export_to: None }),
         (b"EXPORT", 2) => {
-            let dir = std::str::from_utf8(&rest[1]).map_err(|_| "ERR the directory's name is no text".to_owned())?;
+            let dir = std::str::from_utf8(&rest[1]).map_err(|_| "ERR directory path is not valid UTF-8".to_owned())?;
             Ok(Admin::Snapshot { group: number(0)?, export_to: Some(PathBuf::from(dir)) })
         }
         (b"STORE", 1) => Ok(Admin::Store { host: number(0)? }),

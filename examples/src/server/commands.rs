@@ -1,4 +1,4 @@
-//! From a command's arguments to what the groups are asked to do, and how their results become the reply.
+//! Translates commands into per-group tasks, and task results into replies.
 
 use super::admin::{self, Admin, Said};
 use crate::kv::{Answer, Command, Output, Query, When};
@@ -7,10 +7,10 @@ use crate::slots;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// What a command asks for.
+/// A parsed command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Nothing of the groups: this is the reply.
+    /// An immediate reply that involves no group.
     Reply(Vec<u8>),
     /// The reply, after which the connection closes.
     Quit(Vec<u8>),
@@ -48,11 +48,11 @@ pub(crate) enum Shape {
     Values,
     /// The sum of all numbers.
     Sum,
-    /// What was said to an operator.
+    /// An admin reply.
     Said,
 }
 
-/// What a task came to.
+/// The result of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Written(Output),
@@ -62,7 +62,7 @@ pub(crate) enum Outcome {
     Failed(String),
 }
 
-/// Tells which keys are the same. Keys that differ may collide: they are then kept in order without need.
+/// Hashes a key for conflict detection. A collision only orders two commands unnecessarily.
 pub(crate) fn key_hash(key: &[u8]) -> u64 {
     key.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
@@ -90,7 +90,7 @@ impl Task {
     }
 }
 
-/// Reads a command. Whatever is not known is answered by an error.
+/// Parses a command. Unknown commands produce an error reply.
 pub(crate) fn interpret(args: &[Bytes], shards: usize) -> Request {
     let Some((name, rest)) = args.split_first() else { return error("ERR empty command") };
     let mut upper = [0; 16];
@@ -210,8 +210,8 @@ fn unknown(name: &[u8]) -> Request {
 }
 
 impl Shape {
-    /// Appends the reply to `outcomes`, one for each task in order. The first failure is the whole reply; but `TRYAGAIN` says that nothing
-    /// was changed, and is none where something was, or may have been.
+    /// Appends the reply for `outcomes`, which are in task order. The first failure becomes the reply, but `TRYAGAIN`
+    /// promises no effect, so it becomes `UNKNOWN` if any task may have changed something.
     pub(crate) fn write<'a>(self, outcomes: impl ExactSizeIterator<Item = &'a Outcome> + Clone, out: &mut Vec<u8>) {
         let may_have_changed = |outcome: &Outcome| match outcome {
             Outcome::Failed(text) => text.starts_with("UNKNOWN"),
@@ -226,7 +226,7 @@ impl Shape {
         if let Some(text) = failed {
             return match text.strip_prefix("TRYAGAIN") {
                 Some(why) if outcomes.clone().any(may_have_changed) => {
-                    resp::write_error(out, &format!("UNKNOWN a part of it was done:{why}"));
+                    resp::write_error(out, &format!("UNKNOWN command may be partially applied:{why}"));
                 }
                 _ => resp::write_error(out, text),
             };
@@ -345,7 +345,7 @@ mod tests {
         assert_eq!(reply(Shape::Set, &[Outcome::Written(Output::NotSet)]), "$-1\r\n");
         assert_eq!(reply(Shape::Values, &[value("a"), none]), "*2\r\n$1\r\na\r\n$-1\r\n");
         let written = || Outcome::Written(Output::Set);
-        let half = "-UNKNOWN a part of it was done: no leader\r\n";
+        let half = "-UNKNOWN command may be partially applied: no leader\r\n";
         assert_eq!(reply(Shape::SetMany, &[written(), Outcome::Failed("TRYAGAIN no leader".to_owned())]), half);
         assert_eq!(reply(Shape::Values, &[value("a"), failed]), "-TRYAGAIN no leader\r\n");
         assert_eq!(

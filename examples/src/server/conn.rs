@@ -1,7 +1,7 @@
-//! One client's connection: its commands in, its replies out in order.
+//! One client connection: reads pipelined commands and writes their replies in order.
 //!
-//! Effects keep the order of the commands per key: a command waits while an earlier one about the same key is under
-//! way, unless both read, or both write and travel in the same batch.
+//! Commands on the same key take effect in order. A command waits for an earlier in-flight one on its key, unless both
+//! are reads or both are writes in the same batch.
 
 use super::commands::{Outcome, Request, Shape, Task, interpret};
 use crate::resp;
@@ -16,7 +16,7 @@ const PIPELINE_MAX: usize = 256;
 /// Replies that wait for the client to read them; no further command is taken beyond.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
-/// The place of a task in its connection.
+/// Identifies a task within its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     /// The number of the command on its connection.
@@ -74,7 +74,7 @@ enum State {
     Done(Outcome),
 }
 
-/// What reading a connection's commands leads to.
+/// Receives the work parsed from a connection.
 pub(crate) trait Sink {
     /// The number of the round that is being gathered.
     fn round(&self) -> u64;
@@ -115,7 +115,7 @@ impl Conn {
         self.sent < self.output.len()
     }
 
-    /// Whether all is said.
+    /// Returns whether the connection is finished.
     pub(crate) fn is_over(&self) -> bool {
         (self.ending || self.end_of_input) && self.queue.is_empty() && self.held.is_none() && !self.wants_output()
     }

@@ -1,4 +1,4 @@
-//! Gathers tasks of all connections into one batch per group and round, and hands their outcomes back.
+//! Batches the tasks of all connections per group and round, and returns their outcomes.
 
 use super::Shards;
 use super::admin::{Answering, Said};
@@ -36,7 +36,7 @@ pub(crate) struct ConnId {
     pub(crate) generation: u32,
 }
 
-/// A task and whom it is for.
+/// A task and its connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Op<W> {
     pub(crate) conn: ConnId,
@@ -46,15 +46,15 @@ pub(crate) struct Op<W> {
     pub(crate) work: W,
 }
 
-/// What became of a batch.
+/// A completed batch and its results.
 pub(crate) type Finished<W, T> = (Vec<Op<W>>, Vec<Result<T, RequestError>>);
 
-/// Batches that are over.
+/// Completed batches.
 #[derive(Debug, Default)]
 pub(crate) struct Collected {
     pub(crate) writes: Vec<Finished<Command, Output>>,
     pub(crate) reads: Vec<Finished<Query, Answer>>,
-    /// What operators are told.
+    /// Admin replies.
     pub(crate) said: Vec<(ConnId, Place, Result<Said, String>)>,
 }
 
@@ -107,7 +107,7 @@ impl<S: Shards> Rounds<S> {
         })
     }
 
-    /// Becomes readable when batches are over, or someone calls [`Ready::signal`].
+    /// Becomes readable when a batch completes or [`Ready::signal`] is called.
     pub(crate) fn ready(&self) -> &Arc<Ready> {
         &self.ready
     }
@@ -223,7 +223,7 @@ impl<S: Shards> Rounds<S> {
         self.free.push(id);
     }
 
-    /// The batches that are over since the last call.
+    /// Returns the batches completed since the last call.
     pub(crate) fn collect(&mut self) -> Collected {
         for id in self.ready.take() {
             self.poll(id);
@@ -239,7 +239,7 @@ fn poll_batch<W, T: Send + 'static>(batch: &mut Batch<W, T>, waker: &Waker) -> O
     }
 }
 
-/// What a task weighs in its batch.
+/// A task's size for batch limits.
 trait Weight {
     fn bytes(&self) -> usize;
 }
@@ -278,7 +278,7 @@ fn split<W: Weight>(ops: Vec<Op<W>>) -> Vec<Vec<Op<W>>> {
     batches
 }
 
-/// Where wakers put the batches that are over, and what wakes the loop.
+/// The list of completed batches, and the eventfd that wakes the loop.
 #[derive(Debug)]
 pub(crate) struct Ready {
     ids: Mutex<Vec<u32>>,
@@ -307,7 +307,7 @@ impl Ready {
     }
 
     fn take(&self) -> Vec<u32> {
-        // Before the list: whoever adds to it afterwards signals again.
+        // Clear before reading the list, so that any later addition signals again.
         self.signaled.store(false, Ordering::Release);
         mem::take(&mut *self.ids.lock())
     }

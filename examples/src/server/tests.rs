@@ -198,7 +198,7 @@ fn garbage_closes_its_connection_with_an_error_and_is_counted() {
     bad.get_mut().write_all(b"SET a 1\r\n\x00\x01\x02").unwrap();
     let mut all = String::new();
     bad.read_to_string(&mut all).unwrap();
-    assert_eq!(all, "+OK\r\n-ERR Protocol error: bytes that are no command\r\n");
+    assert_eq!(all, "+OK\r\n-ERR Protocol error: invalid bytes in inline command\r\n");
     let replies = ask(&mut other, &["INFO stats", "GET a"]);
     assert!(replies[0].contains("protocol_errors:1"), "{}", replies[0]);
     assert_eq!(replies[1], "1");

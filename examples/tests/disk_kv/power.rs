@@ -1,7 +1,7 @@
-//! `DiskKv` on a disk that loses power: what the storage had not synced is gone, and the log still has it.
+//! `DiskKv` under power failures: unsynced state is lost, and must be replayed from the log.
 //!
-//! Every command adds one to a key of its own. A key with a 2 was given to the storage twice, and an acknowledged one that is not
-//! there was let go of by the log before it was durable.
+//! Each command increments a new key. A value of 2 means that a command was applied twice. A missing acknowledged key
+//! means that the log was compacted before the state was durable.
 
 use bytes::Bytes;
 use longboat::{Group, GroupConfig, GroupId, HostId, NodeHost, NodeHostConfig, OnDisk, ReplicaId, ReplicaStart};

@@ -1,4 +1,4 @@
-//! Commands that are compressed: every replica reads them, whatever it does with its own.
+//! Entry compression: every replica decodes compressed commands, whatever its own setting.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use longboat::*;

@@ -1,4 +1,4 @@
-//! State machines with storage of their own: restarts, streams to followers, storage that is lost or can't be opened.
+//! On-disk state machines: restarts, streaming to followers, and lost or unopenable storage.
 
 use crate::cluster::{PATIENCE, members, until};
 use longboat::*;

@@ -1,4 +1,4 @@
-//! State machines that return errors or panic: each stops its own replica at most, and a thousand others go on.
+//! A state machine error or panic stops at most its own replica, among a thousand others.
 
 use crate::cluster::{PATIENCE, until};
 use crate::stalls::Told;

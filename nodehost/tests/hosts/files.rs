@@ -1,4 +1,4 @@
-//! Files of a state machine's own travel in its snapshots: to itself after a restart, to followers, and through exports.
+//! Files attached to snapshots survive restarts, transfers and exports.
 
 use crate::cluster::{PATIENCE, members, until};
 use longboat::*;

@@ -1,4 +1,4 @@
-//! Groups that begin, or begin again, from an exported snapshot.
+//! Creating and restoring groups from exported snapshots.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use crate::machine::List;

@@ -1,4 +1,4 @@
-//! Damage in a journal, for tests of whole hosts.
+//! Corrupts a host's journal for tests.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Leaders: handed over, preferred, and what a proposal or a read may ask of them.
+//! Leader transfer, preferred leaders, and proposal and read options.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use crate::machine::List;

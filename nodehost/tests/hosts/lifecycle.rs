@@ -1,4 +1,4 @@
-//! Many replicas at once: what is here, and restarting it as what it was.
+//! Listing a host's replicas and restarting them in their stored roles.
 
 use crate::cluster::{Cluster, PATIENCE, config, until};
 use crate::machine::List;

@@ -1,4 +1,4 @@
-//! Members: added, promoted, removed, replaced; from the first word to the last file.
+//! Adding, promoting, removing and replacing members, through to deleting their data.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use crate::machine::List;

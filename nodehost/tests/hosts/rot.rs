@@ -1,4 +1,4 @@
-//! A byte of a host's journal changes: the group that it belongs to is quarantined and replaced, the others go on.
+//! Journal corruption: the affected replica is quarantined and replaced while other groups continue.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use crate::journal::damage;

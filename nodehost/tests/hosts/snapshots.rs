@@ -1,4 +1,4 @@
-//! Snapshots: asked for, periodic, installed.
+//! Requested, periodic and installed snapshots.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use longboat::*;

@@ -1,4 +1,4 @@
-//! State machines that hang: each keeps a thread, and a thousand others go on.
+//! A stalled state machine occupies one thread while a thousand other groups continue.
 
 use crate::cluster::{PATIENCE, until};
 use crate::trap::{At, Beside, Counter, GROUPS, Hall, Stored, Trap, Trapped};

@@ -1,4 +1,4 @@
-//! A host whose directory is lost comes back under the same id: what it forgot is not believed, and new replicas take over.
+//! A host returns after losing its directory: its old replicas are fenced and replaced.
 
 use crate::cluster::{Cluster, PATIENCE, until};
 use longboat::*;

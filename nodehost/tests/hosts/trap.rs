@@ -1,4 +1,4 @@
-//! State machines of each kind that count, and that fail, panic or hang where they are told to.
+//! Counter state machines of each kind that fail, panic or stall on demand.
 
 use crate::cluster::{PATIENCE, until};
 use longboat::*;

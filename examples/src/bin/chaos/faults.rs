@@ -1,7 +1,7 @@
-//! What goes wrong, when, and for how long.
+//! The fault schedule: which faults are injected, when, and for how long.
 //!
-//! At most two faults last at the same time, so that most of the time somebody can serve. Some happen at once and are over:
-//! cut connections, and what operators ask. A host may end by itself when it can write no more: then it is started again once it can.
+//! At most two faults are active at once, so the cluster is usually available. Connection resets and admin commands are
+//! instantaneous. A host that cannot write may exit, and is restarted when the fault ends.
 
 use crate::hosts::{FIRST_MEMBERS, GROUPS, HOSTS, Hosts, SmallDisk};
 use crate::losses::Loss;
@@ -11,30 +11,30 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Faults that last at the same time, at most.
+/// The maximum number of concurrent faults.
 const AT_ONCE: usize = 2;
-/// The longest that a fault lasts, in milliseconds.
+/// The maximum duration of a fault.
 pub(crate) const LASTS_MS_MAX: u64 = 60_000;
-/// The host whose directory is on a small disk, where there is one.
+/// The host whose directory is on the small disk, if one could be mounted.
 pub(crate) const SMALL: usize = 2;
-/// What the small disk is filled to: commands are refused, entries of leaders too, and everything fails.
+/// Levels of free space at which proposals are rejected, appends are rejected too, and all writes fail.
 const ROOM_LEFT: [u64; 3] = [200 << 20, 100 << 20, 0];
-/// Replicas in the place of lost ones have ids from this number on, and those of each further loss from a multiple of it.
+/// Replacements after the nth directory loss take their replica IDs from n times this number.
 const AFTER_A_LOSS: u64 = 1_000_000;
 
-/// Numbers that faults are drawn by. Those that happen twice as often as others have two.
+/// The size of the deck that faults are drawn from. Frequent faults appear in it twice.
 const DRAWN: u64 = 16;
 
-/// What happens where not everything does.
+/// Restricts a run to one kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Only {
-    /// Hosts are cut off.
+    /// Network partitions that isolate a host.
     Partitions,
-    /// Hosts lose their directories, one after the other.
+    /// Loss of a data directory, one host at a time.
     Losses,
 }
 
-/// A fault that lasts.
+/// A fault with a duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Killed { host: usize },
@@ -52,7 +52,7 @@ enum Fault {
     Wiped { host: usize },
 }
 
-/// One of each kind, wherever it strikes.
+/// One fault of each kind, for the coverage check.
 const KINDS: [Fault; 14] = [
     Fault::Killed { host: 0 },
     Fault::AllKilled,
@@ -75,22 +75,22 @@ impl Fault {
         match self {
             Self::Killed { .. } => "host killed",
             Self::AllKilled => "all hosts killed",
-            Self::Stopped { .. } => "host stopped",
-            Self::Isolated { .. } => "host cut off",
-            Self::OneWay { .. } => "one way cut off",
-            Self::Flapping { .. } => "host cut off now and then",
+            Self::Stopped { .. } => "host paused",
+            Self::Isolated { .. } => "host partitioned",
+            Self::OneWay { .. } => "one-way partition",
+            Self::Flapping { .. } => "flapping partition",
             Self::Delayed { .. } => "delays",
             Self::Slow { .. } => "slow links",
-            Self::Corrupt { .. } => "bytes changed on the way",
-            Self::Unplugged { .. } => "cable pulled",
-            Self::NoHandles { .. } => "no file handles left",
+            Self::Corrupt { .. } => "network corruption",
+            Self::Unplugged { .. } => "link down",
+            Self::NoHandles { .. } => "out of file descriptors",
             Self::LittleRoom { left: 0 } => "disk full",
             Self::LittleRoom { .. } => "disk nearly full",
             Self::Wiped { .. } => "directory lost",
         }
     }
 
-    /// What it makes of what one host sends to another.
+    /// Returns the fault's effect on the link from `from` to `to`.
     fn weather(self, from: usize, to: usize, now_ms: u64) -> Weather {
         let clear = Weather::default();
         let concerns = |host: usize| from == host || to == host;
@@ -107,7 +107,7 @@ impl Fault {
 }
 
 fn worse(a: Weather, b: Weather) -> Weather {
-    // Of both numbers 0 is none, and a smaller one is worse.
+    // For both fields, 0 means no fault and smaller is worse.
     let least = |a: u64, b: u64| if a == 0 || b == 0 { a.max(b) } else { a.min(b) };
     Weather {
         held: a.held || b.held,
@@ -123,24 +123,24 @@ pub(crate) struct Faults {
     rng: Rng,
     only: Option<Only>,
     small: Option<SmallDisk>,
-    /// Room that was left on the small disk, while that is little.
+    /// The free space on the small disk while it is filled.
     left: Option<u64>,
     active: Vec<(Instant, Fault)>,
-    /// Numbers that were not drawn yet. All are before one comes again, so that no kind is left out of a long run.
+    /// The rest of the deck. Drawing without replacement ensures that a long run includes every kind.
     to_draw: Vec<u64>,
-    /// How often the small disk had little room.
+    /// The number of low disk space faults drawn.
     rooms: usize,
     next: Instant,
     begun: Instant,
-    /// How often each was.
+    /// Event counts by name.
     pub(crate) counts: BTreeMap<&'static str, u64>,
-    /// Of each group, the replica that the fourth host was given.
+    /// The fourth host's replica ID in each group it has joined.
     joined: BTreeMap<u64, u64>,
     next_replica: u64,
-    /// The host whose replicas are being replaced, and how many lost theirs so far.
+    /// The replacement in progress, and the number of directories lost so far.
     loss: Option<Loss>,
     losses: u64,
-    /// Of each of the first members, its replicas by group.
+    /// Each initial member's current replica IDs, by group.
     replicas: [Vec<u64>; FIRST_MEMBERS],
 }
 
@@ -170,17 +170,14 @@ impl Faults {
         *self.counts.entry(name).or_default() += 1;
     }
 
-    /// Ends what is over and begins what is due.
-    ///
-    /// # Errors
-    /// A host ended that nobody killed, or the machine refuses something.
+    /// Ends expired faults and injects those that are due. Fails if a host exits unexpectedly or injection fails.
     pub(crate) fn step(&mut self, hosts: &mut Hosts) -> io::Result<()> {
         for n in 0..HOSTS {
             if let Some(status) = hosts.ended(n)? {
                 if !hosts.may_end(n) {
-                    return Err(io::Error::other(format!("host {} ended by itself: {status}", n + 1)));
+                    return Err(io::Error::other(format!("host {} exited unexpectedly: {status}", n + 1)));
                 }
-                self.count("host ended for want of room");
+                self.count("host exited (no resources)");
             }
         }
         self.note_replaced();
@@ -197,7 +194,7 @@ impl Faults {
         self.strike(hosts)
     }
 
-    /// The operator may be done.
+    /// Records the new replica IDs if the replacement has finished.
     fn note_replaced(&mut self) {
         if let Some(loss) = self.loss.take_if(|loss| loss.is_over()) {
             let host = loss.host;
@@ -206,15 +203,12 @@ impl Faults {
         }
     }
 
-    /// Waits until what was lost is replaced.
-    ///
-    /// # Errors
-    /// That takes longer than `within`.
+    /// Waits up to `within` for the lost replicas to be replaced.
     pub(crate) fn replaced(&mut self, within: Duration) -> Result<(), String> {
         let deadline = Instant::now() + within;
         while let Some(loss) = &self.loss {
             if Instant::now() > deadline {
-                return Err(format!("what host {} has lost is not replaced within {within:?}", loss.host + 1));
+                return Err(format!("the lost replicas of host {} were not replaced within {within:?}", loss.host + 1));
             }
             std::thread::sleep(Duration::from_millis(10));
             self.note_replaced();
@@ -225,7 +219,7 @@ impl Faults {
     /// Ends all faults.
     pub(crate) fn heal(&mut self, hosts: &mut Hosts) -> io::Result<()> {
         self.active.clear();
-        // What they had no room for may be noticed yet.
+        // Restart hosts that ran out of a resource: they could still exit because of it.
         for host in 0..HOSTS {
             if hosts.may_end(host) {
                 hosts.kill(host)?;
@@ -234,7 +228,7 @@ impl Faults {
         self.strike(hosts)
     }
 
-    /// Kinds of faults that could have struck on this machine and never have.
+    /// Returns the supported kinds of fault that were never injected.
     pub(crate) fn missing(&self, hosts: &Hosts) -> Vec<&'static str> {
         KINDS
             .iter()
@@ -244,7 +238,7 @@ impl Faults {
             .collect()
     }
 
-    /// Whether this machine lets it happen at all.
+    /// Returns whether this machine supports the fault.
     fn has_means(&self, fault: Fault, hosts: &Hosts) -> bool {
         match fault {
             Fault::Unplugged { .. } => hosts.have_cables(),
@@ -287,14 +281,14 @@ impl Faults {
         let fault = self.draw();
         let rng = &mut self.rng;
         let lasts = match fault {
-            // Longer than a host waits for a word that its bytes have arrived.
+            // Can outlast the transport's timeout for unacknowledged data.
             Fault::Unplugged { .. } => rng.from(1_000, 12_000),
-            // Now and then until others have given up its connections, whose bytes its kernel still took.
+            // Sometimes long enough for peers to drop connections whose data the paused host's kernel still accepts.
             Fault::Stopped { .. } if rng.below(6) == 0 && self.loss.is_none() => rng.from(20_000, LASTS_MS_MAX),
             _ => rng.from(200, 6_000),
         };
         let soon = Instant::now() + Duration::from_secs(6);
-        // What one host has lost the others must have until it is replaced. Without another of them nobody could replace it.
+        // Replacing a wiped host needs both other members, so avoid overlap with another loss or a long fault.
         let has_others = || self.loss.is_none() && self.active.iter().all(|(until, _)| *until < soon);
         let possible = self.has_means(fault, hosts) && (!matches!(fault, Fault::Wiped { .. }) || has_others());
         if !possible {
@@ -311,7 +305,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Has all hosts, and all between them, as the faults that last make them.
+    /// Applies the active faults to all hosts and links.
     fn strike(&mut self, hosts: &mut Hosts) -> io::Result<()> {
         let lasts = |fault: Fault| self.active.iter().any(|(_, active)| *active == fault);
         let left =
@@ -344,18 +338,18 @@ impl Faults {
         Ok(())
     }
 
-    /// Something that is over at once.
+    /// Resets connections or runs an admin command.
     fn at_once(&mut self, hosts: &Hosts) {
         let asked = self.rng.below(HOSTS as u64) as usize;
         let group = self.rng.from(1, GROUPS);
         let done = match self.rng.below(5) {
             0 => {
                 hosts.cut(asked);
-                Some("connections cut")
+                Some("connections dropped")
             }
             1 => {
                 let to = self.replicas[self.rng.below(FIRST_MEMBERS as u64) as usize][group as usize - 1];
-                hosts.admin(asked, &format!("LONGBOAT TRANSFER {group} {to}")).then_some("leader moved")
+                hosts.admin(asked, &format!("LONGBOAT TRANSFER {group} {to}")).then_some("leader transferred")
             }
             2 => hosts.admin(asked, &format!("LONGBOAT SNAPSHOT {group}")).then_some("snapshot on request"),
             _ => self.change_members(asked, group, hosts),
@@ -365,7 +359,7 @@ impl Faults {
         }
     }
 
-    /// The fourth host gets a replica of a group, or loses it.
+    /// Adds the fourth host to a group, or removes it.
     fn change_members(&mut self, asked: usize, group: u64, hosts: &Hosts) -> Option<&'static str> {
         if let Some(replica) = self.joined.get(&group) {
             let removed = hosts.admin(asked, &format!("LONGBOAT REMOVE {group} {replica}"));
@@ -374,7 +368,7 @@ impl Faults {
                 "replica removed"
             });
         }
-        // An attempt that came to nothing leaves its id behind: ids are never used twice.
+        // A failed attempt also consumes its ID, because IDs are never reused.
         let replica = self.next_replica;
         self.next_replica += 1;
         hosts.admin(HOSTS - 1, &format!("LONGBOAT FORGET {group}"));

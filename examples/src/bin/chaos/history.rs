@@ -1,19 +1,18 @@
-//! What clients did to one key and saw of it, and whether that is linearizable.
+//! A linearizability checker for the history of one key.
 //!
-//! A key is a register, and every write writes a value that nobody else writes. For such histories there is a test that takes
-//! no search (Gibbons and Korach, "Testing shared memories", 1997): the operations on one value have a *zone*, from the first
-//! of their ends to the last of their starts. Where that is a span forwards, the value was held throughout it, so two
-//! such spans must not overlap; and a value whose operations could all have happened at one moment, in a span backwards, must
-//! not be shut up within the span of another.
+//! A key is a register and every write has a unique value, so no search is needed (Gibbons and Korach, "Testing shared
+//! memories", 1997). The operations on one value form a *zone*, from their earliest end to their latest start. In a
+//! forward zone the register held the value throughout, so forward zones must not overlap. In a backward zone all
+//! operations could have happened at one instant, and it must not lie inside another value's forward zone.
 
 use std::collections::BTreeMap;
 
 /// The value of a key that was never written.
 pub(crate) const ABSENT: u64 = 0;
-/// The end of an operation of which nobody knows whether it ever took place.
+/// The end time of an operation whose outcome is unknown.
 pub(crate) const OPEN: u64 = u64::MAX;
 
-/// An operation. Times are nanoseconds since the same moment for all.
+/// A read or write. Times are nanoseconds from a shared origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
     pub(crate) start: u64,
@@ -22,7 +21,7 @@ pub(crate) struct Operation {
     pub(crate) write: bool,
 }
 
-/// What the operations on one value have in common.
+/// The time bounds of all operations on one value.
 #[derive(Clone, Copy, Debug)]
 struct Zone {
     value: u64,
@@ -45,7 +44,7 @@ impl Zone {
         self.last_start = self.last_start.max(operation.start);
         self.seen |= operation.end != OPEN;
         if operation.write {
-            assert!(self.written.is_none(), "{:#x} was written twice: the check needs values of their own", self.value);
+            assert!(self.written.is_none(), "{:#x} was written twice: the check needs unique values", self.value);
             self.written = Some(operation.start);
         } else {
             self.first_read_end = self.first_read_end.min(operation.end);
@@ -57,13 +56,10 @@ impl Zone {
     }
 }
 
-/// Why a history is not linearizable.
-///
-/// # Errors
-/// What was seen that no register can show.
+/// Checks that a history is linearizable, and describes the violation if it is not.
 pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
     let mut zones = BTreeMap::new();
-    // What was there before all.
+    // The register's initial value.
     let absent = Operation { start: 0, end: 0, value: ABSENT, write: true };
     for operation in [absent].iter().chain(operations) {
         zones.entry(operation.value).or_insert_with(|| Zone::new(operation.value)).add(*operation);
@@ -71,17 +67,20 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
     let zones: Vec<Zone> = zones.into_values().filter(|zone| zone.seen).collect();
     for zone in &zones {
         let Some(written) = zone.written else {
-            return Err(format!("{:#x} was read and never written, or by a write that was refused", zone.value));
+            return Err(format!("{:#x} was read, but its write was never sent or was rejected", zone.value));
         };
         if zone.first_read_end < written {
-            return Err(format!("{:#x} was read at {} and written at {written}", zone.value, zone.first_read_end));
+            return Err(format!(
+                "{:#x} was read at {}, before its write at {written}",
+                zone.value, zone.first_read_end
+            ));
         }
     }
     let (mut forward, backward): (Vec<Zone>, Vec<Zone>) = zones.into_iter().partition(Zone::is_forward);
     forward.sort_by_key(|zone| zone.first_end);
     for pair in forward.windows(2) {
         if pair[1].first_end < pair[0].last_start {
-            return Err(format!("both were there, in turn and back: {:?} and {:?}", pair[0], pair[1]));
+            return Err(format!("two values were current at the same time: {:?} and {:?}", pair[0], pair[1]));
         }
     }
     for zone in backward {
@@ -89,7 +88,7 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
         let before = forward.partition_point(|span| span.first_end < zone.last_start);
         let around = before.checked_sub(1).map(|n| forward[n]);
         if let Some(span) = around.filter(|span| zone.first_end < span.last_start) {
-            return Err(format!("{zone:?} was there while {span:?} was"));
+            return Err(format!("{zone:?} took effect while {span:?} was current"));
         }
     }
     Ok(())
@@ -140,7 +139,7 @@ mod tests {
         }
     }
 
-    /// The obvious way: some order that respects time in which each read sees the write before it.
+    /// The reference checker: searches for a real-time order in which each read sees the preceding write.
     fn check_by_search(operations: &[Operation], done: u32, holds: u64) -> bool {
         let left = |n: &usize| done & (1 << n) == 0;
         let all = 0..operations.len();
@@ -164,7 +163,7 @@ mod tests {
         };
         let (mut fine, mut wrong) = (0, 0);
         for _ in 0..5_000 {
-            // Moments are all different, as a clock's are that is fine enough.
+            // All timestamps are distinct, as with a high-resolution clock.
             let mut moments: Vec<u64> = (1..=14).collect();
             for n in (1..moments.len()).rev() {
                 moments.swap(n, below(n as u64 + 1) as usize);

@@ -1,4 +1,4 @@
-//! The server processes, with a proxy on each way between two of them.
+//! The server processes, with a proxy for each ordered pair.
 
 use crate::places::Place;
 use crate::proxy::{Proxy, Weather};
@@ -13,25 +13,25 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-/// Hosts. The first three have all groups from the start, the fourth joins and leaves.
+/// The number of hosts. The first three bootstrap all groups; the fourth joins and leaves them.
 pub(crate) const HOSTS: usize = 4;
 pub(crate) const FIRST_MEMBERS: usize = 3;
-/// Groups of all.
+/// The number of groups.
 pub(crate) const GROUPS: u64 = 16;
-/// A host that is asked for something that an operator asks answers within this time or not at all.
+/// The timeout of admin commands.
 const ADMIN_WITHIN: Duration = Duration::from_secs(2);
 
-/// Errors that a host may have, in a life in which it could write no more or open nothing.
+/// Error logs expected from a process that ran out of disk space or file descriptors.
 const OF_WANT: &[&str] = &["log store failed", "journal write failed", "log store housekeeping failed"];
-/// What the others say of a host whose directory was lost, with its id behind it.
+/// The error that peers log about a host that lost its directory, followed by that host's ID.
 const OF_A_LOSS: &str = "host has another store: its former replicas are not believed any more host=";
 
-/// A life of a host.
+/// One process lifetime of a host.
 #[derive(Clone, Copy, Debug)]
 struct Life {
-    /// Bytes of its log that are of earlier ones.
+    /// The offset in the log file at which this process's output starts.
     from: u64,
-    /// It had no room, or no file handles to spare: it may end by itself.
+    /// The process ran out of disk space or file descriptors, so it may exit.
     in_want: bool,
 }
 
@@ -39,20 +39,20 @@ struct Life {
 struct Host {
     place: Place,
     data: PathBuf,
-    /// What it said, in all its lives.
+    /// The stderr output of all incarnations.
     log: PathBuf,
     child: Option<Child>,
     plugged: bool,
-    /// Of this life of it: it is stopped, it has no file handles to spare.
+    /// Whether the current process is paused, and whether it is out of file descriptors.
     stopped: bool,
     starved: bool,
     lives: Vec<Life>,
-    /// Its directory was lost: it has what others give it, and begins no group as one of the first members.
+    /// The host lost its directory, so it must join groups instead of bootstrapping them.
     is_wiped: bool,
 }
 
 impl Host {
-    /// Whether a fault explains what it said at this place of its log.
+    /// Returns whether an injected fault explains the log line at offset `at`.
     fn is_explained(&self, at: u64, line: &str, wiped: &[usize]) -> bool {
         let life = self.lives.iter().rfind(|life| life.from <= at);
         let of_want = life.is_some_and(|life| life.in_want) && OF_WANT.iter().any(|words| line.contains(words));
@@ -65,16 +65,18 @@ impl Host {
 pub(crate) struct Hosts {
     binary: PathBuf,
     hosts: Vec<Host>,
-    /// By who connects and to whom.
+    /// Keyed by (source, destination).
     proxies: BTreeMap<(usize, usize), Proxy>,
 }
 
 impl Hosts {
-    /// Starts all, each at its place and with its directory of `data`. What they say goes to files in `dir`.
+    /// Starts all hosts, with their log files in `dir`.
     pub(crate) fn start(dir: &Path, data: [PathBuf; HOSTS], places: Vec<Place>) -> Result<Self, Box<dyn Error>> {
         let binary = std::env::current_exe()?.with_file_name("sharded_kv");
         if !binary.exists() {
-            return Err(format!("{} is not built: cargo build --release -p longboat-examples", binary.display()).into());
+            return Err(
+                format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
+            );
         }
         let host = |(n, (place, data)): (usize, (Place, PathBuf))| Host {
             place,
@@ -124,14 +126,14 @@ impl Hosts {
         Ok(())
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub(crate) fn kill(&mut self, n: usize) -> io::Result<()> {
         let Some(mut child) = self.hosts[n].child.take() else { return Ok(()) };
         child.kill()?;
         child.wait().map(drop)
     }
 
-    /// Kills a host, and removes all that it has.
+    /// Kills a host and deletes its data directory.
     pub(crate) fn wipe(&mut self, n: usize) -> io::Result<()> {
         self.kill(n)?;
         self.hosts[n].is_wiped = true;
@@ -148,7 +150,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Leaves a host no file handle beyond those that it has, or as many as it may want.
+    /// Lowers a host's file descriptor limit to its current usage, or restores it.
     pub(crate) fn set_starved(&mut self, n: usize, starved: bool) -> io::Result<()> {
         let host = &mut self.hosts[n];
         let Some(child) = host.child.as_ref().filter(|_| host.starved != starved) else { return Ok(()) };
@@ -174,7 +176,7 @@ impl Hosts {
         self.hosts.iter().all(|host| host.place.has_cable())
     }
 
-    /// From now on the host may end by itself, in this life.
+    /// Allows the host's current process to exit.
     pub(crate) fn excuse(&mut self, n: usize) {
         if let Some(life) = self.hosts[n].lives.last_mut() {
             life.in_want = true;
@@ -189,7 +191,7 @@ impl Hosts {
         self.hosts[n].child.is_some()
     }
 
-    /// How a host ended that nobody killed, if it did. It counts as not running from then on.
+    /// Returns the status of a host that exited on its own, and marks it as not running.
     pub(crate) fn ended(&mut self, n: usize) -> io::Result<Option<ExitStatus>> {
         let Some(child) = &mut self.hosts[n].child else { return Ok(None) };
         let status = child.try_wait()?;
@@ -203,7 +205,7 @@ impl Hosts {
         self.hosts.iter().map(|host| host.place.resp).collect()
     }
 
-    /// Sets the weather of all ways between two hosts, given by who sends and who receives.
+    /// Sets the faults of every link from a function of (sender, receiver).
     pub(crate) fn set_weather(&self, weather: impl Fn(usize, usize) -> Weather) {
         for (&(from, to), proxy) in &self.proxies {
             proxy.set_towards(weather(from, to));
@@ -216,15 +218,12 @@ impl Hosts {
         self.proxies.iter().filter(|((from, to), _)| *from == n || *to == n).for_each(|(_, proxy)| proxy.cut());
     }
 
-    /// Bytes that proxies changed.
+    /// Returns the number of bytes that the proxies corrupted.
     pub(crate) fn corrupted(&self) -> u64 {
         self.proxies.values().map(Proxy::corrupted).sum()
     }
 
-    /// What hosts said that no fault explains.
-    ///
-    /// # Errors
-    /// They said something.
+    /// Fails if a host logged an error or panic that no injected fault explains.
     pub(crate) fn complaints(&self) -> Result<(), Box<dyn Error>> {
         let wiped: Vec<usize> = (0..HOSTS).filter(|n| self.hosts[*n].is_wiped).collect();
         let mut found = Vec::new();
@@ -239,23 +238,27 @@ impl Hosts {
                 at += line.len() as u64;
             }
         }
-        if found.is_empty() { Ok(()) } else { Err(format!("hosts complain:\n{}", found.join("\n")).into()) }
+        if found.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("unexpected errors in host logs:\n{}", found.join("\n")).into())
+        }
     }
 
-    /// Asks a host for something that an operator asks. Whether it was done.
+    /// Runs an admin command and returns whether it succeeded.
     pub(crate) fn admin(&self, n: usize, command: &str) -> bool {
         matches!(ask(self.hosts[n].place.resp, command), Some(Reply::Simple(_)))
     }
 }
 
-/// Has a replica join its group at this address, in the place of one that was removed. Whether the host answers.
+/// Starts a joining replica in place of a removed one. Returns whether the host replied.
 pub(crate) fn join(address: SocketAddr, group: u64, replica: u64) -> bool {
-    // Refused while one runs, and when there is nothing of one.
+    // Fails harmlessly if a replica is running or there is no data.
     let _ = ask(address, &format!("LONGBOAT FORGET {group}"));
     ask(address, &format!("LONGBOAT JOIN {group} {replica}")).is_some()
 }
 
-/// Asks whoever serves clients at this address for something that an operator asks.
+/// Sends an admin command to a RESP address.
 pub(crate) fn ask(address: SocketAddr, command: &str) -> Option<Reply> {
     let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
     Client::connect(address, ADMIN_WITHIN).and_then(|mut client| client.ask(&words)).ok()
@@ -275,7 +278,7 @@ fn pairs() -> impl Iterator<Item = (usize, usize)> {
     (0..HOSTS).flat_map(|from| (0..HOSTS).map(move |to| (from, to))).filter(|(from, to)| from != to)
 }
 
-/// A directory of a host on a small file system in memory, where this machine lets one be mounted. Dropping it unmounts it.
+/// A small tmpfs for one host's directory. It is unmounted on drop.
 #[derive(Debug)]
 pub(crate) struct SmallDisk {
     dir: PathBuf,
@@ -293,12 +296,12 @@ impl SmallDisk {
         mounted.is_ok_and(|status| status.success()).then(|| Self { dir: dir.to_owned(), bytes })
     }
 
-    /// Where a host's directory goes.
+    /// Returns the host's data directory.
     pub(crate) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// Takes all room but so much. Errors are what is wanted where nothing is to be left.
+    /// Fills the disk until `left` bytes are free. With 0, an allocation error is expected.
     pub(crate) fn fill_to(&self, left: u64) {
         let Ok(room) = rustix::fs::statvfs(&self.dir) else { return };
         let free = room.f_bavail * room.f_frsize;
@@ -308,12 +311,12 @@ impl SmallDisk {
             Ok(())
         };
         if let Err(error) = filler() {
-            eprintln!("{} of {} bytes could not be filled to {left}: {error}", self.dir.display(), self.bytes);
+            eprintln!("cannot fill {} ({} bytes) to {left} bytes free: {error}", self.dir.display(), self.bytes);
         }
     }
 
     pub(crate) fn empty(&self) {
-        // Not there if it could not be made.
+        // The file is missing if creating it failed.
         let _ = std::fs::remove_file(self.dir.join("filler"));
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that write and read a few keys at any host, and note what they did and saw.
+//! Clients that read and write a few keys through random hosts and record their histories.
 
 use crate::history::{ABSENT, OPEN, Operation};
 use crate::rng::Rng;
@@ -10,19 +10,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Keys in all: few enough that clients meet, enough that every group has some.
+/// The number of keys: few enough for contention, and enough to cover every group.
 pub(crate) const KEYS: usize = 96;
-/// A client that hears nothing for this long asks elsewhere, and does not know what became of its request.
+/// The reply timeout, after which the outcome is unknown and the client reconnects.
 const REPLY_WITHIN: Duration = Duration::from_secs(3);
-/// Time between a client's requests: faults are what is looked for, not throughput.
+/// The delay between a client's requests. The run tests faults, not throughput.
 const PAUSE: Duration = Duration::from_millis(1);
 /// Time until a host that refused a connection is tried again.
 const RECONNECT: Duration = Duration::from_millis(50);
 
-/// What a client did, an operation with its key.
+/// A client's operations, each with its key.
 pub(crate) type Noted = Vec<(usize, Operation)>;
 
-/// What clients came by while they run.
+/// Request statistics of all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) done: AtomicU64,
@@ -32,7 +32,7 @@ pub(crate) struct Counters {
     pub(crate) longest_pause_ms: AtomicU64,
 }
 
-/// Clients at work.
+/// The running clients.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) counters: Arc<Counters>,
@@ -40,7 +40,7 @@ pub(crate) struct Load {
     clients: Vec<JoinHandle<Noted>>,
 }
 
-/// What became of a request.
+/// The outcome of a request.
 enum Outcome {
     /// A write was acknowledged, or a read saw this value.
     Done(u64),
@@ -54,7 +54,7 @@ pub(crate) fn key(n: usize) -> String {
 }
 
 fn nanos(start: Instant) -> u64 {
-    // The first nanosecond is the absent value's.
+    // Time 0 is reserved for the initial write of `ABSENT`.
     start.elapsed().as_nanos() as u64 + 1
 }
 
@@ -78,12 +78,12 @@ impl Load {
         Ok(Self { counters, ends, clients })
     }
 
-    /// Ends all clients. What they noted, by key.
+    /// Stops the clients and returns their operations by key.
     pub(crate) fn finish(self) -> Vec<Vec<Operation>> {
         self.ends.store(true, Ordering::Relaxed);
         let mut by_key = vec![Vec::new(); KEYS];
         for client in self.clients {
-            for (key, operation) in client.join().expect("a client has no reason to panic") {
+            for (key, operation) in client.join().expect("client thread panicked") {
                 by_key[key].push(operation);
             }
         }
@@ -132,7 +132,7 @@ impl Worker {
                 }
                 Outcome::Refused => {
                     self.counters.refused.fetch_add(1, Ordering::Relaxed);
-                    // Elsewhere there may be a leader.
+                    // Another host may be able to reach a leader.
                     if self.rng.below(4) == 0 {
                         client = None;
                     }
@@ -178,7 +178,7 @@ fn outcome(answered: io::Result<Reply>, write: bool, value: u64) -> Outcome {
         Ok(Reply::Simple(_)) if write => Outcome::Done(value),
         Ok(Reply::Bulk(None)) if !write => Outcome::Done(ABSENT),
         Ok(Reply::Bulk(Some(bytes))) if !write => {
-            // What is no number was written by nobody: the check will say so.
+            // Map a non-numeric value to one that is never written, so that the check fails.
             Outcome::Done(std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok()).unwrap_or(OPEN - 1))
         }
         Ok(Reply::Error(error)) if error.starts_with("TRYAGAIN") => Outcome::Refused,
@@ -186,8 +186,7 @@ fn outcome(answered: io::Result<Reply>, write: bool, value: u64) -> Outcome {
     }
 }
 
-/// Writes and reads every key at every host, until each has answered or the time is over. What is noted, or what does not
-/// answer. `pass` must differ between two of these.
+/// Writes and reads every key through every host, retrying for up to `within`. Each call needs a distinct `pass`.
 pub(crate) fn ask_everything(
     addresses: &[SocketAddr],
     pass: u64,
@@ -200,18 +199,18 @@ pub(crate) fn ask_everything(
         let mut asking = Asking { address: *address, client: None, epoch, deadline };
         for key in 0..KEYS {
             for write in [true, false] {
-                // Not a client's: their numbers are below this.
+                // Above all values that the workers write.
                 let first = 1 << 60 | pass << 50 | (n as u64) << 40 | (key as u64) << 20;
                 asking
                     .until_answered(key, write, first, &mut noted)
-                    .map_err(|()| format!("host {} does not answer for {} within {within:?}", n + 1, self::key(key)))?;
+                    .map_err(|()| format!("host {} did not serve {} within {within:?}", n + 1, self::key(key)))?;
             }
         }
     }
     Ok(noted)
 }
 
-/// One host, asked until it answers.
+/// A connection that retries requests at one host.
 struct Asking {
     address: SocketAddr,
     client: Option<Client>,
@@ -220,7 +219,7 @@ struct Asking {
 }
 
 impl Asking {
-    /// Each attempt to write has a value of its own, from `first` on.
+    /// Each write attempt uses a distinct value, starting at `first`.
     fn until_answered(&mut self, key: usize, write: bool, first: u64, noted: &mut Noted) -> Result<(), ()> {
         for value in first.. {
             if Instant::now() > self.deadline {

@@ -1,6 +1,6 @@
-//! What an operator does when a host has lost its directory: each group gets a new replica there, in the place of the lost one.
+//! Acts as the operator after a host loses its directory, replacing its replica in every group.
 //!
-//! One host at a time: until all that it had is replaced, the others are the only ones who have it.
+//! Only one host is wiped at a time, because the others hold the only copies until the replacement finishes.
 
 use crate::hosts::{self, FIRST_MEMBERS, GROUPS, HOSTS};
 use longboat_examples::client::Reply;
@@ -10,10 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Time until a new replica that does not become a voter is given up, for one under another id: its host may have had to stop it, and
-/// have forgotten it since.
+/// How long a new replica has to become a voter before another ID is tried. Its host may have stopped and deleted it.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Time between questions.
+/// The delay between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A host whose replicas are being replaced.
@@ -25,7 +24,7 @@ pub(crate) struct Loss {
 }
 
 impl Loss {
-    /// Begins to replace `lost`, a replica of each group, by others whose ids are `first` and above.
+    /// Starts replacing `lost`, one replica per group, with replica IDs from `first` upwards.
     pub(crate) fn begin(addresses: Vec<SocketAddr>, host: usize, lost: Vec<u64>, first: u64) -> Self {
         let ends = Arc::new(AtomicBool::new(false));
         let mut operator = Operator { addresses, host, next: first, asked: host, ends: Arc::clone(&ends) };
@@ -37,9 +36,9 @@ impl Loss {
         self.operator.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// The new replicas, one of each group; fewer if the operator was told to end before.
+    /// Returns the new replica ID of each group, or fewer if the replacement was cancelled.
     pub(crate) fn replaced(mut self) -> Vec<u64> {
-        self.operator.take().map(|o| o.join().expect("an operator has no reason to panic")).unwrap_or_default()
+        self.operator.take().map(|o| o.join().expect("operator thread panicked")).unwrap_or_default()
     }
 }
 
@@ -56,19 +55,20 @@ struct Operator {
     addresses: Vec<SocketAddr>,
     host: usize,
     next: u64,
-    /// Who was asked last.
+    /// The last host contacted.
     asked: usize,
     ends: Arc<AtomicBool>,
 }
 
 impl Operator {
-    /// Returns the new replica, once the group needs the old one no more; nothing when the operator is to end.
+    /// Returns the new replica ID once the old replica is no longer needed, or `None` if cancelled.
     fn replace(&mut self, group: u64, old: u64) -> Option<u64> {
         let mut begun: Option<Instant> = None;
         while !self.ends.load(Ordering::Relaxed) {
             thread::sleep(PAUSE);
             let (new, host) = (self.next, self.host + 1);
-            // Refused where it runs already. Of one that was begun just before its host died nothing may be left.
+            // Repeated because a crash can lose a replica that had just started. It is harmless if the replica is
+            // running.
             if !hosts::join(self.addresses[self.host], group, new) {
                 begun = None;
                 continue;
@@ -78,7 +78,7 @@ impl Operator {
                 continue;
             }
             let begun_at = *begun.get_or_insert_with(Instant::now);
-            // The same question goes on with what was begun before.
+            // Repeating the command resumes the same replacement.
             if is_done(asked, &format!("LONGBOAT REPLACE {group} {old} {new} {host}")) {
                 self.next += 1;
                 return Some(new);
@@ -87,21 +87,21 @@ impl Operator {
                 && self.is_learner(asked, group, new)
                 && is_done(asked, &format!("LONGBOAT REMOVE {group} {new}"))
             {
-                println!("group {group}: replica {new} on host {host} does not catch up, and makes room for another");
+                println!("group {group}: replica {new} on host {host} did not catch up; retrying with a new ID");
                 (self.next, begun) = (new + 1, None);
             }
         }
         None
     }
 
-    /// The next one of those who have all groups.
+    /// Returns the next of the other initial members.
     fn another(&mut self) -> SocketAddr {
         let next = (1..HOSTS).map(|n| (self.asked + n) % HOSTS).find(|n| *n != self.host && *n < FIRST_MEMBERS);
         self.asked = next.expect("there are two others");
         self.addresses[self.asked]
     }
 
-    /// Whether this one knows the store that the host has now. A replica that is added where the lost one is known is never believed.
+    /// Returns whether `other` knows the wiped host's new store ID. A replica added before that would be fenced.
     fn has_met(&self, other: SocketAddr) -> bool {
         let store = |at| match hosts::ask(at, &format!("LONGBOAT STORE {}", self.host + 1)) {
             Some(Reply::Simple(store)) => Some(store),

@@ -1,5 +1,5 @@
-//! What `make chaos` does: real server processes with real disks, among proxies that misbehave, killed, stopped, cut off and
-//! without room, under clients whose histories are checked for linearizability.
+//! `make chaos`: injects process, network and disk faults into real servers and checks that the clients' histories are
+//! linearizable.
 
 mod faults;
 mod history;
@@ -23,45 +23,44 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Faults on real processes, and a check that clients saw nothing of them but delays and errors.
+/// Inject faults into a cluster of sharded_kv processes and check linearizability.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Minutes of faults.
+    /// How long to inject faults, in minutes.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// What the faults are drawn from [default: the time]
+    /// Seed of the fault schedule [default: the current time]
     #[arg(long)]
     seed: Option<u64>,
-    /// Concurrent clients.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 12)]
     clients: u64,
-    /// Where the hosts' directories go; they are removed if nothing was found.
+    /// Parent directory for host data, which is kept only if the run fails [default: the temporary directory]
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// What happens, and nothing else [default: everything]
+    /// Inject only this kind of fault [default: all kinds]
     #[arg(long)]
     only: Option<Only>,
-    /// This process has networks and mounts of its own.
+    /// The process is already in its own network and mount namespaces.
     #[arg(long, hide = true)]
     inside: bool,
 }
 
-/// Time between looks at what is due.
+/// The polling interval of the fault schedule.
 const LOOK: Duration = Duration::from_millis(50);
-/// A cluster without faults serves everything within this time, or something is wrong.
+/// The time a fault-free cluster has to serve every key.
 const HEALED_WITHIN: Duration = Duration::from_secs(120);
-/// Operations a minute that are done on any machine, between the faults: two cores do a hundred times as many.
+/// The minimum operations per minute on any machine. Two cores complete a hundred times as many.
 const PER_MINUTE_MIN: f64 = 500.0;
-/// The longest time that a client may have to do without an answer. Faults come one after the other, so it is a few times as long as the
-/// longest of them.
+/// The longest a client may go without a reply. It allows for several consecutive faults.
 const PAUSE_MAX: Duration = Duration::from_millis(5 * LASTS_MS_MAX);
-/// A run of so many minutes has done enough to be judged by how much that was.
+/// The minimum run length, in minutes, for the throughput check.
 const JUDGED_FROM: f64 = 1.0;
-/// A run of so many minutes has had every kind of fault.
+/// The minimum run length, in minutes, for the fault coverage check.
 const ALL_KINDS_FROM: f64 = 10.0;
-/// Keys that are shown that are not linearizable.
+/// The maximum number of non-linearizable keys to print.
 const SHOWN: usize = 5;
-/// Room on the small disk, in bytes.
+/// The capacity of the small disk.
 const SMALL_DISK_BYTES: u64 = 2 << 30;
 
 fn main() -> ExitCode {
@@ -92,7 +91,7 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
     if run.is_err() {
         dir.disable_cleanup(true);
         eprintln!(
-            "the directories are kept; the small disk's is gone. Again: chaos --seed {seed} --minutes {}",
+            "host directories were kept, except any on tmpfs; to rerun: chaos --seed {seed} --minutes {}",
             options.minutes
         );
     }
@@ -104,19 +103,19 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     let mut data: [PathBuf; HOSTS] = std::array::from_fn(|n| dir.join(format!("host-{}", n + 1)));
     match &small {
         Some(small) => data[SMALL] = small.data(),
-        None => println!("no file system can be mounted here: disks that fill up are left out"),
+        None => println!("cannot mount a tmpfs; skipping disk space faults"),
     }
     let places = if options.inside {
         Place::apart(HOSTS)?
     } else {
-        println!("no networks can be made here: cables that are pulled are left out");
+        println!("cannot create network namespaces; skipping link-down faults");
         Place::near(HOSTS)?
     };
-    // Dropped before the disk that one of them is on.
+    // `hosts` must be dropped before `faults`, which owns the small disk.
     let mut faults = Faults::new(seed, small, options.only);
     let mut hosts = Hosts::start(dir, data, places)?;
     let addresses = hosts.addresses();
-    // Those that have all groups, whatever happens.
+    // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];
     let epoch = Instant::now();
     let before = load::ask_everything(members, 1, epoch, HEALED_WITHIN)?;
@@ -143,24 +142,24 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     judge(&keys)?;
 
     note(&mut keys, load::ask_everything(members, 2, epoch, HEALED_WITHIN)?);
-    println!("{:28} {:.1} s", "all served again after", healing.elapsed().as_secs_f64());
+    println!("{:28} {:.1} s", "recovery time", healing.elapsed().as_secs_f64());
     judge(&keys)?;
     hosts.complaints()?;
     Ok(enough(options, &counters, &faults.missing(&hosts))?)
 }
 
-/// Whether the run has shown anything: a cluster that serves nobody loses nothing either.
+/// Rejects a vacuous run: a cluster that serves no requests is trivially linearizable.
 fn enough(options: &Options, counters: &Counters, missing: &[&str]) -> Result<(), String> {
     let (done, least) = (counters.done.load(Ordering::Relaxed), PER_MINUTE_MIN * options.minutes);
     if options.minutes >= JUDGED_FROM && (done as f64) < least {
-        return Err(format!("only {done} operations were done: at least {least} are expected"));
+        return Err(format!("only {done} operations completed, expected at least {least}"));
     }
     let pause = Duration::from_millis(counters.longest_pause_ms.load(Ordering::Relaxed));
     if pause > PAUSE_MAX {
-        return Err(format!("a client had no answer for {pause:?}: faults explain {PAUSE_MAX:?} at most"));
+        return Err(format!("a client got no reply for {pause:?}, over the limit of {PAUSE_MAX:?}"));
     }
     if options.minutes >= ALL_KINDS_FROM && options.only.is_none() && !missing.is_empty() {
-        return Err(format!("these faults never struck: {}", missing.join(", ")));
+        return Err(format!("these faults were never injected: {}", missing.join(", ")));
     }
     Ok(())
 }
@@ -174,13 +173,13 @@ fn report(faults: &Faults, hosts: &Hosts, counters: &Counters) {
     for (name, count) in &faults.counts {
         println!("{name:28} {count}");
     }
-    println!("{:28} {}", "bytes changed", hosts.corrupted());
+    println!("{:28} {}", "bytes corrupted", hosts.corrupted());
     println!();
     let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    println!("{:28} {}", "operations done", value(&counters.done));
-    println!("{:28} {}", "refused without effect", value(&counters.refused));
-    println!("{:28} {}", "outcome not known", value(&counters.unknown));
-    println!("{:28} {:.1} s", "longest pause of a client", value(&counters.longest_pause_ms) as f64 / 1e3);
+    println!("{:28} {}", "operations completed", value(&counters.done));
+    println!("{:28} {}", "rejected without effect", value(&counters.refused));
+    println!("{:28} {}", "outcome unknown", value(&counters.unknown));
+    println!("{:28} {:.1} s", "longest client stall", value(&counters.longest_pause_ms) as f64 / 1e3);
 }
 
 fn judge(keys: &[Vec<Operation>]) -> Result<(), Box<dyn Error>> {

@@ -1,7 +1,7 @@
-//! Where hosts are: all on this machine's loopback, or each in a network of its own, behind a cable that can be pulled.
+//! Host networking: shared loopback, or one network namespace per host behind a veth link that can be taken down.
 //!
-//! What a proxy holds back it has acknowledged. Behind a pulled cable nobody does, and nobody says good-bye: connections hang
-//! there until somebody gives them up.
+//! A proxy that holds data back still acknowledges it. A downed link sends neither ACK nor FIN, so connections hang
+//! until they time out.
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader};
@@ -9,26 +9,26 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// Says that this process was begun by [`enter`].
+/// The flag that marks a process re-executed by [`enter`].
 pub(crate) const INSIDE: &str = "--inside";
-/// What `unshare` is asked for: by who may do that, and by who may not.
+/// The `unshare` flags for privileged and for unprivileged users.
 const APART: [&[&str]; 2] = [&["--net", "--mount"], &["--map-root-user", "--net", "--mount"]];
-/// What must work there.
+/// Commands that must succeed in the new namespace.
 const PROBE: &str = "ip link set lo up && ip link add probe type veth peer name other && ip link del probe";
-/// Ports in a network where nobody else is.
+/// Fixed ports, which are always free in a private namespace.
 const RAFT_PORT: u16 = 7000;
 const RESP_PORT: u16 = 6379;
 
-/// Begins this program anew with networks and mounts of its own, where the machine allows that: they go with it, however it ends, and
-/// other runs have others. Returns where it does not.
+/// Re-executes this program in new network and mount namespaces, which isolate the run and vanish when it exits.
+/// Returns only if that is not possible.
 pub(crate) fn enter() {
     let works = |flags: &&&[&str]| sh(&[&["unshare"][..], **flags].concat(), PROBE).is_ok();
     let (Some(flags), Ok(program)) = (APART.iter().find(works), std::env::current_exe()) else { return };
     let error = Command::new("unshare").args(*flags).arg(program).args(std::env::args_os().skip(1)).arg(INSIDE).exec();
-    eprintln!("could not be begun anew: {error}");
+    eprintln!("cannot re-execute under unshare: {error}");
 }
 
-/// Runs a script of the shell, behind words that say where.
+/// Runs a shell script behind a command prefix such as `nsenter`.
 fn sh(place: &[&str], script: &str) -> io::Result<()> {
     let words = [place, &["sh", "-c", script]].concat();
     let done = Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).output()?;
@@ -36,28 +36,28 @@ fn sh(place: &[&str], script: &str) -> io::Result<()> {
     if done.status.success() { Ok(()) } else { Err(why()) }
 }
 
-/// A host's place.
+/// A host's addresses and network link.
 #[derive(Debug)]
 pub(crate) struct Place {
-    /// Where the host sees its proxies.
+    /// The address at which the host reaches its proxies.
     pub(crate) proxies: IpAddr,
-    /// Where it listens to other hosts, and to clients.
+    /// The listen addresses for peers and for clients.
     pub(crate) raft: SocketAddr,
     pub(crate) resp: SocketAddr,
     cable: Option<Cable>,
 }
 
-/// A network with one host in it.
+/// A veth link to one host's namespace.
 #[derive(Debug)]
 struct Cable {
-    /// Our end.
+    /// The interface at the driver's end.
     name: String,
-    /// It has the network, and ends with its standard input: when this process does, at the latest.
+    /// Keeps the namespace alive until its stdin closes, at the latest when this process exits.
     holder: Child,
 }
 
 impl Place {
-    /// On the loopback, all together.
+    /// Allocates addresses on the shared loopback interface.
     pub(crate) fn near(count: usize) -> io::Result<Vec<Self>> {
         let free = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
         // Bound all at the same time, so that no two are the same.
@@ -72,7 +72,7 @@ impl Place {
         Ok(ports.chunks(2).map(near).collect())
     }
 
-    /// Each behind a cable. Only for a process that [`enter`] has begun.
+    /// Creates one namespace per host. Requires [`enter`].
     pub(crate) fn apart(count: usize) -> io::Result<Vec<Self>> {
         sh(&[], "ip link set lo up")?;
         (1..=count as u8).map(Self::behind_a_cable).collect()
@@ -85,11 +85,11 @@ impl Place {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        // Not before it says so does it have another network than this process.
+        // The holder is in its new namespace only once it has printed this line.
         let said = holder.stdout.take().map(BufReader::new).and_then(|out| out.lines().next()).transpose()?;
         let cable = Cable { name: format!("cable{n}"), holder };
         if said.as_deref() != Some("up") {
-            return Err(io::Error::other("a network of its own has no loopback"));
+            return Err(io::Error::other("cannot bring up loopback in a new network namespace"));
         }
         let (name, pid) = (&cable.name, cable.holder.id());
         let plug =
@@ -100,7 +100,7 @@ impl Place {
         Ok(Self { proxies: ours.into(), raft, resp, cable: Some(cable) })
     }
 
-    /// A command that is carried out there, by the process that is begun.
+    /// Returns a command that execs `program` in the host's namespace, keeping the child's PID.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let Some(cable) = &self.cable else { return Command::new(program) };
         let mut command = Command::new("nsenter");
@@ -112,7 +112,7 @@ impl Place {
         self.cable.is_some()
     }
 
-    /// Pulls the cable, if there is one, or puts it back.
+    /// Sets the link up or down, if there is one.
     pub(crate) fn set_plugged(&self, plugged: bool) -> io::Result<()> {
         let Some(cable) = &self.cable else { return Ok(()) };
         let state = if plugged { "up" } else { "down" };
@@ -121,7 +121,7 @@ impl Place {
 }
 
 impl Cable {
-    /// Tells `nsenter` which network is meant.
+    /// Returns the `nsenter` flag for this namespace.
     fn inside(&self) -> String {
         format!("--net=/proc/{}/ns/net", self.holder.id())
     }
@@ -131,7 +131,7 @@ impl Drop for Cable {
     fn drop(&mut self) {
         drop(self.holder.stdin.take());
         if let Err(error) = self.holder.wait() {
-            eprintln!("{} has an end that stays: {error}", self.name);
+            eprintln!("cannot reap the namespace process of {}: {error}", self.name);
         }
     }
 }

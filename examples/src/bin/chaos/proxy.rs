@@ -1,7 +1,7 @@
-//! What stands between two hosts: a TCP proxy that holds back, delays, slows down, corrupts and cuts.
+//! A TCP proxy that blocks, delays, throttles, corrupts and drops connections.
 //!
-//! Each host has a proxy of its own for each other host, so that a direction can be had alone. A thread per direction of a
-//! connection: hosts are few.
+//! Each ordered pair of hosts has its own proxy, so faults can be one-way. With so few hosts, one thread per direction
+//! of a connection is enough.
 
 use parking_lot::Mutex;
 use std::io::{self, Read, Write};
@@ -11,21 +11,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// Bytes that are passed on at once.
+/// The size of the forwarding buffer.
 const PIECE_BYTES: usize = 16 << 10;
-/// Time between looks at what is ordered, while nothing arrives or nothing may pass.
+/// The polling interval while a link is idle or blocked.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// What becomes of the bytes in one direction.
+/// The faults on one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Weather {
-    /// Nothing passes; what is sent waits.
+    /// Traffic is held back until the fault ends.
     pub(crate) held: bool,
-    /// Each piece waits this long.
+    /// The delay per buffer.
     pub(crate) delay: Duration,
     /// Bytes a second; 0 for no limit.
     pub(crate) bytes_per_s: u64,
-    /// One byte of one piece in so many is changed; 0 for none.
+    /// One in this many buffers has a bit flipped; 0 for none.
     pub(crate) corrupt_one_in: u64,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Weather {
 struct Shared {
     /// Towards the host behind the proxy, and back.
     weather: [Mutex<Weather>; 2],
-    /// Raised to cut all connections.
+    /// Incremented to drop all connections.
     cuts: AtomicU64,
     corrupted: AtomicU64,
     ended: AtomicBool,
@@ -65,12 +65,12 @@ impl Proxy {
         self.address
     }
 
-    /// Sets what becomes of what the other host sends to the one behind the proxy.
+    /// Sets the faults on traffic to the target.
     pub(crate) fn set_towards(&self, weather: Weather) {
         *self.shared.weather[0].lock() = weather;
     }
 
-    /// Sets what becomes of what comes back.
+    /// Sets the faults on traffic from the target.
     pub(crate) fn set_back(&self, weather: Weather) {
         *self.shared.weather[1].lock() = weather;
     }
@@ -80,7 +80,7 @@ impl Proxy {
         self.shared.cuts.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Bytes that were changed.
+    /// Returns the number of corrupted bytes.
     pub(crate) fn corrupted(&self) -> u64 {
         self.shared.corrupted.load(Ordering::Relaxed)
     }
@@ -101,7 +101,7 @@ fn accept(listener: &TcpListener, target: SocketAddr, shared: &Arc<Shared>) {
     while !shared.ended.load(Ordering::Relaxed) {
         pumps.retain(|pump| !pump.is_finished());
         match listener.accept() {
-            // A connection that can't be made is one that was cut: whoever made it tries again.
+            // A failed connect looks like a dropped connection, which the host retries.
             Ok((near, _)) => pumps.extend(connect(near, target, shared).unwrap_or_default()),
             Err(_) => thread::sleep(LOOK),
         }
@@ -126,7 +126,7 @@ fn connect(near: TcpStream, target: SocketAddr, shared: &Arc<Shared>) -> io::Res
     let pumps = pipes.into_iter().enumerate().map(|(direction, (from, to))| {
         let shared = Arc::clone(shared);
         thread::Builder::new().name("pump".into()).spawn(move || {
-            // Either end: the connection is over for both.
+            // When either direction ends, close both.
             let _ = pump(&from, &to, direction, cuts, &shared);
             let _ = from.shutdown(Shutdown::Both);
             let _ = to.shutdown(Shutdown::Both);
@@ -150,7 +150,7 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, direction: usize, cuts: u64, s
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => continue,
             Err(error) => return Err(error),
         };
-        // The weather may have changed while nothing came.
+        // The faults may have changed during the read.
         let weather = *shared.weather[direction].lock();
         pieces += 1;
         thread::sleep(weather.delay);

@@ -1,4 +1,4 @@
-//! Three server processes, started, killed and watched.
+//! Starts, kills and monitors three server processes.
 
 use longboat_examples::client::{Client, Reply};
 use std::collections::BTreeMap;
@@ -9,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 pub(crate) const HOSTS: usize = 3;
-/// A cluster that does not serve within this time is not going to.
+/// The time a cluster has to become available.
 const READY_WITHIN: Duration = Duration::from_secs(20);
 
-/// What the servers are started with.
+/// Server settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) groups: u16,
@@ -21,7 +21,7 @@ pub(crate) struct Plan {
     pub(crate) election_timeout_ms: u64,
 }
 
-/// The figures of a host that add up over its lives.
+/// A host's statistics, which are summed across restarts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) groups_led: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    /// Adds what another life, or another host, has counted.
+    /// Adds the statistics of another process.
     pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             groups_led: self.groups_led + other.groups_led,
@@ -47,9 +47,9 @@ struct Host {
     id: u64,
     resp: SocketAddr,
     child: Option<Child>,
-    /// What its earlier lives counted.
+    /// The totals of this host's earlier processes.
     before: Figures,
-    /// What this life had counted when last asked.
+    /// The current process's statistics at the last poll.
     now: Figures,
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Alone {
 }
 
 impl Alone {
-    /// How many replicas run there, if it answers.
+    /// Returns the number of running replicas, if the host replies.
     pub(crate) fn running(&self) -> Option<u16> {
         fields(self.resp)?.get("groups")?.parse().ok()
     }
@@ -101,7 +101,7 @@ impl Cluster {
         Self::start_as(dir, plan, resp, [1, 2, 3], ports([1, 2, 3])?)
     }
 
-    /// As [`Cluster::start`], with hosts of these ids, which know of all that have ports.
+    /// Like [`Cluster::start`], with the given host IDs. Every host in `raft` is a peer.
     pub(crate) fn start_as(
         dir: &Path,
         plan: Plan,
@@ -111,7 +111,9 @@ impl Cluster {
     ) -> Result<Self, Box<dyn Error>> {
         let binary = std::env::current_exe()?.with_file_name("sharded_kv");
         if !binary.exists() {
-            return Err(format!("{} is not built: cargo build --release -p longboat-examples", binary.display()).into());
+            return Err(
+                format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
+            );
         }
         let resp: Vec<_> = match resp {
             Some(ports) => Vec::from(ports),
@@ -138,12 +140,12 @@ impl Cluster {
         self.hosts.iter().map(|host| host.resp).collect()
     }
 
-    /// Starts the process of a host that was killed, and that no longer counts as one of these.
+    /// Restarts a killed host outside the cluster.
     pub(crate) fn restart_alone(&self, n: usize) -> Result<Alone, Box<dyn Error>> {
         Ok(Alone { resp: self.hosts[n].resp, child: self.spawn(n)? })
     }
 
-    /// Some host that runs.
+    /// Returns any running host.
     pub(crate) fn running(&self) -> Option<usize> {
         (0..HOSTS).find(|&n| self.hosts[n].child.is_some())
     }
@@ -195,7 +197,7 @@ impl Cluster {
             while !self.answers(n) {
                 self.check_running()?;
                 if start.elapsed() > READY_WITHIN {
-                    return Err(format!("host {} does not serve after {READY_WITHIN:?}", n + 1).into());
+                    return Err(format!("host {} is not ready after {READY_WITHIN:?}", n + 1).into());
                 }
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -208,19 +210,19 @@ impl Cluster {
         matches!(asked, Ok(Reply::Integer(_)))
     }
 
-    /// Fails when a host ended that nobody killed.
+    /// Fails if a host has exited unexpectedly.
     pub(crate) fn check_running(&mut self) -> Result<(), Box<dyn Error>> {
         for (n, host) in self.hosts.iter_mut().enumerate() {
             if let Some(child) = &mut host.child
                 && let Some(status) = child.try_wait()?
             {
-                return Err(format!("host {} ended by itself: {status}", n + 1).into());
+                return Err(format!("host {} exited unexpectedly: {status}", n + 1).into());
             }
         }
         Ok(())
     }
 
-    /// Asks every running host for its figures.
+    /// Polls the statistics of every running host.
     pub(crate) fn look(&mut self) {
         for host in self.hosts.iter_mut().filter(|host| host.child.is_some()) {
             if let Some(figures) = ask_figures(host.resp) {
@@ -229,17 +231,17 @@ impl Cluster {
         }
     }
 
-    /// The figures of a host's present life, as last looked at.
+    /// Returns the last polled statistics of a host's current process.
     pub(crate) fn figures(&self, n: usize) -> Figures {
         self.hosts[n].now
     }
 
-    /// All that all lives of all hosts have counted.
+    /// Returns the totals across all hosts and restarts.
     pub(crate) fn totals(&self) -> Figures {
         self.hosts.iter().fold(Figures::default(), |sum, host| sum.plus(host.before).plus(host.now))
     }
 
-    /// The host that led most groups when last looked at.
+    /// Returns the host that led the most groups at the last poll.
     pub(crate) fn busiest_leader(&self) -> usize {
         (0..HOSTS).max_by_key(|&n| self.hosts[n].now.groups_led).expect("there are hosts")
     }
@@ -272,7 +274,7 @@ fn ask_figures(address: SocketAddr) -> Option<Figures> {
     })
 }
 
-/// Ports that nobody listens on, all different.
+/// Returns distinct unused ports.
 fn free_ports(count: usize) -> Result<Vec<u16>, Box<dyn Error>> {
     let bound: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     Ok(bound.iter().map(|listener| listener.local_addr().map(|address| address.port())).collect::<Result<_, _>>()?)

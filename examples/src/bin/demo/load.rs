@@ -1,4 +1,4 @@
-//! Clients that write unique values and remember what was acknowledged, and the check that all of it is there.
+//! Clients that write unique values, and the check that every acknowledged write can be read back.
 
 use longboat_examples::client::{Client, Reply};
 use std::io;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 /// Writes that a client sends before it reads their replies.
 const PIPELINE: u64 = 4;
-/// Keys that one read asks for.
+/// Keys per `MGET`.
 const KEYS_PER_READ: usize = 64;
-/// Reads under way on one connection.
+/// In-flight reads per connection.
 const READS_AT_ONCE: usize = 4;
-/// Longer than the servers' own patience: past it a server hangs.
+/// The reply timeout. It exceeds the server's command timeout, so reaching it means that the server is stalled.
 const REPLY_WITHIN: Duration = Duration::from_secs(15);
-/// A read that fails is tried again for so long: the groups may have to elect leaders.
+/// How long to retry a failed read while groups elect leaders.
 const READ_WITHIN: Duration = Duration::from_secs(20);
 
 /// The writes of one client that were acknowledged.
@@ -40,7 +40,7 @@ fn value(client: &str, write: u64) -> String {
     format!("{client}={write}={mixed:016x}")
 }
 
-/// Clients at work.
+/// The running clients.
 #[derive(Debug)]
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
@@ -70,12 +70,12 @@ impl Load {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Tells the clients to stop, before whoever they talk to goes away.
+    /// Signals the clients to stop.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Stops the clients and gathers what they know.
+    /// Stops the clients and returns their acknowledged writes.
     pub(crate) fn finish(self) -> Vec<Acknowledged> {
         self.stop();
         self.clients.into_iter().map(|client| client.join().expect("a client does not panic")).collect()
@@ -138,7 +138,7 @@ pub(crate) fn count(all: &[Acknowledged]) -> u64 {
     all.iter().map(|client| client.writes.len() as u64).sum()
 }
 
-/// How many requests were answered by an error or cut off: what they wrote may be there or not.
+/// Returns the number of failed or interrupted requests, whose outcome is unknown.
 pub(crate) fn failures(all: &[Acknowledged]) -> u64 {
     all.iter().map(|client| client.failures).sum()
 }
@@ -167,7 +167,7 @@ fn lost_of(all: &Acknowledged, address: SocketAddr) -> Result<u64, String> {
                     break;
                 }
                 Err(error) if start.elapsed() > READ_WITHIN => {
-                    return Err(format!("writes of client {} can't be read back: {error}", all.client));
+                    return Err(format!("cannot read back the writes of client {}: {error}", all.client));
                 }
                 Err(_) => {
                     connection = None;
@@ -195,7 +195,7 @@ fn read_back(connection: &mut Option<Client>, address: SocketAddr, client: &str,
     for writes in writes.chunks(KEYS_PER_READ) {
         let values = match open.reply()? {
             Reply::Array(values) if values.len() == writes.len() => values,
-            other => return Err(io::Error::other(format!("{other:?}"))),
+            other => return Err(io::Error::other(format!("unexpected reply: {other:?}"))),
         };
         for (&write, found) in writes.iter().zip(values) {
             if found != Reply::Bulk(Some(value(client, write).into_bytes())) {

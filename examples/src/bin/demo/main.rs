@@ -1,5 +1,4 @@
-//! What `make demo` shows: three server processes under load, killed one by one and all together, lose nothing that
-//! they acknowledged.
+//! `make demo`: kills three servers under load, singly and together, and checks that no acknowledged write is lost.
 
 mod cluster;
 mod load;
@@ -15,30 +14,30 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Three hosts of a replicated key-value server under load, killed again and again.
+/// Kill hosts of a three-host key-value cluster under load and check that no acknowledged write is lost.
 #[derive(Debug, Parser)]
 struct Options {
     /// Kill all three hosts at once, this many times, and check every acknowledged write after each.
     #[arg(long, value_name = "TIMES")]
     torture: Option<usize>,
-    /// Only start the three hosts, with clients' ports 6401 to 6403, until interrupted.
+    /// Run the cluster on client ports 6401 to 6403, without load or faults, until Enter is pressed.
     #[arg(long, conflicts_with = "torture")]
     serve: bool,
-    /// Lose two of the three hosts, and go on from exported snapshots on new ones.
+    /// Lose two of the three hosts, then recover on new hosts from exported snapshots.
     #[arg(long, conflicts_with_all = ["torture", "serve"])]
     repair: bool,
-    /// Concurrent clients.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 48)]
     clients: usize,
-    /// Raft groups.
+    /// Number of Raft groups.
     #[arg(long, default_value_t = 64)]
     groups: u16,
-    /// Where the hosts' directories go; they are removed at the end.
+    /// Parent directory for host data, which is deleted on exit [default: the temporary directory]
     #[arg(long)]
     dir: Option<PathBuf>,
 }
 
-/// Applied entries between snapshots: few, so that a host that is away for seconds has to be caught up by one.
+/// Applied entries between snapshots: few enough that a host that is down for seconds needs a snapshot to catch up.
 const SNAPSHOT_ENTRIES: u64 = 1_000;
 const COMPACTION_OVERHEAD: u64 = 100;
 const ELECTION_TIMEOUT_MS: u64 = 500;
@@ -86,7 +85,7 @@ fn directory(options: &Options) -> std::io::Result<tempfile::TempDir> {
     }
 }
 
-/// What the load does in its fifteen seconds.
+/// The demo's steps and their times in seconds.
 const SCRIPT: &[(u64, Step)] =
     &[(4, Step::KillFirst), (8, Step::RestartFirst), (12, Step::KillBusiestLeader), (15, Step::End)];
 
@@ -107,7 +106,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     let mut cluster = Cluster::start(dir.path(), plan(options), None)?;
     let elected = cluster.wait_ready()?;
     progress.say(&format!(
-        "all groups have leaders after {:.1} s; {} clients begin",
+        "all groups have leaders after {:.1} s; starting {} clients",
         elected.as_secs_f64(),
         options.clients
     ));
@@ -116,7 +115,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     let written = load.finish();
     show_snapshots(&cluster, dir.path(), &mut progress)?;
 
-    progress.say("killing all hosts, and restarting them");
+    progress.say("killing and restarting all hosts");
     cluster.look();
     cluster.kill(0..HOSTS)?;
     for n in 0..HOSTS {
@@ -124,7 +123,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     }
     let restarted = cluster.wait_ready()?;
     let count = load::count(&written);
-    progress.say(&format!("all serve again after {:.1} s; reading {count} writes back", restarted.as_secs_f64()));
+    progress.say(&format!("cluster recovered in {:.1} s; reading {count} writes back", restarted.as_secs_f64()));
     let lost = load::count_lost(&written, &cluster.addresses())?;
     cluster.look();
     let totals = cluster.totals();
@@ -132,11 +131,11 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     println!();
     println!("writes acknowledged          {count}");
     println!("writes lost                  {lost}");
-    println!("longest pause of a client    {:.2} s", load::longest_pause(&written).as_secs_f64());
+    println!("longest client stall         {:.2} s", load::longest_pause(&written).as_secs_f64());
     println!("snapshots taken              {}", totals.snapshots_saved);
-    println!("log entries truncated        {}", totals.entries_truncated);
-    println!("requests failed or cut off   {}", load::failures(&written));
-    println!("caught up by snapshot        host 1, by {caught_up} snapshots, after 4 s away");
+    println!("log entries compacted        {}", totals.entries_truncated);
+    println!("requests failed              {}", load::failures(&written));
+    println!("caught up by snapshot        host 1 installed {caught_up} snapshots after 4 s down");
     println!("time                         {:.0} s", start.elapsed().as_secs_f64());
     println!();
     println!("To try it yourself:  {} --serve", std::env::current_exe()?.display());
@@ -144,29 +143,29 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
         "and then             redis-cli -p 6401 set boat long; redis-cli -p 6402 get boat; redis-cli -p 6403 info"
     );
     if caught_up == 0 {
-        return Err("host 1 was not caught up by a snapshot".into());
+        return Err("host 1 was expected to catch up by snapshot, but installed none".into());
     }
     Ok(lost)
 }
 
-/// A snapshot that a user asked for, and one that is exported.
+/// Requests one snapshot and exports another.
 fn show_snapshots(cluster: &Cluster, dir: &Path, progress: &mut Progress) -> Result<(), Box<dyn Error>> {
-    let up = cluster.running().ok_or("no host runs")?;
+    let up = cluster.running().ok_or("no host is running")?;
     let mut client = Client::connect(cluster.addresses()[up], Duration::from_secs(20))?;
     let to = dir.join("exports");
     std::fs::create_dir(&to)?;
-    let to = to.to_str().ok_or("the directory's name is no text")?.as_bytes();
+    let to = to.to_str().ok_or("--dir is not valid UTF-8")?.as_bytes();
     let mut ask = |what: &[&[u8]]| match client.ask(what)? {
         Reply::Simple(line) => Ok(line),
-        other => Err(std::io::Error::other(format!("{other:?}"))),
+        other => Err(std::io::Error::other(format!("unexpected reply: {other:?}"))),
     };
     let saved = ask(&[b"LONGBOAT", b"SNAPSHOT", b"1"])?;
-    progress.say(&format!("host {} takes a snapshot of group 1 on request: {saved}", up + 1));
+    progress.say(&format!("requested a snapshot of group 1 on host {}: {saved}", up + 1));
     let exported = ask(&[b"LONGBOAT", b"EXPORT", b"1", to])?;
-    let (_, dir) = exported.split_once(" to ").ok_or("the export has no directory")?;
+    let (_, dir) = exported.split_once(" to ").ok_or("the EXPORT reply contains no directory")?;
     let info = longboat::inspect_snapshot(Path::new(dir))?;
     let (index, bytes) = (info.meta.pos.index, info.file_bytes);
-    progress.say(&format!("and exports one: index {index}, {bytes} bytes, every byte of it checked"));
+    progress.say(&format!("exported and verified a snapshot: index {index}, {bytes} bytes"));
     Ok(())
 }
 
@@ -187,17 +186,17 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
         }
         match step {
             Step::KillFirst => {
-                progress.say("kill -9 of host 1");
+                progress.say("kill -9 host 1");
                 cluster.kill([0])?;
             }
             Step::RestartFirst => {
-                progress.say("host 1 starts again");
+                progress.say("restarting host 1");
                 cluster.start_host(0)?;
             }
             Step::KillBusiestLeader => {
                 let (leader, led) = (cluster.busiest_leader(), cluster.figures(cluster.busiest_leader()).groups_led);
                 caught_up = cluster.figures(0).snapshots_installed;
-                progress.say(&format!("kill -9 of host {}, which leads {led} groups", leader + 1));
+                progress.say(&format!("kill -9 host {}, which leads {led} groups", leader + 1));
                 cluster.kill([leader])?;
             }
             Step::End => {}
@@ -217,7 +216,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
     let mut lost = 0;
     for round in 1..=times {
         let load = Load::start(&format!("t{round}-"), options.clients, &cluster.addresses())?;
-        // Not the same moment of the hosts' own rhythms each time.
+        // Vary the kill time relative to the hosts' periodic work.
         std::thread::sleep(Duration::from_millis(1_000 + 137 * (round as u64 % 8)));
         cluster.look();
         cluster.kill(0..HOSTS)?;
@@ -231,7 +230,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
         let missing = load::count_lost(&all, &cluster.addresses())?;
         lost += missing;
         progress.say(&format!(
-            "kill {round} of {times}: {new} writes acknowledged before it, {} in all, {missing} lost; served again after {:.1} s",
+            "kill {round} of {times}: {new} writes acknowledged, {} in total, {missing} lost; recovered in {:.1} s",
             load::count(&all),
             ready.as_secs_f64()
         ));
@@ -239,7 +238,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
     cluster.look();
     let totals = cluster.totals();
     println!(
-        "{times} kills of all hosts: {} writes acknowledged, {lost} lost, {} snapshots taken, {} log entries truncated",
+        "{times} kills of all hosts: {} writes acknowledged, {lost} lost, {} snapshots taken, {} log entries compacted",
         load::count(&all),
         totals.snapshots_saved,
         totals.entries_truncated
@@ -247,13 +246,13 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
     Ok(lost)
 }
 
-/// Starts the hosts and leaves them to their user.
+/// Runs the cluster for interactive use.
 fn serve(options: &Options) -> Result<u64, Box<dyn Error>> {
     let dir = directory(options)?;
     let plan = Plan { snapshot_entries: 100_000, compaction_overhead: 10_000, ..plan(options) };
     let mut cluster = Cluster::start(dir.path(), plan, Some(SERVE_PORTS))?;
     cluster.wait_ready()?;
-    println!("three hosts with {} groups serve at ports 6401, 6402 and 6403; Enter ends them", options.groups);
+    println!("serving {} groups on ports 6401, 6402 and 6403; press Enter to stop", options.groups);
     println!("  redis-cli -p 6401 set boat long; redis-cli -p 6402 get boat; redis-cli -p 6403 info");
     println!("  redis-benchmark -p 6401 -t set,get,incr,mset -n 200000 -c 50 -P 16 -r 100000 -q");
     std::io::stdin().read_line(&mut String::new())?;
@@ -272,7 +271,7 @@ impl Progress {
         Self { terminal: std::io::stderr().is_terminal(), last: None }
     }
 
-    /// What goes on now.
+    /// Updates the progress line.
     fn show(&mut self, text: &str) {
         let mut out = std::io::stderr().lock();
         // A progress line that can't be written is no reason to stop.
@@ -285,7 +284,7 @@ impl Progress {
         }
     }
 
-    /// What happened.
+    /// Prints a permanent line.
     fn say(&mut self, text: &str) {
         let start = if self.terminal { "\r\x1b[K" } else { "" };
         let _ = writeln!(std::io::stderr(), "{start}{text}");

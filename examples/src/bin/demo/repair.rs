@@ -1,10 +1,10 @@
-//! What `make demo-repair` shows: groups that lost two of their three hosts go on, on new ones, from exported snapshots, and
-//! replicas that nobody thought would come back are refused.
+//! `make demo-repair`: restores groups from exported snapshots after two of three hosts are lost, and shows that old
+//! replicas are rejected if they return.
 
 use crate::cluster::{Cluster, HOSTS};
 use crate::load::{self, Load};
 use crate::{Options, Progress, directory, plan};
-use longboat::{FirstMembers, GroupId, HostId, Import, NodeHostConfig, ReplicaId};
+use longboat::{FirstMembers, HostId, Import, NodeHostConfig, ReplicaId};
 use longboat_examples::client::{Client, Reply};
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 /// How long the clients write before the exports.
 const LOAD: Duration = Duration::from_secs(4);
-/// Within this time a replica of the former membership has heard that it is one.
+/// The time an old replica has to learn of the new epoch and stop.
 const REFUSED_WITHIN: Duration = Duration::from_secs(20);
 const EXPORT_WITHIN: Duration = Duration::from_secs(30);
-/// The hosts, and those that come in the place of 2 and 3.
+/// The host IDs before and after the repair.
 const OLD: [u64; HOSTS] = [1, 2, 3];
 const NEW: [u64; HOSTS] = [1, 4, 5];
 
@@ -31,29 +31,29 @@ pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     let load = Load::start("r", options.clients, &old.addresses())?;
     std::thread::sleep(LOAD);
     let written = load.finish();
-    progress.say(&format!("{} writes acknowledged; host 1 exports a snapshot of every group", load::count(&written)));
+    progress.say(&format!("{} writes acknowledged; exporting every group from host 1", load::count(&written)));
     let exports = dir.path().join("exports");
     std::fs::create_dir(&exports)?;
     let exported = export_all(&old, options.groups, &exports)?;
     let bytes = exported.iter().map(|dir| longboat::inspect_snapshot(dir).map(|info| info.file_bytes));
     let bytes: u64 = bytes.sum::<Result<u64, _>>()?;
-    progress.say(&format!("{} exports, {bytes} bytes, every byte of them checked", exported.len()));
+    progress.say(&format!("verified {} exports, {bytes} bytes", exported.len()));
 
-    progress.say("kill -9 of all hosts; the directory of host 2 is deleted, that of host 3 is thought to be lost, too");
+    progress.say("kill -9 all hosts; deleting host 2's directory and treating host 3 as lost");
     old.kill(0..HOSTS)?;
     std::fs::remove_dir_all(dir.path().join("host-2"))?;
     let imported = import_all(dir.path(), &exported)?;
-    progress.say(&format!("{imported} replicas imported, for hosts 1, 4 and 5; they start"));
+    progress.say(&format!("{imported} replicas imported; starting hosts 1, 4 and 5"));
     let mut new = Cluster::start_as(dir.path(), plan(options), None, NEW, ports)?;
     let ready = new.wait_ready()?;
-    progress.say(&format!("all groups serve after {:.1} s", ready.as_secs_f64()));
+    progress.say(&format!("all groups available after {:.1} s", ready.as_secs_f64()));
     let lost = load::count_lost(&written, &new.addresses())?;
     progress.say(&format!("{lost} of {} writes are missing", load::count(&written)));
 
-    progress.say("host 3 was not lost after all, and starts with what it had");
+    progress.say("restarting host 3 with its old data");
     let straggler = old.restart_alone(2)?;
     let refused = wait_refused(&straggler, options.groups)?;
-    progress.say(&format!("its replicas were told that their history has ended, and stopped: {refused}"));
+    progress.say(&format!("{refused} replicas on host 3 learned of the new epoch and stopped"));
     let load = Load::start("s", options.clients, &new.addresses())?;
     std::thread::sleep(Duration::from_secs(1));
     let after = load.finish();
@@ -61,30 +61,30 @@ pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     progress.end();
     println!();
     println!("writes before the exports    {}", load::count(&written));
-    println!("of these lost                {lost}");
+    println!("  lost                       {lost}");
     println!("writes after the repair      {}", load::count(&after));
-    println!("of these lost                {lost_after}");
-    println!("replicas refused             {refused}");
+    println!("  lost                       {lost_after}");
+    println!("old replicas rejected        {refused}");
     println!("time                         {:.0} s", start.elapsed().as_secs_f64());
     Ok(lost + lost_after)
 }
 
-/// Every group's state, as of what was acknowledged before.
+/// Exports every group, including all acknowledged writes.
 fn export_all(cluster: &Cluster, groups: u16, to: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let mut client = Client::connect(cluster.addresses()[0], EXPORT_WITHIN)?;
-    let to = to.to_str().ok_or("the directory's name is no text")?;
+    let to = to.to_str().ok_or("--dir is not valid UTF-8")?;
     let export =
         |group: u16| match client.ask(&[b"LONGBOAT", b"EXPORT", group.to_string().as_bytes(), to.as_bytes()])? {
             Reply::Simple(line) => match line.split_once(" to ") {
                 Some((_, dir)) => Ok(PathBuf::from(dir)),
-                None => Err(format!("the export of group {group} was answered {line:?}").into()),
+                None => Err(format!("unexpected reply to EXPORT {group}: {line:?}").into()),
             },
-            other => Err(format!("the export of group {group} was answered {other:?}").into()),
+            other => Err(format!("unexpected reply to EXPORT {group}: {other:?}").into()),
         };
     (1..=groups).map(export).collect()
 }
 
-/// Imports each export on the host of each new member. Returns how many replicas that were.
+/// Imports each export on every new member's host, and returns the number of replicas imported.
 fn import_all(dir: &Path, exported: &[PathBuf]) -> Result<usize, Box<dyn Error>> {
     let members = FirstMembers::voters(NEW.map(|id| (ReplicaId(id), HostId(id))));
     let mut count = 0;
@@ -97,7 +97,7 @@ fn import_all(dir: &Path, exported: &[PathBuf]) -> Result<usize, Box<dyn Error>>
     Ok(count)
 }
 
-/// Waits until none of the host's replicas runs any more. Returns how many that were.
+/// Waits until all the host's replicas have stopped, and returns their number.
 fn wait_refused(host: &crate::cluster::Alone, groups: u16) -> Result<u16, Box<dyn Error>> {
     let start = Instant::now();
     let mut most = 0;
@@ -108,7 +108,7 @@ fn wait_refused(host: &crate::cluster::Alone, groups: u16) -> Result<u16, Box<dy
             return Ok(groups);
         }
         if start.elapsed() > REFUSED_WITHIN {
-            return Err(format!("{running:?} of {most} replicas of group {} and others still run", GroupId(1)).into());
+            return Err(format!("{running:?} of {most} old replicas still running after {REFUSED_WITHIN:?}").into());
         }
         std::thread::sleep(Duration::from_millis(50));
     }

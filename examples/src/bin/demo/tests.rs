@@ -1,4 +1,4 @@
-//! The check itself: a loss must be seen.
+//! Checks that the demo detects lost writes.
 
 #![allow(clippy::unwrap_used)]
 
