@@ -1,6 +1,8 @@
 //! Library code for the examples: `sharded_kv`, a key-value server that spreads hash slots over Raft groups, and
 //! `disk_kv`, which has an on-disk state machine.
 
+#![forbid(unsafe_code)]
+
 pub mod client;
 pub mod disk;
 pub mod host;

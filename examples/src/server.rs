@@ -344,7 +344,7 @@ impl<S: Shards> EventLoop<S> {
             let Some(conn) = self.conn(op.conn) else { continue };
             match result {
                 Ok(value) => conn.done(op.place, outcome(value)),
-                Err(error) if op.deadline > now && is_passing(&error) && without_effect(&error) => {
+                Err(error) if op.deadline > now && is_transient(&error) && without_effect(&error) => {
                     conn.failed_without_effect(op.place);
                     failed.push((op, error));
                     continue;
@@ -373,7 +373,7 @@ impl<S: Shards> EventLoop<S> {
 }
 
 /// Returns whether the error is transient.
-fn is_passing(error: &RequestError) -> bool {
+fn is_transient(error: &RequestError) -> bool {
     use RequestError::{Busy, DiskFull, Dropped, NoLeader, OutcomeUnknown, Timeout};
     matches!(error, Busy | DiskFull { .. } | Dropped | NoLeader | OutcomeUnknown | Timeout { .. })
 }

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
-#[path = "disk_kv/power.rs"]
+#[path = "examples/power.rs"]
 mod power;
 
 use longboat::plant;

@@ -54,11 +54,8 @@ fn configurations_of_the_corpus_are_taken_or_refused() {
 fn whatever_a_configuration_says_it_is_refused_or_checked() {
     let seed = std::env::var("CONFIG_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or_else(std::process::id);
     println!("replay: CONFIG_SEED={seed} cargo test --release -p longboat-cli --test cli config");
-    let mut random = u64::from(seed);
-    let mut below = |bound: usize| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) as usize % bound
-    };
+    let mut rng = longboat::driven::Rng::new(seed.into());
+    let mut below = |bound: usize| rng.below(bound as u64) as usize;
     let (inputs, mut valid) = (inputs(), 0);
     for _ in 0..CHANGED {
         let mut bytes = inputs[below(inputs.len())].1.clone();

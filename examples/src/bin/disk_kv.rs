@@ -3,6 +3,8 @@
 //! It can be killed at any time without losing an acknowledged command or applying one twice. Each command of `load`
 //! increments a new key, so a value of 2 would reveal a duplicate.
 
+#![forbid(unsafe_code)]
+
 use bytes::Bytes;
 use clap::{Parser, Subcommand};
 use longboat::{

@@ -1,5 +1,7 @@
 //! Three hosts in one process replicate a counter, which stays available after one of them stops.
 
+#![forbid(unsafe_code)]
+
 use longboat::{
     Group, GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,
     StateMachine,

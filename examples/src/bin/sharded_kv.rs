@@ -4,6 +4,8 @@
 //! `MSET`, `MGET`, `DEL` and `EXISTS` are per key: each key's part is atomic and linearizable, the whole is not.
 //! An error that starts with `TRYAGAIN` had no effect; one that starts with `UNKNOWN` may have had it.
 
+#![forbid(unsafe_code)]
+
 use clap::Parser;
 use longboat::{HostEvent, Listeners, SystemEventListener};
 use longboat_examples::host::{KvHost, Settings};
@@ -55,9 +57,9 @@ struct Options {
 }
 
 /// Exits when the host fails. The failure lasts until a restart, which is left to the process supervisor.
-struct EndsWithItsHost;
+struct ExitOnFailure;
 
-impl SystemEventListener for EndsWithItsHost {
+impl SystemEventListener for ExitOnFailure {
     fn event(&self, event: &HostEvent) {
         if matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. }) {
             eprintln!("sharded_kv: host failed, exiting: {event:?}");
@@ -106,7 +108,7 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
         compaction_overhead: options.compaction_overhead,
         election_timeout_ms: options.election_timeout,
     };
-    let host = KvHost::open_with(&settings, Listeners { system: Some(Arc::new(EndsWithItsHost)), raft: None })?;
+    let host = KvHost::open_with(&settings, Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None })?;
     let server = Server::start(options.resp, options.resp_threads, Arc::new(host))
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
     println!("host {} serves {} groups at {}", options.host_id, options.groups, server.address());

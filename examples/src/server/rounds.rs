@@ -25,7 +25,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long one attempt may take: then a leader is most likely gone.
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// How long a command may take in all.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two attempts: a fraction of an election.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -114,14 +114,14 @@ impl<S: Shards> Rounds<S> {
 
     /// Adds a task to the round.
     pub(crate) fn add(&mut self, conn: ConnId, place: Place, task: Task, now: Instant) {
-        let op = Op { conn, place, deadline: now + PATIENCE, shard: task.shard as u32, work: task.work };
+        let op = Op { conn, place, deadline: now + COMMAND_TIMEOUT, shard: task.shard as u32, work: task.work };
         self.add_op(op);
     }
 
     fn add_op(&mut self, op: Op<Work>) {
         let Op { conn, place, deadline, shard, work } = op;
         if let Work::Admin(admin) = work {
-            let answering = self.shards.admin(admin, PATIENCE);
+            let answering = self.shards.admin(admin, COMMAND_TIMEOUT);
             return self.start(|waker| InFlight::Admin(conn, place, answering, waker));
         }
         let open = &mut self.open[shard as usize];

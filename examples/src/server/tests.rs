@@ -6,42 +6,32 @@ use super::admin::Said;
 use super::*;
 use crate::kv::Kv;
 use crate::slots;
+use longboat::driven::Rng;
 use longboat::{Index, StateMachine};
 use longboat_rsm::Completion;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::sync::mpsc;
 use std::sync::{Mutex, PoisonError};
 
 const SHARDS: usize = 4;
 
-/// Numbers from a seed.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % limit
-    }
-}
-
-type Job = Box<dyn FnOnce(&mut Random) + Send>;
+type Job = Box<dyn FnOnce(&mut Rng) + Send>;
 
 /// Groups in memory. Batches wait in a pool and are carried out in a random order, some only to fail.
 struct Unruly {
     machines: Arc<Vec<Mutex<Kv>>>,
-    jobs: mpsc::Sender<Job>,
+    jobs: crossbeam_channel::Sender<Job>,
     /// One in this many batches is refused, and one in this many fails without effect; 0 is never.
     failing: u64,
-    seed: Mutex<Random>,
+    seed: Mutex<Rng>,
 }
 
 impl Unruly {
     fn start(failing: u64, seed: u64) -> Arc<Self> {
-        let (jobs, receiver) = mpsc::channel::<Job>();
+        let (jobs, receiver) = crossbeam_channel::unbounded::<Job>();
         std::thread::spawn(move || {
-            let mut random = Random(seed);
+            let mut random = Rng::new(seed);
             let mut pool: Vec<Job> = Vec::new();
             while let Ok(job) = receiver.recv() {
                 pool.push(job);
@@ -54,10 +44,10 @@ impl Unruly {
             }
         });
         let machines = Arc::new((0..SHARDS).map(|_| Mutex::new(Kv::default())).collect());
-        Arc::new(Self { machines, jobs, failing, seed: Mutex::new(Random(seed ^ 1)) })
+        Arc::new(Self { machines, jobs, failing, seed: Mutex::new(Rng::new(seed ^ 1)) })
     }
 
-    fn fails(&self, random: &mut Random) -> bool {
+    fn fails(&self, random: &mut Rng) -> bool {
         self.failing > 0 && random.below(self.failing) == 0
     }
 
@@ -226,7 +216,7 @@ fn quit_ends_the_connection_after_what_came_before() {
 }
 
 /// A random command over few keys, and what it answers when commands are carried out one by one.
-fn random_command(random: &mut Random, client: u64, model: &mut BTreeMap<String, i64>) -> (String, String) {
+fn random_command(random: &mut Rng, client: u64, model: &mut BTreeMap<String, i64>) -> (String, String) {
     let key = format!("{client}:{}", random.below(6));
     let value = random.below(1000) as i64;
     let shown = |value: Option<&i64>| value.map_or("$-1".to_owned(), i64::to_string);
@@ -265,7 +255,7 @@ fn check_order(failing: u64, seed: u64) -> usize {
         .map(|client| {
             let mut stream = connect(&server);
             std::thread::spawn(move || {
-                let (mut random, mut model) = (Random(seed + client), BTreeMap::new());
+                let (mut random, mut model) = (Rng::new(seed + client), BTreeMap::new());
                 let mut failures = 0;
                 for _ in 0..40 {
                     let count = 1 + random.below(40);

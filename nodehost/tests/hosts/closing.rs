@@ -1,10 +1,10 @@
 //! A cleanly closed host holds neither its directory nor its port.
 
 use crate::forked::Forked;
+use crossbeam_channel::{Sender, unbounded};
 use longboat::*;
 use std::io::{Read, Write};
 use std::net::SocketAddr;
-use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -45,7 +45,7 @@ struct Lingers(Sender<Sender<()>>);
 
 impl Drop for Lingers {
     fn drop(&mut self) {
-        let (release, released) = channel();
+        let (release, released) = unbounded();
         if std::thread::current().name().is_some_and(|name| name.contains("snap")) && self.0.send(release).is_ok() {
             let _ = released.recv();
         }
@@ -89,7 +89,7 @@ fn close_beside_a_job(deadline: Duration) -> Result<(), CloseError> {
     let host = NodeHost::open(config(&dir)).unwrap();
     // A stopped replica is dropped by a job, unless another thread happens to have the last handle on it.
     let hanging = (1..=100).map(GroupId).find_map(|group| {
-        let (tell, told) = channel();
+        let (tell, told) = unbounded();
         let members = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
         let settings = GroupConfig { group, replica: ReplicaId(1), ..GroupConfig::default() };
         drop(host.start_replica(members, settings, || Lingers(tell)).unwrap());

@@ -5,8 +5,8 @@
 
 use crate::hosts::{FIRST_MEMBERS, GROUPS, HOSTS, Hosts, SmallDisk};
 use crate::losses::Loss;
-use crate::proxy::Weather;
-use crate::rng::Rng;
+use crate::proxy::LinkFaults;
+use longboat::driven::Rng;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 /// The maximum number of concurrent faults.
 const AT_ONCE: usize = 2;
 /// The maximum duration of a fault.
-pub(crate) const LASTS_MS_MAX: u64 = 60_000;
+pub(crate) const FAULT_MS_MAX: u64 = 60_000;
 /// The host whose directory is on the small disk, if one could be mounted.
 pub(crate) const SMALL: usize = 2;
 /// Levels of free space at which proposals are rejected, appends are rejected too, and all writes fail.
-const ROOM_LEFT: [u64; 3] = [200 << 20, 100 << 20, 0];
+const FREE_BYTES: [u64; 3] = [200 << 20, 100 << 20, 0];
 /// Replacements after the nth directory loss take their replica IDs from n times this number.
 const AFTER_A_LOSS: u64 = 1_000_000;
 
@@ -48,7 +48,7 @@ enum Fault {
     Corrupt { host: usize },
     Unplugged { host: usize },
     NoHandles { host: usize },
-    LittleRoom { left: u64 },
+    LowSpace { left: u64 },
     Wiped { host: usize },
 }
 
@@ -65,8 +65,8 @@ const KINDS: [Fault; 14] = [
     Fault::Corrupt { host: 0 },
     Fault::Unplugged { host: 0 },
     Fault::NoHandles { host: 0 },
-    Fault::LittleRoom { left: 0 },
-    Fault::LittleRoom { left: ROOM_LEFT[0] },
+    Fault::LowSpace { left: 0 },
+    Fault::LowSpace { left: FREE_BYTES[0] },
     Fault::Wiped { host: 0 },
 ];
 
@@ -84,32 +84,32 @@ impl Fault {
             Self::Corrupt { .. } => "network corruption",
             Self::Unplugged { .. } => "link down",
             Self::NoHandles { .. } => "out of file descriptors",
-            Self::LittleRoom { left: 0 } => "disk full",
-            Self::LittleRoom { .. } => "disk nearly full",
+            Self::LowSpace { left: 0 } => "disk full",
+            Self::LowSpace { .. } => "disk nearly full",
             Self::Wiped { .. } => "directory lost",
         }
     }
 
     /// Returns the fault's effect on the link from `from` to `to`.
-    fn weather(self, from: usize, to: usize, now_ms: u64) -> Weather {
-        let clear = Weather::default();
+    fn link_faults(self, from: usize, to: usize, now_ms: u64) -> LinkFaults {
+        let clear = LinkFaults::default();
         let concerns = |host: usize| from == host || to == host;
         match self {
-            Self::Isolated { host } if concerns(host) => Weather { held: true, ..clear },
-            Self::Flapping { host } if concerns(host) => Weather { held: (now_ms / 400).is_multiple_of(2), ..clear },
-            Self::OneWay { from: a, to: b } if (a, b) == (from, to) => Weather { held: true, ..clear },
-            Self::Delayed { host, ms } if concerns(host) => Weather { delay: Duration::from_millis(ms), ..clear },
-            Self::Slow { host, bytes_per_s } if concerns(host) => Weather { bytes_per_s, ..clear },
-            Self::Corrupt { host } if concerns(host) => Weather { corrupt_one_in: 40, ..clear },
+            Self::Isolated { host } if concerns(host) => LinkFaults { held: true, ..clear },
+            Self::Flapping { host } if concerns(host) => LinkFaults { held: (now_ms / 400).is_multiple_of(2), ..clear },
+            Self::OneWay { from: a, to: b } if (a, b) == (from, to) => LinkFaults { held: true, ..clear },
+            Self::Delayed { host, ms } if concerns(host) => LinkFaults { delay: Duration::from_millis(ms), ..clear },
+            Self::Slow { host, bytes_per_s } if concerns(host) => LinkFaults { bytes_per_s, ..clear },
+            Self::Corrupt { host } if concerns(host) => LinkFaults { corrupt_one_in: 40, ..clear },
             _ => clear,
         }
     }
 }
 
-fn worse(a: Weather, b: Weather) -> Weather {
+fn worse(a: LinkFaults, b: LinkFaults) -> LinkFaults {
     // For both fields, 0 means no fault and smaller is worse.
     let least = |a: u64, b: u64| if a == 0 || b == 0 { a.max(b) } else { a.min(b) };
-    Weather {
+    LinkFaults {
         held: a.held || b.held,
         delay: a.delay.max(b.delay),
         bytes_per_s: least(a.bytes_per_s, b.bytes_per_s),
@@ -129,7 +129,7 @@ pub(crate) struct Faults {
     /// The rest of the deck. Drawing without replacement ensures that a long run includes every kind.
     to_draw: Vec<u64>,
     /// The number of low disk space faults drawn.
-    rooms: usize,
+    low_space_faults: usize,
     next: Instant,
     begun: Instant,
     /// Event counts by name.
@@ -154,7 +154,7 @@ impl Faults {
             left: None,
             active: Vec::new(),
             to_draw: Vec::new(),
-            rooms: 0,
+            low_space_faults: 0,
             next: now,
             begun: now,
             counts: BTreeMap::new(),
@@ -184,14 +184,14 @@ impl Faults {
         let now = Instant::now();
         self.active.retain(|(until, _)| *until > now);
         if now >= self.next {
-            self.next = now + Duration::from_millis(self.rng.from(300, 3_000));
+            self.next = now + Duration::from_millis(self.rng.between(300, 3_000));
             if self.only.is_none() && (self.rng.below(3) == 0 || self.active.len() >= AT_ONCE) {
                 self.at_once(hosts);
             } else {
                 self.begin(hosts)?;
             }
         }
-        self.strike(hosts)
+        self.apply(hosts)
     }
 
     /// Records the new replica IDs if the replacement has finished.
@@ -225,24 +225,24 @@ impl Faults {
                 hosts.kill(host)?;
             }
         }
-        self.strike(hosts)
+        self.apply(hosts)
     }
 
     /// Returns the supported kinds of fault that were never injected.
     pub(crate) fn missing(&self, hosts: &Hosts) -> Vec<&'static str> {
         KINDS
             .iter()
-            .filter(|fault| self.has_means(**fault, hosts))
+            .filter(|fault| self.is_supported(**fault, hosts))
             .map(|fault| fault.name())
             .filter(|name| !self.counts.contains_key(name))
             .collect()
     }
 
     /// Returns whether this machine supports the fault.
-    fn has_means(&self, fault: Fault, hosts: &Hosts) -> bool {
+    fn is_supported(&self, fault: Fault, hosts: &Hosts) -> bool {
         match fault {
             Fault::Unplugged { .. } => hosts.have_cables(),
-            Fault::LittleRoom { .. } => self.small.is_some(),
+            Fault::LowSpace { .. } => self.small.is_some(),
             _ => true,
         }
     }
@@ -264,15 +264,15 @@ impl Faults {
             5 => Fault::Isolated { host },
             6 => Fault::OneWay { from: host, to: other },
             7 => Fault::Flapping { host },
-            8 => Fault::Delayed { host, ms: rng.from(1, 60) },
-            9 => Fault::Slow { host, bytes_per_s: rng.from(20_000, 500_000) },
+            8 => Fault::Delayed { host, ms: rng.between(1, 60) },
+            9 => Fault::Slow { host, bytes_per_s: rng.between(20_000, 500_000) },
             10 => Fault::Corrupt { host },
             11 | 12 => Fault::Unplugged { host },
             13 => Fault::NoHandles { host },
             14 => Fault::Wiped { host: rng.below(FIRST_MEMBERS as u64) as usize },
             _ => {
-                self.rooms += 1;
-                Fault::LittleRoom { left: ROOM_LEFT[self.rooms % ROOM_LEFT.len()] }
+                self.low_space_faults += 1;
+                Fault::LowSpace { left: FREE_BYTES[self.low_space_faults % FREE_BYTES.len()] }
             }
         }
     }
@@ -282,15 +282,15 @@ impl Faults {
         let rng = &mut self.rng;
         let lasts = match fault {
             // Can outlast the transport's timeout for unacknowledged data.
-            Fault::Unplugged { .. } => rng.from(1_000, 12_000),
+            Fault::Unplugged { .. } => rng.between(1_000, 12_000),
             // Sometimes long enough for peers to drop connections whose data the paused host's kernel still accepts.
-            Fault::Stopped { .. } if rng.below(6) == 0 && self.loss.is_none() => rng.from(20_000, LASTS_MS_MAX),
-            _ => rng.from(200, 6_000),
+            Fault::Stopped { .. } if rng.below(6) == 0 && self.loss.is_none() => rng.between(20_000, FAULT_MS_MAX),
+            _ => rng.between(200, 6_000),
         };
         let soon = Instant::now() + Duration::from_secs(6);
         // Replacing a wiped host needs both other members, so avoid overlap with another loss or a long fault.
         let has_others = || self.loss.is_none() && self.active.iter().all(|(until, _)| *until < soon);
-        let possible = self.has_means(fault, hosts) && (!matches!(fault, Fault::Wiped { .. }) || has_others());
+        let possible = self.is_supported(fault, hosts) && (!matches!(fault, Fault::Wiped { .. }) || has_others());
         if !possible {
             return Ok(());
         }
@@ -306,10 +306,10 @@ impl Faults {
     }
 
     /// Applies the active faults to all hosts and links.
-    fn strike(&mut self, hosts: &mut Hosts) -> io::Result<()> {
+    fn apply(&mut self, hosts: &mut Hosts) -> io::Result<()> {
         let lasts = |fault: Fault| self.active.iter().any(|(_, active)| *active == fault);
         let left =
-            self.active.iter().filter_map(|(_, f)| if let Fault::LittleRoom { left } = f { Some(*left) } else { None });
+            self.active.iter().filter_map(|(_, f)| if let Fault::LowSpace { left } = f { Some(*left) } else { None });
         let left = left.min();
         if let Some(small) = self.small.as_ref().filter(|_| left != self.left) {
             small.empty();
@@ -319,29 +319,29 @@ impl Faults {
             self.left = left;
         }
         for host in 0..HOSTS {
-            let (no_room, no_handles) = (host == SMALL && left == Some(0), lasts(Fault::NoHandles { host }));
+            let (disk_full, no_handles) = (host == SMALL && left == Some(0), lasts(Fault::NoHandles { host }));
             if lasts(Fault::AllKilled) || lasts(Fault::Killed { host }) || lasts(Fault::Wiped { host }) {
                 hosts.kill(host)?;
-            } else if !hosts.runs(host) && !no_room && !no_handles {
+            } else if !hosts.runs(host) && !disk_full && !no_handles {
                 hosts.start_host(host)?;
             }
             hosts.set_stopped(host, lasts(Fault::Stopped { host }))?;
             hosts.set_plugged(host, !lasts(Fault::Unplugged { host }))?;
             hosts.set_starved(host, no_handles)?;
-            if no_room {
-                hosts.excuse(host);
+            if disk_full {
+                hosts.allow_exit(host);
             }
         }
         let now_ms = self.begun.elapsed().as_millis() as u64;
-        let of = |from, to| self.active.iter().map(move |(_, fault)| fault.weather(from, to, now_ms));
-        hosts.set_weather(|from, to| of(from, to).fold(Weather::default(), worse));
+        let of = |from, to| self.active.iter().map(move |(_, fault)| fault.link_faults(from, to, now_ms));
+        hosts.set_link_faults(|from, to| of(from, to).fold(LinkFaults::default(), worse));
         Ok(())
     }
 
     /// Resets connections or runs an admin command.
     fn at_once(&mut self, hosts: &Hosts) {
         let asked = self.rng.below(HOSTS as u64) as usize;
-        let group = self.rng.from(1, GROUPS);
+        let group = self.rng.between(1, GROUPS);
         let done = match self.rng.below(5) {
             0 => {
                 hosts.cut(asked);
@@ -387,8 +387,8 @@ mod tests {
 
     #[test]
     fn of_two_faults_on_one_way_the_worse_one_counts() {
-        let slow = |bytes_per_s| Weather { bytes_per_s, ..Weather::default() };
-        let corrupt = |corrupt_one_in| Weather { corrupt_one_in, ..Weather::default() };
+        let slow = |bytes_per_s| LinkFaults { bytes_per_s, ..LinkFaults::default() };
+        let corrupt = |corrupt_one_in| LinkFaults { corrupt_one_in, ..LinkFaults::default() };
         for (a, b, both) in [
             (slow(20_000), slow(500_000), slow(20_000)),
             (slow(0), slow(500_000), slow(500_000)),

@@ -156,25 +156,21 @@ mod tests {
 
     #[test]
     fn zones_agree_with_a_search_of_all_orders() {
-        let mut state = 1_u64;
-        let mut below = |bound: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) % bound
-        };
+        let mut rng = longboat::driven::Rng::new(1);
         let (mut fine, mut wrong) = (0, 0);
         for _ in 0..5_000 {
             // All timestamps are distinct, as with a high-resolution clock.
             let mut moments: Vec<u64> = (1..=14).collect();
             for n in (1..moments.len()).rev() {
-                moments.swap(n, below(n as u64 + 1) as usize);
+                moments.swap(n, rng.below(n as u64 + 1) as usize);
             }
             let mut operations: Vec<Operation> = Vec::new();
-            for (n, pair) in moments.chunks(2).take(2 + below(5) as usize).enumerate() {
+            for (n, pair) in moments.chunks(2).take(2 + rng.below(5) as usize).enumerate() {
                 let (start, end) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
-                operations.push(match below(5) {
+                operations.push(match rng.below(5) {
                     0 | 1 => write(n as u64 + 1, start, end),
                     2 => write(n as u64 + 1, start, OPEN),
-                    _ => read(below(4), start, end),
+                    _ => read(rng.below(4), start, end),
                 });
             }
             let searched = check_by_search(&operations, 0, ABSENT);

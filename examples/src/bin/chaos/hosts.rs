@@ -1,7 +1,7 @@
 //! The server processes, with a proxy for each ordered pair.
 
-use crate::places::Place;
-use crate::proxy::{Proxy, Weather};
+use crate::network::Endpoint;
+use crate::proxy::{LinkFaults, Proxy};
 use longboat_examples::client::{Client, Reply};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use std::collections::BTreeMap;
@@ -22,22 +22,22 @@ pub(crate) const GROUPS: u64 = 16;
 const ADMIN_WITHIN: Duration = Duration::from_secs(2);
 
 /// Error logs expected from a process that ran out of disk space or file descriptors.
-const OF_WANT: &[&str] = &["log store failed", "journal write failed", "log store housekeeping failed"];
+const EXHAUSTION_ERRORS: &[&str] = &["log store failed", "journal write failed", "log store housekeeping failed"];
 /// The error that peers log about a host that lost its directory, followed by that host's ID.
-const OF_A_LOSS: &str = "host has another store: its former replicas are not believed any more host=";
+const STORE_CHANGED_ERROR: &str = "host has another store: its former replicas are not believed any more host=";
 
 /// One process lifetime of a host.
 #[derive(Clone, Copy, Debug)]
-struct Life {
+struct Incarnation {
     /// The offset in the log file at which this process's output starts.
     from: u64,
     /// The process ran out of disk space or file descriptors, so it may exit.
-    in_want: bool,
+    exhausted: bool,
 }
 
 #[derive(Debug)]
 struct Host {
-    place: Place,
+    endpoint: Endpoint,
     data: PathBuf,
     /// The stderr output of all incarnations.
     log: PathBuf,
@@ -46,7 +46,7 @@ struct Host {
     /// Whether the current process is paused, and whether it is out of file descriptors.
     stopped: bool,
     starved: bool,
-    lives: Vec<Life>,
+    incarnations: Vec<Incarnation>,
     /// The host lost its directory, so it must join groups instead of bootstrapping them.
     is_wiped: bool,
 }
@@ -54,9 +54,10 @@ struct Host {
 impl Host {
     /// Returns whether an injected fault explains the log line at offset `at`.
     fn is_explained(&self, at: u64, line: &str, wiped: &[usize]) -> bool {
-        let life = self.lives.iter().rfind(|life| life.from <= at);
-        let of_want = life.is_some_and(|life| life.in_want) && OF_WANT.iter().any(|words| line.contains(words));
-        of_want || wiped.iter().any(|n| line.contains(&format!("{OF_A_LOSS}{} ", n + 1)))
+        let incarnation = self.incarnations.iter().rfind(|incarnation| incarnation.from <= at);
+        let exhausted = incarnation.is_some_and(|incarnation| incarnation.exhausted)
+            && EXHAUSTION_ERRORS.iter().any(|words| line.contains(words));
+        exhausted || wiped.iter().any(|n| line.contains(&format!("{STORE_CHANGED_ERROR}{} ", n + 1)))
     }
 }
 
@@ -71,28 +72,28 @@ pub(crate) struct Hosts {
 
 impl Hosts {
     /// Starts all hosts, with their log files in `dir`.
-    pub(crate) fn start(dir: &Path, data: [PathBuf; HOSTS], places: Vec<Place>) -> Result<Self, Box<dyn Error>> {
+    pub(crate) fn start(dir: &Path, data: [PathBuf; HOSTS], endpoints: Vec<Endpoint>) -> Result<Self, Box<dyn Error>> {
         let binary = std::env::current_exe()?.with_file_name("sharded_kv");
         if !binary.exists() {
             return Err(
                 format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
             );
         }
-        let host = |(n, (place, data)): (usize, (Place, PathBuf))| Host {
-            place,
+        let host = |(n, (endpoint, data)): (usize, (Endpoint, PathBuf))| Host {
+            endpoint,
             data,
             log: dir.join(format!("host-{}.log", n + 1)),
             child: None,
             plugged: true,
             stopped: false,
             starved: false,
-            lives: Vec::new(),
+            incarnations: Vec::new(),
             is_wiped: false,
         };
-        let hosts: Vec<Host> = places.into_iter().zip(data).enumerate().map(host).collect();
+        let hosts: Vec<Host> = endpoints.into_iter().zip(data).enumerate().map(host).collect();
         let mut proxies = BTreeMap::new();
         for (from, to) in pairs() {
-            proxies.insert((from, to), Proxy::start(hosts[from].place.proxies, hosts[to].place.raft)?);
+            proxies.insert((from, to), Proxy::start(hosts[from].endpoint.proxies, hosts[to].endpoint.raft)?);
         }
         let mut all = Self { binary, hosts, proxies };
         for n in 0..HOSTS {
@@ -102,18 +103,19 @@ impl Hosts {
     }
 
     pub(crate) fn start_host(&mut self, n: usize) -> io::Result<()> {
-        let at = |other: usize| if other == n { self.hosts[n].place.raft } else { self.proxies[&(n, other)].address() };
+        let at =
+            |other: usize| if other == n { self.hosts[n].endpoint.raft } else { self.proxies[&(n, other)].address() };
         let peers: Vec<_> = (0..HOSTS).map(|other| format!("{}={}", other + 1, at(other))).collect();
         let host = &mut self.hosts[n];
         let members = (1..=FIRST_MEMBERS).filter(|id| !(host.is_wiped && *id == n + 1));
         let members: Vec<_> = members.map(|id| id.to_string()).collect();
         let log = File::options().create(true).append(true).open(&host.log)?;
-        host.lives.push(Life { from: log.metadata()?.len(), in_want: false });
+        host.incarnations.push(Incarnation { from: log.metadata()?.len(), exhausted: false });
         let child = host
-            .place
+            .endpoint
             .command(&self.binary)
             .args(["--host-id", &(n + 1).to_string(), "--peers", &peers.join(","), "--members", &members.join(",")])
-            .args(["--resp", &host.place.resp.to_string(), "--groups", &GROUPS.to_string()])
+            .args(["--resp", &host.endpoint.resp.to_string(), "--groups", &GROUPS.to_string()])
             .arg("--data")
             .arg(&host.data)
             .args(["--snapshot-entries", "500", "--compaction-overhead", "50", "--election-timeout", "300"])
@@ -159,32 +161,32 @@ impl Hosts {
             if starved { Some(std::fs::read_dir(format!("/proc/{}/fd", child.id()))?.count() as u64) } else { maximum };
         prlimit(Some(Pid::from_child(child)), Resource::Nofile, Rlimit { current, maximum })?;
         host.starved = starved;
-        self.excuse(n);
+        self.allow_exit(n);
         Ok(())
     }
 
     pub(crate) fn set_plugged(&mut self, n: usize, plugged: bool) -> io::Result<()> {
         let host = &mut self.hosts[n];
         if host.plugged != plugged {
-            host.place.set_plugged(plugged)?;
+            host.endpoint.set_plugged(plugged)?;
             host.plugged = plugged;
         }
         Ok(())
     }
 
     pub(crate) fn have_cables(&self) -> bool {
-        self.hosts.iter().all(|host| host.place.has_cable())
+        self.hosts.iter().all(|host| host.endpoint.has_cable())
     }
 
     /// Allows the host's current process to exit.
-    pub(crate) fn excuse(&mut self, n: usize) {
-        if let Some(life) = self.hosts[n].lives.last_mut() {
-            life.in_want = true;
+    pub(crate) fn allow_exit(&mut self, n: usize) {
+        if let Some(incarnation) = self.hosts[n].incarnations.last_mut() {
+            incarnation.exhausted = true;
         }
     }
 
     pub(crate) fn may_end(&self, n: usize) -> bool {
-        self.hosts[n].lives.last().is_some_and(|life| life.in_want)
+        self.hosts[n].incarnations.last().is_some_and(|incarnation| incarnation.exhausted)
     }
 
     pub(crate) fn runs(&self, n: usize) -> bool {
@@ -202,14 +204,14 @@ impl Hosts {
     }
 
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.hosts.iter().map(|host| host.place.resp).collect()
+        self.hosts.iter().map(|host| host.endpoint.resp).collect()
     }
 
     /// Sets the faults of every link from a function of (sender, receiver).
-    pub(crate) fn set_weather(&self, weather: impl Fn(usize, usize) -> Weather) {
+    pub(crate) fn set_link_faults(&self, link_faults: impl Fn(usize, usize) -> LinkFaults) {
         for (&(from, to), proxy) in &self.proxies {
-            proxy.set_towards(weather(from, to));
-            proxy.set_back(weather(to, from));
+            proxy.set_towards(link_faults(from, to));
+            proxy.set_back(link_faults(to, from));
         }
     }
 
@@ -224,7 +226,7 @@ impl Hosts {
     }
 
     /// Fails if a host logged an error or panic that no injected fault explains.
-    pub(crate) fn complaints(&self) -> Result<(), Box<dyn Error>> {
+    pub(crate) fn check_logs(&self) -> Result<(), Box<dyn Error>> {
         let wiped: Vec<usize> = (0..HOSTS).filter(|n| self.hosts[*n].is_wiped).collect();
         let mut found = Vec::new();
         for host in &self.hosts {
@@ -247,7 +249,7 @@ impl Hosts {
 
     /// Runs an admin command and returns whether it succeeded.
     pub(crate) fn admin(&self, n: usize, command: &str) -> bool {
-        matches!(ask(self.hosts[n].place.resp, command), Some(Reply::Simple(_)))
+        matches!(ask(self.hosts[n].endpoint.resp, command), Some(Reply::Simple(_)))
     }
 }
 

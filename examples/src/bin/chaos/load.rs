@@ -1,7 +1,7 @@
 //! Clients that read and write a few keys through random hosts and record their histories.
 
 use crate::history::{ABSENT, OPEN, Operation};
-use crate::rng::Rng;
+use longboat::driven::Rng;
 use longboat_examples::client::{Client, Reply};
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 const RECONNECT: Duration = Duration::from_millis(50);
 
 /// A client's operations, each with its key.
-pub(crate) type Noted = Vec<(usize, Operation)>;
+pub(crate) type History = Vec<(usize, Operation)>;
 
 /// Request statistics of all clients.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ pub(crate) struct Counters {
 pub(crate) struct Load {
     pub(crate) counters: Arc<Counters>,
     ends: Arc<AtomicBool>,
-    clients: Vec<JoinHandle<Noted>>,
+    clients: Vec<JoinHandle<History>>,
 }
 
 /// The outcome of a request.
@@ -101,8 +101,8 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, ends: &AtomicBool) -> Noted {
-        let mut noted = Noted::new();
+    fn run(mut self, ends: &AtomicBool) -> History {
+        let mut history = History::new();
         let mut client: Option<Client> = None;
         let mut last_reply = Instant::now();
         while !ends.load(Ordering::Relaxed) {
@@ -126,7 +126,7 @@ impl Worker {
             match outcome(answered, write, value) {
                 Outcome::Done(value) => {
                     self.counters.done.fetch_add(1, Ordering::Relaxed);
-                    noted.push((key, Operation { start, end, value, write }));
+                    history.push((key, Operation { start, end, value, write }));
                     self.note_pause(last_reply);
                     last_reply = Instant::now();
                 }
@@ -140,14 +140,14 @@ impl Worker {
                 Outcome::Unknown => {
                     self.counters.unknown.fetch_add(1, Ordering::Relaxed);
                     if write {
-                        noted.push((key, Operation { start, end: OPEN, value, write }));
+                        history.push((key, Operation { start, end: OPEN, value, write }));
                     }
                 }
             }
             thread::sleep(PAUSE);
         }
         self.note_pause(last_reply);
-        noted
+        history
     }
 
     fn note_pause(&self, since: Instant) {
@@ -192,9 +192,9 @@ pub(crate) fn ask_everything(
     pass: u64,
     epoch: Instant,
     within: Duration,
-) -> Result<Noted, String> {
+) -> Result<History, String> {
     let deadline = Instant::now() + within;
-    let mut noted = Noted::new();
+    let mut history = History::new();
     for (n, address) in addresses.iter().enumerate() {
         let mut asking = Asking { address: *address, client: None, epoch, deadline };
         for key in 0..KEYS {
@@ -202,12 +202,12 @@ pub(crate) fn ask_everything(
                 // Above all values that the workers write.
                 let first = 1 << 60 | pass << 50 | (n as u64) << 40 | (key as u64) << 20;
                 asking
-                    .until_answered(key, write, first, &mut noted)
+                    .until_answered(key, write, first, &mut history)
                     .map_err(|()| format!("host {} did not serve {} within {within:?}", n + 1, self::key(key)))?;
             }
         }
     }
-    Ok(noted)
+    Ok(history)
 }
 
 /// A connection that retries requests at one host.
@@ -220,7 +220,7 @@ struct Asking {
 
 impl Asking {
     /// Each write attempt uses a distinct value, starting at `first`.
-    fn until_answered(&mut self, key: usize, write: bool, first: u64, noted: &mut Noted) -> Result<(), ()> {
+    fn until_answered(&mut self, key: usize, write: bool, first: u64, history: &mut History) -> Result<(), ()> {
         for value in first.. {
             if Instant::now() > self.deadline {
                 return Err(());
@@ -239,10 +239,10 @@ impl Asking {
             }
             match outcome(answered, write, value) {
                 Outcome::Done(value) => {
-                    noted.push((key, Operation { start, end, value, write }));
+                    history.push((key, Operation { start, end, value, write }));
                     break;
                 }
-                Outcome::Unknown if write => noted.push((key, Operation { start, end: OPEN, value, write })),
+                Outcome::Unknown if write => history.push((key, Operation { start, end: OPEN, value, write })),
                 Outcome::Refused | Outcome::Unknown => thread::sleep(RECONNECT),
             }
         }

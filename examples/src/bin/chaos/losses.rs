@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// How long a new replica has to become a voter before another ID is tried. Its host may have stopped and deleted it.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -83,7 +83,7 @@ impl Operator {
                 self.next += 1;
                 return Some(new);
             }
-            if begun_at.elapsed() > PATIENCE
+            if begun_at.elapsed() > CATCH_UP_TIMEOUT
                 && self.is_learner(asked, group, new)
                 && is_done(asked, &format!("LONGBOAT REMOVE {group} {new}"))
             {

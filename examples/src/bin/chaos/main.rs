@@ -1,21 +1,22 @@
 //! `make chaos`: injects process, network and disk faults into real servers and checks that the clients' histories are
 //! linearizable.
 
+#![forbid(unsafe_code)]
+
 mod faults;
 mod history;
 mod hosts;
 mod load;
 mod losses;
-mod places;
+mod network;
 mod proxy;
-mod rng;
 
 use clap::Parser;
-use faults::{Faults, LASTS_MS_MAX, Only, SMALL};
+use faults::{FAULT_MS_MAX, Faults, Only, SMALL};
 use history::Operation;
 use hosts::{FIRST_MEMBERS, HOSTS, Hosts, SmallDisk};
-use load::{Counters, Load, Noted};
-use places::Place;
+use load::{Counters, History, Load};
+use network::Endpoint;
 use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -47,13 +48,13 @@ struct Options {
 }
 
 /// The polling interval of the fault schedule.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time a fault-free cluster has to serve every key.
 const HEALED_WITHIN: Duration = Duration::from_secs(120);
 /// The minimum operations per minute on any machine. Two cores complete a hundred times as many.
 const PER_MINUTE_MIN: f64 = 500.0;
 /// The longest a client may go without a reply. It allows for several consecutive faults.
-const PAUSE_MAX: Duration = Duration::from_millis(5 * LASTS_MS_MAX);
+const PAUSE_MAX: Duration = Duration::from_millis(5 * FAULT_MS_MAX);
 /// The minimum run length, in minutes, for the throughput check.
 const JUDGED_FROM: f64 = 1.0;
 /// The minimum run length, in minutes, for the fault coverage check.
@@ -66,7 +67,7 @@ const SMALL_DISK_BYTES: u64 = 2 << 30;
 fn main() -> ExitCode {
     let options = Options::parse();
     if !options.inside {
-        places::enter();
+        network::enter();
     }
     match chaos(&options) {
         Ok(()) => ExitCode::SUCCESS,
@@ -105,15 +106,15 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
         Some(small) => data[SMALL] = small.data(),
         None => println!("cannot mount a tmpfs; skipping disk space faults"),
     }
-    let places = if options.inside {
-        Place::apart(HOSTS)?
+    let endpoints = if options.inside {
+        Endpoint::apart(HOSTS)?
     } else {
         println!("cannot create network namespaces; skipping link-down faults");
-        Place::near(HOSTS)?
+        Endpoint::near(HOSTS)?
     };
     // `hosts` must be dropped before `faults`, which owns the small disk.
     let mut faults = Faults::new(seed, small, options.only);
-    let mut hosts = Hosts::start(dir, data, places)?;
+    let mut hosts = Hosts::start(dir, data, endpoints)?;
     let addresses = hosts.addresses();
     // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];
@@ -124,7 +125,7 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     let lasts = Duration::from_secs_f64(60.0 * options.minutes);
     let mut said = Instant::now();
     while began.elapsed() < lasts {
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
         faults.step(&mut hosts)?;
         if said.elapsed() > Duration::from_secs(15) {
             said = Instant::now();
@@ -139,12 +140,12 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     let mut keys = load.finish();
     note(&mut keys, before);
     report(&faults, &hosts, &counters);
-    judge(&keys)?;
+    check_histories(&keys)?;
 
     note(&mut keys, load::ask_everything(members, 2, epoch, HEALED_WITHIN)?);
     println!("{:28} {:.1} s", "recovery time", healing.elapsed().as_secs_f64());
-    judge(&keys)?;
-    hosts.complaints()?;
+    check_histories(&keys)?;
+    hosts.check_logs()?;
     Ok(enough(options, &counters, &faults.missing(&hosts))?)
 }
 
@@ -164,8 +165,8 @@ fn enough(options: &Options, counters: &Counters, missing: &[&str]) -> Result<()
     Ok(())
 }
 
-fn note(keys: &mut [Vec<Operation>], noted: Noted) {
-    noted.into_iter().for_each(|(key, operation)| keys[key].push(operation));
+fn note(keys: &mut [Vec<Operation>], history: History) {
+    history.into_iter().for_each(|(key, operation)| keys[key].push(operation));
 }
 
 fn report(faults: &Faults, hosts: &Hosts, counters: &Counters) {
@@ -182,7 +183,7 @@ fn report(faults: &Faults, hosts: &Hosts, counters: &Counters) {
     println!("{:28} {:.1} s", "longest client stall", value(&counters.longest_pause_ms) as f64 / 1e3);
 }
 
-fn judge(keys: &[Vec<Operation>]) -> Result<(), Box<dyn Error>> {
+fn check_histories(keys: &[Vec<Operation>]) -> Result<(), Box<dyn Error>> {
     let mut wrong = 0;
     for (n, operations) in keys.iter().enumerate() {
         if let Err(why) = history::check(operations) {

@@ -14,11 +14,11 @@ use std::time::Duration;
 /// The size of the forwarding buffer.
 const PIECE_BYTES: usize = 16 << 10;
 /// The polling interval while a link is idle or blocked.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The faults on one direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Weather {
+pub(crate) struct LinkFaults {
     /// Traffic is held back until the fault ends.
     pub(crate) held: bool,
     /// The delay per buffer.
@@ -32,7 +32,7 @@ pub(crate) struct Weather {
 #[derive(Debug, Default)]
 struct Shared {
     /// Towards the host behind the proxy, and back.
-    weather: [Mutex<Weather>; 2],
+    link_faults: [Mutex<LinkFaults>; 2],
     /// Incremented to drop all connections.
     cuts: AtomicU64,
     corrupted: AtomicU64,
@@ -66,13 +66,13 @@ impl Proxy {
     }
 
     /// Sets the faults on traffic to the target.
-    pub(crate) fn set_towards(&self, weather: Weather) {
-        *self.shared.weather[0].lock() = weather;
+    pub(crate) fn set_towards(&self, link_faults: LinkFaults) {
+        *self.shared.link_faults[0].lock() = link_faults;
     }
 
     /// Sets the faults on traffic from the target.
-    pub(crate) fn set_back(&self, weather: Weather) {
-        *self.shared.weather[1].lock() = weather;
+    pub(crate) fn set_back(&self, link_faults: LinkFaults) {
+        *self.shared.link_faults[1].lock() = link_faults;
     }
 
     /// Cuts all connections, in the middle of whatever they carry.
@@ -103,7 +103,7 @@ fn accept(listener: &TcpListener, target: SocketAddr, shared: &Arc<Shared>) {
         match listener.accept() {
             // A failed connect looks like a dropped connection, which the host retries.
             Ok((near, _)) => pumps.extend(connect(near, target, shared).unwrap_or_default()),
-            Err(_) => thread::sleep(LOOK),
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
     for pump in pumps {
@@ -117,7 +117,7 @@ fn connect(near: TcpStream, target: SocketAddr, shared: &Arc<Shared>) -> io::Res
     for stream in [&near, &far] {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(LOOK))?;
+        stream.set_read_timeout(Some(POLL_INTERVAL))?;
         // Also how long a cut may take where the receiver does not read.
         stream.set_write_timeout(Some(Duration::from_secs(1)))?;
     }
@@ -139,9 +139,9 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, direction: usize, cuts: u64, s
     let mut piece = [0; PIECE_BYTES];
     let mut pieces = 0_u64;
     while shared.cuts.load(Ordering::Relaxed) == cuts {
-        let weather = *shared.weather[direction].lock();
-        if weather.held {
-            thread::sleep(LOOK);
+        let link_faults = *shared.link_faults[direction].lock();
+        if link_faults.held {
+            thread::sleep(POLL_INTERVAL);
             continue;
         }
         let len = match from.read(&mut piece) {
@@ -151,13 +151,13 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, direction: usize, cuts: u64, s
             Err(error) => return Err(error),
         };
         // The faults may have changed during the read.
-        let weather = *shared.weather[direction].lock();
+        let link_faults = *shared.link_faults[direction].lock();
         pieces += 1;
-        thread::sleep(weather.delay);
-        if weather.bytes_per_s > 0 {
-            thread::sleep(Duration::from_secs_f64(len as f64 / weather.bytes_per_s as f64));
+        thread::sleep(link_faults.delay);
+        if link_faults.bytes_per_s > 0 {
+            thread::sleep(Duration::from_secs_f64(len as f64 / link_faults.bytes_per_s as f64));
         }
-        if weather.corrupt_one_in > 0 && pieces.is_multiple_of(weather.corrupt_one_in) {
+        if link_faults.corrupt_one_in > 0 && pieces.is_multiple_of(link_faults.corrupt_one_in) {
             piece[pieces as usize * 7 % len] ^= 1 << (pieces % 8);
             shared.corrupted.fetch_add(1, Ordering::Relaxed);
         }
@@ -192,18 +192,18 @@ mod tests {
         server.read_exact(&mut got).expect("read");
         assert_eq!(&got, b"ping");
 
-        proxy.set_towards(Weather { corrupt_one_in: 1, ..Weather::default() });
+        proxy.set_towards(LinkFaults { corrupt_one_in: 1, ..LinkFaults::default() });
         client.write_all(b"ping").expect("written");
         server.read_exact(&mut got).expect("read");
         assert_ne!(&got, b"ping");
         assert!(proxy.corrupted() > 0);
 
-        proxy.set_towards(Weather { held: true, ..Weather::default() });
+        proxy.set_towards(LinkFaults { held: true, ..LinkFaults::default() });
         client.write_all(b"held").expect("written");
         server.write_all(b"pong").expect("written");
         client.read_exact(&mut got).expect("the way back is open");
         assert_eq!(&got, b"pong");
-        proxy.set_towards(Weather::default());
+        proxy.set_towards(LinkFaults::default());
         server.read_exact(&mut got).expect("it had waited");
         assert_eq!(&got, b"held");
     }
@@ -212,14 +212,16 @@ mod tests {
     fn bytes_come_no_sooner_than_they_may() {
         let (proxy, mut client, mut server) = pair();
         let least = Duration::from_millis(50);
-        let (late, slow) =
-            (Weather { delay: least, ..Weather::default() }, Weather { bytes_per_s: 80, ..Weather::default() });
-        for weather in [late, slow] {
-            proxy.set_towards(weather);
+        let (late, slow) = (
+            LinkFaults { delay: least, ..LinkFaults::default() },
+            LinkFaults { bytes_per_s: 80, ..LinkFaults::default() },
+        );
+        for link_faults in [late, slow] {
+            proxy.set_towards(link_faults);
             let begun = Instant::now();
             client.write_all(b"ping").expect("written");
             server.read_exact(&mut [0; 4]).expect("read");
-            assert!(begun.elapsed() >= least, "{weather:?}");
+            assert!(begun.elapsed() >= least, "{link_faults:?}");
         }
     }
 

@@ -23,14 +23,14 @@ pub(crate) struct Plan {
 
 /// A host's statistics, which are summed across restarts.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Stats {
     pub(crate) groups_led: u64,
     pub(crate) snapshots_saved: u64,
     pub(crate) snapshots_installed: u64,
     pub(crate) entries_truncated: u64,
 }
 
-impl Figures {
+impl Stats {
     /// Adds the statistics of another process.
     pub(crate) fn plus(self, other: Self) -> Self {
         Self {
@@ -48,9 +48,9 @@ struct Host {
     resp: SocketAddr,
     child: Option<Child>,
     /// The totals of this host's earlier processes.
-    before: Figures,
+    before: Stats,
     /// The current process's statistics at the last poll.
-    now: Figures,
+    now: Stats,
 }
 
 /// The processes. Dropping it kills them.
@@ -124,8 +124,8 @@ impl Cluster {
             id,
             resp: SocketAddr::from(([127, 0, 0, 1], *port)),
             child: None,
-            before: Figures::default(),
-            now: Figures::default(),
+            before: Stats::default(),
+            now: Stats::default(),
         };
         let hosts = ids.into_iter().zip(&resp).map(host).collect();
         let members = ids.map(|id| id.to_string()).join(",");
@@ -223,22 +223,22 @@ impl Cluster {
     }
 
     /// Polls the statistics of every running host.
-    pub(crate) fn look(&mut self) {
+    pub(crate) fn poll_stats(&mut self) {
         for host in self.hosts.iter_mut().filter(|host| host.child.is_some()) {
-            if let Some(figures) = ask_figures(host.resp) {
-                host.now = figures;
+            if let Some(stats) = ask_figures(host.resp) {
+                host.now = stats;
             }
         }
     }
 
     /// Returns the last polled statistics of a host's current process.
-    pub(crate) fn figures(&self, n: usize) -> Figures {
+    pub(crate) fn stats(&self, n: usize) -> Stats {
         self.hosts[n].now
     }
 
     /// Returns the totals across all hosts and restarts.
-    pub(crate) fn totals(&self) -> Figures {
-        self.hosts.iter().fold(Figures::default(), |sum, host| sum.plus(host.before).plus(host.now))
+    pub(crate) fn totals(&self) -> Stats {
+        self.hosts.iter().fold(Stats::default(), |sum, host| sum.plus(host.before).plus(host.now))
     }
 
     /// Returns the host that led the most groups at the last poll.
@@ -263,10 +263,10 @@ fn fields(address: SocketAddr) -> Option<BTreeMap<String, String>> {
     Some(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
-fn ask_figures(address: SocketAddr) -> Option<Figures> {
+fn ask_figures(address: SocketAddr) -> Option<Stats> {
     let fields = fields(address)?;
     let field = |name| fields.get(name).and_then(|value| value.parse().ok());
-    Some(Figures {
+    Some(Stats {
         groups_led: field("groups_led")?,
         snapshots_saved: field("snapshots_saved")?,
         snapshots_installed: field("snapshots_installed")?,

@@ -1,5 +1,7 @@
 //! `make demo`: kills three servers under load, singly and together, and checks that no acknowledged write is lost.
 
+#![forbid(unsafe_code)]
+
 mod cluster;
 mod load;
 mod repair;
@@ -116,7 +118,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     show_snapshots(&cluster, dir.path(), &mut progress)?;
 
     progress.say("killing and restarting all hosts");
-    cluster.look();
+    cluster.poll_stats();
     cluster.kill(0..HOSTS)?;
     for n in 0..HOSTS {
         cluster.start_host(n)?;
@@ -125,7 +127,7 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     let count = load::count(&written);
     progress.say(&format!("cluster recovered in {:.1} s; reading {count} writes back", restarted.as_secs_f64()));
     let lost = load::count_lost(&written, &cluster.addresses())?;
-    cluster.look();
+    cluster.poll_stats();
     let totals = cluster.totals();
     progress.end();
     println!();
@@ -178,7 +180,7 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
     while let Some((at, step)) = next {
         std::thread::sleep(Duration::from_millis(100));
         cluster.check_running()?;
-        cluster.look();
+        cluster.poll_stats();
         let elapsed = start.elapsed();
         progress.show(&format!("{:4.1} s  {} writes acknowledged", elapsed.as_secs_f64(), load.acknowledged()));
         if elapsed < Duration::from_secs(*at) {
@@ -194,8 +196,8 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
                 cluster.start_host(0)?;
             }
             Step::KillBusiestLeader => {
-                let (leader, led) = (cluster.busiest_leader(), cluster.figures(cluster.busiest_leader()).groups_led);
-                caught_up = cluster.figures(0).snapshots_installed;
+                let (leader, led) = (cluster.busiest_leader(), cluster.stats(cluster.busiest_leader()).groups_led);
+                caught_up = cluster.stats(0).snapshots_installed;
                 progress.say(&format!("kill -9 host {}, which leads {led} groups", leader + 1));
                 cluster.kill([leader])?;
             }
@@ -218,7 +220,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
         let load = Load::start(&format!("t{round}-"), options.clients, &cluster.addresses())?;
         // Vary the kill time relative to the hosts' periodic work.
         std::thread::sleep(Duration::from_millis(1_000 + 137 * (round as u64 % 8)));
-        cluster.look();
+        cluster.poll_stats();
         cluster.kill(0..HOSTS)?;
         let written = load.finish();
         for n in 0..HOSTS {
@@ -235,7 +237,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
             ready.as_secs_f64()
         ));
     }
-    cluster.look();
+    cluster.poll_stats();
     let totals = cluster.totals();
     println!(
         "{times} kills of all hosts: {} writes acknowledged, {lost} lost, {} snapshots taken, {} log entries compacted",

@@ -4,7 +4,7 @@
 use crate::cluster::{Cluster, HOSTS};
 use crate::load::{self, Load};
 use crate::{Options, Progress, directory, plan};
-use longboat::{FirstMembers, HostId, Import, NodeHostConfig, ReplicaId};
+use longboat::{HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
 use longboat_examples::client::{Client, Reply};
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -86,7 +86,7 @@ fn export_all(cluster: &Cluster, groups: u16, to: &Path) -> Result<Vec<PathBuf>,
 
 /// Imports each export on every new member's host, and returns the number of replicas imported.
 fn import_all(dir: &Path, exported: &[PathBuf]) -> Result<usize, Box<dyn Error>> {
-    let members = FirstMembers::voters(NEW.map(|id| (ReplicaId(id), HostId(id))));
+    let members = InitialMembers::voters(NEW.map(|id| (ReplicaId(id), HostId(id))));
     let mut count = 0;
     for id in NEW {
         let data_dir = dir.join(format!("host-{id}"));

@@ -1,9 +1,6 @@
 //! `disk_kv` as a process that is killed again and again, and its state machine on a disk that loses power.
-#![allow(clippy::unwrap_used, unreachable_pub)]
 
-#[path = "disk_kv/power.rs"]
-mod power;
-
+use crate::power;
 use bytes::Bytes;
 use longboat::{DiskMachine, Index, StopSignal};
 use longboat_examples::disk::{DiskKv, Question, Shown};
@@ -37,20 +34,19 @@ fn killed_at_any_moment_it_loses_nothing_and_applies_nothing_twice() {
         .ok()
         .and_then(|s| s.parse().ok())
         .unwrap_or_else(|| u64::from(std::process::id()));
-    println!("replay: DISK_KV_SEED={seed} cargo test --release -p longboat-examples --test disk_kv");
-    let mut random = seed;
+    println!("replay: DISK_KV_SEED={seed} cargo test --release -p longboat-examples --test examples disk_kv");
+    let mut rng = longboat::driven::Rng::new(seed);
     let data = TempDir::new().unwrap();
     let (mut acknowledged, mut next) = (Vec::new(), 0u64);
     for _ in 0..KILLS {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let mut child = disk_kv(data.path()).args(["load", &next.to_string()]).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // Killed after some acknowledgements, and then a moment that is not theirs; the rest of what it said counts as well.
-        let count = 1 + (random >> 33) % 3_000;
+        let count = 1 + rng.below(3_000);
         for _ in 0..count {
             acknowledged.push(lines.next().expect("it goes on until it is killed").unwrap().parse::<u64>().unwrap());
         }
-        std::thread::sleep(Duration::from_micros((random >> 20) % 3_000));
+        std::thread::sleep(Duration::from_micros(rng.below(3_000)));
         child.kill().unwrap();
         acknowledged.extend(lines.map_while(Result::ok).filter_map(|line| line.parse::<u64>().ok()));
         child.wait().unwrap();

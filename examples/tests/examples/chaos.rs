@@ -1,7 +1,5 @@
 //! A few seconds of `make chaos`: it runs, faults happen, and clients' histories are linearizable.
 
-#![allow(clippy::unwrap_used)]
-
 use std::process::Command;
 
 #[test]

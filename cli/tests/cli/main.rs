@@ -1,7 +1,6 @@
 //! Runs the `longboat` binary against real data directories.
 #![allow(clippy::unwrap_used)]
 
-#[path = "cli/config.rs"]
 mod config;
 
 use longboat::*;

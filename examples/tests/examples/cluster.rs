@@ -1,10 +1,6 @@
 //! Three hosts of the key-value server in one process, spoken to as a client would.
 
-#![allow(clippy::unwrap_used)]
-
-#[path = "../../nodehost/tests/hosts/journal.rs"]
-mod journal;
-
+use crate::journal;
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::collections::BTreeMap;

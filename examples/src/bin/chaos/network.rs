@@ -29,8 +29,8 @@ pub(crate) fn enter() {
 }
 
 /// Runs a shell script behind a command prefix such as `nsenter`.
-fn sh(place: &[&str], script: &str) -> io::Result<()> {
-    let words = [place, &["sh", "-c", script]].concat();
+fn sh(prefix: &[&str], script: &str) -> io::Result<()> {
+    let words = [prefix, &["sh", "-c", script]].concat();
     let done = Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).output()?;
     let why = || io::Error::other(format!("{script}: {}", String::from_utf8_lossy(&done.stderr).trim()));
     if done.status.success() { Ok(()) } else { Err(why()) }
@@ -38,7 +38,7 @@ fn sh(place: &[&str], script: &str) -> io::Result<()> {
 
 /// A host's addresses and network link.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Endpoint {
     /// The address at which the host reaches its proxies.
     pub(crate) proxies: IpAddr,
     /// The listen addresses for peers and for clients.
@@ -56,7 +56,7 @@ struct Cable {
     holder: Child,
 }
 
-impl Place {
+impl Endpoint {
     /// Allocates addresses on the shared loopback interface.
     pub(crate) fn near(count: usize) -> io::Result<Vec<Self>> {
         let free = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));

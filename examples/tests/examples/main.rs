@@ -1,0 +1,9 @@
+//! End-to-end tests of the example programs.
+#![allow(clippy::unwrap_used, unreachable_pub)]
+
+mod chaos;
+mod cluster;
+mod disk_kv;
+#[path = "../../../nodehost/tests/hosts/journal.rs"]
+mod journal;
+mod power;
