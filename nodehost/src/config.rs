@@ -46,6 +46,20 @@ pub enum Threads {
 ///
 /// Only `data_dir` and `host_id` are required. All ranges are inclusive and checked by [`validate`](Self::validate).
 /// When deserializing, missing fields take their defaults and unknown fields are rejected.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// let config = NodeHostConfig {
+///     data_dir: "/var/lib/longboat".into(),
+///     host_id: HostId(1),
+///     listen_address: "192.0.2.1:7000".parse()?,
+///     peers: [(HostId(2), "192.0.2.2:7000".parse()?), (HostId(3), "192.0.2.3:7000".parse()?)].into(),
+///     ..Default::default()
+/// };
+/// config.validate()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeHostConfig {

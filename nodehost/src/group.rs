@@ -17,6 +17,16 @@ const RESULT_YIELDS: usize = 100;
 ///
 /// The handle is cheap to clone and can be shared between threads. It dereferences to [`Replica`], which has the
 /// operations that do not depend on `S`.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// # async fn f<S: Machine<Command = u64, Query = ()>>(group: Group<S>) -> Result<(), RequestError> {
+/// let timeout = std::time::Duration::from_secs(5);
+/// let output = group.propose(5, timeout)?.await?;
+/// let answer = group.read((), timeout)?.await?;
+/// # Ok(()) }
+/// ```
 pub struct Group<S: Machine> {
     replica: Replica,
     machine: PhantomData<fn() -> S>,

@@ -142,6 +142,17 @@ pub(crate) fn member(host: HostId) -> Member {
 /// A membership change for [`Replica::change_membership`](crate::Replica::change_membership).
 ///
 /// Multiple steps take effect atomically, through joint consensus.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// # fn f(replica: Replica, timeout: std::time::Duration) -> Result<(), RequestError> {
+/// // Swap two voters, unless the membership changes first.
+/// let current = replica.membership().change_id;
+/// let swap = ConfigChange::new().add_voter(ReplicaId(4), HostId(4)).remove(ReplicaId(3)).after(current);
+/// replica.change_membership(swap, timeout)?.wait()?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigChange {
     inner: raft::ConfigChange,

@@ -34,6 +34,19 @@ pub struct RetryError {
 /// A client from [`new`](Self::new) applies each successful command exactly once. It registers a session on first use,
 /// and again after an eviction. A client from [`without_session`](Self::without_session) applies each command at most
 /// once: it retries only while no earlier attempt can have been applied.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// # fn f<Counter: Machine<Command = u64, Output = u64>>(host: NodeHost, timeout: std::time::Duration) {
+/// let mut client = RetryingClient::<Counter>::new([host], GroupId(1));
+/// match client.execute(&5, timeout) {
+///     Ok(total) => println!("applied once; the total is {total}"),
+///     Err(RetryError { may_have_applied: false, .. }) => println!("not applied; safe to resubmit"),
+///     Err(error) => println!("outcome unknown: {error}"),
+/// }
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct RetryingClient<S: Machine> {
     /// The hosts in this process that have a replica of the group.

@@ -1,6 +1,7 @@
 //! Whole hosts over loopback TCP and real directories.
 #![allow(clippy::unwrap_used)]
 
+mod aliases;
 mod closing;
 mod cluster;
 mod compressed;
