@@ -19,6 +19,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("nodehost", &["raft", "io", "rsm", "logdb", "transport", "engine"]),
     ("sim", &["nodehost", "raft", "io", "rsm", "logdb", "transport", "engine"]),
     ("cli", &["nodehost"]),
+    ("docs", &["nodehost"]),
     ("examples", &["nodehost"]),
     ("compat", &["nodehost", "examples"]),
     ("benches", &["raft", "io", "rsm", "logdb", "transport", "engine", "nodehost"]),

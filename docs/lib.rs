@@ -1,0 +1,12 @@
+//! Compiles the Rust samples in the manual as doctests. List every page that has one.
+#![forbid(unsafe_code)]
+
+#[cfg(doctest)]
+mod pages {
+    #[doc = include_str!("tutorial.md")]
+    struct Tutorial;
+    #[doc = include_str!("sessions.md")]
+    struct Sessions;
+    #[doc = include_str!("snapshots.md")]
+    struct Snapshots;
+}
