@@ -26,7 +26,7 @@ use crate::worker::{Work, Worker};
 pub use inbox::ApplyInbox;
 pub(crate) use lane::{Call, Who};
 use lane::{Lane, Next};
-use longboat_raft::{Index, Run, SnapshotMeta, Time, plant};
+use longboat_raft::{Index, Run, SnapshotMeta, Time};
 pub(crate) use longboat_rsm::panic_text;
 use longboat_rsm::snapshot::{Content, LiveSnapshot, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
 use longboat_rsm::{AnyReads, DynMachine, MachineError, MachineKind, RequestError, WitnessMachine};
@@ -125,9 +125,6 @@ impl ApplyWorker {
 
     /// Does what there is to do for one group; a panic there concerns that group alone.
     fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
-        if plant::is("panic-leaves-its-group") {
-            return self.run_items(shared, items);
-        }
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items))) {
             machine_failed(shared, format!("what it was given to do contradicts itself: {}", panic_text(&*panic)));
         }
@@ -206,8 +203,7 @@ impl ApplyWorker {
     }
 
     fn is_behind(&self, shared: &GroupShared, meta: &SnapshotMeta) -> bool {
-        let behind = meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire);
-        behind && !plant::is("older-snapshot-recovered")
+        meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire)
     }
 
     /// Nothing more is done with the state machine. One with storage is let go of, so that the storage can be opened again.
@@ -232,7 +228,7 @@ impl ApplyWorker {
         ticket: SendTicket,
         failed: Option<RequestError>,
     ) {
-        if failed.is_some() || (self.lane().is_streaming(shared) && !plant::is("stream-while-streaming")) {
+        if failed.is_some() || self.lane().is_streaming(shared) {
             return;
         }
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
@@ -284,7 +280,7 @@ impl ApplyWorker {
             self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
             return false;
         }
-        if self.lane().is_saving(shared) && !plant::is("save-while-saving") {
+        if self.lane().is_saving(shared) {
             self.snapshots.not_saved(shared, task, NotSaved::Overlaps);
             return false;
         }
@@ -398,7 +394,7 @@ fn prepare(
 ) -> Result<Prepared, String> {
     let prepare = || {
         let ahead = machine.storage().map(|s| s.applied).filter(|&at| at > applied && content == Content::Full);
-        match ahead.filter(|_| !plant::is("save-behind-its-storage")) {
+        match ahead {
             Some(at) => Err(MachineError::user(format!("its storage is ahead at {at}, it can be saved from there on"))),
             None => Prepared::new(shared, machine, content),
         }

@@ -10,7 +10,7 @@ use crate::request::{Rare, Reply};
 use crate::shared::{Command, GroupShared, reason};
 use crate::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 use bytes::BytesMut;
-use longboat_raft::{EntryKind, Index, PayloadCodec, ProposeOptions, RunBuilder, SessionCall, Time, plant};
+use longboat_raft::{EntryKind, Index, PayloadCodec, ProposeOptions, RunBuilder, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{
@@ -125,9 +125,7 @@ impl GroupShared {
 
     /// The user's code panicked as it wrote a command. What was added before goes: nobody waits for it, and its client may well send it again.
     pub(crate) fn take_back(&self, inbox: &mut Inbox, mark: &Mark, panic: Box<dyn Any + Send>) -> ! {
-        if !plant::is("half-a-batch-stays") {
-            self.rollback(inbox, mark);
-        }
+        self.rollback(inbox, mark);
         std::panic::resume_unwind(panic)
     }
 
@@ -310,7 +308,6 @@ impl GroupShared {
         }
         // Those that a state machine has not answered yet count too: one that hangs, or is saved, would gather them without end.
         let (done, taken) = (&self.published.reads_done, &self.published.reads_taken);
-        let taken = if plant::is("writes-count-as-reads") { &self.published.under_way } else { taken };
         if taken.load(Ordering::Relaxed).saturating_sub(done.load(Ordering::Relaxed)) > READS_UNDER_WAY_MAX {
             return Err(RequestError::Busy);
         }
@@ -347,14 +344,14 @@ impl GroupShared {
     ) -> Result<Pending<SnapshotOutcome>, RequestError> {
         self.check_open()?;
         options.check().map_err(RequestError::SnapshotRefused)?;
-        if self.witness && !plant::is("witness-saves") {
+        if self.witness {
             return Err(RequestError::SnapshotRefused(SnapshotRefusal::Witness));
         }
         let (pending, completion) = Pending::single();
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
-            if inbox.snapshot.is_some() && !plant::is("snapshot-slot-not-checked") {
+            if inbox.snapshot.is_some() {
                 return Err(RequestError::Busy);
             }
             inbox.snapshot = Some(SnapshotRequest::user(self, options, completion, deadline));

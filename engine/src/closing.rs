@@ -9,7 +9,7 @@
 //! names was handed out, and not before. Must not know: what the leader does about a question.
 
 use crate::replica::Replica;
-use longboat_raft::{ClosedForwards, Forwards, RefusedForward, Role, Time, plant, sometimes};
+use longboat_raft::{ClosedForwards, Forwards, RefusedForward, Role, Time, sometimes};
 use longboat_rsm::RequestError;
 
 impl Replica {
@@ -29,7 +29,7 @@ impl Replica {
         // What this term's leader has said already needs only to be handed out.
         let answered = self.closed.as_ref().is_some_and(|closed| closed.term == term);
         let nothing = commands == 0 && changes == 0;
-        if nothing || answered || self.core.role() == Role::Leader || plant::is("lost-forward-not-asked-about") {
+        if nothing || answered || self.core.role() == Role::Leader {
             return;
         }
         self.core.close_forwards(now, Forwards { start: self.origin.start, commands, changes });
@@ -37,7 +37,7 @@ impl Replica {
 
     /// The leader has answered.
     pub(crate) fn forwards_closed(&mut self, closed: ClosedForwards) {
-        if closed.forwards.start != self.origin.start && !plant::is("closing-of-another-life") {
+        if closed.forwards.start != self.origin.start {
             return;
         }
         // An earlier answer of this term ends at an earlier place, and what it does not cover is asked for again.
@@ -49,7 +49,7 @@ impl Replica {
     /// Ends what was closed, once the log that could hold it was handed out.
     pub(crate) fn settle_closed(&mut self) {
         let handed = self.core.handed();
-        let is_over = |c: &mut Box<ClosedForwards>| c.end <= handed || plant::is("closed-before-it-was-handed");
+        let is_over = |c: &mut Box<ClosedForwards>| c.end <= handed;
         if let Some(ClosedForwards { term, forwards, .. }) = self.closed.take_if(is_over).map(|closed| *closed) {
             let lost = self.tracker.get_mut().is_some_and(|tracker| tracker.closed(term, forwards.commands));
             sometimes!(lost, "forwarded-chunk-lost");
@@ -59,7 +59,7 @@ impl Replica {
 
     /// A forwarded run did not leave this host.
     pub(crate) fn forward_not_sent(&mut self, refused: &RefusedForward) {
-        if plant::is("unsent-forward-waits") || self.rare_refused(refused) {
+        if self.rare_refused(refused) {
             return;
         }
         if let Some(tracker) = self.tracker.get_mut() {

@@ -15,7 +15,7 @@ use crate::events::ReplicaEvent;
 use crate::start::StartError;
 use crate::step::StepWorker;
 use longboat_logdb::{GroupState, LogReader, ReadError};
-use longboat_raft::{GroupId, Index, Run, Unread, plant, sometimes};
+use longboat_raft::{GroupId, Index, Run, Unread, sometimes};
 
 /// Bytes that a starting replica's log is read in at once.
 const READ_BYTES: usize = 4 << 20;
@@ -29,13 +29,12 @@ pub(crate) fn read_log(
     bytes_max: usize,
 ) -> Result<Vec<Run>, StartError> {
     let (group, last) = (state.group, state.last.index);
-    let bytes_max = if plant::is("whole-log-read-at-a-start") { usize::MAX } else { bytes_max };
     let read = match entries(reader, group, applied.next(), last, bytes_max) {
         Ok(None) => {
             sometimes!("log-longer-than-memory-at-a-start");
             entries(reader, group, applied.max(state.hard_state.commit).next(), last, usize::MAX)
         }
-        Err(ReadError::Damaged(why)) if !plant::is("damaged-log-not-started") => {
+        Err(ReadError::Damaged(why)) => {
             sometimes!("entry-damaged-when-read");
             tracing::error!(%group, replica = %state.bootstrap.replica, why, "an entry is damaged, the log goes as far as that");
             entries(reader, group, applied.max(state.hard_state.commit).next(), last, usize::MAX)

@@ -8,7 +8,7 @@ use crate::config::UNSYNCED_BYTES_MAX;
 use crate::shared::SlotRef;
 use crate::snapshot::AfterDurable;
 use crate::step::{StepWorker, WARM_AHEAD};
-use longboat_raft::{PersistToken, plant};
+use longboat_raft::PersistToken;
 use std::sync::atomic::Ordering;
 
 /// What waits for a sealed batch to be durable.
@@ -27,7 +27,7 @@ impl StepWorker {
             let sealed = self.sealed.pop_front().expect("just seen");
             let before = self.host.unsynced_bytes.fetch_sub(sealed.bytes, Ordering::Relaxed);
             let has_room_again = before >= UNSYNCED_BYTES_MAX && before - sealed.bytes < UNSYNCED_BYTES_MAX;
-            if has_room_again && !plant::is("room-told-to-one") {
+            if has_room_again {
                 // Others may have put proposals aside for what this worker had under way.
                 self.host.workers.iter().for_each(|worker| worker.notifier.notify());
             }
@@ -75,7 +75,7 @@ impl StepWorker {
     /// At the end of a round, after its batch was left with the log writer.
     pub(crate) fn ask_to_be_woken(&mut self) {
         let awaits = std::mem::take(&mut self.awaits_disk) || !self.starved.is_empty();
-        if let Some(newest) = self.sealed.back().filter(|_| awaits && !plant::is("durable-without-a-wake")) {
+        if let Some(newest) = self.sealed.back().filter(|_| awaits) {
             self.inbox().durable.want(newest.seq);
         }
     }

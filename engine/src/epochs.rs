@@ -9,7 +9,7 @@ use crate::events::ReplicaEvent;
 use crate::log_writer::SealedBatch;
 use crate::step::StepWorker;
 use longboat_logdb::{Record, Update};
-use longboat_raft::{GroupEpoch, HostId, Message, ReplicaId, Time, plant, sometimes};
+use longboat_raft::{GroupEpoch, HostId, Message, ReplicaId, Time, sometimes};
 use longboat_rsm::RequestError;
 use longboat_transport::wire::GoneReplica;
 use std::sync::Arc;
@@ -26,14 +26,9 @@ impl StepWorker {
         let replica = self.replica(slot);
         let core = &replica.core;
         let knows_nothing = core.membership().hosts.is_empty() && core.last().index.is_zero();
-        let joins = knows_nothing || plant::is("former-member-takes-the-next-epoch");
         // No import makes a later one: whoever says so is broken, and what it says would last.
-        let joins = joins && (epoch <= EPOCH_MAX || plant::is("epoch-without-bound"));
-        if epoch < replica.epoch
-            || message.to != replica.config.replica
-            || !joins
-            || plant::is("joined-in-the-first-epoch")
-        {
+        let joins = knows_nothing && epoch <= EPOCH_MAX;
+        if epoch < replica.epoch || message.to != replica.config.replica || !joins {
             self.answer_former_epoch(slot, epoch, from, message.from);
             return false;
         }
@@ -61,7 +56,7 @@ impl StepWorker {
         let as_of = self.host.starts();
         let own = self.replica(slot);
         // Without members it has no history, and ends none: its import was cut short, or nobody has told it anything yet.
-        let has_history = !own.core.membership().hosts.is_empty() || plant::is("blank-replica-ends-a-history");
+        let has_history = !own.core.membership().hosts.is_empty();
         if epoch < own.epoch && has_history {
             let superseded = GoneReplica { group: own.config.group, epoch: own.epoch, replica, as_of };
             self.waking.tell(host, superseded);
@@ -73,7 +68,6 @@ impl StepWorker {
     pub(crate) fn hear_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
         let replica = self.replica(slot);
         let known = replica.core.membership().hosts.values().any(|m| m.host == from);
-        let known = known || plant::is("superseded-believed-of-anybody");
         if !known || replica.shared.stopping.swap(true, std::sync::atomic::Ordering::SeqCst) {
             return;
         }

@@ -153,9 +153,6 @@ impl Liveness {
     /// A host whose store failed, or whose disk hangs for an election timeout, does not pretend to live.
     fn may_beat(&self, now: Time, shortest: u64) -> bool {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
-        if plant::is("beats-while-the-disk-hangs") {
-            return true;
-        }
         !self.host.has_failed.load(Ordering::SeqCst) && (since == 0 || now.nanos_since(Time(since)) <= shortest)
     }
 
@@ -182,7 +179,7 @@ impl Liveness {
 
     fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         self.forgive(now, peer, slept, shortest);
-        if peer.shares.load(Ordering::Relaxed) == 0 && !plant::is("silence-of-strangers-counts") {
+        if peer.shares.load(Ordering::Relaxed) == 0 {
             // Neither has a reason to speak. What they share from now on is no reason to suspect anybody for that.
             self.watches.get_mut(&peer.host).expect("it is watched").last_heard = now;
         }
@@ -200,7 +197,7 @@ impl Liveness {
     /// every round looks like that.
     fn forgive(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         let watch = self.watches.entry(peer.host).or_insert_with(|| Watch::new(now, Arc::clone(peer)));
-        if slept > shortest / 2 && (!watch.forgiven || plant::is("slow-rounds-suspect-nobody")) {
+        if slept > shortest / 2 && !watch.forgiven {
             watch.forgiven = true;
             watch.last_heard = watch.last_heard.plus_nanos(slept).min(now);
         }
@@ -228,7 +225,7 @@ impl Liveness {
     pub(crate) fn store(&mut self, now: Time, from: HostId, store: StoreId) {
         let peers = &self.host.peers;
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
-        let is_another = !watch.store.is_zero() && watch.store != store && !plant::is("lives-of-all-stores-are-one");
+        let is_another = !watch.store.is_zero() && watch.store != store;
         if is_another {
             watch.peer.forget_started();
             let doubt = watch.doubt.take();
@@ -279,7 +276,7 @@ impl Liveness {
         };
         // A host whose store has failed does not pretend to live: whatever it says would count as a sign of life, and the silent groups that
         // it led would wait for it. But who asks which store it has is told, or it would be believed in its next life.
-        let has_failed = self.host.has_failed.load(Ordering::SeqCst) && !plant::is("failed-host-answers");
+        let has_failed = self.host.has_failed.load(Ordering::SeqCst);
         if has_failed && !matches!(message, HostMessage::Asked { .. }) {
             return;
         }

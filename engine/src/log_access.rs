@@ -13,7 +13,7 @@ use crate::step::StepWorker;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{LogReader, ReadError};
-use longboat_raft::{EntryKind, GroupId, Index, LogPos, ReplicaId, Role, Run, Term, Time, plant};
+use longboat_raft::{EntryKind, GroupId, Index, LogPos, ReplicaId, Role, Run, Term, Time};
 use longboat_rsm::{Pending, RequestError, SnapshotRefusal, Stage, packed};
 use std::ops::Range;
 use std::sync::Arc;
@@ -241,14 +241,9 @@ impl Replica {
     /// What holds the log where, if anything does.
     fn hold(&self) -> Option<(Index, LogHold)> {
         let start = self.core.start().index;
-        let pinned = self.log_use.as_ref().and_then(|u| u.first_pinned(start)).filter(|_| !plant::is("pin-ignored"));
+        let pinned = self.log_use.as_ref().and_then(|u| u.first_pinned(start));
         let pinned = pinned.map(|index| (index.prev(), LogHold::Pinned { index }));
-        let older = self
-            .seldom
-            .older
-            .first()
-            .filter(|_| !plant::is("older-log-not-kept"))
-            .map(|&index| (index, LogHold::OlderSnapshot { index }));
+        let older = self.seldom.older.first().map(|&index| (index, LogHold::OlderSnapshot { index }));
         let sent = self.sending.floor().map(|index| (index, LogHold::Install { index }));
         pinned.into_iter().chain(older).chain(sent).min_by_key(|(bound, _)| *bound)
     }
@@ -379,8 +374,7 @@ impl StepWorker {
             snapshots.sends.abort(replica.config.group, follower);
         }
         // A state machine that is being recovered does not stand at its snapshot yet.
-        let applied =
-            if plant::is("truncated-past-the-machine") { Index(u64::MAX) } else { replica.core.applied_index() };
+        let applied = replica.core.applied_index();
         let to = replica.unheld(wanted.min(replica.recorded).min(applied));
         let known = replica.core.start().index.max(replica.truncating);
         let mut update = replica.empty_update();

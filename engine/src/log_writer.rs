@@ -174,7 +174,7 @@ impl<L: LogDb> LogWriter<L> {
         for group in self.log.pinned() {
             tracing::debug!(%group, "newest words keep the oldest segment of the journal");
             let unloads = self.host.unloading.lock().contains_key(&group);
-            match self.host.group(group).filter(|_| !unloads || plant::is("unloading-group-pins-the-journal")) {
+            match self.host.group(group).filter(|_| !unloads) {
                 Some(group) => group.ready(reason::RESEAL),
                 None => self.spawner.spawn(Box::new(ResealJob {
                     host: Arc::clone(&self.host),

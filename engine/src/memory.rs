@@ -66,17 +66,12 @@ impl LogMemory {
 
     /// Bytes beyond which one replica is to take no more.
     fn share_bytes(&self) -> usize {
-        if plant::is("one-group-takes-all-memory") { usize::MAX } else { (self.bytes_max / OF_ONE_GROUP) as usize }
+        (self.bytes_max / OF_ONE_GROUP) as usize
     }
 
     /// What a starting replica may read into memory: half of what is left.
     pub(crate) fn room_for_a_start(&self) -> usize {
         (self.bytes_max.saturating_sub(self.bytes()) / 2) as usize
-    }
-
-    /// Whether replicas are to let go of what they can: as long as clients are refused.
-    fn wants_relief(&self) -> bool {
-        if plant::is("relief-ends-at-the-bound") { self.bytes() > self.bytes_max } else { self.refuses_proposals() }
     }
 
     /// A worker's replicas hold so much more, or less, than after its round before. Workers that do this at once may mark the sum of
@@ -101,7 +96,7 @@ impl HostShared {
     /// Whether clients' proposals are refused for want of memory. If so, the workers look whether more can be let go of by now.
     pub(crate) fn has_no_memory(&self) -> bool {
         let refuses = self.log_memory.refuses_proposals();
-        if refuses && !plant::is("refused-without-a-look") {
+        if refuses {
             self.workers.iter().for_each(|worker| worker.notifier.notify());
         }
         refuses
@@ -154,7 +149,7 @@ impl StepWorker {
 
     /// Whether neither disk nor journal have room for anybody's entries.
     fn has_no_room(&self) -> bool {
-        let flooded = self.host.log_flooded.load(Ordering::Relaxed) && !plant::is("flooded-journal-takes-appends");
+        let flooded = self.host.log_flooded.load(Ordering::Relaxed);
         self.room == Room::None || flooded
     }
 
@@ -169,7 +164,7 @@ impl StepWorker {
         if delta != 0 || self.host.log_memory.refuses_proposals() {
             self.host.log_memory.add(delta);
         }
-        if self.host.log_memory.wants_relief() {
+        if self.host.log_memory.refuses_proposals() {
             self.relieve();
         }
         let has_room = !self.host.log_memory.refuses_appends() && !self.has_no_room();
@@ -204,7 +199,7 @@ impl StepWorker {
             if held > 0 {
                 self.holders.line.push_back(at);
             }
-            if !self.host.log_memory.wants_relief() {
+            if !self.host.log_memory.refuses_proposals() {
                 break;
             }
         }

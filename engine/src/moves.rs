@@ -9,7 +9,7 @@ use crate::shared::{Command, Resting, SlotRef};
 use crate::snapshot::AfterDurable;
 use crate::space::Room;
 use crate::step::{Slot, StepWorker, next_generation};
-use longboat_raft::{Time, plant, sometimes};
+use longboat_raft::{Time, sometimes};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ impl StepWorker {
         // A change of members whose turn has come with this visit is appended behind what the visit sealed. What the replica is
         // stopped as is what batches have: else it could not be started again, for want of entries that nobody ever wrote.
         for _ in 0..STOP_VISITS_MAX {
-            if !self.replica(slot).core.has_unsealed() || plant::is("stopped-with-more-than-was-sealed") {
+            if !self.replica(slot).core.has_unsealed() {
                 break;
             }
             self.visit(now, slot);
@@ -70,7 +70,7 @@ impl StepWorker {
         self.replica(slot).advance(now);
         self.activate(slot);
         // Somebody stopped it since it was listed, and was told that it would: the command came before it moved in.
-        if shared.stopping.load(Ordering::SeqCst) && !plant::is("stop-lost-beside-a-start") {
+        if shared.stopping.load(Ordering::SeqCst) {
             self.guarded(slot, |w| w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown));
         }
     }

@@ -6,7 +6,7 @@
 use crate::apply::panic_text;
 use crate::start::FIRST_EPOCH;
 use longboat_logdb::SnapshotRecord;
-use longboat_raft::{GroupEpoch, GroupId, Guard, Index, ReplicaId, SnapshotMeta, plant};
+use longboat_raft::{GroupEpoch, GroupId, Guard, Index, ReplicaId, SnapshotMeta};
 use longboat_rsm::snapshot::{Content, SnapshotStore};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, StopSignal};
 use std::panic::AssertUnwindSafe;
@@ -51,21 +51,18 @@ impl Opened {
         if self.machine.kind() != MachineKind::OnDisk {
             return Ok(());
         }
-        if !from_elsewhere && !self.has.is_zero() && !plant::is("group-begun-over-storage") {
+        if !from_elsewhere && !self.has.is_zero() {
             return Err(format!(
                 "its storage has commands through {} of another history, and its group is new",
                 self.has
             ));
         }
-        if !from_elsewhere
-            && let Some(failed) = &self.failed
-            && !plant::is("group-begun-over-unopened-storage")
-        {
+        if !from_elsewhere && let Some(failed) = &self.failed {
             // It may have commands of another history, and a later start would take them for this group's.
             return Err(format!("its group is new, and {failed}"));
         }
         // Storage that can't be opened now may have anything.
-        let is_unknown = self.failed.is_some() && !plant::is("unopened-storage-trusted");
+        let is_unknown = self.failed.is_some();
         let marked = match from_elsewhere && (is_unknown || !self.has.is_zero()) {
             true => store.distrust_storage(group, replica, FIRST_EPOCH),
             false => store.trust_storage(group, replica),
@@ -136,9 +133,6 @@ impl Beginning {
             // Storage that has a later entry has all that the snapshot stands for, whatever became of its file.
             Err(_) => (index, false),
         };
-        if plant::is("storage-behind-its-snapshot") {
-            return Self::resume(opened, index, Index::ZERO);
-        }
         if machine >= needed && !former {
             return Self::resume(opened, index, needed);
         }

@@ -22,7 +22,7 @@
 
 use crate::stores::PeerFile;
 use longboat_logdb::OpenError;
-use longboat_raft::{StoreId, crc, plant, sometimes};
+use longboat_raft::{StoreId, crc, sometimes};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -105,13 +105,10 @@ impl Openings {
     /// Whether this store, as it is, has all that it had when somebody heard this of it. Nothing if that was another store: who
     /// asks that will hear of this one yet.
     pub fn follows(&self, heard: Standing) -> Option<bool> {
-        (heard.store == self.store || plant::is("asked-for-another-store")).then(|| self.has(heard))
+        (heard.store == self.store).then(|| self.has(heard))
     }
 
     fn has(&self, heard: Standing) -> bool {
-        if plant::is("rolled-back-and-unaware") {
-            return true;
-        }
         let at = self.list.partition_point(|o| o.incarnation < heard.incarnation);
         match self.list.get(at) {
             // That opening, and what it had when it ended: what it has now, if it has not.

@@ -13,7 +13,7 @@ use crate::stalls::{StallWatch, Stalled};
 use crate::worker::{Work, Worker};
 use crossbeam_channel::bounded;
 use longboat_io::Clock;
-use longboat_raft::{Time, plant};
+use longboat_raft::Time;
 use longboat_transport::Transport;
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -222,8 +222,7 @@ pub(crate) fn round(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work
 /// As [`round`], for workers that others wait for: after a panic it has another one, in which it finds that its host has failed, and
 /// tells them. `None` if that panics, too.
 fn round_or_end(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work> {
-    let tells = || !plant::is("panicked-worker-tells-nobody");
-    round(shared, worker).or_else(|| if tells() { round(shared, worker) } else { None })
+    round(shared, worker).or_else(|| round(shared, worker))
 }
 
 fn earlier(a: Option<Time>, b: Option<Time>) -> Option<Time> {

@@ -11,7 +11,7 @@ use crate::replica::Replica;
 use crate::request::{Changed, Rare, Reply, Transferred};
 use longboat_raft::{
     Body, ConfigChange, EntryKind, Index, LogPos, Message, ProposeOptions, Proposed, RefusedForward, RefusedReason,
-    RefusedWhy, ReplicaId, Role, Run, Term, Time, TransferAnswer, TransferOutcome, TransferRefused, plant,
+    RefusedWhy, ReplicaId, Role, Run, Term, Time, TransferAnswer, TransferOutcome, TransferRefused,
 };
 use longboat_rsm::{RequestError, Stage};
 use std::sync::Arc;
@@ -253,7 +253,7 @@ impl Replica {
             // Numbers that are unique over restarts, as those of questions for an index are.
             let question = *transfer.question.get_or_insert_with(|| self.next_question());
             state.messages.push(self.message(leader, Body::Transfer { to, question }));
-        } else if leader.is_none() && !plant::is("transfer-looks-for-a-leader") {
+        } else if leader.is_none() {
             // Whoever leads next is asked as soon as it is known: until then there is nothing to look at.
             transfer.again = NEVER;
         }
@@ -471,7 +471,7 @@ impl Replica {
         let still_leads = leader == Some(from);
         let patience = self.patience_from(now);
         let Some(state) = &mut self.rare else { return };
-        let asked = |t: &&mut Transfer| t.question == Some(question) || plant::is("any-answer-answers-a-transfer");
+        let asked = |t: &&mut Transfer| t.question == Some(question);
         for t in state.transfers.iter_mut().filter(|t| t.to == to && !t.asked_here).filter(asked) {
             match answer {
                 TransferAnswer::Ended(TransferOutcome::Done) if leader == Some(to) => {

@@ -7,7 +7,7 @@ use crate::config::ROUND_NANOS_MAX;
 use crate::rare::Asker;
 use crate::shared::{InFrame, SlotRef};
 use crate::step::{StepWorker, WARM_AHEAD};
-use longboat_raft::{Body, GroupEpoch, Guard, HostId, Message, Term, Time, plant};
+use longboat_raft::{Body, GroupEpoch, Guard, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
 use std::sync::atomic::Ordering;
 
@@ -102,22 +102,19 @@ impl StepWorker {
         let group = replica.config.group;
         if let Body::Snapshot(meta) = &message.body {
             let has_files = self.snapshots.has_received(group, meta.pos.index);
-            if replica.core.guard() != Guard::None && !has_files && !plant::is("install-without-files") {
+            if replica.core.guard() != Guard::None && !has_files {
                 return;
             }
             // Noted before anybody looks at who says it: what is not believed leaves no files either.
             let index = meta.pos.index;
-            self.replica(slot).seldom.delivered = Some(index).filter(|_| !plant::is("unbelieved-snapshot-kept"));
+            self.replica(slot).seldom.delivered = Some(index);
         }
         self.deliver(now, slot, epoch, from, message);
     }
 
     pub(crate) fn deliver(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
         let replica = self.replica(slot);
-        if epoch != replica.epoch
-            && !plant::is("other-epoch-is-heard")
-            && !self.hear_other_epoch(slot, epoch, from, &message)
-        {
+        if epoch != replica.epoch && !self.hear_other_epoch(slot, epoch, from, &message) {
             self.host.counters.dropped_epoch.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -160,7 +157,7 @@ impl StepWorker {
         let may_pass = matches!(message.body, Body::AppendAccepted { .. });
         let stepped = replica.core.step(now, message);
         // What the majority lacks now may be what this host's own disk is busy with.
-        let awaits_disk = may_pass && replica.core.awaits_disk() && !plant::is("ack-asks-for-no-disk");
+        let awaits_disk = may_pass && replica.core.awaits_disk();
         let passes = may_pass && stepped.is_ok() && !replica.wants_visit();
         self.awaits_disk |= awaits_disk;
         if passes {

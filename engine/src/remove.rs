@@ -13,7 +13,7 @@ use crate::snapshot::AfterDurable;
 use crate::step::StepWorker;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, Record, Update};
-use longboat_raft::{GroupId, ReplicaId, Time, plant};
+use longboat_raft::{GroupId, ReplicaId, Time};
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl StepWorker {
         // Still loaded, if only because its last words are not durable yet.
         match self.host.group(group) {
             // The one that was meant has stopped, and this is its next life: nobody asked for that to go.
-            Some(shared) if !shared.stopping.load(Ordering::SeqCst) && !plant::is("later-life-removed") => {
+            Some(shared) if !shared.stopping.load(Ordering::SeqCst) => {
                 let mut reply = removal.reply;
                 reply.resolve(Err(RequestError::StillRunning(group)));
             }
@@ -60,7 +60,7 @@ impl StepWorker {
     /// waits for it is told so.
     pub(crate) fn refuse_removals(&mut self, group: GroupId) {
         let shared = self.host.group(group).filter(|s| s.kind == MachineKind::OnDisk);
-        if shared.is_some_and(|s| self.host.hangs(&s)) && !plant::is("removal-waits-for-who-hangs") {
+        if shared.is_some_and(|s| self.host.hangs(&s)) {
             for mut removal in self.removals.remove(&group).unwrap_or_default() {
                 removal.reply.resolve(Err(RequestError::MachineHangs(group)));
             }

@@ -8,7 +8,7 @@
 use crate::rare::{Fate, Refusal, Stance};
 use crate::replica::Replica;
 use crate::request::{Changed, Replacement, Reply};
-use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time, plant};
+use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
 use longboat_rsm::{RequestError, Stage};
 
 /// How far a replacement has come.
@@ -183,7 +183,7 @@ impl Replace {
     /// wait for a majority of the former members, of whom the replaced one is gone for ever.
     fn settle(&mut self, replica: &Replica, until: Time, now: Time) {
         let waited = until <= now && !replica.core.will_hear_who_may_go();
-        match replica.core.removed_may_go() || waited || plant::is("replaced-before-settled") {
+        match replica.core.removed_may_go() || waited {
             true => self.reply.resolve(Ok(replica.changed())),
             // From then on it is looked at whenever there is something new.
             false => self.step = Step::Settling(if until <= now { self.reply.deadline } else { until }),

@@ -22,7 +22,7 @@ use longboat_logdb::{Bootstrap, GroupState, SnapshotRecord, Update};
 use longboat_raft::spare::Spare;
 use longboat_raft::{
     ClosedForwards, Core, Event, GroupEpoch, Guard, HostId, Index, LogPos, Membership, Origin, Output, Proposed,
-    ReplicaId, Term, Time, plant,
+    ReplicaId, Term, Time,
 };
 use longboat_rsm::RequestError;
 use std::sync::Arc;
@@ -187,7 +187,7 @@ impl Replica {
             Some(route) => route.1 = host,
             None => {
                 // The oldest goes: a replica may live through any number of members.
-                if routes.len() >= ROUTES_MAX && !plant::is("routes-run-out") {
+                if routes.len() >= ROUTES_MAX {
                     routes.remove(0);
                 }
                 routes.push((id, host));
@@ -230,8 +230,7 @@ impl Replica {
     /// know yet, any (a joining replica learns its leader's host this way; the handshake proved the host's id).
     pub fn accepts_from(&mut self, from: ReplicaId, host: HostId) -> bool {
         match self.host_of(from) {
-            Some(known) => known == host || plant::is("sender-from-anywhere"),
-            None if self.seldom.routes.len() >= ROUTES_MAX && plant::is("routes-run-out") => false,
+            Some(known) => known == host,
             None => {
                 Self::set_route(&mut self.seldom.routes, from, host);
                 true
@@ -427,9 +426,6 @@ impl Replica {
             self.skipped(meta.pos);
             self.last_request = meta.pos.index;
             self.seldom.installing = Some(meta.pos.index);
-            if plant::is("recover-before-record") {
-                items.push(ApplyItem::Recover(Box::new(meta)));
-            }
         }
         if let Some(meta) = out.recover.take() {
             self.skipped(meta.pos);
@@ -516,7 +512,7 @@ impl Replica {
     /// What the store holds of this replica once all that it has sealed is durable: also without the entries whose truncation is
     /// on its way, or its next life would take them to be there.
     pub fn stored_state(&self) -> GroupState {
-        let gone = if plant::is("stopped-before-truncated") { Index::ZERO } else { self.truncating };
+        let gone = self.truncating;
         let (start, terms) = self.core.log_without(gone);
         GroupState {
             group: self.config.group,

@@ -13,7 +13,7 @@ use crate::shared::HostShared;
 use ahash::AHashMap;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, LogReader, Update};
-use longboat_raft::{GroupId, HardState, Index, plant};
+use longboat_raft::{GroupId, HardState, Index};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -40,9 +40,6 @@ impl ResealJob {
     /// What the store holds of the group, if it was stopped because of a contradiction and nothing of it is under way any more:
     /// term, vote and commit, the first entry that may not be committed, and the last one.
     fn resting(&self) -> Option<(HardState, Index, Index)> {
-        if plant::is("quarantined-log-not-written-again") {
-            return None;
-        }
         let (term, vote) = self.host.quarantined.lock().get(&self.group)?.vote?;
         let kept = self.reader.kept(self.group)?;
         Some((HardState { term, vote, commit: kept.commit }, kept.commit.max(kept.start).next(), kept.last))

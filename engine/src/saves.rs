@@ -18,7 +18,7 @@ use crate::snapshot::{
 };
 use crate::step::StepWorker;
 use longboat_logdb::{Record, SnapshotRecord};
-use longboat_raft::{Guard, Index, LogPos, SnapshotMeta, plant, sometimes};
+use longboat_raft::{Guard, Index, LogPos, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::{SavedSnapshot, export_path};
 use longboat_rsm::{RequestError, SnapshotRefusal};
 use std::path::Path;
@@ -38,7 +38,7 @@ impl Replica {
         let export = request.export_to().is_some();
         // One that is recorded and has no files is to be replaced, whether or not there is anything new.
         let nothing_new = index <= self.last_request && !(self.record_is_hollow && self.saves == 0);
-        if (!export || plant::is("export-ignored")) && nothing_new && !plant::is("unchanged-state-saved") {
+        if !export && nothing_new {
             tracing::debug!(%group, %replica, %index, "snapshot request ignored");
             return request.complete(Ok(SnapshotOutcome::Ignored));
         }
@@ -85,7 +85,6 @@ impl Replica {
         let wanted = match options.compaction_index {
             Some(asked) => asked.min(index),
             None if !self.config.auto_compaction && options.compaction_overhead.is_none() => return None,
-            None if plant::is("overhead-wraps") && overhead >= index.0 => index,
             // A log that is no longer than what is kept stays whole.
             None => Index(index.0.checked_sub(overhead)?),
         };
@@ -101,18 +100,18 @@ impl Replica {
 /// Why a request can't become a save at this place, if so.
 fn refusal(request: &SnapshotRequest, index: Index) -> Option<SnapshotRefusal> {
     // There is no place in the log that the snapshot could stand for.
-    if index.is_zero() && !plant::is("nothing-applied-saved") {
+    if index.is_zero() {
         return Some(SnapshotRefusal::NothingApplied);
     }
     let asked = request.options().compaction_index.filter(|&asked| asked > index)?;
-    (!plant::is("compaction-index-not-checked")).then_some(SnapshotRefusal::CompactionIndex { asked, index })
+    Some(SnapshotRefusal::CompactionIndex { asked, index })
 }
 
 impl StepWorker {
     /// A snapshot request has its turn. It waits for a save that is under way if it, or that one, is an export: what the one
     /// makes is not what the other asks for.
     pub(crate) fn queue_snapshot(&mut self, slot: u32, mut request: SnapshotRequest) {
-        let (admission, is_stuck) = (Arc::clone(&self.snapshots.admission), self.snapshots.spawner.is_stuck());
+        let (admission, stuck) = (Arc::clone(&self.snapshots.admission), self.snapshots.spawner.is_stuck());
         let at = self.slot_ref(slot);
         let replica = self.replica(slot);
         // The state machine does not stand at what was handed out: the request's turn comes when the install is durable.
@@ -124,7 +123,6 @@ impl StepWorker {
         }
         // Whoever frees most of the log goes first, and before them what a member waits for: a quiet group may have next to nothing to free.
         let freed = if request.is_urgent { u64::MAX } else { replica.sending.log_bytes() - replica.log_bytes_saved };
-        let stuck = is_stuck && !plant::is("save-queued-behind-those-that-hang");
         if stuck && request.is_users() {
             let refusal = RequestError::SnapshotRefused(SnapshotRefusal::PoolStalled);
             return request.refuse(&replica.shared, refusal);
@@ -161,7 +159,7 @@ impl StepWorker {
         let at = self.slot_ref(slot);
         let replica = self.replica(slot);
         let is_newest = replica.snapshot.as_ref().is_some_and(|s| s.meta.pos.index == index);
-        if !is_newest || replica.record_is_hollow || plant::is("damaged-snapshot-sent-again") {
+        if !is_newest || replica.record_is_hollow {
             return;
         }
         tracing::error!(group = %replica.config.group, replica = %replica.config.replica, %index, "the newest snapshot is damaged, another takes its place");
@@ -181,8 +179,8 @@ impl StepWorker {
         let export = request.export_to().map(Path::to_owned);
         match (result, export) {
             (Err(why), export) => self.not_saved(at.slot, export.is_some(), (previous, index), why, request),
-            (Ok(_), Some(dir)) if !plant::is("export-recorded") => self.exported(at.slot, &dir, index, request),
-            (Ok(saved), _) => self.record_snapshot(at, &saved, request),
+            (Ok(_), Some(dir)) => self.exported(at.slot, &dir, index, request),
+            (Ok(saved), None) => self.record_snapshot(at, &saved, request),
         }
         if let Some(next) = next {
             self.late.push((at, Late::Request(*next)));
@@ -201,12 +199,12 @@ impl StepWorker {
         let replica = self.replica(slot);
         let (group, id) = (replica.config.group, replica.config.replica);
         // A leader's snapshot that was installed meanwhile is newer than either.
-        if !export && replica.last_request == index && !plant::is("failed-save-counts") {
+        if !export && replica.last_request == index {
             replica.last_request = previous;
         }
         // The request before this one may have failed, too, and have ended first: what it left is what was recorded.
-        let settled = replica.saves == 0 && !plant::is("failed-save-counts");
-        if settled && !plant::is("overlap-puts-back-a-failure") {
+        let settled = replica.saves == 0;
+        if settled {
             let newest = replica.snapshot.as_ref().map_or(Index::ZERO, |s| s.meta.pos.index);
             replica.last_request = replica.last_request.min(newest);
         }
@@ -241,7 +239,7 @@ impl StepWorker {
         let (group, id, index) = (replica.config.group, replica.config.replica, saved.meta.pos.index);
         let newest = replica.snapshot.as_ref().map_or(Index::ZERO, |s| s.meta.pos.index);
         let overtaken = newest > index || (newest == index && !replica.record_is_hollow);
-        if overtaken && !plant::is("overtaken-save-recorded") {
+        if overtaken {
             // A leader's snapshot was installed meanwhile: this one is out of date, and its record would be too.
             sometimes!("save-overtaken-by-an-install");
             tracing::debug!(%group, replica = %id, %index, "snapshot overtaken by an install");

@@ -15,7 +15,7 @@ use crate::transfers::{Direction, Pace, TransferInfo, Underway};
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{GroupId, HostId, ReplicaId, SnapshotMeta, Term, Time, plant, sometimes};
+use longboat_raft::{GroupId, HostId, ReplicaId, SnapshotMeta, Term, Time, sometimes};
 use longboat_rsm::snapshot::{Chunk as Piece, LiveSnapshot, OutgoingSnapshot, SnapshotError};
 use longboat_transport::wire::{Chunk, ChunkOutcome, ChunkStatus};
 use longboat_transport::{Lane, Sent};
@@ -100,14 +100,12 @@ impl Sends {
     /// The receiver of a stream says how far it is.
     pub(crate) fn status(&self, from: HostId, status: &ChunkStatus) {
         let Some(answers) = self.answers.lock().get(&status.stream_id).cloned() else { return };
-        if answers.host != from && !plant::is("transfer-ended-by-anybody") {
+        if answers.host != from {
             return;
         }
         match status.outcome {
             ChunkOutcome::Busy => return answers.no_room.store(true, Ordering::Release),
-            ChunkOutcome::Refused
-                if answers.no_room.load(Ordering::Acquire) && !plant::is("dropped-taken-for-refused") =>
-            {
+            ChunkOutcome::Refused if answers.no_room.load(Ordering::Acquire) => {
                 return;
             }
             _ => answers.no_room.store(false, Ordering::Release),
@@ -199,9 +197,6 @@ impl SendTicket {
                 tracing::info!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed");
             }
             Err(why) => tracing::warn!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed"),
-        }
-        if !ok && plant::is("failed-stream-unreported") {
-            return;
         }
         let command = Command::SnapshotSent { shared: Arc::clone(&self.shared), to: self.to, number: self.number, ok };
         self.io.host.workers[self.shared.worker()].command(command);
@@ -397,10 +392,7 @@ impl SendJob {
     }
 
     fn resend_within(&mut self, now: Time, nanos: u64) {
-        self.resend_after = match plant::is("slow-receiver-sent-again") {
-            true => RESEND_NANOS,
-            false => nanos.clamp(RESEND_NANOS, RESEND_NANOS_MAX),
-        };
+        self.resend_after = nanos.clamp(RESEND_NANOS, RESEND_NANOS_MAX);
         self.resend_at = now.plus_nanos(self.resend_after);
     }
 

@@ -117,7 +117,7 @@ impl Sending {
         let transfers = &mut *self.transfers;
         let before = transfers.under_way.len();
         transfers.under_way.retain(|one| *one != (to, number));
-        if transfers.under_way.len() == before && !longboat_raft::plant::is("former-transfer-ends-a-later-one") {
+        if transfers.under_way.len() == before {
             return false;
         }
         transfers.list.retain(|one| one.to != to || ok);
@@ -154,9 +154,6 @@ impl Sending {
 
     /// The index that the log must not be truncated beyond, if any.
     pub(crate) fn floor(&self) -> Option<Index> {
-        if longboat_raft::plant::is("install-without-its-log") {
-            return None;
-        }
         self.transfers.list.iter().map(|one| one.index).min()
     }
 }

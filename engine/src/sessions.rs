@@ -7,7 +7,7 @@ use crate::client::{Body, Part};
 use crate::shared::GroupShared;
 use crate::start::FIRST_EPOCH;
 use bytes::BytesMut;
-use longboat_raft::{ProposeOptions, SessionCall, Time, plant};
+use longboat_raft::{ProposeOptions, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
@@ -19,7 +19,7 @@ impl GroupShared {
     /// # Errors
     /// [`RequestError::NoLeader`] when the replica has just joined, and nobody has told it in which epoch its group is.
     pub fn registration(&self) -> Result<SessionCall, RequestError> {
-        if self.membership.lock().hosts.is_empty() && !plant::is("registered-before-the-epoch-is-known") {
+        if self.membership.lock().hosts.is_empty() {
             return Err(RequestError::NoLeader);
         }
         let history = self.epoch().0.saturating_sub(FIRST_EPOCH.0);

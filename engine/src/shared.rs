@@ -25,7 +25,7 @@ use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::Clock;
 use longboat_logdb::GroupState;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, Message, ReplicaId, Term, plant};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, Message, ReplicaId, Term};
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, WitnessMachine};
 use longboat_transport::Lane;
@@ -426,7 +426,7 @@ impl GroupShared {
     /// Stops all saves at their next block. Returns whether there were any.
     pub(crate) fn stop_saves(&self) -> bool {
         let saves = self.seldom.lock().as_mut().map(|s| std::mem::take(&mut s.saves)).unwrap_or_default();
-        let running = saves.iter().filter_map(Weak::upgrade).filter(|_| !plant::is("abort-not-seen"));
+        let running = saves.iter().filter_map(Weak::upgrade);
         running.map(|stop| stop.store(true, Ordering::SeqCst)).count() > 0
     }
 

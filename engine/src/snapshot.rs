@@ -32,7 +32,7 @@ use ahash::{AHashMap, AHashSet};
 use longboat_io::{Clock, Job, JobState, Spawner};
 use longboat_logdb::{GroupState, LogReader, Record, SnapshotRecord, Update};
 use longboat_raft::{
-    Fetch, GroupId, Guard, Index, LogPos, Output, Persist, Progress, ReplicaId, SnapshotMeta, Term, plant, sometimes,
+    Fetch, GroupId, Guard, Index, LogPos, Output, Persist, Progress, ReplicaId, SnapshotMeta, Term, sometimes,
 };
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader, SnapshotStore};
 use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
@@ -274,11 +274,10 @@ impl SnapshotIo {
                 shared.tell(|| ReplicaEvent::SnapshotInstalled { index });
                 // It may be older than one that was damaged: from here on the log is needed behind this one, and nobody names that one.
                 let lost = replica.recorded;
-                if lost > index && !plant::is("copy-of-a-lost-snapshot-kept") {
+                if lost > index {
                     self.remove_copy(group, id, lost);
                 }
-                let before = if plant::is("log-goes-behind-a-lost-snapshot") { lost } else { Index::ZERO };
-                replica.recorded = before.max(index);
+                replica.recorded = index;
                 // The log no longer goes on from them.
                 replica.forget_older(Index::ZERO);
                 self.remove_unneeded(replica);
@@ -341,7 +340,7 @@ impl SnapshotIo {
 
     /// Whether one at this index is still being removed.
     pub(crate) fn is_removing(&self, group: GroupId, index: Index) -> bool {
-        self.removing.lock().contains(&(group, index)) && !plant::is("stream-beside-a-removal")
+        self.removing.lock().contains(&(group, index))
     }
 
     /// A snapshot was received for a replica that has stopped since: raft never hears of it, and its files go. Not so if what the
@@ -353,7 +352,7 @@ impl SnapshotIo {
         let named = stopped.get(&group).and_then(|s| s.snapshot.as_ref()).is_some_and(|s| s.meta.pos.index == index);
         let starts = self.host.group(group).is_some_and(|now| !std::ptr::eq(&*now, shared));
         let recorded = index.0 <= shared.published.snapshot.load(Ordering::Relaxed);
-        if was_received && !named && !recorded && !starts && !plant::is("stray-snapshot-kept") {
+        if was_received && !named && !recorded && !starts {
             tracing::debug!(%group, replica = %shared.replica, %index, "snapshot came for a replica that has stopped");
             self.remove_one(group, shared.replica, index);
         }
@@ -377,10 +376,7 @@ impl SnapshotIo {
         // that is recorded: until the record that takes its place is durable, it is what a crash would leave.
         let newest = replica.snapshot.as_ref().map(|s| s.meta.pos.index);
         let is_named = replica.recorded == index || replica.seldom.older.contains(&index);
-        if replica.last_request == index
-            || newest == Some(index)
-            || (is_named && !plant::is("recorded-snapshot-discarded"))
-        {
+        if replica.last_request == index || newest == Some(index) || is_named {
             return;
         }
         self.remove_one(replica.config.group, replica.config.replica, index);
@@ -455,7 +451,7 @@ impl SnapshotIo {
         let serves = replica.core.membership().contains(to) && index >= replica.core.snapshot_floor(to);
         let ready = serves && replica.seldom.installing.is_none() && replica.core.guard() == Guard::None;
         // One view at a time: another follower asks again with its next answer to a heartbeat, which is no failure of anything.
-        let ready = ready && (!replica.sending.is_under_way() || plant::is("stream-while-streaming"));
+        let ready = ready && !replica.sending.is_under_way();
         let place = replica.host_of(to).zip(replica.core.term_at(index)).filter(|_| ready && !index.is_zero());
         let Some((host, term)) = place else { return replica.core.snapshot_finished(to, false) };
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: replica.core.membership().clone() };

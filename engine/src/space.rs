@@ -68,7 +68,7 @@ impl DiskSpace {
 
     /// Whether the reception of a snapshot may begin.
     pub(crate) fn takes_snapshots(&self) -> bool {
-        !self.none_for_snapshots.load(Ordering::Relaxed) || plant::is("snapshots-fill-the-disk")
+        !self.none_for_snapshots.load(Ordering::Relaxed)
     }
 
     /// Why a client's command is refused.

@@ -15,7 +15,7 @@ use ahash::{AHashMap, AHashSet};
 use longboat_logdb::{Bootstrap, GroupState, LogReader, ReadError, Record, SnapshotRecord, Update};
 use longboat_raft::{
     Core, CoreConfig, GroupEpoch, GroupId, Guard, HardState, HostId, Index, LogPos, Membership, ReplicaId, ReplicaKind,
-    Restored, SnapshotMeta, Time, Violation, plant,
+    Restored, SnapshotMeta, Time, Violation,
 };
 use longboat_rsm::snapshot::SnapshotError;
 use longboat_rsm::{DynMachine, Pending, RequestError, StopSignal, WitnessMachine};
@@ -284,7 +284,7 @@ impl Starter {
             if self.host.quarantined.lock().contains_key(&group) {
                 return Err(StartError::Quarantined(group));
             }
-            if self.host.burying.lock().contains_key(&group) && !plant::is("started-before-a-tombstone") {
+            if self.host.burying.lock().contains_key(&group) {
                 return Err(StartError::BeingRemoved(group));
             }
             // Reading the log may take long: the table is not locked meanwhile.
@@ -306,10 +306,7 @@ impl Starter {
             // A worker may have begun, or begun and ended, to remove the data of one of these while its log was read.
             let burying = self.host.burying.lock();
             let is_gone = |group: &GroupId| states.get(group).is_none_or(|s| s.removed);
-            let found = started
-                .iter()
-                .map(|s| &s.group)
-                .find(|g| burying.contains_key(g) && !plant::is("started-before-a-tombstone"));
+            let found = started.iter().map(|s| &s.group).find(|g| burying.contains_key(g));
             let found = found.or_else(|| continued.iter().find(|g| is_gone(g)));
             if let Some(group) = found {
                 return Err(StartError::BeingRemoved(*group));
@@ -318,7 +315,7 @@ impl Starter {
             let mut running = self.host.groups.write();
             // Opening and reading may have taken long. A host says that it closes before it lets go, with this locked, of what
             // runs: what comes after that nobody would stop.
-            if self.host.closing.load(Ordering::SeqCst) && !plant::is("started-while-closing") {
+            if self.host.closing.load(Ordering::SeqCst) {
                 return Err(StartError::Closed("it is closing".to_owned()));
             }
             for shared in &started {
@@ -356,7 +353,7 @@ impl Starter {
                 // One that is quarantined is gone from the running ones at once, and was listed before: its jobs may still
                 // be at work on the storage.
                 let quarantined = !running.contains_key(&group) && self.host.quarantined.lock().contains_key(&group);
-                if quarantined && !plant::is("storage-opened-while-in-use") {
+                if quarantined {
                     drop((opening, running));
                     return Err(StartError::Quarantined(group));
                 }
@@ -390,9 +387,7 @@ impl Starter {
         if state.as_ref().is_some_and(|s| s.bootstrap.gone.contains(&id)) {
             return Err(StartError::Removed { group, replica: id });
         }
-        if let Some(rotten) = state.as_ref().and_then(QuarantinedReplica::of)
-            && !plant::is("quarantined-replica-started")
-        {
+        if let Some(rotten) = state.as_ref().and_then(QuarantinedReplica::of) {
             return Err(rotten.refusal());
         }
         let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(_));
@@ -488,9 +483,7 @@ impl Starter {
         replica.recorded = applied;
         replica.snapshot = state.snapshot.map(Box::new);
         // A power loss may have undone the removal of older ones. Who recovers from one of them asks for it again after that.
-        if !plant::is("undone-removal-stays") {
-            self.snapshots.remove_unneeded(&replica);
-        }
+        self.snapshots.remove_unneeded(&replica);
         // Whoever looks at the replica before its worker does sees what it starts from.
         replica.publish();
         Ok((Box::new(replica), new.then_some(state.hard_state)))
@@ -513,10 +506,7 @@ impl Starter {
     /// one the lives are counted: a clock would not do, since two starts may fall into one moment of it. Two lives with one number
     /// would name two proposals alike, and the log's entry of the former would complete the latter, which may be lost.
     fn new_life(&self, seed: u64) -> u64 {
-        let count = match plant::is("life-from-the-clock") {
-            true => self.host.clock.now().0,
-            false => self.lives.fetch_add(1, Ordering::Relaxed),
-        };
+        let count = self.lives.fetch_add(1, Ordering::Relaxed);
         mix(seed, count, 1) | 1
     }
 
@@ -570,7 +560,7 @@ impl Starter {
             return Err(RequestError::NotHere(group));
         }
         let rotten = states.get(&group).and_then(QuarantinedReplica::of);
-        if rotten.is_some_and(|rotten| rotten.replica.is_none()) && !plant::is("unknown-replica-removed") {
+        if rotten.is_some_and(|rotten| rotten.replica.is_none()) {
             return Err(RequestError::ReplicaNotKnown(group));
         }
         drop(states);

@@ -21,7 +21,7 @@ use crate::shared::HostShared;
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_logdb::GroupState;
 use longboat_raft::{
-    ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, plant, sometimes,
+    ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
 };
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
@@ -265,7 +265,7 @@ impl PeerStores {
     /// The connections of a host broke: when it shows a store again, that may be another one, and nobody is bound before.
     pub(crate) fn lost_sight(&self, host: HostId) {
         if let Some(known) = self.table.write().get_mut(&host) {
-            known.is_shown = plant::is("bound-to-a-store-of-before");
+            known.is_shown = false;
         }
     }
 
@@ -326,7 +326,7 @@ impl PeerStores {
             known.standing.incarnation = incarnation;
         }
         let before = known.standing;
-        (before.incarnation != incarnation && !plant::is("rolled-back-host-is-believed")).then_some(before)
+        (before.incarnation != incarnation).then_some(before)
     }
 
     /// A host's store has come this far. Returns what is known, if that is more.
@@ -336,7 +336,7 @@ impl PeerStores {
         if known.standing.incarnation != incarnation {
             return None;
         }
-        let fell = place < known.standing.place && !plant::is("rolled-back-host-is-believed");
+        let fell = place < known.standing.place;
         let before = known.standing;
         known.standing.place = before.place.max(place);
         fell.then_some(before)
@@ -367,15 +367,13 @@ impl PeerStores {
             return Seen::Again;
         }
         let before = std::mem::replace(&mut known.standing, Standing { store, ..Standing::default() }).store;
-        if !before.is_zero() && !plant::is("wiped-host-is-believed") {
+        if !before.is_zero() {
             sometimes!("host-with-another-store");
             for (group, epoch, members) in members() {
                 let there = members.hosts.iter().filter(|(_, member)| member.host == host && member.store.is_zero());
                 known.fenced.extend(there.map(|(replica, _)| (group, epoch, *replica)));
             }
-            if !plant::is("imported-member-never-fenced") {
-                known.fenced.append(&mut known.bound);
-            }
+            known.fenced.append(&mut known.bound);
         }
         drop(table);
         self.version.fetch_add(1, Ordering::Release);

@@ -14,9 +14,7 @@ use crate::transfers::{Direction, Pace, TransferInfo, Underway};
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
-use longboat_raft::{
-    Body, GroupEpoch, GroupId, HostId, Message, ReplicaId, SnapshotMeta, Term, Time, plant, sometimes,
-};
+use longboat_raft::{Body, GroupEpoch, GroupId, HostId, Message, ReplicaId, SnapshotMeta, Term, Time, sometimes};
 use longboat_rsm::snapshot::{Content, IncomingSnapshot, SnapshotError, TransferKey};
 use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
@@ -129,9 +127,7 @@ impl SnapshotIo {
             return;
         }
         let stream = self.receives.streams.lock().get(&chunk.group).cloned();
-        let Some(stream) =
-            stream.filter(|s| s.stream_id == chunk.stream_id && (s.from == from || plant::is("chunk-from-anybody")))
-        else {
+        let Some(stream) = stream.filter(|s| s.stream_id == chunk.stream_id && s.from == from) else {
             self.answer(from, &key, 0, ChunkOutcome::Refused);
             return;
         };
@@ -166,7 +162,7 @@ impl SnapshotIo {
     fn has_room_for(&self, bytes: u64) -> bool {
         let left =
             || self.store.free_bytes().is_none_or(|free| free >= bytes.saturating_add(self.host.space.kept_bytes()));
-        self.host.space.takes_snapshots() && (left() || plant::is("snapshot-received-without-room"))
+        self.host.space.takes_snapshots() && left()
     }
 
     /// The first chunk of a stream: a receive job takes it from here, unless it is of no use, a newer one is on its way, or there is
@@ -181,7 +177,7 @@ impl SnapshotIo {
     ) -> Result<(), ChunkOutcome> {
         // Raft would not believe it, and it would have had a place and room on the disk until then.
         let lives_on = shared.membership.lock().host_of(key.from);
-        if lives_on.is_some_and(|host| host != from) && !plant::is("stream-from-anywhere") {
+        if lives_on.is_some_and(|host| host != from) {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
             return Err(ChunkOutcome::Refused);
         }
@@ -204,7 +200,7 @@ impl SnapshotIo {
             // one that is whole: a slow disk would never come to an end.
             let again = old.from == from && chunk.stream_id.wrapping_sub(old.stream_id) < u64::MAX / 2;
             let newer = newer.is_gt() || (newer.is_eq() && again && !old.is_whole.load(Ordering::Relaxed));
-            if !newer && !plant::is("older-stream-replaces") {
+            if !newer {
                 return Err(ChunkOutcome::Refused);
             }
             sometimes!("stream-replaced-by-a-newer");
@@ -252,7 +248,7 @@ fn is_of_use(shared: &GroupShared, meta: &SnapshotMeta) -> bool {
     let published = &shared.published;
     let is_new = meta.pos.index.0 > published.commit.load(Ordering::Relaxed);
     let wanted = is_new || published.needs_snapshot.load(Ordering::Relaxed);
-    (wanted || plant::is("stale-stream-taken")) && !shared.witness
+    wanted && !shared.witness
 }
 
 /// What names a stream in its answers.
@@ -350,7 +346,7 @@ impl ReceiveJob {
         let Some(header) = self.file.as_ref().and_then(|f| f.header()) else { return false };
         let announced = (self.key.group, self.key.epoch, &self.stream.meta);
         let same = (header.group, header.epoch, &header.meta) == announced;
-        (same && header.content == Content::Full && header.kind == self.shared.kind) || plant::is("invalid-file-taken")
+        same && header.content == Content::Full && header.kind == self.shared.kind
     }
 
     /// The files are durable: only now raft hears of the snapshot. What was announced must be what the file says.

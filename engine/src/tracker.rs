@@ -8,7 +8,7 @@
 
 use crate::queue::Deadlines;
 use longboat_raft::spare::Emptied;
-use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, plant, sometimes};
+use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -198,9 +198,9 @@ impl Tracker {
         // Chunks are in the order in which they were appended, and so are their terms. Their places are not: what a later leader cut off
         // may have lain far behind what was appended next. So each is judged by its own place.
         while let Some(front) = self.local.front() {
-            let is_covered = front.first <= through.index && !plant::is("older-chunk-hides-a-later-one");
+            let is_covered = front.first <= through.index;
             // Terms never fall along the log: of what an earlier term's leader has proposed nothing comes behind it.
-            let is_cut = front.term < through.term && !plant::is("cut-chunk-waits");
+            let is_cut = front.term < through.term;
             sometimes!(is_covered, "chunk-covered-by-an-install");
             if !is_covered && !is_cut {
                 break;
@@ -244,7 +244,7 @@ impl Tracker {
 
     fn match_local(&mut self, run: &Run) -> Option<(Waiter, Deadlines)> {
         while let Some(front) = self.local.front_mut() {
-            if front.first > run.last() && (front.term >= run.term() || plant::is("cut-chunk-waits")) {
+            if front.first > run.last() && front.term >= run.term() {
                 return None;
             }
             if front.first > run.last() {

@@ -4,7 +4,7 @@
 
 use crate::events::ReplicaEvent;
 use crate::shared::GroupShared;
-use longboat_raft::{GroupId, HostId, Index, ReplicaId, Time, plant};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -134,7 +134,7 @@ impl Pace {
         let mut state = self.state.lock();
         // Who does not ask any more has ended, or waits for something else.
         state.waiting.retain(|&(who, asked)| who == number || now.nanos_since(asked) < GONE_NANOS);
-        let is_next = state.waiting.front().is_none_or(|w| w.0 == number) || plant::is("first-transfer-takes-all");
+        let is_next = state.waiting.front().is_none_or(|w| w.0 == number);
         if state.through > now || !is_next {
             match state.waiting.iter_mut().find(|w| w.0 == number) {
                 Some(known) => known.1 = now,

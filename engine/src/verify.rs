@@ -12,9 +12,7 @@ use crate::client::typed;
 use crate::replica::Replica;
 use crate::request::Reply;
 use crate::shared::GroupShared;
-use longboat_raft::{
-    Body, CheckAnswer, EntryKind, Index, Membership, Message, ReplicaId, Run, Term, Time, plant, sometimes,
-};
+use longboat_raft::{Body, CheckAnswer, EntryKind, Index, Membership, Message, ReplicaId, Run, Term, Time, sometimes};
 use longboat_rsm::{DynMachine, Pending, RequestError};
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -79,8 +77,7 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     fn is_settled(&self, replica: ReplicaId) -> bool {
-        let behind =
-            |a: &CheckAnswer| matches!(a, CheckAnswer::Behind(_)) && !plant::is("behind-taken-for-the-last-word");
+        let behind = |a: &CheckAnswer| matches!(a, CheckAnswer::Behind(_));
         self.answers.get(&replica).is_some_and(|a| !behind(a))
     }
 
@@ -124,7 +121,7 @@ impl GroupShared {
     pub(crate) fn note_check(&self, machine: &dyn DynMachine, index: Index) {
         // Right after a start storage has what is handed out again, and maybe more.
         let ahead = machine.storage().is_some_and(|storage| storage.last_command > index);
-        if self.witness || (ahead && !plant::is("storage-ahead-is-compared")) {
+        if self.witness || ahead {
             return;
         }
         // It changes nothing that is replicated: where it panics there is no hash. As a part of the apply it would stop every replica, at
@@ -147,9 +144,6 @@ impl GroupShared {
         let applied = Index(self.published.applied.load(Ordering::Acquire));
         if applied < index {
             return CheckAnswer::Behind(applied);
-        }
-        if plant::is("hashed-when-asked") {
-            return self.machine.lock().state_hash().map_or(CheckAnswer::NoHash, CheckAnswer::Hash);
         }
         let seldom = self.seldom.lock();
         let noted = seldom.as_ref().and_then(|s| s.checks.iter().find(|check| check.0 == index));

@@ -7,7 +7,7 @@ use crate::queue::{Chunk, ReadChunk};
 use crate::request::Timeout;
 use crate::waits::Waits;
 use longboat_raft::spare::Emptied;
-use longboat_raft::{Core, Index, Time, plant};
+use longboat_raft::{Core, Index, Time};
 use longboat_rsm::{RequestError, Stage};
 use std::collections::VecDeque;
 
@@ -81,9 +81,7 @@ impl Waiting {
     /// Sees to it that a request that others carry out ends at its deadline. What has ended since is forgotten.
     pub(crate) fn watch(&mut self, timeout: Timeout) {
         self.timeouts.retain(Timeout::is_open);
-        if !plant::is("deadline-waits-for-the-disk") {
-            self.timeouts.push(timeout);
-        }
+        self.timeouts.push(timeout);
     }
 
     /// Fails those that have waited too long.

@@ -335,10 +335,7 @@ impl Lane {
     pub(super) fn clear(&self) {
         let mut lane = self.0.lock();
         // Who was replaced stays so.
-        let mut empty = State { owner: lane.owner, begun: lane.begun, ..State::default() };
-        if plant::is("lane-outlives-its-host") {
-            empty.saving = std::mem::take(&mut lane.saving);
-        }
+        let empty = State { owner: lane.owner, begun: lane.begun, ..State::default() };
         let gone = std::mem::replace(&mut *lane, empty);
         drop(lane);
         drop(gone);

@@ -11,7 +11,7 @@ use super::{Liveness, SendToHost, Watch};
 use crate::events::HostEvent;
 use crate::openings::Standing;
 use crate::shared::InFrame;
-use longboat_raft::{HostId, Time, plant, sometimes};
+use longboat_raft::{HostId, Time, sometimes};
 use longboat_transport::Transport;
 use longboat_transport::wire::HostMessage;
 use std::sync::atomic::Ordering;
@@ -66,7 +66,7 @@ impl Liveness {
         let is_of = |doubt: &Doubt| Some(doubt.known.store) == store;
         match known {
             // Who fell behind itself within one opening is not believed because it connects again.
-            None if watch.doubt.as_ref().is_some_and(is_of) && !plant::is("doubt-ends-with-a-connection") => {}
+            None if watch.doubt.as_ref().is_some_and(is_of) => {}
             None => watch.doubt = None,
             Some(known) if watch.doubt.as_ref().is_none_or(|doubt| doubt.known != known) => {
                 self.doubt(now, from, known)
@@ -141,9 +141,7 @@ impl Liveness {
             self.host.stores.proven(from, incarnation);
             // This one at once: an opening that somebody has seen is what tells copies of the time before it.
             (self.farther, self.kept_at) = (true, Time::ZERO);
-            if !plant::is("held-frames-are-lost") {
-                self.released.extend(held);
-            }
+            self.released.extend(held);
             return;
         }
         let held = std::mem::take(&mut doubt.held).len() as u64;

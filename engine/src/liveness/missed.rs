@@ -12,7 +12,7 @@
 
 use crate::liveness::peers::Peer;
 use crate::replica::Replica;
-use longboat_raft::{ReplicaId, Time, plant};
+use longboat_raft::{ReplicaId, Time};
 use longboat_transport::wire::Starts;
 
 impl Replica {
@@ -35,7 +35,7 @@ impl Replica {
     /// Whether a member that was left out has stopped, and its host has started nothing since it said so.
     pub(super) fn misses(&self, member: ReplicaId, host: &Peer) -> bool {
         let said = || self.seldom.missed.iter().find(|m| m.0 == member).map(|m| m.1);
-        let holds = || said().is_some_and(|as_of| as_of >= host.started()) || plant::is("word-of-the-gone-never-ages");
+        let holds = || said().is_some_and(|as_of| as_of >= host.started());
         self.core.is_gone(member) && holds()
     }
 

@@ -159,7 +159,7 @@ impl StepWorker {
         if replica.shared.epoch() < gone.epoch && replica.config.replica == gone.replica {
             return self.hear_superseded(now, slot, from, gone.epoch);
         }
-        let lives_there = replica.host_of(gone.replica) == Some(from) || plant::is("gone-believed-of-anybody");
+        let lives_there = replica.host_of(gone.replica) == Some(from);
         if replica.shared.epoch() == gone.epoch && lives_there {
             self.wake_later(vec![slot], Why::Gone(gone.replica, gone.as_of));
         }

@@ -3,7 +3,7 @@
 use super::{NEVER, Replica};
 use crate::apply::ApplyItem;
 use crate::waiting::Asked;
-use longboat_raft::{Guard, Index, Time, plant};
+use longboat_raft::{Guard, Index, Time};
 
 /// Heartbeats after which a read whose answer has not come asks again: the question or the answer was lost.
 const READ_PATIENCE: u64 = 2;
@@ -48,8 +48,8 @@ impl Replica {
             self.core.give_up_read(asked.context);
             self.ask_again = now;
             // One connection that was lost may have had many questions on it.
-            let is_news = asked.since >= self.waiting.doubled_at || plant::is("patience-lost-at-once");
-            if is_news && !plant::is("reads-as-impatient-as-ever") {
+            let is_news = asked.since >= self.waiting.doubled_at;
+            if is_news {
                 self.waiting.patience_doubled = (self.waiting.patience_doubled + 1).min(READ_PATIENCE_DOUBLED_MAX);
                 self.waiting.doubled_at = now;
             }
@@ -77,7 +77,7 @@ impl Replica {
     /// Reads whose index has been handed to apply go right behind it.
     pub(super) fn hand_reads(&mut self, items: &mut Vec<ApplyItem>) {
         // Without state nothing has been applied, whatever was handed out before that was lost.
-        let lost = self.core.guard() != Guard::None && !plant::is("wait-without-state");
+        let lost = self.core.guard() != Guard::None;
         if self.seldom.installing.is_some() || lost {
             return;
         }

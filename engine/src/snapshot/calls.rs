@@ -18,7 +18,7 @@ use crate::send::SendPlace;
 use crate::shared::{GroupShared, HostShared};
 use crate::stalls::StalledMachine;
 use longboat_io::{Job, JobState, Progress, Replaced};
-use longboat_raft::{Time, plant};
+use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -80,7 +80,7 @@ impl PoolCall {
             return None;
         };
         match seen.at {
-            Some((before, since)) if before == place || plant::is("slow-save-taken-for-a-hanging-one") => Some(since),
+            Some((before, since)) if before == place => Some(since),
             _ => {
                 seen.at = Some((place, now));
                 None
@@ -104,9 +104,9 @@ impl PoolCall {
         drop(seen);
         io.host.machine_hangs(self.who.group);
         match &self.place {
-            Place::Save(turn) if !plant::is("hanging-save-keeps-its-place") => turn.end(),
-            Place::Send(place) if !plant::is("hanging-stream-keeps-its-place") => place.leave(),
-            _ => {}
+            Place::Save(turn) => turn.end(),
+            Place::Send(place) => place.leave(),
+            Place::Nothing => {}
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::late::Late;
 use crate::shared::{Command, GroupShared};
 use crate::step::StepWorker;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{Index, Run, SnapshotMeta, plant, sometimes};
+use longboat_raft::{Index, Run, SnapshotMeta, sometimes};
 use longboat_rsm::MachineError;
 use longboat_rsm::snapshot::{RecoverJob, RecoverTask, SnapshotError};
 use std::panic::AssertUnwindSafe;
@@ -45,7 +45,7 @@ impl SnapshotIo {
         let on_done = move |result: Result<SnapshotMeta, SnapshotError>| {
             let shared = group_shared;
             match result {
-                Ok(used) if used.pos.index < index && !plant::is("fallback-without-its-log") => {
+                Ok(used) if used.pos.index < index => {
                     return io.catch_up(shared, used.pos.index, index);
                 }
                 Ok(used) => recovered(&shared, index, Recovery::Done { used: used.pos.index }),
@@ -54,7 +54,7 @@ impl SnapshotIo {
                     recovered(&shared, index, Recovery::Lost);
                 }
                 // A replica that stops has its recovery stopped. Its state machine has not failed, and is not used any more.
-                Err(SnapshotError::Stopped) if shared.is_closed() && !plant::is("stop-taken-for-a-failure") => {
+                Err(SnapshotError::Stopped) if shared.is_closed() => {
                     tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery stopped");
                 }
                 Err(error) => machine_failed(&shared, format!("recovery at {index}: {error}")),
@@ -92,7 +92,7 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
         tracing::debug!(group = %shared.group, replica = %shared.replica, %index, %used, "state machine recovered");
     }
     sometimes!(how == Recovery::Lost, "state-lost-with-its-snapshots");
-    let lost = how == Recovery::Lost && !plant::is("state-lost-not-seen");
+    let lost = how == Recovery::Lost;
     shared.machine_lost.store(lost, Ordering::SeqCst);
     if !lost {
         shared.published.applied.store(index.0, Ordering::Release);
@@ -187,7 +187,7 @@ impl StepWorker {
         let snapshots = Arc::clone(&self.snapshots);
         let replica = self.replica(slot);
         let newest = replica.snapshot.as_ref().map_or(Index::ZERO, |snapshot| snapshot.meta.pos.index);
-        if newest > index && !plant::is("older-recovery-counts") {
+        if newest > index {
             // A newer one was installed meanwhile, and is recovered from next.
             return;
         }

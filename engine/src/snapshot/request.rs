@@ -6,7 +6,7 @@
 use super::admission::Admitted;
 use crate::request::Timeout;
 use crate::shared::GroupShared;
-use longboat_raft::{Index, SnapshotMeta, Time, plant};
+use longboat_raft::{Index, SnapshotMeta, Time};
 use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{AnyCompletion, Completion, RequestError, SnapshotRefusal, Stage};
 use std::path::{Path, PathBuf};
@@ -48,7 +48,7 @@ impl SnapshotOptions {
     /// Whether the options go together.
     pub(crate) fn check(&self) -> Result<(), SnapshotRefusal> {
         match (self.compaction_overhead.is_some(), self.compaction_index.is_some()) {
-            (true, true) if !plant::is("two-overrides-taken") => Err(SnapshotRefusal::TwoOverrides),
+            (true, true) => Err(SnapshotRefusal::TwoOverrides),
             (false, false) => Ok(()),
             _ if self.export_to.is_some() => Err(SnapshotRefusal::ExportKeepsLog),
             _ => Ok(()),

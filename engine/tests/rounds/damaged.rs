@@ -6,13 +6,6 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("log-goes-behind-a-lost-snapshot", the_log_behind_an_older_snapshot_stays_when_that_takes_a_damaged_ones_place),
-    ("copy-of-a-lost-snapshot-kept", a_copy_of_a_lost_snapshot_goes_when_an_older_one_takes_its_place),
-    ("damaged-log-not-started", a_replica_that_needs_the_damaged_entry_goes_on_from_its_leaders_state),
-    ("damaged-entry-asked-for-again", a_replica_that_needs_the_damaged_entry_goes_on_from_its_leaders_state),
-];
-
 /// Enough that the first segment was settled, with all that it has.
 const VALUES: u64 = 4000;
 
@@ -58,6 +51,7 @@ fn a_follower_gets_a_snapshot_that_has_the_damaged_entry() {
     assert!(trio.recorded(leader) > older, "another was saved");
 }
 
+#[test]
 fn a_replica_that_needs_the_damaged_entry_goes_on_from_its_leaders_state() {
     let mut trio = in_memory();
     let leader = trio.leader();
@@ -86,6 +80,7 @@ fn uncompacted() -> (Trio, u64, u64) {
 }
 
 /// Seed 466 of the simulator: the leader's snapshot was older than the one that was lost, and the log went as if that were there.
+#[test]
 fn the_log_behind_an_older_snapshot_stays_when_that_takes_a_damaged_ones_place() {
     let (mut trio, leader, hit) = uncompacted();
     trio.until_values(hit, 0..10);
@@ -106,6 +101,7 @@ fn the_log_behind_an_older_snapshot_stays_when_that_takes_a_damaged_ones_place()
 }
 
 /// Seed 2194 of the simulator: somebody had sent it again, who did not lead any more when it had come.
+#[test]
 fn a_copy_of_a_lost_snapshot_goes_when_an_older_one_takes_its_place() {
     let (mut trio, leader, hit) = uncompacted();
     let older = trio.save(leader).unwrap();

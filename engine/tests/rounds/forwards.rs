@@ -13,16 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// A planted bug, and the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] = &[
-    ("lost-forward-not-asked-about", a_lost_proposal_ends_although_its_leader_stays),
-    ("closed-before-it-was-handed", a_proposal_that_is_in_the_log_stays_open_until_it_is_applied),
-    ("closing-of-another-life", an_answer_to_an_earlier_life_ends_nothing),
-    ("life-from-the-clock", a_proposal_of_an_earlier_life_completes_nothing_in_one_moment_of_the_clock),
-    ("cut-chunk-waits", what_a_deposed_leader_appended_ends_with_the_next_leaders_first_entry),
-    ("unsent-forward-waits", a_proposal_that_did_not_leave_ends_at_once),
-];
-
 /// Those that no planted bug is for.
 pub const SCENARIOS: &[(&str, fn())] = &[
     ("a lost change", a_lost_change_ends_although_its_leader_stays),
@@ -126,6 +116,7 @@ fn of_all_commands(frame: &Frame) -> Frame {
     Frame { bytes: builder.finish().concat().into(), ..frame.clone() }
 }
 
+#[test]
 fn a_lost_proposal_ends_although_its_leader_stays() {
     let mut led = Led::new();
     let before = led.term();
@@ -148,6 +139,7 @@ fn a_lost_proposal_ends_although_its_leader_stays() {
     led.trio.check();
 }
 
+#[test]
 fn a_proposal_that_is_in_the_log_stays_open_until_it_is_applied() {
     let mut led = Led::new();
     let before = led.term();
@@ -170,6 +162,7 @@ fn a_proposal_that_is_in_the_log_stays_open_until_it_is_applied() {
     led.trio.check();
 }
 
+#[test]
 fn an_answer_to_an_earlier_life_ends_nothing() {
     let mut led = Led::new();
     let before = led.term();
@@ -203,6 +196,7 @@ fn an_answer_to_an_earlier_life_ends_nothing() {
 }
 
 /// Seed 2077 of the simulator: a replica stopped and started twice on a host whose clock had been set back, so that it stood.
+#[test]
 fn a_proposal_of_an_earlier_life_completes_nothing_in_one_moment_of_the_clock() {
     let mut led = Led::new();
     let (follower, before, at) = (led.follower, led.term(), led.trio.clock.now());
@@ -226,6 +220,7 @@ fn a_proposal_of_an_earlier_life_completes_nothing_in_one_moment_of_the_clock() 
     assert_eq!(led.trio.values(follower), [7]);
 }
 
+#[test]
 fn a_proposal_that_did_not_leave_ends_at_once() {
     let mut led = Led::new();
     led.trio.wires.says_what_is_lost(true);
@@ -238,6 +233,7 @@ fn a_proposal_that_did_not_leave_ends_at_once() {
     assert_eq!(led.trio.values(led.follower), []);
 }
 
+#[test]
 fn what_a_deposed_leader_appended_ends_with_the_next_leaders_first_entry() {
     let mut led = Led::new();
     let (before, old) = (led.term(), led.term().1.0);

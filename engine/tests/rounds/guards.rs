@@ -16,33 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("snapshot-slot-not-checked", a_second_request_is_busy_while_one_waits),
-    ("witness-saves", a_witness_is_asked_for_no_snapshot),
-    ("unchanged-state-saved", a_request_without_anything_new_is_ignored),
-    ("failed-save-counts", a_request_after_a_failed_save_is_not_ignored),
-    ("export-ignored", an_export_yields_a_file_though_nothing_is_new),
-    ("export-recorded", an_export_leaves_record_and_log_alone),
-    ("overhead-wraps", a_log_shorter_than_what_is_kept_stays_whole),
-    ("compaction-index-not-checked", the_log_goes_no_further_than_its_snapshot),
-    ("pin-ignored", pinned_log_stays_until_its_lease_ends),
-    ("older-log-not-kept", the_log_reaches_back_to_the_oldest_snapshot_that_is_kept),
-    ("fallback-without-its-log", an_older_snapshot_is_brought_up_to_date_by_the_log),
-    ("state-lost-not-seen", nothing_is_asked_of_a_machine_without_state),
-    ("wiped-host-is-believed", crate::stores::a_wiped_host_is_not_believed),
-    ("imported-member-never-fenced", crate::stores::an_imported_member_is_believed_from_one_store),
-    ("bound-to-a-store-of-before", crate::stores::an_imported_member_is_not_bound_to_a_store_that_its_host_had_once),
-    ("rolled-back-host-is-believed", crate::stores::a_host_that_was_rolled_back_is_not_believed),
-    ("doubt-ends-with-a-connection", crate::stores::a_host_that_was_rolled_back_is_not_believed),
-    ("held-frames-are-lost", crate::stores::what_a_restarted_host_says_is_held_until_it_is_believed),
-    ("asked-for-another-store", crate::stores::a_host_that_was_rolled_back_serves_no_more),
-    ("rolled-back-and-unaware", crate::stores::a_host_that_was_rolled_back_serves_no_more),
-    ("saves-unbounded", snapshots_that_free_most_are_saved_first_and_one_by_one),
-    ("abort-not-seen", an_aborted_save_leaves_nothing),
-    ("ack-asks-for-no-disk", a_leader_is_woken_for_its_disk_when_followers_were_faster),
-    ("durable-without-a-wake", a_leader_is_woken_when_its_entries_are_durable),
-];
-
 /// A host with a group of one voter, which leads.
 pub struct Led {
     pub dir: Option<TempDir>,
@@ -153,6 +126,7 @@ impl Led {
     }
 }
 
+#[test]
 fn a_second_request_is_busy_while_one_waits() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
@@ -162,6 +136,7 @@ fn a_second_request_is_busy_while_one_waits() {
     assert!(matches!(outcome(first), Ok(SnapshotOutcome::Saved { .. })), "the first one is carried out");
 }
 
+#[test]
 fn a_witness_is_asked_for_no_snapshot() {
     let dir = TempDir::new().unwrap();
     let alone = Alone::open(dir.path());
@@ -171,6 +146,7 @@ fn a_witness_is_asked_for_no_snapshot() {
     assert_eq!(refused, Err(RequestError::SnapshotRefused(SnapshotRefusal::Witness)));
 }
 
+#[test]
 fn a_request_without_anything_new_is_ignored() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
@@ -180,6 +156,7 @@ fn a_request_without_anything_new_is_ignored() {
     led.saved();
 }
 
+#[test]
 fn a_request_after_a_failed_save_is_not_ignored() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
@@ -189,6 +166,7 @@ fn a_request_after_a_failed_save_is_not_ignored() {
     assert!(led.saved() >= Index(3));
 }
 
+#[test]
 fn an_export_yields_a_file_though_nothing_is_new() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
@@ -203,6 +181,7 @@ fn an_export_yields_a_file_though_nothing_is_new() {
     }
 }
 
+#[test]
 fn an_export_leaves_record_and_log_alone() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
@@ -214,6 +193,7 @@ fn an_export_leaves_record_and_log_alone() {
     assert_eq!((led.start(), led.files()), (index, vec![index]), "an own one has something new to save all the same");
 }
 
+#[test]
 fn a_log_shorter_than_what_is_kept_stays_whole() {
     let mut led = Led::new(|config| config.compaction_overhead = 100);
     led.put(0..3);
@@ -224,6 +204,7 @@ fn a_log_shorter_than_what_is_kept_stays_whole() {
     assert_eq!(led.start(), Index(index.0 - 100));
 }
 
+#[test]
 fn the_log_goes_no_further_than_its_snapshot() {
     let mut led = Led::new(|config| config.compaction_overhead = 100);
     led.put(0..10);
@@ -238,6 +219,7 @@ fn the_log_goes_no_further_than_its_snapshot() {
     assert_eq!((taken, led.start()), (Ok(SnapshotOutcome::Saved { index }), Index(index.0 - 1)));
 }
 
+#[test]
 fn pinned_log_stays_until_its_lease_ends() {
     let mut led = Led::new(|_| {});
     led.put(0..20);
@@ -270,6 +252,7 @@ fn two_kept(config: &mut ReplicaConfig) {
     config.snapshots_kept = 2;
 }
 
+#[test]
 fn the_log_reaches_back_to_the_oldest_snapshot_that_is_kept() {
     let mut led = Led::new(two_kept);
     led.put(0..10);
@@ -287,6 +270,7 @@ fn the_log_reaches_back_to_the_oldest_snapshot_that_is_kept() {
     assert_eq!(led.values(), (0..30).collect::<Vec<_>>());
 }
 
+#[test]
 fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
     let mut led = Led::new(two_kept);
     led.put(0..10);
@@ -307,6 +291,7 @@ fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
     assert_eq!(led.values(), (0..25).collect::<Vec<_>>());
 }
 
+#[test]
 fn nothing_is_asked_of_a_machine_without_state() {
     let mut led = Led::new(|_| {});
     led.put(0..10);
@@ -324,6 +309,7 @@ fn nothing_is_asked_of_a_machine_without_state() {
     assert_eq!(led.snapshot(SnapshotOptions::default()), Err(RequestError::StateLost));
 }
 
+#[test]
 fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -355,6 +341,7 @@ fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
     assert_eq!(alone.host.snapshots.admission.running(), 0);
 }
 
+#[test]
 fn an_aborted_save_leaves_nothing() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
@@ -376,6 +363,7 @@ fn an_aborted_save_leaves_nothing() {
     led.saved();
 }
 
+#[test]
 fn a_leader_is_woken_when_its_entries_are_durable() {
     let mut led = Led::new(|_| {});
     let deadline = led.alone.clock.now().plus_nanos(1_000 * MILLI);
@@ -387,6 +375,7 @@ fn a_leader_is_woken_when_its_entries_are_durable() {
     assert!(notifier.take(), "its own log counts towards the majority, and nobody else would tell");
 }
 
+#[test]
 fn a_leader_is_woken_for_its_disk_when_followers_were_faster() {
     let mut trio = Trio::voters();
     let leader = trio.leader();

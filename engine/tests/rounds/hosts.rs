@@ -1,5 +1,5 @@
-//! The rules of what hosts believe of each other, and of a replica's end, that planted bugs break: one scenario each. Run as they
-//! are by `rounds`, and with each bug planted, when they must fail, by `plants`.
+//! Which peers a host trusts, and how a replica is stopped and removed.
+
 
 use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
 use longboat_engine::{Changed, Rare, Replacement, ReplicaConfig, Start, StartError, Transferred, Worker};
@@ -17,29 +17,6 @@ use std::time::Duration;
 /// The smallest election timeout of the replicas, in milliseconds.
 const ELECTION_MS: u64 = 100;
 
-/// A planted bug, and the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] = &[
-    ("any-answer-answers-a-transfer", an_answer_to_an_earlier_question_ends_no_later_transfer),
-    ("slow-rounds-suspect-nobody", a_host_whose_poller_is_always_late_suspects_the_dead),
-    ("beats-while-the-disk-hangs", a_host_whose_disk_hangs_stops_beating),
-    ("failed-host-answers", a_host_whose_store_has_failed_gives_no_sign_of_life),
-    ("silence-of-strangers-counts", a_host_is_not_suspected_for_a_time_in_which_nothing_was_shared),
-    ("lives-of-all-stores-are-one", a_host_that_lost_its_directory_is_heard_whatever_its_clock_says),
-    ("transfer-looks-for-a-leader", a_transfer_that_waits_for_a_leader_leaves_its_worker_nothing_to_do),
-    ("sender-from-anywhere", a_message_counts_only_from_the_host_that_its_sender_lives_on),
-    ("other-epoch-is-heard", a_message_of_another_history_is_dropped),
-    ("epoch-without-bound", a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it),
-    ("joined-in-the-first-epoch", a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it),
-    ("registered-before-the-epoch-is-known", a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it),
-    ("former-member-takes-the-next-epoch", a_message_of_another_history_is_dropped),
-    ("gone-believed-of-anybody", only_a_replicas_own_host_is_believed_that_it_has_stopped),
-    ("word-of-the-gone-never-ages", a_leader_does_not_fall_silent_for_good_without_a_member_that_was_started_meanwhile),
-    ("stopped-with-more-than-was-sealed", a_replica_that_stops_as_a_change_has_its_turn_starts_again),
-    ("blank-replica-ends-a-history", who_knows_no_members_ends_no_history),
-    ("superseded-believed-of-anybody", only_a_members_host_is_believed_that_a_history_has_ended),
-    ("started-before-a-tombstone", a_group_does_not_come_back_before_the_tombstone_of_its_former_replica_is_written),
-];
-
 pub fn alone(scenario: impl FnOnce(Alone)) {
     let dir = tempfile::tempdir().expect("a directory");
     scenario(Alone::open(dir.path()));
@@ -55,6 +32,7 @@ fn questions(lone: &Alone) -> Vec<u64> {
     lone.said().into_iter().filter_map(|m| question(m.body)).collect()
 }
 
+#[test]
 fn an_answer_to_an_earlier_question_ends_no_later_transfer() {
     alone(|mut lone| {
         let (three, shared) = (ReplicaId(3), lone.start(1, voters(3)).expect("starts"));
@@ -93,6 +71,7 @@ fn an_answer_to_an_earlier_question_ends_no_later_transfer() {
     });
 }
 
+#[test]
 fn a_host_whose_poller_is_always_late_suspects_the_dead() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
@@ -112,6 +91,7 @@ fn a_host_whose_poller_is_always_late_suspects_the_dead() {
     });
 }
 
+#[test]
 fn a_host_whose_disk_hangs_stops_beating() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
@@ -138,6 +118,7 @@ fn a_host_whose_disk_hangs_stops_beating() {
 }
 
 /// What it said would count, and nobody would wake the silent groups that it led.
+#[test]
 fn a_host_whose_store_has_failed_gives_no_sign_of_life() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
@@ -159,6 +140,7 @@ fn a_host_whose_store_has_failed_gives_no_sign_of_life() {
     });
 }
 
+#[test]
 fn a_host_is_not_suspected_for_a_time_in_which_nothing_was_shared() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
@@ -177,6 +159,7 @@ fn a_host_is_not_suspected_for_a_time_in_which_nothing_was_shared() {
 }
 
 /// Its clock was once ahead, and the numbers of its lives with it.
+#[test]
 fn a_host_that_lost_its_directory_is_heard_whatever_its_clock_says() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
@@ -195,6 +178,7 @@ fn a_host_that_lost_its_directory_is_heard_whatever_its_clock_says() {
     });
 }
 
+#[test]
 fn a_transfer_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
@@ -217,6 +201,7 @@ fn a_transfer_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
     });
 }
 
+#[test]
 fn a_message_counts_only_from_the_host_that_its_sender_lives_on() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
@@ -229,6 +214,7 @@ fn a_message_counts_only_from_the_host_that_its_sender_lives_on() {
     });
 }
 
+#[test]
 fn a_message_of_another_history_is_dropped() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
@@ -241,6 +227,7 @@ fn a_message_of_another_history_is_dropped() {
     });
 }
 
+#[test]
 fn a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it() {
     alone(|mut lone| {
         let shared = lone.start(1, Start::Join).expect("starts");
@@ -261,6 +248,7 @@ fn a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it() {
 }
 
 /// Seed 2161 of the simulator: the visit in which a replica stopped appended a change behind what it had sealed.
+#[test]
 fn a_replica_that_stops_as_a_change_has_its_turn_starts_again() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(1)).expect("starts");
@@ -300,6 +288,7 @@ fn silent_follower(lone: &mut Alone) -> GroupEpoch {
     epoch
 }
 
+#[test]
 fn only_a_replicas_own_host_is_believed_that_it_has_stopped() {
     alone(|mut lone| {
         let epoch = silent_follower(&mut lone);
@@ -355,6 +344,7 @@ fn is_silent(lone: &Alone) -> bool {
 
 /// Seed 1510 of the simulator: a leader was awake when it heard of its learner's start, so nobody was woken; it fell silent without the
 /// learner, which knew no member whom it could have asked.
+#[test]
 fn a_leader_does_not_fall_silent_for_good_without_a_member_that_was_started_meanwhile() {
     alone(|mut lone| {
         let epoch = leader_without_its_learner(&mut lone);
@@ -385,6 +375,7 @@ fn a_leader_does_not_fall_silent_for_good_without_a_member_that_was_started_mean
 }
 
 /// An import was cut short, or broken off as the others came back: its replica has nothing, and its epoch is the next.
+#[test]
 fn who_knows_no_members_ends_no_history() {
     alone(|mut lone| {
         let shared = lone.start(1, Start::Join).expect("starts");
@@ -399,6 +390,7 @@ fn who_knows_no_members_ends_no_history() {
     });
 }
 
+#[test]
 fn only_a_members_host_is_believed_that_a_history_has_ended() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
@@ -414,6 +406,7 @@ fn only_a_members_host_is_believed_that_a_history_has_ended() {
     });
 }
 
+#[test]
 fn a_group_does_not_come_back_before_the_tombstone_of_its_former_replica_is_written() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut lone = Alone::open(dir.path());

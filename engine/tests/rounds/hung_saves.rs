@@ -12,12 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("hanging-save-keeps-its-place", a_save_that_hangs_gives_its_place_to_others),
-    ("slow-save-taken-for-a-hanging-one", a_save_that_writes_now_and_then_does_not_hang),
-    ("save-queued-behind-those-that-hang", when_all_threads_hang_no_save_begins),
-];
-
 /// Runs within a call, before each of its parts.
 type Hook = Box<dyn FnMut() + Send>;
 /// The hook of a state machine.
@@ -153,7 +147,8 @@ impl Stage {
     }
 }
 
-pub fn a_save_that_hangs_gives_its_place_to_others() {
+#[test]
+fn a_save_that_hangs_gives_its_place_to_others() {
     let stage = Stage::new();
     stage.put(0, 20);
     stage.put(1, 20);
@@ -186,7 +181,8 @@ pub fn a_save_that_hangs_gives_its_place_to_others() {
     assert_eq!(stage.told(), [stalled(false), stalled(true), (1, ReplicaEvent::SnapshotReturned)]);
 }
 
-pub fn a_save_that_writes_now_and_then_does_not_hang() {
+#[test]
+fn a_save_that_writes_now_and_then_does_not_hang() {
     let stage = Stage::new();
     stage.jobs.replaces(Replaced::Yes);
     stage.hook(0, |stage| {
@@ -201,7 +197,8 @@ pub fn a_save_that_writes_now_and_then_does_not_hang() {
 }
 
 /// It moves on after it was told to hang, and hangs again.
-pub fn a_save_that_goes_on_may_hang_again() {
+#[test]
+fn a_save_that_goes_on_may_hang_again() {
     let stage = Stage::new();
     stage.jobs.replaces(Replaced::Yes);
     stage.hook(0, |stage| {
@@ -214,7 +211,8 @@ pub fn a_save_that_goes_on_may_hang_again() {
     assert_eq!(stage.told(), [&once[..], &once[..], &once[..]].concat());
 }
 
-pub fn when_all_threads_hang_no_save_begins() {
+#[test]
+fn when_all_threads_hang_no_save_begins() {
     let stage = Stage::new();
     stage.jobs.is_stuck(true);
     stage.put(0, 20);
@@ -240,7 +238,8 @@ pub fn when_all_threads_hang_no_save_begins() {
 }
 
 /// A recovery that hangs is told, too.
-pub fn a_recovery_that_hangs_is_told_and_goes_on() {
+#[test]
+fn a_recovery_that_hangs_is_told_and_goes_on() {
     let stage = Stage::new();
     stage.jobs.replaces(Replaced::Yes);
     stage.put(0, 20);

@@ -16,12 +16,6 @@ use std::any::TypeId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("hanging-stream-keeps-its-place", a_stream_that_hangs_gives_its_places_to_others),
-    ("first-transfer-takes-all", two_that_are_received_share_the_limit),
-    ("removal-waits-for-who-hangs", nobody_waits_for_a_stopped_replica_whose_view_hangs),
-];
-
 /// A group beside the one whose view hangs.
 const OTHER: GroupId = GroupId(2);
 
@@ -133,6 +127,7 @@ impl Stage {
 }
 
 /// Sender and receiver have one place each: the other group's follower needs both.
+#[test]
 fn a_stream_that_hangs_gives_its_places_to_others() {
     let stage = Stage::new(|config| config.snapshot_sends_max = 1);
     stage.prepare_other();
@@ -157,6 +152,7 @@ fn a_stream_that_hangs_gives_its_places_to_others() {
     assert!(told(ReplicaEvent::SnapshotStalled { others_go_on: true }) && told(ReplicaEvent::SnapshotReturned));
 }
 
+#[test]
 fn nobody_waits_for_a_stopped_replica_whose_view_hangs() {
     let stage = Stage::new(|config| config.snapshot_sends_max = 1);
     let starter = Arc::clone(&stage.trio.lock().one(1).host.starter);
@@ -181,6 +177,7 @@ fn nobody_waits_for_a_stopped_replica_whose_view_hangs() {
     outcome(removal).expect("removed");
 }
 
+#[test]
 fn two_that_are_received_share_the_limit() {
     let stage = Stage::new(|config| {
         (config.snapshot_receives_max, config.snapshot_receive_bytes_per_s) = (2, 4 << 20);

@@ -8,7 +8,7 @@ use crate::trio::{Trio, write};
 use longboat_engine::{Compacted, LogRequest, Rare, SnapshotOptions, SnapshotOutcome, Start, Worker};
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_io::{Clock, SharedDisk};
-use longboat_raft::{HostId, Index, ProposeOptions, Time};
+use longboat_raft::{HostId, Index, ProposeOptions, Rng, Time};
 use longboat_rsm::snapshot::verify_export;
 use longboat_rsm::{OnDisk, Pending, RequestError};
 use std::collections::BTreeSet;
@@ -25,18 +25,6 @@ const STEPS: usize = 400;
 const PATIENCE_NANOS: u64 = 2_000 * MILLI;
 /// Milliseconds in which a healed group comes to rest.
 const REST_MS: u64 = 20_000;
-
-/// A small generator (splitmix64): a seed is replayed by its number.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let x = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (x ^ (x >> 31)) % bound
-    }
-}
 
 /// What is under way at a host in its present life, and what it said.
 #[derive(Default)]
@@ -119,7 +107,7 @@ impl World {
         trio.leader();
         Self {
             trio,
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             context: format!("seed {seed}, {hosts} hosts"),
             values: Values::default(),
             lives: (0..hosts).map(|_| Life::default()).collect(),

@@ -114,7 +114,8 @@ fn one_life() {
     drop((ignored, refused, failed, aborted, exported));
 }
 
-pub fn every_transition_is_an_event_with_group_replica_and_index() {
+#[test]
+fn every_transition_is_an_event_with_group_replica_and_index() {
     let heard = Heard::default();
     tracing::subscriber::with_default(heard.clone(), || {
         // An event that another test's thread came by first is taken to be of interest to nobody, until that is looked at again.

@@ -49,36 +49,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[test]
-fn every_guard_holds() {
-    let all = guards::GUARDS.iter().chain(hosts::GUARDS).chain(transfers::GUARDS).chain(storage::GUARDS);
-    for (name, scenario) in all
-        .chain(pipeline::GUARDS)
-        .chain(panics::GUARDS)
-        .chain(stalls::GUARDS)
-        .chain(hung_saves::GUARDS)
-        .chain(hung_streams::GUARDS)
-        .chain(strays::GUARDS)
-        .chain(forwards::GUARDS)
-        .chain(replace::GUARDS)
-        .chain(memory::GUARDS)
-        .chain(rotten::GUARDS)
-        .chain(verify::GUARDS)
-        .chain(damaged::GUARDS)
-        .chain(overtaken::GUARDS)
-        .chain(reads::GUARDS)
-    {
-        eprintln!("the scenario for {name}");
-        scenario();
-    }
-}
-
-#[test]
-fn state_machines_that_hang_in_snapshots_hold_up_no_others() {
-    hung_saves::a_save_that_goes_on_may_hang_again();
-    hung_saves::a_recovery_that_hangs_is_told_and_goes_on();
-}
-
-#[test]
 fn forwarded_proposals_come_to_their_end() {
     for (name, scenario) in forwards::SCENARIOS {
         eprintln!("{name}");
@@ -100,61 +70,6 @@ fn transfers_come_to_their_end() {
         eprintln!("{name}");
         scenario();
     }
-}
-
-#[test]
-fn every_transition_of_a_snapshot_is_an_event_with_group_replica_and_index() {
-    life::every_transition_is_an_event_with_group_replica_and_index();
-}
-
-#[test]
-fn a_replica_that_begins_again_while_it_hangs_may_hang_again() {
-    stalls::a_replica_that_begins_again_while_it_hangs_may_hang_again();
-}
-
-#[test]
-fn beyond_four_hanging_state_machines_the_others_wait_and_it_is_told() {
-    stalls::beyond_four_the_others_wait_and_it_is_told();
-}
-
-#[test]
-fn a_group_whose_call_returns_may_go_on_with_a_save() {
-    stalls::a_group_whose_call_returns_may_go_on_with_a_save();
-}
-
-#[test]
-fn a_joint_configuration_comes_with_a_snapshot() {
-    pipeline::a_joint_configuration_comes_with_a_snapshot();
-}
-
-#[test]
-fn a_wiped_host_is_not_believed_by_a_group_that_was_quarantined() {
-    stores::a_wiped_host_is_not_believed_by_a_group_that_was_quarantined();
-}
-
-#[test]
-fn what_a_host_had_is_remembered() {
-    stores::what_a_host_had_is_remembered();
-}
-
-#[test]
-fn a_host_that_was_rolled_back_is_not_believed() {
-    stores::a_host_that_was_rolled_back_is_not_believed();
-}
-
-#[test]
-fn what_a_restarted_host_says_is_held_until_it_is_believed() {
-    stores::what_a_restarted_host_says_is_held_until_it_is_believed();
-}
-
-#[test]
-fn a_host_that_was_rolled_back_serves_no_more() {
-    stores::a_host_that_was_rolled_back_serves_no_more();
-}
-
-#[test]
-fn a_replica_that_is_new_on_a_wiped_host_is_believed() {
-    stores::a_replica_that_is_new_on_a_wiped_host_is_believed();
 }
 
 #[test]

@@ -12,14 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("relief-ends-at-the-bound", many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever),
-    ("refused-without-a-look", who_is_refused_for_want_of_memory_has_the_worker_look_for_some),
-    ("whole-log-read-at-a-start", a_long_log_is_not_read_into_memory_at_a_start),
-    ("one-group-takes-all-memory", a_follower_that_applies_nothing_leaves_memory_to_others),
-    ("flooded-journal-takes-appends", a_journal_that_is_far_too_long_takes_no_entries),
-];
-
 const LOG_MEMORY_BYTES_MAX: u64 = 64 << 10;
 /// Entries of one proposal.
 const ENTRIES: usize = 200;
@@ -53,6 +45,7 @@ impl Crowd {
 
 /// The first ones that are asked let go of all that they hold, which brings the host below its bound and not to where clients are
 /// taken again. The others hold no more than they may, and nobody would ever ask them.
+#[test]
 fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
     let mut crowd = Crowd::new(8);
     let (mut proposed, mut most) = (0, 0);
@@ -70,6 +63,7 @@ fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
 
 /// When all is applied that a host is full of, no worker hears of it, and a host that refuses everybody may have nothing that
 /// would give its workers a round.
+#[test]
 fn who_is_refused_for_want_of_memory_has_the_worker_look_for_some() {
     let mut crowd = Crowd::new(8);
     let mut taken = 0;
@@ -97,6 +91,7 @@ fn little_memory() -> EngineConfig {
     EngineConfig { log_memory_bytes_max: LOG_MEMORY_BYTES_MAX, ..Alone::engine() }
 }
 
+#[test]
 fn a_long_log_is_not_read_into_memory_at_a_start() {
     let dir = TempDir::new().unwrap();
     let mut led = Led::on(Alone::open_set(dir.path(), little_memory()), voters(1), |_| {});
@@ -120,6 +115,7 @@ fn a_long_log_is_not_read_into_memory_at_a_start() {
 }
 
 /// Its state machine hangs. What it is not sent it gets later.
+#[test]
 fn a_follower_that_applies_nothing_leaves_memory_to_others() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open_set(dir.path(), little_memory());
@@ -143,6 +139,7 @@ fn a_follower_that_applies_nothing_leaves_memory_to_others() {
 }
 
 /// Settling does not keep up, and the host leads nobody whose clients it could refuse.
+#[test]
 fn a_journal_that_is_far_too_long_takes_no_entries() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());

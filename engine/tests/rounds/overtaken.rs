@@ -11,14 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A planted bug, and the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] = &[
-    ("older-chunk-hides-a-later-one", a_command_that_a_snapshot_covers_is_not_said_to_be_dropped),
-    ("truncated-past-the-machine", log_stays_that_a_state_machine_needs_which_is_being_recovered),
-    ("older-recovery-counts", how_an_older_recovery_ends_is_of_no_concern),
-];
-
 /// It led, was cut off with many entries, and led again behind a leader that had cut them off.
+#[test]
 fn a_command_that_a_snapshot_covers_is_not_said_to_be_dropped() {
     let mut tracker = Tracker::default();
     let mut appended = |sequence, term, index| {
@@ -72,6 +66,7 @@ fn recovering(behind: bool) -> (Trio, u64, Index) {
     panic!("it never gets its leader's snapshot");
 }
 
+#[test]
 fn log_stays_that_a_state_machine_needs_which_is_being_recovered() {
     let (mut trio, hit, _) = recovering(false);
     trio.compact(hit);
@@ -82,6 +77,7 @@ fn log_stays_that_a_state_machine_needs_which_is_being_recovered() {
     assert_eq!(trio.start_index(hit), trio.recorded(hit), "now it may go");
 }
 
+#[test]
 fn how_an_older_recovery_ends_is_of_no_concern() {
     let (mut trio, hit, own) = recovering(true);
     let shared = Arc::clone(&trio.one(hit).shared);

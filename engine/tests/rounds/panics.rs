@@ -18,11 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("panicked-worker-tells-nobody", who_waits_for_a_worker_that_panics_is_told),
-    ("half-a-batch-stays", a_batch_of_which_one_command_can_not_be_written_leaves_nothing),
-];
-
 /// Can't be written if it is 13.
 struct Word(u64);
 
@@ -76,6 +71,7 @@ impl StateMachine for Brittle {
 }
 
 /// Its client has seen the call panic, and may well make it again.
+#[test]
 fn a_batch_of_which_one_command_can_not_be_written_leaves_nothing() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -101,6 +97,7 @@ fn a_batch_of_which_one_command_can_not_be_written_leaves_nothing() {
     drop((alone, shared));
 }
 
+#[test]
 fn who_waits_for_a_worker_that_panics_is_told() {
     let dir = TempDir::new().unwrap();
     let (clock, jobs) = (Arc::new(TestClock(AtomicU64::new(1000 * MILLI))), Arc::new(Jobs::default()));

@@ -20,19 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("nothing-applied-saved", a_replica_that_has_applied_nothing_saves_nothing),
-    ("two-overrides-taken", a_request_says_in_one_way_what_of_the_log_stays),
-    ("save-while-saving", a_save_beside_another_is_ignored),
-    ("stopped-before-truncated", a_replica_that_stops_while_log_goes_is_started_without_it),
-    ("lane-outlives-its-host", a_host_that_ends_with_saves_under_way_is_let_go_of),
-    ("stop-lost-beside-a-start", a_replica_that_is_stopped_while_it_starts_does_not_run_on),
-    ("later-life-removed", a_removal_of_a_former_life_leaves_the_next_one),
-    ("routes-run-out", a_replica_that_has_heard_many_strangers_hears_another),
-    ("reads-as-impatient-as-ever", reads_end_though_an_answer_takes_longer_than_heartbeats),
-    ("room-told-to-one", all_workers_learn_that_the_disk_has_room),
-];
-
+#[test]
 fn a_replica_that_has_applied_nothing_saves_nothing() {
     let dir = TempDir::new().unwrap();
     // Nobody else is there: no leader, no entry, no snapshot.
@@ -46,6 +34,7 @@ fn a_replica_that_has_applied_nothing_saves_nothing() {
 }
 
 /// Seed 13315 of the simulator: the next life pinned an entry that its store did not have any more.
+#[test]
 fn a_replica_that_stops_while_log_goes_is_started_without_it() {
     let mut trio = Trio::new(0, |_| {});
     trio.put(0..30);
@@ -68,6 +57,7 @@ fn a_replica_that_stops_while_log_goes_is_started_without_it() {
     trio.until_values(1, 0..40);
 }
 
+#[test]
 fn a_request_says_in_one_way_what_of_the_log_stays() {
     let mut led = Led::new(|_| {});
     led.put(0..10);
@@ -81,6 +71,7 @@ fn a_request_says_in_one_way_what_of_the_log_stays() {
     assert_eq!((led.start(), led.files()), (Index::ZERO, Vec::new()), "what was refused is done");
 }
 
+#[test]
 fn a_save_beside_another_is_ignored() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -114,6 +105,7 @@ fn a_save_beside_another_is_ignored() {
 }
 
 /// One state machine is saved as it was, behind its applies; the other waits for its save.
+#[test]
 fn a_host_that_ends_with_saves_under_way_is_let_go_of() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -144,7 +136,8 @@ fn a_host_that_ends_with_saves_under_way_is_let_go_of() {
 
 /// A group stands in a joint configuration while its log goes: a member that comes then has it from the snapshot, both
 /// halves, and leaves it with the others.
-pub fn a_joint_configuration_comes_with_a_snapshot() {
+#[test]
+fn a_joint_configuration_comes_with_a_snapshot() {
     let (mut trio, _) = led(1);
     let member = Member { host: HostId(9), store: StoreId::ZERO };
     let (kind, promotion) = (ChangeKind::AddLearner, Promotion::Never);
@@ -187,6 +180,7 @@ fn leave(alone: &Alone, commands: Vec<Command>) {
 }
 
 /// It is listed before it moves into its worker, which may take a while where thousands start.
+#[test]
 fn a_replica_that_is_stopped_while_it_starts_does_not_run_on() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -200,6 +194,7 @@ fn a_replica_that_is_stopped_while_it_starts_does_not_run_on() {
     alone.start(1, Start::Restart).unwrap();
 }
 
+#[test]
 fn a_removal_of_a_former_life_leaves_the_next_one() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -219,6 +214,7 @@ fn a_removal_of_a_former_life_leaves_the_next_one() {
 }
 
 /// Others may wait for what one of them had under way.
+#[test]
 fn all_workers_learn_that_the_disk_has_room() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open_set(dir.path(), EngineConfig { step_workers: 2, ..Alone::engine() });
@@ -240,6 +236,7 @@ fn all_workers_learn_that_the_disk_has_room() {
 }
 
 /// It lives through any number of members, and need not know the one that leads now.
+#[test]
 fn a_replica_that_has_heard_many_strangers_hears_another() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -258,6 +255,7 @@ fn a_replica_that_has_heard_many_strangers_hears_another() {
     assert_eq!(ask(2000, 6, false), Term(6));
 }
 
+#[test]
 fn reads_end_though_an_answer_takes_longer_than_heartbeats() {
     const TAKES_MILLIS: u64 = 80;
     let dir = TempDir::new().unwrap();

@@ -11,12 +11,7 @@ use longboat_transport::wire;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A planted bug, and the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] = &[
-    ("writes-count-as-reads", a_leader_answers_reads_while_many_writes_wait_for_a_majority),
-    ("patience-lost-at-once", reads_that_were_lost_together_are_soon_asked_again),
-];
-
+#[test]
 fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     const WRITES: u64 = 4500;
     let mut trio = Trio::voters();
@@ -46,6 +41,7 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
 }
 
 /// All were on one connection that broke.
+#[test]
 fn reads_that_were_lost_together_are_soon_asked_again() {
     const READS: u64 = 6;
     let dir = tempfile::tempdir().unwrap();

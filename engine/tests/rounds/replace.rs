@@ -9,14 +9,11 @@ use longboat_rsm::Pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A planted bug, and the scenario that catches it.
-pub const GUARDS: &[(&str, fn())] =
-    &[("replaced-before-settled", a_group_stands_the_loss_of_a_host_from_the_moment_that_a_replacement_is_done)];
-
 /// Replica 4 takes the place of one whose host is gone for good. Once that is reported done, the leader's host starts anew and the
 /// other of the old hosts is lost, too: two of the three members are left.
 ///
 /// Seed 7462 of the simulator.
+#[test]
 fn a_group_stands_the_loss_of_a_host_from_the_moment_that_a_replacement_is_done() {
     let mut trio = Trio::down(4, |_| {});
     let all = Arc::new(Membership::from_voters((1..=3).map(|id| (ReplicaId(id), member(id)))));

@@ -13,13 +13,6 @@ use longboat_rsm::{OnDisk, RequestError};
 use smallvec::smallvec;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("quarantined-replica-started", a_quarantined_replica_is_not_started),
-    ("unknown-replica-removed", a_replica_that_nobody_knows_is_not_removed),
-    ("quarantined-log-not-written-again", a_replica_that_was_told_what_can_not_be_lets_the_journal_go_on),
-    ("unloading-group-pins-the-journal", a_stopped_replica_whose_state_machine_hangs_lets_the_journal_go_on),
-];
-
 /// A host whose store says that the group is quarantined, and was here as this replica.
 fn quarantined(dir: &TempDir, replica: ReplicaId) -> Alone {
     let alone = Alone::open(dir.path());
@@ -29,6 +22,7 @@ fn quarantined(dir: &TempDir, replica: ReplicaId) -> Alone {
     alone
 }
 
+#[test]
 fn a_quarantined_replica_is_not_started() {
     let dir = TempDir::new().unwrap();
     let alone = quarantined(&dir, ReplicaId(1));
@@ -43,6 +37,7 @@ fn a_quarantined_replica_is_not_started() {
     assert!(alone.host.starter.remove_data(GROUP).is_ok(), "its data may go");
 }
 
+#[test]
 fn a_replica_that_nobody_knows_is_not_removed() {
     let dir = TempDir::new().unwrap();
     let alone = quarantined(&dir, REPLICA_NOT_KNOWN);
@@ -98,6 +93,7 @@ fn has_forgotten_nothing(dir: &TempDir, config: EngineConfig) {
 }
 
 /// It was stopped, and can't be started again, as its storage is still in use.
+#[test]
 fn a_stopped_replica_whose_state_machine_hangs_lets_the_journal_go_on() {
     let dir = TempDir::new().unwrap();
     // Of two apply workers only the first has rounds here.
@@ -115,6 +111,7 @@ fn a_stopped_replica_whose_state_machine_hangs_lets_the_journal_go_on() {
 }
 
 /// Its vote and its entries, which may not be committed, are written again, so that the segment with them may be used anew.
+#[test]
 fn a_replica_that_was_told_what_can_not_be_lets_the_journal_go_on() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open_set(dir.path(), short(1));

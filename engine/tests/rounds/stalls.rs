@@ -14,11 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("hanging-group-not-busy", a_call_that_hangs_keeps_its_group_and_no_other),
-    ("replaced-runner-goes-on", a_worker_that_was_replaced_does_nothing_more),
-];
-
 type Hook = Box<dyn FnOnce() + Send>;
 
 /// Keeps values; a call finds a hook that is to be run within it.
@@ -163,7 +158,8 @@ impl Stage {
     }
 }
 
-pub fn a_call_that_hangs_keeps_its_group_and_no_other() {
+#[test]
+fn a_call_that_hangs_keeps_its_group_and_no_other() {
     let stage = Stage::new(3);
     let mut worker = stage.first();
     let spare: Arc<Mutex<Option<ApplyWorker>>> = Arc::default();
@@ -201,7 +197,8 @@ pub fn a_call_that_hangs_keeps_its_group_and_no_other() {
     assert_eq!(told[1..], [(GROUP, ReplicaEvent::MachineReturned)]);
 }
 
-pub fn a_worker_that_was_replaced_does_nothing_more() {
+#[test]
+fn a_worker_that_was_replaced_does_nothing_more() {
     let stage = Stage::new(2);
     let mut worker = stage.first();
     let spare: Arc<Mutex<Option<ApplyWorker>>> = Arc::default();
@@ -223,7 +220,8 @@ fn rounds(worker: &mut ApplyWorker, stage: &Stage) {
 }
 
 /// A call in each of five groups hangs, each found by the spare of the one before.
-pub fn beyond_four_the_others_wait_and_it_is_told() {
+#[test]
+fn beyond_four_the_others_wait_and_it_is_told() {
     fn hang(stage: &Arc<Stage>, group: usize, last: Arc<Mutex<Vec<ApplyWorker>>>) {
         stage.hook(group, move |stage| match stage.spare_in_time() {
             Some(mut spare) => {
@@ -258,7 +256,8 @@ pub fn beyond_four_the_others_wait_and_it_is_told() {
 
 /// What a hanging group was to do goes on with a save, which has its state machine for itself: the thread is done with the
 /// group, and what came meanwhile waits for the save.
-pub fn a_group_whose_call_returns_may_go_on_with_a_save() {
+#[test]
+fn a_group_whose_call_returns_may_go_on_with_a_save() {
     let stage = Stage::new(2);
     let mut worker = stage.first();
     let spare: Arc<Mutex<Option<ApplyWorker>>> = Arc::default();
@@ -296,7 +295,8 @@ pub fn a_group_whose_call_returns_may_go_on_with_a_save() {
 
 /// A replica in memory may begin again while a call of its former life hangs, and may hang again: that is another one, with a
 /// spare of its own, and the end of the one is not the end of the other.
-pub fn a_replica_that_begins_again_while_it_hangs_may_hang_again() {
+#[test]
+fn a_replica_that_begins_again_while_it_hangs_may_hang_again() {
     let stage = Stage::new(1);
     let mut worker = stage.first();
     let seen = Arc::<Mutex<Vec<usize>>>::default();

@@ -16,19 +16,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("storage-opened-while-in-use", storage_that_may_be_in_use_is_not_opened),
-    ("unopened-storage-trusted", storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later),
-    ("group-begun-over-unopened-storage", a_new_group_does_not_begin_on_storage_that_can_not_be_opened),
-    ("group-begun-over-storage", a_new_group_does_not_begin_on_storage_that_has_commands),
-    ("started-while-closing", a_replica_whose_storage_took_too_long_to_open_is_not_started),
-    ("save-behind-its-storage", storage_that_is_ahead_of_the_log_is_not_exported),
-    ("last-command-after-its-snapshot", a_snapshot_asks_for_no_command_after_it),
-    ("wait-without-state", who_waits_for_an_index_is_not_told_of_state_that_is_lost),
-    ("install-without-files", a_snapshot_without_files_brings_no_state_back),
-    ("panic-leaves-its-group", an_assertion_in_an_apply_worker_stops_one_replica),
-];
-
 fn start(alone: &Alone, storage: &Storage) -> Result<Arc<GroupShared>, StartError> {
     let machine = OnDisk(Shelf::on(storage)).into_dyn();
     let machine_type = std::any::TypeId::of::<OnDisk<Shelf>>();
@@ -36,6 +23,7 @@ fn start(alone: &Alone, storage: &Storage) -> Result<Arc<GroupShared>, StartErro
     Ok(alone.host.starter.start(vec![spec])?.remove(0))
 }
 
+#[test]
 fn storage_that_may_be_in_use_is_not_opened() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
@@ -65,6 +53,7 @@ fn start_with_another(
     alone.host.starter.start(vec![spec(GROUP.0, storage), spec(2, &Storage::default())])
 }
 
+#[test]
 fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() {
     let dir = TempDir::new().unwrap();
     let (mut alone, storage) = (Alone::open(dir.path()), Storage::default());
@@ -78,6 +67,7 @@ fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() 
     assert!(shared.machine_lost.load(Ordering::SeqCst), "it is to get the state of its leader");
 }
 
+#[test]
 fn a_new_group_does_not_begin_on_storage_that_can_not_be_opened() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
@@ -92,6 +82,7 @@ fn a_new_group_does_not_begin_on_storage_that_can_not_be_opened() {
     start_with_another(&alone, &storage, || voters(1)).expect("nothing was recorded, and its storage is empty");
 }
 
+#[test]
 fn a_new_group_does_not_begin_on_storage_that_has_commands() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
@@ -102,6 +93,7 @@ fn a_new_group_does_not_begin_on_storage_that_has_commands() {
     start(&alone, &storage).expect("nothing was recorded, and its storage is empty");
 }
 
+#[test]
 fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
@@ -134,6 +126,7 @@ fn ahead(by: u64) -> (Trio, Index) {
     (trio, applied)
 }
 
+#[test]
 fn storage_that_is_ahead_of_the_log_is_not_exported() {
     let (mut trio, _) = ahead(50);
     let target = TempDir::new().unwrap();
@@ -144,6 +137,7 @@ fn storage_that_is_ahead_of_the_log_is_not_exported() {
     assert!(matches!(&outcome, Err(RequestError::Snapshot(text)) if text.contains("ahead")), "{outcome:?}");
 }
 
+#[test]
 fn a_snapshot_asks_for_no_command_after_it() {
     let (mut trio, applied) = ahead(50);
     assert_eq!(trio.save(2), Ok(applied));
@@ -173,6 +167,7 @@ fn lost() -> (Trio, Index) {
     (trio, index)
 }
 
+#[test]
 fn a_snapshot_without_files_brings_no_state_back() {
     let (mut trio, index) = lost();
     let shared = Arc::clone(&trio.one(2).shared);
@@ -198,6 +193,7 @@ fn a_snapshot_without_files_brings_no_state_back() {
     trio.until_values(2, 0..305);
 }
 
+#[test]
 fn who_waits_for_an_index_is_not_told_of_state_that_is_lost() {
     let (mut trio, index) = lost();
     let deadline = trio.clock.now().plus_nanos(60_000 * MILLI);
@@ -210,6 +206,7 @@ fn who_waits_for_an_index_is_not_told_of_state_that_is_lost() {
     assert!(waits.wait_timeout(Duration::ZERO).expect("resolved").expect("reached") >= index);
 }
 
+#[test]
 fn an_assertion_in_an_apply_worker_stops_one_replica() {
     let dir = TempDir::new().unwrap();
     let (mut alone, storage) = (Alone::open(dir.path()), Storage::default());

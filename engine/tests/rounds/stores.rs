@@ -24,7 +24,8 @@ fn term(alone: &Alone) -> Term {
 }
 
 /// A host that was wiped is not believed in what it says for its former replicas, nor after a restart of this one; others are.
-pub fn a_wiped_host_is_not_believed() {
+#[test]
+fn a_wiped_host_is_not_believed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -56,7 +57,8 @@ pub fn a_wiped_host_is_not_believed() {
 }
 
 /// After an import no membership says which stores its members have: the first one that a host shows is its members'. They need not speak.
-pub fn an_imported_member_is_believed_from_one_store() {
+#[test]
+fn an_imported_member_is_believed_from_one_store() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.connect(2, BEFORE);
@@ -85,7 +87,8 @@ pub fn an_imported_member_is_believed_from_one_store() {
 }
 
 /// Its host lost its directory after its connections broke, and was given another one for the import.
-pub fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
+#[test]
+fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.connect(2, BEFORE);
@@ -100,7 +103,8 @@ pub fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
 }
 
 /// A replica that joined a wiped host under an id of its own is heard.
-pub fn a_replica_that_is_new_on_a_wiped_host_is_believed() {
+#[test]
+fn a_replica_that_is_new_on_a_wiped_host_is_believed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.connect(2, BEFORE);
@@ -115,7 +119,8 @@ pub fn a_replica_that_is_new_on_a_wiped_host_is_believed() {
 }
 
 /// A wiped host is not believed either in what it says for a group that was quarantined here when it came back.
-pub fn a_wiped_host_is_not_believed_by_a_group_that_was_quarantined() {
+#[test]
+fn a_wiped_host_is_not_believed_by_a_group_that_was_quarantined() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -177,7 +182,8 @@ fn told(alone: &Alone) -> Vec<HostEvent> {
 
 /// A host that starts anew is not heard before it has said that its store has all that it had; nor is one that says that it
 /// has not, or whose process was put back with its memory.
-pub fn a_host_that_was_rolled_back_is_not_believed() {
+#[test]
+fn a_host_that_was_rolled_back_is_not_believed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -229,7 +235,8 @@ pub fn a_host_that_was_rolled_back_is_not_believed() {
 
 /// What a host says before it has shown its store is heard once it has: a forwarded proposal would not be said again. Of what it
 /// said in a former life nothing is.
-pub fn what_a_restarted_host_says_is_held_until_it_is_believed() {
+#[test]
+fn what_a_restarted_host_says_is_held_until_it_is_believed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -260,7 +267,8 @@ pub fn what_a_restarted_host_says_is_held_until_it_is_believed() {
 }
 
 /// What is known of another host's store outlives a restart of this one.
-pub fn what_a_host_had_is_remembered() {
+#[test]
+fn what_a_host_had_is_remembered() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -280,7 +288,8 @@ pub fn what_a_host_had_is_remembered() {
 
 /// A host learns that others have seen more of its store than it has: it serves no more, and is not opened again. Whoever knows
 /// less than it has is answered so.
-pub fn a_host_that_was_rolled_back_serves_no_more() {
+#[test]
+fn a_host_that_was_rolled_back_serves_no_more() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(1)).expect("starts");

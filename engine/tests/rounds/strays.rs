@@ -14,17 +14,7 @@ use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome};
 use std::path::Path;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("stream-beside-a-removal", a_snapshot_that_is_received_again_outlives_the_removal_of_the_one_before),
-    ("stray-snapshot-kept", a_snapshot_that_came_for_a_stopped_replica_goes),
-    ("unbelieved-snapshot-kept", a_snapshot_that_is_not_believed_goes),
-    ("stream-from-anywhere", a_stream_comes_from_where_its_sender_lives),
-    ("transfer-ended-by-anybody", a_transfer_is_ended_by_its_receiver_alone),
-    ("snapshots-fill-the-disk", a_snapshot_leaves_the_log_its_room),
-    ("snapshot-received-without-room", a_snapshot_that_does_not_fit_is_not_begun),
-    ("overlap-puts-back-a-failure", a_failed_save_leaves_no_trace_in_the_request_after_it),
-];
-
+#[test]
 fn a_snapshot_that_is_received_again_outlives_the_removal_of_the_one_before() {
     let (mut trio, _) = led(1);
     let index = trio.one(1).host.steps[0].replicas().next().unwrap().core.handed();
@@ -70,6 +60,7 @@ fn received_and_not_told() -> (Trio, Index, Vec<Command>) {
     (trio, index, commands)
 }
 
+#[test]
 fn a_snapshot_that_came_for_a_stopped_replica_goes() {
     let (mut trio, index, commands) = received_and_not_told();
     let two = trio.one(2);
@@ -79,6 +70,7 @@ fn a_snapshot_that_came_for_a_stopped_replica_goes() {
     assert_eq!(trio.files(2), [], "nobody will ever name {index}");
 }
 
+#[test]
 fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     let mut trio = Trio::new(0, |_| {});
     trio.put(0..10);
@@ -110,6 +102,7 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     assert_eq!(last, saved, "the last request that came to something");
 }
 
+#[test]
 fn a_snapshot_that_is_not_believed_goes() {
     let (mut trio, index, mut commands) = received_and_not_told();
     trio.wires.filter(|_| None);
@@ -125,6 +118,7 @@ fn a_snapshot_that_is_not_believed_goes() {
     trio.until_values(2, 0..300);
 }
 
+#[test]
 fn a_stream_comes_from_where_its_sender_lives() {
     let mut trio = Trio::voters();
     let leader = trio.leader();
@@ -159,6 +153,7 @@ fn a_stream_comes_from_where_its_sender_lives() {
     assert_eq!(trio.one(other).host.shared.transfers.list().len(), 1);
 }
 
+#[test]
 fn a_transfer_is_ended_by_its_receiver_alone() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -189,6 +184,7 @@ fn simulated() -> Trio {
     trio
 }
 
+#[test]
 fn a_snapshot_leaves_the_log_its_room() {
     let mut trio = simulated();
     // Slow enough for the room to be looked at meanwhile.
@@ -214,6 +210,7 @@ fn a_snapshot_leaves_the_log_its_room() {
 }
 
 /// Half of it would fit, again and again.
+#[test]
 fn a_snapshot_that_does_not_fit_is_not_begun() {
     let mut trio = simulated();
     trio.in_memory = true;

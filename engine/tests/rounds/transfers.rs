@@ -21,30 +21,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tempfile::TempDir;
 
-pub const GUARDS: &[(&str, fn())] = &[
-    ("task-during-recover", entries_wait_while_a_state_machine_recovers),
-    ("older-snapshot-recovered", a_state_is_not_replaced_by_an_older_one),
-    ("stream-while-streaming", one_view_is_sent_at_a_time),
-    ("failed-stream-unreported", a_machine_that_is_not_ready_is_asked_again),
-    ("stale-stream-taken", a_stream_of_what_is_here_already_is_refused),
-    ("older-stream-replaces", a_stream_of_an_older_snapshot_does_not_replace_a_newer_one),
-    ("invalid-file-taken", a_file_that_is_not_what_was_announced_is_refused),
-    ("install-without-its-log", the_log_behind_a_running_install_stays),
-    ("recover-before-record", a_recovery_begins_when_its_record_is_durable),
-    ("storage-behind-its-snapshot", storage_that_was_lost_is_filled_by_the_leader),
-    ("overtaken-save-recorded", a_save_that_an_install_has_overtaken_leaves_no_record),
-    ("orphans-kept", snapshots_that_no_record_names_go_at_the_start),
-    ("undone-removal-stays", a_snapshot_whose_removal_a_power_loss_has_undone_goes_at_the_start),
-    ("former-transfer-ends-a-later-one", the_end_of_a_former_transfer_is_not_taken_for_a_later_ones),
-    ("recorded-snapshot-discarded", a_snapshot_that_came_in_vain_takes_no_recorded_one_with_it),
-    ("damaged-snapshot-sent-again", a_damaged_snapshot_is_replaced_when_it_is_to_be_sent),
-    ("deadline-waits-for-the-disk", requests_end_at_their_deadline_while_the_disk_hangs),
-    ("chunk-from-anybody", a_chunk_of_another_host_is_none_of_a_stream),
-    ("slow-receiver-sent-again", a_receiver_that_is_slow_is_sent_little_twice),
-    ("dropped-taken-for-refused", a_receiver_without_room_is_asked_again),
-    ("stop-taken-for-a-failure", a_replica_that_stops_while_it_recovers_has_not_failed),
-];
-
 /// A leader with a state of several chunks, whose log begins behind its snapshot.
 pub fn led(others: u64) -> (Trio, Index) {
     let mut trio = Trio::new(others, |_| {});
@@ -102,6 +78,7 @@ fn installed_and_not_recorded(trio: &mut Trio, index: Index) {
     trio.pass(50);
 }
 
+#[test]
 fn entries_wait_while_a_state_machine_recovers() {
     let (mut trio, index) = led(1);
     installed_and_not_recorded(&mut trio, index);
@@ -117,6 +94,7 @@ fn entries_wait_while_a_state_machine_recovers() {
     assert_eq!(trio.one(2).storage.lock().recovered, 1);
 }
 
+#[test]
 fn a_state_is_not_replaced_by_an_older_one() {
     let (mut trio, index) = led(1);
     trio.join(2);
@@ -138,6 +116,7 @@ fn a_state_is_not_replaced_by_an_older_one() {
     assert_eq!(recovered, 1);
 }
 
+#[test]
 fn one_view_is_sent_at_a_time() {
     let (mut trio, _) = led(2);
     let held = hold_chunks(&trio, 0);
@@ -157,6 +136,7 @@ fn one_view_is_sent_at_a_time() {
     assert_eq!(trio.one(1).storage.lock().live_max, 1);
 }
 
+#[test]
 fn a_machine_that_is_not_ready_is_asked_again() {
     let (mut trio, _) = led(1);
     trio.one(1).storage.lock().fails = 2;
@@ -166,6 +146,7 @@ fn a_machine_that_is_not_ready_is_asked_again() {
 }
 
 /// A receiver without room is asked by empty chunks, and sent the same bytes when it has some.
+#[test]
 fn a_receiver_without_room_is_asked_again() {
     let (mut trio, _) = led(1);
     let asked = Arc::new(Mutex::new(Vec::new()));
@@ -192,6 +173,7 @@ fn a_receiver_without_room_is_asked_again() {
 }
 
 /// Its limit lets one chunk through in nearly three seconds.
+#[test]
 fn a_receiver_that_is_slow_is_sent_little_twice() {
     let mut trio = Trio::new(1, |_| {});
     trio.engine = |config| config.snapshot_receive_bytes_per_s = 100_000;
@@ -239,6 +221,7 @@ fn after_a_stream() -> (Trio, Frame, Index) {
     (trio, frame, index)
 }
 
+#[test]
 fn a_stream_of_what_is_here_already_is_refused() {
     let (mut trio, frame, _) = after_a_stream();
     trio.pass(100);
@@ -254,6 +237,7 @@ fn a_stream_of_what_is_here_already_is_refused() {
     trio.until_values(2, 0..305);
 }
 
+#[test]
 fn a_stream_of_an_older_snapshot_does_not_replace_a_newer_one() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -273,6 +257,7 @@ fn a_stream_of_an_older_snapshot_does_not_replace_a_newer_one() {
     trio.until_values(2, 0..300);
 }
 
+#[test]
 fn a_file_that_is_not_what_was_announced_is_refused() {
     let (mut trio, _) = led(1);
     let changed = AtomicUsize::new(0);
@@ -290,6 +275,7 @@ fn a_file_that_is_not_what_was_announced_is_refused() {
     assert!(!membership.removed.contains(&ReplicaId(99)), "what the file did not say was believed");
 }
 
+#[test]
 fn the_log_behind_a_running_install_stays() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -315,6 +301,7 @@ fn the_log_behind_a_running_install_stays() {
     assert_eq!(trio.start_index(1), index);
 }
 
+#[test]
 fn a_recovery_begins_when_its_record_is_durable() {
     let (mut trio, index) = led(1);
     // The whole file is there, and raft has taken it.
@@ -324,6 +311,7 @@ fn a_recovery_begins_when_its_record_is_durable() {
     trio.until_values(2, 0..300);
 }
 
+#[test]
 fn storage_that_was_lost_is_filled_by_the_leader() {
     let (mut trio, _) = led(1);
     trio.join(2);
@@ -343,6 +331,7 @@ fn storage_that_was_lost_is_filled_by_the_leader() {
     assert_eq!(trio.one(2).storage.lock().recovered, 1);
 }
 
+#[test]
 fn a_save_that_an_install_has_overtaken_leaves_no_record() {
     let (mut trio, _) = led(1);
     trio.join(2);
@@ -372,6 +361,7 @@ fn a_save_that_an_install_has_overtaken_leaves_no_record() {
     trio.until_values(2, 0..405);
 }
 
+#[test]
 fn snapshots_that_no_record_names_go_at_the_start() {
     let dir = TempDir::new().unwrap();
     drop(Alone::open(dir.path()));
@@ -383,6 +373,7 @@ fn snapshots_that_no_record_names_go_at_the_start() {
     assert!(!place.exists(), "a crash's leavings stay for ever");
 }
 
+#[test]
 fn a_snapshot_whose_removal_a_power_loss_has_undone_goes_at_the_start() {
     let mut trio = Trio::new(0, |config| config.compaction_overhead = 1000);
     trio.put(0..10);
@@ -401,6 +392,7 @@ fn a_snapshot_whose_removal_a_power_loss_has_undone_goes_at_the_start() {
     assert_eq!(trio.files(1), [newer]);
 }
 
+#[test]
 fn the_end_of_a_former_transfer_is_not_taken_for_a_later_ones() {
     let (mut trio, _) = led(1);
     hold_chunks(&trio, 2);
@@ -420,6 +412,7 @@ fn the_end_of_a_former_transfer_is_not_taken_for_a_later_ones() {
     trio.until_values(2, 0..320);
 }
 
+#[test]
 fn a_snapshot_that_came_in_vain_takes_no_recorded_one_with_it() {
     let (mut trio, index) = led(0);
     trio.put(300..320);
@@ -440,6 +433,7 @@ fn a_snapshot_that_came_in_vain_takes_no_recorded_one_with_it() {
     trio.check();
 }
 
+#[test]
 fn requests_end_at_their_deadline_while_the_disk_hangs() {
     let (mut trio, index) = led(1);
     installed_and_not_recorded(&mut trio, index);
@@ -459,6 +453,7 @@ fn requests_end_at_their_deadline_while_the_disk_hangs() {
 }
 
 /// Nothing is applied meanwhile, so that no other snapshot would be due.
+#[test]
 fn a_damaged_snapshot_is_replaced_when_it_is_to_be_sent() {
     let mut trio = Trio::down(2, |_| {});
     trio.in_memory = true;
@@ -474,6 +469,7 @@ fn a_damaged_snapshot_is_replaced_when_it_is_to_be_sent() {
     assert_eq!(trio.files(1), [index], "it is of the same state");
 }
 
+#[test]
 fn a_chunk_of_another_host_is_none_of_a_stream() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -489,6 +485,7 @@ fn a_chunk_of_another_host_is_none_of_a_stream() {
     assert_eq!(trio.one(1).storage.lock().views, 1, "what another host sent broke the transfer");
 }
 
+#[test]
 fn a_replica_that_stops_while_it_recovers_has_not_failed() {
     let (mut trio, index) = led(1);
     installed_and_not_recorded(&mut trio, index);

@@ -1,4 +1,5 @@
-//! Comparing replicas at one index: the rules that planted bugs break, and what a verdict says of those that were not compared.
+//! Consistency checks: comparing replicas at one index, and reporting the members that were not compared.
+
 
 use crate::alone::{Alone, MILLI, outcome, voters};
 use crate::shelf::{Shelf, hash_of};
@@ -12,12 +13,6 @@ use longboat_transport::{Lane, wire};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-pub const GUARDS: &[(&str, fn())] = &[
-    ("hashed-when-asked", replicas_are_compared_at_the_check_whatever_comes_after_it),
-    ("storage-ahead-is-compared", storage_that_is_ahead_of_a_check_is_not_compared),
-    ("behind-taken-for-the-last-word", a_replica_that_lags_is_compared_once_it_has_caught_up),
-];
 
 pub const SCENARIOS: &[(&str, fn())] = &[
     ("a replica that differs is named", a_replica_that_differs_is_named),
@@ -66,6 +61,7 @@ fn filled() -> Trio {
     trio
 }
 
+#[test]
 fn replicas_are_compared_at_the_check_whatever_comes_after_it() {
     let mut trio = filled();
     for (round, asked) in (1..=3).enumerate() {
@@ -97,6 +93,7 @@ fn a_replica_that_differs_is_named() {
     assert_ne!(verdict.hashes[&ReplicaId(1)], verdict.hashes[&ReplicaId(2)]);
 }
 
+#[test]
 fn storage_that_is_ahead_of_a_check_is_not_compared() {
     let mut trio = filled();
     let leader = trio.leader();
@@ -117,6 +114,7 @@ fn storage_that_is_ahead_of_a_check_is_not_compared() {
     assert!(verdict.is_equal() && verdict.hashes.len() == 2, "{verdict:?}");
 }
 
+#[test]
 fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
     let mut trio = filled();
     let leader = trio.leader();
