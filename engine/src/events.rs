@@ -3,7 +3,7 @@
 //! Invariants: whoever tells an event never waits for who hears it; the queue is bounded, and what it has no room for is
 //! counted; without a listener nothing is kept. Must not know: who listens.
 
-use crate::transfers::TransferInfo;
+use crate::shared::host::transfers::TransferInfo;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, StoreId, Term};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;

@@ -1,8 +1,9 @@
 //! The reads of a replica: they ask for an index, together, ask again when no answer comes, and go to apply right behind it.
 
-use super::{NEVER, Replica};
 use crate::apply::ApplyItem;
-use crate::waiting::Asked;
+use crate::replica::Replica;
+use crate::replica::parked::Asked;
+use crate::util::NEVER;
 use longboat_raft::{Guard, Index, Time};
 
 /// Heartbeats after which a read whose answer has not come asks again: the question or the answer was lost.
@@ -26,7 +27,7 @@ impl Replica {
     }
 
     /// Asks the leader, or the own quorum, for an index for all reads that have none: one context for all.
-    pub(super) fn ask_reads(&mut self, now: Time) {
+    pub(crate) fn ask_reads(&mut self, now: Time) {
         for reads in std::mem::take(&mut self.waiting.unasked) {
             let context = self.ask_for_index(now);
             self.waiting.asked.push_back(Asked { context, since: now, chunk: reads });
@@ -36,12 +37,12 @@ impl Replica {
 
     /// How long reads that have asked wait before they ask again. An answer that comes later counts no more, so this doubles until
     /// they come in time.
-    pub(super) fn patience_nanos(&self) -> u64 {
+    pub(crate) fn patience_nanos(&self) -> u64 {
         (READ_PATIENCE * self.heartbeat_nanos()) << self.waiting.patience_doubled
     }
 
     /// Reads whose answer has not come for long ask again, under a new context: an answer to the old one counts no more.
-    pub(super) fn give_up_answers(&mut self, now: Time) {
+    pub(crate) fn give_up_answers(&mut self, now: Time) {
         let patience = self.patience_nanos();
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(patience) <= now) {
             let asked = self.waiting.asked.pop_front().expect("just seen");
@@ -57,7 +58,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
+    pub(crate) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
         let Some(at) = self.waiting.asked.iter().position(|r| r.context == context) else {
             return self.rare_read_ready(context, index);
         };
@@ -75,7 +76,7 @@ impl Replica {
     }
 
     /// Reads whose index has been handed to apply go right behind it.
-    pub(super) fn hand_reads(&mut self, items: &mut Vec<ApplyItem>) {
+    pub(crate) fn hand_reads(&mut self, items: &mut Vec<ApplyItem>) {
         // Without state nothing has been applied, whatever was handed out before that was lost.
         let lost = self.core.guard() != Guard::None;
         if self.seldom.installing.is_some() || lost {

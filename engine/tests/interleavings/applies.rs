@@ -3,7 +3,7 @@
 use crate::Case;
 use crate::apply::{ApplyInbox, ApplyItem, ApplyTask, MachineJob, Machines, Round, give_back_late, replace, round};
 use crate::notify::Notifier;
-use crate::shared::GroupShared;
+use crate::shared::group::GroupShared;
 use crate::wakes::LONG;
 use longboat_raft::{GroupId, ReplicaId};
 use shuttle::thread;

@@ -1,17 +1,17 @@
 //! The apply worker's inbox and lane, with tasks that are numbers.
 
-use crate::shared::GroupShared;
+use crate::shared::group::GroupShared;
 pub use longboat_engine::apply::MachineJob;
 use std::sync::Arc;
 
-#[path = "../../src/apply/inbox.rs"]
+#[path = "../../src/shared/mailbox/apply_queue.rs"]
+pub(crate) mod apply_queue;
+#[path = "../../src/shared/mailbox/apply.rs"]
 mod inbox;
-#[path = "../../src/apply/lane.rs"]
-mod lane;
 
+pub(crate) use apply_queue::Call;
+use apply_queue::Next;
 pub use inbox::ApplyInbox;
-pub(crate) use lane::Call;
-use lane::Next;
 use std::collections::VecDeque;
 
 /// One thing to do for a group.

@@ -1,7 +1,7 @@
 //! Batches, from the worker that seals them to the log writer and back.
 
 use crate::Case;
-use crate::log_writer::SealedBatch;
+use crate::log::writer::SealedBatch;
 use crate::notify::Notifier;
 use crate::wakes::LONG;
 use crate::worker_inbox::WorkerInbox;

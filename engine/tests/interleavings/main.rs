@@ -22,27 +22,34 @@ mod config {
     /// Small, so that few frames reach it.
     pub const INBOX_BYTES_MAX: usize = 20;
 }
-mod log_writer {
-    /// A batch as the inbox knows it.
-    #[derive(Debug, Default)]
-    pub struct SealedBatch {
-        pub worker: Option<usize>,
-        pub seq: u64,
-        pub updates: Vec<longboat_logdb::Update>,
+mod log {
+    pub mod writer {
+        /// The part of a batch that the inbox uses.
+        #[derive(Debug, Default)]
+        pub struct SealedBatch {
+            pub worker: Option<usize>,
+            pub seq: u64,
+            pub updates: Vec<longboat_logdb::Update>,
+        }
     }
 }
 mod shared {
-    pub use crate::groups::Command;
-    pub use crate::ready::SlotRef;
-    pub use longboat_engine::shared::InFrame;
-    use longboat_raft::{GroupId, ReplicaId};
-
-    /// A replica as lanes know it.
-    #[derive(Debug)]
-    pub struct GroupShared {
-        pub group: GroupId,
-        pub replica: ReplicaId,
+    pub mod group {
+        /// The part of a replica that the apply queue uses.
+        #[derive(Debug)]
+        pub struct GroupShared {
+            pub group: longboat_raft::GroupId,
+            pub replica: longboat_raft::ReplicaId,
+        }
+        pub use crate::groups::Command;
+        pub use longboat_engine::shared::group::InFrame;
     }
+    pub mod mailbox {
+        pub(crate) use crate::apply::apply_queue;
+    }
+}
+mod util {
+    pub(crate) use crate::{notify, ready, sync};
 }
 mod sync {
     pub use crate::locks::{Guard as MutexGuard, Mutex};
@@ -51,19 +58,19 @@ mod sync {
     pub use shuttle::thread::{Thread, current, park_timeout};
 }
 
-#[path = "../../src/client_queue.rs"]
+#[path = "../../src/util/client_queue.rs"]
 mod client_queue;
 #[path = "../../../io/src/line.rs"]
 mod line;
-#[path = "../../src/notify.rs"]
+#[path = "../../src/util/notify.rs"]
 mod notify;
-#[path = "../../src/ready.rs"]
+#[path = "../../src/util/ready.rs"]
 mod ready;
 #[path = "../../../transport/src/tcp/wake.rs"]
 mod wake;
-#[path = "../../src/worker_inbox.rs"]
+#[path = "../../src/shared/mailbox/step.rs"]
 mod worker_inbox;
-#[path = "../../src/writer_inbox.rs"]
+#[path = "../../src/log/inbox.rs"]
 mod writer_inbox;
 
 /// Orders that are tried of each case, by chance, and as many again by priorities that change at few points.

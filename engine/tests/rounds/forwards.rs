@@ -13,13 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Those that no planted bug is for.
-pub const SCENARIOS: &[(&str, fn())] = &[
-    ("a lost change", a_lost_change_ends_although_its_leader_stays),
-    ("in time", nothing_is_asked_while_completions_come_in_time),
-    ("a lost question", a_question_or_an_answer_that_is_lost_is_asked_for_again),
-];
-
 const ELECTION_MS: u64 = 100;
 /// What a request may take: far longer than anything here waits.
 const DEADLINE_MS: u64 = 60_000;
@@ -254,6 +247,7 @@ fn what_a_deposed_leader_appended_ends_with_the_next_leaders_first_entry() {
     }
 }
 
+#[test]
 fn a_lost_change_ends_although_its_leader_stays() {
     let mut led = Led::new();
     let before = led.term();
@@ -273,6 +267,7 @@ fn a_lost_change_ends_although_its_leader_stays() {
     assert!(end(again).expect("the leader hears again").expect("made").membership.contains(ReplicaId(4)));
 }
 
+#[test]
 fn nothing_is_asked_while_completions_come_in_time() {
     let mut led = Led::new();
     let kept = led.keep(is_question);
@@ -286,6 +281,7 @@ fn nothing_is_asked_while_completions_come_in_time() {
     assert_eq!(kept.lock().len(), 0);
 }
 
+#[test]
 fn a_question_or_an_answer_that_is_lost_is_asked_for_again() {
     for lost in [is_question as fn(&Body) -> bool, is_answer] {
         let mut led = Led::new();

@@ -1,6 +1,5 @@
 //! Which peers a host trusts, and how a replica is stopped and removed.
 
-
 use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
 use longboat_engine::{Changed, Rare, Replacement, ReplicaConfig, Start, StartError, Transferred, Worker};
 use longboat_io::Clock;

@@ -36,7 +36,7 @@ mod verify;
 mod wire;
 
 use alone::{Alone, GROUP, MILLI, outcome, voters};
-use longboat_engine::shared::Command;
+use longboat_engine::shared::group::Command;
 use longboat_engine::{Changed, Rare};
 use longboat_io::Clock;
 use longboat_raft::{
@@ -47,30 +47,6 @@ use longboat_rsm::{Pending, RequestError, Stage};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-#[test]
-fn forwarded_proposals_come_to_their_end() {
-    for (name, scenario) in forwards::SCENARIOS {
-        eprintln!("{name}");
-        scenario();
-    }
-}
-
-#[test]
-fn a_verdict_says_who_was_compared_and_who_was_not() {
-    for (name, scenario) in verify::SCENARIOS {
-        eprintln!("{name}");
-        scenario();
-    }
-}
-
-#[test]
-fn transfers_come_to_their_end() {
-    for (name, scenario) in transfers::SCENARIOS {
-        eprintln!("{name}");
-        scenario();
-    }
-}
 
 #[test]
 fn more_than_a_queue_holds_is_not_said_to_be_worth_another_try() {

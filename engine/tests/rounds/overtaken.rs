@@ -1,10 +1,10 @@
 //! What a newer snapshot has overtaken: commands that wait, a recovery that is not over, log that a state machine still needs.
 
 use crate::trio::Trio;
-use longboat_engine::queue::Deadlines;
-use longboat_engine::shared::Command;
-use longboat_engine::snapshot::Recovery;
-use longboat_engine::tracker::{Ticket, Tracker};
+use longboat_engine::replica::tracker::{Ticket, Tracker};
+use longboat_engine::shared::group::Command;
+use longboat_engine::shared::group::queue::Deadlines;
+use longboat_engine::snapshot::recover::Recovery;
 use longboat_raft::{HostId, Index, LogPos, Term, Time};
 use longboat_rsm::{Completion, Pending, RequestError};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use crate::alone::{Alone, Jobs, MILLI, TestClock, outcome, parts, voters};
 use crate::wire::Wire;
 use bytes::{BufMut, BytesMut};
-use longboat_engine::threads::{ThreadLayout, Threads};
+use longboat_engine::host::threads::{ThreadLayout, Threads};
 use longboat_engine::{Changed, Host, Rare, StartSpec};
 use longboat_io::{Clock, RealDisk};
 use longboat_logdb::KeyValue;

@@ -6,8 +6,8 @@ use crate::shelf::Storage;
 use crate::trio::{Frame, Trio};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::apply::{ApplyItem, ApplyTask};
-use longboat_engine::shared::Command;
-use longboat_engine::transfers::{Direction, TransferInfo};
+use longboat_engine::shared::group::Command;
+use longboat_engine::shared::host::transfers::{Direction, TransferInfo};
 use longboat_engine::{
     Changed, Compacted, HostEvent, LogHold, LogInfo, LogRequest, Rare, ReplicaEvent, SnapshotOptions,
 };
@@ -192,6 +192,7 @@ fn a_receiver_that_is_slow_is_sent_little_twice() {
 }
 
 /// Who has waited for room for long makes place for another, and comes back.
+#[test]
 fn a_place_is_not_held_for_ever_by_who_waits_for_room() {
     let (mut trio, _) = led(1);
     trio.wires.filter(move |frame| match decoded(&frame) {
@@ -502,18 +503,7 @@ fn a_replica_that_stops_while_it_recovers_has_not_failed() {
     trio.check();
 }
 
-/// What else a transfer goes through.
-pub const SCENARIOS: &[(&str, fn())] = &[
-    ("a place is not held for ever by who waits for room", a_place_is_not_held_for_ever_by_who_waits_for_room),
-    ("a broken connection costs a live stream nothing but time", a_broken_connection_costs_only_time),
-    ("a stream that stands gives up its places", a_stream_that_stands_gives_up_its_places),
-    ("a stream goes on while its group compacts past it", a_stream_survives_a_broken_transfer_and_compaction),
-    ("a sender dies and another leader streams another index", a_sender_dies_and_another_leader_streams),
-    ("a byte of a snapshot changes on its way", a_snapshot_that_rots_on_its_way_is_sent_again),
-    ("a learner that is promoted while it receives", a_learner_is_promoted_while_it_receives),
-    ("how far a transfer is", a_transfer_tells_how_far_it_is),
-];
-
+#[test]
 fn a_transfer_tells_how_far_it_is() {
     let mut trio = Trio::new(1, |_| {});
     // Of four kilobytes each: more than the bytes between two events.
@@ -539,6 +529,7 @@ fn a_transfer_tells_how_far_it_is() {
     }
 }
 
+#[test]
 fn a_broken_connection_costs_only_time() {
     let (mut trio, _) = led(1);
     let count = AtomicUsize::new(0);
@@ -557,6 +548,7 @@ fn a_broken_connection_costs_only_time() {
 
 /// With the sum that its chunk had, so that the frame is none; and with one that is right, as if the sender had read it so: then only the
 /// file's own sums tell.
+#[test]
 fn a_snapshot_that_rots_on_its_way_is_sent_again() {
     for is_summed in [false, true] {
         let (mut trio, _) = led(1);
@@ -584,6 +576,7 @@ fn a_snapshot_that_rots_on_its_way_is_sent_again() {
     }
 }
 
+#[test]
 fn a_stream_that_stands_gives_up_its_places() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -599,6 +592,7 @@ fn a_stream_that_stands_gives_up_its_places() {
     assert!(trio.one(1).storage.lock().views >= 2);
 }
 
+#[test]
 fn a_stream_survives_a_broken_transfer_and_compaction() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -613,6 +607,7 @@ fn a_stream_survives_a_broken_transfer_and_compaction() {
     assert_eq!(trio.one(1).storage.lock().views, 1);
 }
 
+#[test]
 fn a_learner_is_promoted_while_it_receives() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
@@ -631,6 +626,7 @@ fn a_learner_is_promoted_while_it_receives() {
     pending.wait_timeout(std::time::Duration::ZERO).expect("resolved").expect("promoted");
 }
 
+#[test]
 fn a_sender_dies_and_another_leader_streams() {
     let mut trio = Trio::voters();
     let old = trio.leader();

@@ -1,6 +1,5 @@
 //! Consistency checks: comparing replicas at one index, and reporting the members that were not compared.
 
-
 use crate::alone::{Alone, MILLI, outcome, voters};
 use crate::shelf::{Shelf, hash_of};
 use crate::trio::{Frame, Trio};
@@ -13,14 +12,6 @@ use longboat_transport::{Lane, wire};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-pub const SCENARIOS: &[(&str, fn())] = &[
-    ("a replica that differs is named", a_replica_that_differs_is_named),
-    ("what is known at the deadline is given", what_is_known_at_the_deadline_is_given),
-    ("a snapshot past the check", a_replica_that_a_snapshot_brought_past_the_check_says_so),
-    ("lost questions", questions_and_answers_that_are_lost_are_asked_again),
-    ("notes go with silence", a_silent_replica_keeps_no_notes),
-];
 
 const ALL: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
@@ -83,6 +74,7 @@ fn replicas_are_compared_at_the_check_whatever_comes_after_it() {
     }
 }
 
+#[test]
 fn a_replica_that_differs_is_named() {
     let mut trio = filled();
     trio.one(2).storage.lock().values[7] += 1;
@@ -129,6 +121,7 @@ fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
     assert!(verdict.is_equal());
 }
 
+#[test]
 fn what_is_known_at_the_deadline_is_given() {
     let mut trio = filled();
     let leader = trio.leader();
@@ -149,6 +142,7 @@ fn what_is_known_at_the_deadline_is_given() {
     assert_eq!(hashes(&verdict), [(ReplicaId(leader), hash_of(&(0..100).collect::<Vec<_>>()))]);
 }
 
+#[test]
 fn a_replica_that_a_snapshot_brought_past_the_check_says_so() {
     let mut trio = filled();
     let leader = trio.leader();
@@ -167,6 +161,7 @@ fn a_replica_that_a_snapshot_brought_past_the_check_says_so() {
     trio.until_values(third, 0..200);
 }
 
+#[test]
 fn questions_and_answers_that_are_lost_are_asked_again() {
     let mut trio = filled();
     let leader = trio.leader();
@@ -181,6 +176,7 @@ fn questions_and_answers_that_are_lost_are_asked_again() {
     assert!(verdict.is_equal() && verdict.hashes.len() == 3, "{verdict:?}");
 }
 
+#[test]
 fn a_silent_replica_keeps_no_notes() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut lone = Alone::open(dir.path());

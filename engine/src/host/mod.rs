@@ -1,0 +1,174 @@
+//! A host put together from its parts: the same for threads and for the simulator.
+
+pub(crate) mod open_machine;
+pub mod poller;
+pub mod start;
+pub mod stored;
+pub mod threads;
+pub(crate) mod worker_thread;
+
+use crate::apply::ApplyWorker;
+use crate::config::EngineConfig;
+use crate::events::EventQueue;
+use crate::host::poller::Poller;
+use crate::host::start::Starter;
+use crate::log::inbox::WriterInbox;
+use crate::log::writer::LogWriter;
+use crate::shared::group::{HostCounters, HostShared};
+use crate::shared::host::disk_space::DiskSpace;
+use crate::shared::host::fencing::PeerStores;
+use crate::shared::host::incarnations::Openings;
+use crate::shared::host::memory::LogMemory;
+use crate::shared::host::peers::PeerTable;
+use crate::shared::host::snapshot_stalls::PoolCalls;
+use crate::shared::host::stalls::Stalls;
+use crate::shared::host::transfers::Transfers;
+use crate::shared::mailbox::apply::ApplyInbox;
+use crate::shared::mailbox::step::WorkerInbox;
+use crate::snapshot::SnapshotIo;
+use crate::step::StepWorker;
+use crate::util::intern::Pool;
+use crate::util::notify::Notifier;
+use ahash::AHashMap;
+use longboat_io::{Clock, Spawner};
+use longboat_logdb::{LogDb, Opened};
+use longboat_rsm::snapshot::SnapshotStore;
+use longboat_transport::Transport;
+use parking_lot::{Mutex, RwLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+/// What a host is made of.
+pub struct HostParts<L: LogDb> {
+    /// Settings.
+    pub config: EngineConfig,
+    /// The clock.
+    pub clock: Arc<dyn Clock>,
+    /// The log store, just opened.
+    pub log: Opened<L>,
+    /// The stores that other hosts were seen to have.
+    pub stores: PeerStores,
+    /// The openings of the own store.
+    pub openings: Openings,
+    /// The snapshots' files.
+    pub snapshots: SnapshotStore,
+    /// Runs snapshot work.
+    pub spawner: Arc<dyn Spawner>,
+    /// Runs what the log store and cold reads need done, which must not wait until whole states are saved or recovered.
+    pub housekeeping: Arc<dyn Spawner>,
+    /// The transport.
+    pub transport: Arc<dyn Transport>,
+}
+
+/// Who wakes whom: one notifier a thread, shared by the workers that it runs.
+#[derive(Debug)]
+pub struct Notifiers {
+    /// Of each step worker's thread.
+    pub step: Vec<Arc<Notifier>>,
+    /// Of each apply worker's thread.
+    pub apply: Vec<Arc<Notifier>>,
+    /// Of the log writer's thread.
+    pub writer: Arc<Notifier>,
+}
+
+impl Notifiers {
+    /// A thread for each worker.
+    pub fn separate(config: &EngineConfig) -> Self {
+        Self {
+            step: (0..config.step_workers).map(|_| Notifier::new()).collect(),
+            apply: (0..config.apply_workers).map(|_| Notifier::new()).collect(),
+            writer: Notifier::new(),
+        }
+    }
+
+    /// One thread for all step and apply workers; the log writer has its own.
+    pub fn compact(config: &EngineConfig) -> Self {
+        let one = Notifier::new();
+        Self {
+            step: (0..config.step_workers).map(|_| Arc::clone(&one)).collect(),
+            apply: (0..config.apply_workers).map(|_| Arc::clone(&one)).collect(),
+            writer: Notifier::new(),
+        }
+    }
+}
+
+/// A host: what its threads share, and its workers, to be driven by threads or by a simulator.
+#[derive(Debug)]
+pub struct Host<L: LogDb> {
+    /// What all share.
+    pub shared: Arc<HostShared>,
+    /// Starts and stops replicas.
+    pub starter: Arc<Starter>,
+    /// Snapshots.
+    pub snapshots: Arc<SnapshotIo>,
+    /// Step workers.
+    pub steps: Vec<StepWorker>,
+    /// Apply workers.
+    pub applies: Vec<ApplyWorker>,
+    /// The log writer.
+    pub writer: LogWriter<L>,
+    /// Where batches are left for it.
+    pub writer_inbox: Arc<WriterInbox>,
+    /// Reads the sockets.
+    pub poller: Poller,
+}
+
+impl<L: LogDb> Host<L> {
+    /// Puts a host together. Snapshot files that no record names are removed.
+    pub fn new(parts: HostParts<L>, notifiers: &Notifiers) -> Self {
+        let HostParts { config, clock, log, stores, openings, snapshots, spawner, housekeeping, transport } = parts;
+        let config = EngineConfig { incarnation: openings.incarnation(), ..config };
+        let workers = notifiers.step.iter().map(|n| WorkerInbox::new(Arc::clone(n))).collect();
+        let apply = notifiers.apply.iter().map(|n| ApplyInbox::new(Arc::clone(n))).collect();
+        let shared = Arc::new(HostShared {
+            log_memory: LogMemory::new(config.log_memory_bytes_max),
+            stores,
+            openings,
+            space: DiskSpace::new(config.disk_reserve_bytes),
+            config,
+            clock,
+            workers,
+            apply,
+            groups: RwLock::new(AHashMap::new()),
+            quarantined: Mutex::new(AHashMap::new()),
+            stopped: Mutex::new(AHashMap::new()),
+            pool: Pool::default(),
+            burying: Mutex::new(AHashMap::new()),
+            unsynced_bytes: AtomicU64::new(0),
+            log_overfull: AtomicBool::new(false),
+            log_flooded: AtomicBool::new(false),
+            unloading: Mutex::default(),
+            failed: Mutex::new(None),
+            has_failed: AtomicBool::new(false),
+            closing: Arc::default(),
+            counters: HostCounters::default(),
+            peers: PeerTable::default(),
+            events: EventQueue::default(),
+            transfers: Transfers::default(),
+            stalls: Stalls::default(),
+            pool_calls: PoolCalls::default(),
+            shed: Default::default(),
+        });
+        let reader = log.log.reader();
+        let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
+        let io = SnapshotIo::new(
+            Arc::clone(&shared),
+            snapshots.with_room(Arc::clone(&shared.space.none_for_snapshots)),
+            (spawner, Arc::clone(&housekeeping)),
+            Arc::clone(&transport),
+            Arc::clone(&reader),
+        );
+        let starter = Starter::new(Arc::clone(&shared), Arc::clone(&writer_inbox), reader, Arc::clone(&io), log.groups);
+        let step = |i| {
+            let (transport, inbox) = (Arc::clone(&transport), Arc::clone(&writer_inbox));
+            StepWorker::new(i, Arc::clone(&shared), transport, inbox, Arc::clone(&io))
+        };
+        let steps = (0..notifiers.step.len()).map(step).collect();
+        let applies =
+            (0..notifiers.apply.len()).map(|i| ApplyWorker::new(i, Arc::clone(&shared), Arc::clone(&io))).collect();
+        let (inbox, out) = (Arc::clone(&writer_inbox), Arc::clone(&transport));
+        let writer = LogWriter::new(log.log, Arc::clone(&shared), out, inbox, housekeeping);
+        let poller = Poller::new(Arc::clone(&shared), transport, Arc::clone(&io));
+        Self { shared, starter, snapshots: io, steps, applies, writer, writer_inbox, poller }
+    }
+}

@@ -1,0 +1,159 @@
+//! What a starting replica's state machine has already, and what it begins from.
+//!
+//! Invariants: storage is opened before the replica's core is made, never on a step worker, and by one life of the replica
+//! at a time; a state machine is begun from nothing that it does not have whole. Must not know: how entries come to it later.
+
+use crate::host::start::FIRST_EPOCH;
+use longboat_logdb::SnapshotRecord;
+use longboat_raft::{GroupEpoch, GroupId, Guard, Index, ReplicaId, SnapshotMeta};
+use longboat_rsm::snapshot::{Content, SnapshotStore};
+use longboat_rsm::{DynMachine, MachineError, MachineKind, StopSignal, panic_text};
+use std::panic::AssertUnwindSafe;
+
+/// A state machine whose storage was opened, or could not be.
+pub(crate) struct Opened {
+    pub(crate) machine: Box<dyn DynMachine>,
+    /// The last command in its storage.
+    pub(crate) has: Index,
+    /// What went wrong, if something did: nothing may be asked of it then.
+    pub(crate) failed: Option<String>,
+}
+
+impl Opened {
+    /// Opens the machine's storage, if it is of the kind that has any. The user's code may fail or panic: that concerns this
+    /// replica alone.
+    pub(crate) fn open(mut machine: Box<dyn DynMachine>, stop: &StopSignal) -> Self {
+        if machine.kind() != MachineKind::OnDisk {
+            return Self { machine, has: Index::ZERO, failed: None };
+        }
+        let opened = std::panic::catch_unwind(AssertUnwindSafe(|| machine.open(stop)));
+        let (has, failed) = match opened {
+            Ok(Ok(has)) => (has, None),
+            Ok(Err(error)) => (Index::ZERO, Some(format!("storage can't be opened: {error}"))),
+            Err(panic) => (Index::ZERO, Some(format!("opening the storage panicked: {}", panic_text(&*panic)))),
+        };
+        Self { machine, has, failed }
+    }
+
+    /// The replica is new here, and no record of it is written before this has returned. Whose state its storage has nobody knows: where it
+    /// is to begin with that of others, theirs takes its place, and where its group begins, there must be none. Whatever an earlier
+    /// start that failed has said of that counts no more.
+    ///
+    /// # Errors
+    /// Why it must not be started.
+    pub(crate) fn begin_anew(
+        &self,
+        store: &SnapshotStore,
+        (group, replica): (GroupId, ReplicaId),
+        from_elsewhere: bool,
+    ) -> Result<(), String> {
+        if self.machine.kind() != MachineKind::OnDisk {
+            return Ok(());
+        }
+        if !from_elsewhere && !self.has.is_zero() {
+            return Err(format!(
+                "its storage has commands through {} of another history, and its group is new",
+                self.has
+            ));
+        }
+        if !from_elsewhere && let Some(failed) = &self.failed {
+            // It may have commands of another history, and a later start would take them for this group's.
+            return Err(format!("its group is new, and {failed}"));
+        }
+        // Storage that can't be opened now may have anything.
+        let is_unknown = self.failed.is_some();
+        let marked = match from_elsewhere && (is_unknown || !self.has.is_zero()) {
+            true => store.distrust_storage(group, replica, FIRST_EPOCH),
+            false => store.trust_storage(group, replica),
+        };
+        marked.map_err(|error| format!("nobody can say of which history the storage is: {error}"))
+    }
+
+    /// Whether the storage has state of its own.
+    fn is_on_disk(&self) -> bool {
+        self.failed.is_none() && self.machine.kind() == MachineKind::OnDisk
+    }
+}
+
+/// What a replica begins from.
+#[derive(Debug, Default)]
+pub(crate) struct Beginning {
+    /// The snapshot that the state machine must recover from before it is given entries.
+    pub(crate) recover: Option<SnapshotMeta>,
+    /// The state machine stands at the newest snapshot, or beyond it.
+    pub(crate) stands: bool,
+    /// What the core must not do.
+    pub(crate) guard: Guard,
+    /// What the state machine says it has: committed entries, maybe more than the log has.
+    pub(crate) machine: Index,
+    /// Its storage is of another history of the group: nothing is read there before a snapshot has taken its place.
+    pub(crate) former: bool,
+}
+
+impl Beginning {
+    /// What there is to begin from. A state machine in memory begins from the newest snapshot. One with storage goes on from
+    /// what it has, when that is all that the snapshot stands for; from the snapshot, when that holds the whole state; and
+    /// else from one of the leader's: its storage was lost, and the log before the snapshot is gone.
+    pub(crate) fn find(
+        opened: &mut Opened,
+        store: &SnapshotStore,
+        (group, replica, epoch): (GroupId, ReplicaId, GroupEpoch),
+        newest: Option<&SnapshotRecord>,
+    ) -> Self {
+        let meta = newest.map(|s| s.meta.clone());
+        if !opened.is_on_disk() {
+            return Self { recover: meta, ..Self::default() };
+        }
+        let former = match store.distrusts_storage(group, replica, epoch) {
+            Ok(former) => former,
+            Err(error) => {
+                opened.failed = Some(format!("nobody can tell of which history the storage is: {error}"));
+                return Self::default();
+            }
+        };
+        let machine = if former { Index::ZERO } else { opened.has };
+        let lost = Guard::NeedsSnapshot { through: Index::ZERO };
+        if former && meta.is_none() {
+            return Self { guard: lost, former, ..Self::default() };
+        }
+        let Some(meta) = meta else { return Self { machine, ..Self::default() } };
+        let index = meta.pos.index;
+        let header = store.open(group, replica, index).map(|reader| reader.header().clone());
+        if let Err(error) = &header
+            && !error.is_unusable()
+            && machine < index
+        {
+            // An error of the moment, as when no more files can be opened, says nothing of what is there.
+            opened.failed = Some(format!("its snapshot can't be read at present: {error}"));
+            return Self::default();
+        }
+        let (needed, is_full) = match &header {
+            Ok(header) => (header.last_command, header.content == Content::Full),
+            // Storage that has a later entry has all that the snapshot stands for, whatever became of its file.
+            Err(_) => (index, false),
+        };
+        if machine >= needed && !former {
+            return Self::resume(opened, index, needed);
+        }
+        if is_full {
+            return Self { recover: Some(meta), machine, former, ..Self::default() };
+        }
+        let why = header.err().map(|e| e.to_string()).unwrap_or_default();
+        tracing::warn!(%group, %replica, storage = %machine, snapshot = %index, why, "storage lacks what the log no longer has, the leader is asked for a snapshot");
+        Self { guard: lost, machine, former, ..Self::default() }
+    }
+
+    fn resume(opened: &mut Opened, index: Index, last_command: Index) -> Self {
+        let machine = opened.has;
+        let resumed = std::panic::catch_unwind(AssertUnwindSafe(|| opened.machine.resume_at(index, last_command)));
+        match resumed {
+            Ok(Ok(())) => return Self { stands: true, machine, ..Self::default() },
+            Ok(Err(MachineError::Behind { .. })) => {
+                return Self { guard: Guard::NeedsSnapshot { through: Index::ZERO }, machine, ..Self::default() };
+            }
+            Ok(Err(error)) => opened.failed = Some(format!("storage can't go on at {index}: {error}")),
+            Err(panic) => opened.failed = Some(format!("going on at {index} panicked: {}", panic_text(&*panic))),
+        }
+        Self::default()
+    }
+}

@@ -1,0 +1,137 @@
+//! Cold reads: entries that are not in memory any more, for a follower that lags behind or for the own state machine. Never on a step
+//! worker's time.
+
+use crate::util::backoff::Patience;
+use longboat_io::{Clock, Job, JobState};
+use longboat_logdb::{LogReader, ReadError};
+use longboat_raft::{Fetch, GroupId, Index, Run};
+use std::sync::Arc;
+
+type Entries = Result<Vec<Run>, ReadError>;
+
+/// Reads entries, and reads again what can't be read for the moment. Whoever needs them does without them otherwise: a follower is sent a
+/// whole snapshot.
+pub(crate) struct PatientReader {
+    reader: Arc<dyn LogReader>,
+    clock: Arc<dyn Clock>,
+    patience: Patience,
+}
+
+impl PatientReader {
+    pub(crate) fn new(reader: Arc<dyn LogReader>, clock: Arc<dyn Clock>) -> Self {
+        Self { reader, clock, patience: Patience::default() }
+    }
+
+    /// As [`LogReader::entries`]; nothing if that is to be asked again later.
+    pub(crate) fn entries(&mut self, group: GroupId, lo: Index, hi: Index, bytes_max: usize) -> Option<Entries> {
+        let now = self.clock.now();
+        if self.patience.waits(now) {
+            return None;
+        }
+        let entries = self.reader.entries(group, lo, hi, bytes_max);
+        if let Err(ReadError::Failed(why)) = &entries
+            && self.patience.fails(now)
+        {
+            tracing::debug!(%group, why, "entries can't be read at present");
+            return None;
+        }
+        self.patience.ends();
+        Some(entries)
+    }
+}
+
+/// One cold read.
+pub(crate) struct FetchJob {
+    reader: PatientReader,
+    group: GroupId,
+    fetch: Fetch,
+    on_done: Option<Box<dyn FnOnce(Entries) + Send>>,
+}
+
+impl FetchJob {
+    /// Reads what `fetch` names, and gives it to `on_done`.
+    pub(crate) fn new(
+        reader: Arc<dyn LogReader>,
+        group: GroupId,
+        fetch: Fetch,
+        clock: Arc<dyn Clock>,
+        on_done: impl FnOnce(Entries) + Send + 'static,
+    ) -> Self {
+        Self { reader: PatientReader::new(reader, clock), group, fetch, on_done: Some(Box::new(on_done)) }
+    }
+}
+
+impl Job for FetchJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        let Fetch { lo, hi, bytes_max, .. } = self.fetch;
+        let Some(entries) = self.reader.entries(self.group, lo, hi, bytes_max) else { return JobState::Blocked };
+        if let Some(on_done) = self.on_done.take() {
+            on_done(entries);
+        }
+        JobState::Done
+    }
+}
+
+impl Drop for FetchJob {
+    /// Whoever waits for entries is told also when reading them has panicked.
+    fn drop(&mut self) {
+        if let Some(on_done) = self.on_done.take() {
+            on_done(Err(ReadError::Failed("reading broke off".to_owned())));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::backoff::tests::Hand;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::mpsc;
+
+    /// Fails as often as it says, for want of file handles.
+    struct Failing(AtomicU64);
+
+    impl LogReader for Failing {
+        fn entries(&self, _: GroupId, _: Index, _: Index, _: usize) -> Entries {
+            let fails = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+            if fails { Err(ReadError::Failed("too many open files".into())) } else { Ok(Vec::new()) }
+        }
+    }
+
+    fn reading(fails: u64) -> (Arc<Hand>, mpsc::Receiver<bool>, FetchJob) {
+        let (clock, reader) = (Arc::new(Hand::default()), Arc::new(Failing(AtomicU64::new(fails))));
+        let fetch = Fetch { ticket: 1, lo: Index(5), hi: Index(9), bytes_max: 1000 };
+        let (tell, told) = mpsc::channel();
+        let job = FetchJob::new(reader, GroupId(1), fetch, Arc::clone(&clock) as Arc<dyn Clock>, move |entries| {
+            tell.send(entries.is_ok()).expect("somebody listens");
+        });
+        (clock, told, job)
+    }
+
+    /// Turns until it has something to say, each after another pause.
+    fn turns(clock: &Hand, job: &mut FetchJob) -> u32 {
+        let mut turns = 1;
+        while job.step(1) == JobState::Blocked {
+            assert_eq!(job.step(1), JobState::Blocked, "a read that fails is not repeated at once");
+            clock.pause();
+            turns += 1;
+        }
+        turns
+    }
+
+    #[test]
+    fn entries_that_can_not_be_read_at_present_are_read_later() {
+        let (clock, told, mut job) = reading(3);
+        assert_eq!((turns(&clock, &mut job), told.try_recv()), (4, Ok(true)));
+        let (clock, told, mut job) = reading(u64::MAX);
+        turns(&clock, &mut job);
+        assert_eq!(told.try_recv(), Ok(false), "it does not pass");
+    }
+
+    #[test]
+    fn who_waits_for_entries_is_told_when_their_reader_is_gone() {
+        let (_, told, job) = reading(0);
+        drop(job);
+        assert_eq!(told.try_recv(), Ok(false));
+    }
+}

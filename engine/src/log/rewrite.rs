@@ -1,0 +1,91 @@
+//! Writes the newest words of a group again that does not run, so that it does not keep the oldest journal segment from being used
+//! anew.
+//!
+//! A running group's words are written again by its step worker; of a group that does not run nobody else may write. One whose state
+//! machine hangs does not run either, though it can't be started again before that has let go of its storage.
+//! Invariants: the batch is left with the log writer while the table of stopped groups is locked and holds the very state that
+//! was read from; a group that starts is taken out of the table before its replica moves in, so whatever the replica writes
+//! comes after. One that was stopped because of a contradiction does not start again in this life of its host, and is looked at only
+//! once all that it had sealed is durable: what the store holds of it then, and not what it had in memory, is written again.
+
+use crate::log::inbox::WriterInbox;
+use crate::log::writer::SealedBatch;
+use crate::shared::group::HostShared;
+use ahash::AHashMap;
+use longboat_io::{Job, JobState};
+use longboat_logdb::{GroupState, LogReader, Update};
+use longboat_raft::{GroupId, HardState, Index};
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// Bytes that are read at once.
+const READ_BYTES: usize = 1 << 20;
+
+/// Writes the words of one group again that does not run.
+pub(crate) struct ResealJob {
+    pub(crate) host: Arc<HostShared>,
+    pub(crate) writer: Arc<WriterInbox>,
+    pub(crate) reader: Arc<dyn LogReader>,
+    pub(crate) group: GroupId,
+}
+
+impl ResealJob {
+    /// What the store holds of the group, if it was stopped in order, and the table that says so.
+    fn stopped(&self) -> Option<(&Mutex<AHashMap<GroupId, GroupState>>, GroupState)> {
+        [&self.host.stopped, &self.host.unloading].into_iter().find_map(|table| {
+            let state = table.lock().get(&self.group).filter(|s| !s.removed).cloned();
+            state.map(|state| (table, state))
+        })
+    }
+
+    /// What the store holds of the group, if it was stopped because of a contradiction and nothing of it is under way any more:
+    /// term, vote and commit, the first entry that may not be committed, and the last one.
+    fn resting(&self) -> Option<(HardState, Index, Index)> {
+        let (term, vote) = self.host.quarantined.lock().get(&self.group)?.vote?;
+        let kept = self.reader.kept(self.group)?;
+        Some((HardState { term, vote, commit: kept.commit }, kept.commit.max(kept.start).next(), kept.last))
+    }
+
+    /// The group's last words, from the store. `None` when they can't be read.
+    fn words(&self, hard_state: HardState, first: Index, last: Index) -> Option<Update> {
+        let mut update = Update { group: self.group, hard_state, ..Update::default() };
+        let mut next = first;
+        while next <= last {
+            match self.reader.entries(self.group, next, last, READ_BYTES) {
+                Ok(runs) => {
+                    next = runs.last().expect("a read gives at least one entry").last().next();
+                    update.runs.extend(runs);
+                }
+                Err(error) => {
+                    tracing::warn!(group = %self.group, %error, "tail of a stopped group can't be read");
+                    return None;
+                }
+            }
+        }
+        if !update.runs.is_empty() {
+            update.cut_tail = Some(first);
+        }
+        Some(update)
+    }
+
+    fn write(&self, update: Update) {
+        self.writer.push(SealedBatch { updates: vec![update], ..SealedBatch::default() });
+    }
+}
+
+impl Job for ResealJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        // Read without the lock: it may take long. What was read counts only if the group has not run meanwhile.
+        if let Some((table, state)) = self.stopped() {
+            let first = state.hard_state.commit.max(state.start.index).next();
+            let words = self.words(state.hard_state, first, state.last.index);
+            let stopped = table.lock();
+            if let Some(update) = words.filter(|_| stopped.get(&self.group) == Some(&state)) {
+                self.write(update);
+            }
+        } else if let Some(update) = self.resting().and_then(|(hard, first, last)| self.words(hard, first, last)) {
+            self.write(update);
+        }
+        JobState::Done
+    }
+}

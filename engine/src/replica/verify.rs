@@ -1,0 +1,218 @@
+//! Comparing the replicas of a group, on whatever hosts, at exactly one index.
+//!
+//! A *check* is an entry that changes nothing ([`EntryKind::Check`]). Every replica meets it at the same place between its applies,
+//! and its apply worker notes the hash of the state there. The replica where the comparison was asked for sees the check committed,
+//! asks the other members for what they noted, and again until each has said its last word or the client's time is up.
+//!
+//! Invariants: what is noted for a check is the hash of the state right behind it, or nothing is; a few notes are kept, and only
+//! while the group is awake; a comparison whose check was committed ends with a verdict, which names everybody who is not in it.
+
+use crate::replica::Replica;
+use crate::shared::group::GroupShared;
+use crate::shared::group::admin::Reply;
+use crate::shared::group::client::typed;
+use crate::util::NEVER;
+use longboat_raft::{Body, CheckAnswer, EntryKind, Index, Membership, Message, ReplicaId, Run, Term, Time, sometimes};
+use longboat_rsm::{DynMachine, Pending, RequestError, panic_text};
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
+
+/// Checks that a replica remembers, and comparisons that may be under way at one.
+const CHECKS_MAX: usize = 16;
+/// Nanoseconds before the others are asked for the first time: they learn of the commit, and apply, while this replica does. Doubles
+/// with each question, up to the time between two heartbeats.
+const FIRST_PAUSE_NANOS: u64 = 1_000_000;
+
+/// What comparing the replicas of a group came to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    /// The index at which they were compared.
+    pub index: Index,
+    /// The hash of the state there, of each replica that was compared.
+    pub hashes: BTreeMap<ReplicaId, u64>,
+    /// The other members, and why they were not.
+    pub not_compared: BTreeMap<ReplicaId, NotCompared>,
+}
+
+impl Verdict {
+    /// Whether those that were compared have the same state. If they do not, a state machine is not deterministic, or its memory
+    /// or disk was damaged: replace the odd one out. Also true when fewer than two replicas were compared: `hashes` has one hash for
+    /// each that was, and `not_compared` says why the others were not.
+    pub fn is_equal(&self) -> bool {
+        let mut hashes = self.hashes.values();
+        let first = hashes.next();
+        hashes.all(|hash| Some(hash) == first)
+    }
+}
+
+/// Why a member was not compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NotCompared {
+    /// It did not answer in time: it does not run, or can't be reached.
+    Silent,
+    /// It had applied only this far when it was last heard.
+    Behind(Index),
+    /// Its state machine has no hash.
+    NoHash,
+    /// It passed the index without a look at its state: it was brought by a snapshot, or started anew with storage of its own that
+    /// was ahead, or was asked too late.
+    Skipped,
+    /// It is a witness, and has no state.
+    Witness,
+}
+
+/// A comparison under way at the replica where it was asked for.
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    index: Index,
+    answers: BTreeMap<ReplicaId, CheckAnswer>,
+    /// When to ask again, and how long after that.
+    again: Time,
+    pause: u64,
+    reply: Reply<Verdict>,
+}
+
+impl Comparison {
+    fn is_settled(&self, replica: ReplicaId) -> bool {
+        let behind = |a: &CheckAnswer| matches!(a, CheckAnswer::Behind(_));
+        self.answers.get(&replica).is_some_and(|a| !behind(a))
+    }
+
+    fn verdict(&self, members: &Membership) -> Verdict {
+        let (mut hashes, mut not_compared) = (BTreeMap::new(), BTreeMap::new());
+        for id in members.replicas() {
+            let why = match self.answers.get(&id) {
+                Some(&CheckAnswer::Hash(hash)) => {
+                    hashes.insert(id, hash);
+                    continue;
+                }
+                _ if members.is_witness(id) => NotCompared::Witness,
+                Some(CheckAnswer::NoHash) => NotCompared::NoHash,
+                Some(&CheckAnswer::Behind(applied)) => NotCompared::Behind(applied),
+                Some(CheckAnswer::Skipped) => NotCompared::Skipped,
+                None => NotCompared::Silent,
+            };
+            not_compared.insert(id, why);
+        }
+        Verdict { index: self.index, hashes, not_compared }
+    }
+}
+
+impl GroupShared {
+    /// Asks for a comparison of the group's replicas.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue`]; and what a read gets at a witness, which proposes nothing.
+    pub fn enqueue_check(&self, deadline: Time) -> Result<Pending<Verdict>, RequestError> {
+        self.check_open()?;
+        if self.witness {
+            return Err(RequestError::LookupFailed("a witness has no state".to_owned()));
+        }
+        self.check_takes_commands()?;
+        // A deadline that has passed is noted as never.
+        let deadline = deadline.min(Time(NEVER.0 - 1));
+        self.enqueue_alone(deadline, |builder, sequence| builder.push(EntryKind::Check, sequence, b""))
+    }
+
+    /// The state machine has just applied the check at `index`.
+    pub(crate) fn note_check(&self, machine: &dyn DynMachine, index: Index) {
+        // Right after a start storage has what is handed out again, and maybe more.
+        let ahead = machine.storage().is_some_and(|storage| storage.last_command > index);
+        if self.witness || ahead {
+            return;
+        }
+        // It changes nothing that is replicated: where it panics there is no hash. As a part of the apply it would stop every replica, at
+        // each start again.
+        let hash = std::panic::catch_unwind(AssertUnwindSafe(|| machine.state_hash())).unwrap_or_else(|panic| {
+            tracing::error!(group = %self.group, %index, reason = panic_text(&*panic), "hashing the state panicked");
+            None
+        });
+        let mut seldom = self.seldom.lock();
+        let checks = &mut seldom.get_or_insert_default().checks;
+        if checks.len() >= CHECKS_MAX {
+            checks.remove(0);
+        }
+        checks.push((index, hash));
+    }
+
+    /// What there is to say of the check at `index`.
+    pub(crate) fn check_at(&self, index: Index) -> CheckAnswer {
+        // Noted before it counts as applied.
+        let applied = Index(self.published.applied.load(Ordering::Acquire));
+        if applied < index {
+            return CheckAnswer::Behind(applied);
+        }
+        let seldom = self.seldom.lock();
+        let noted = seldom.as_ref().and_then(|s| s.checks.iter().find(|check| check.0 == index));
+        noted.map_or(CheckAnswer::Skipped, |check| check.1.map_or(CheckAnswer::NoHash, CheckAnswer::Hash))
+    }
+}
+
+impl Replica {
+    /// A check is committed: if it was asked for here, the comparison begins.
+    pub(crate) fn check_committed(&mut self, now: Time, run: &Run) {
+        let origin = self.origin;
+        let claimed = self.tracker.get_mut().and_then(|tracker| tracker.claim(run, origin));
+        let Some((waiter, deadlines)) = claimed else { return };
+        let mut reply = Reply::to(typed(&waiter.results), deadlines.earliest());
+        if reply.deadline == NEVER {
+            // Its client was told that it took too long.
+            return;
+        }
+        if self.seldom.comparisons.len() >= CHECKS_MAX {
+            return reply.resolve(Err(RequestError::Busy));
+        }
+        let (answers, again) = (BTreeMap::new(), now.plus_nanos(FIRST_PAUSE_NANOS));
+        let comparison = Comparison { index: run.first(), answers, again, pause: FIRST_PAUSE_NANOS, reply };
+        self.seldom.comparisons.push(comparison);
+    }
+
+    /// Another replica says what it noted.
+    pub(crate) fn check_answered(&mut self, from: ReplicaId, index: Index, answer: CheckAnswer) {
+        let Some(seldom) = self.seldom.get_mut() else { return };
+        for comparison in seldom.comparisons.iter_mut().filter(|c| c.index == index && !c.is_settled(from)) {
+            comparison.answers.insert(from, answer);
+        }
+    }
+
+    /// Ends the comparisons of which all is known, or whose time is up. Returns the questions that are due.
+    pub(crate) fn drive_comparisons(&mut self, now: Time) -> Vec<Message> {
+        let mut questions = Vec::new();
+        if self.seldom.comparisons.is_empty() {
+            return questions;
+        }
+        let (own, pause_max) = (self.config.replica, self.heartbeat_nanos());
+        let members = self.core.membership();
+        let Some(seldom) = self.seldom.get_mut() else { return questions };
+        seldom.comparisons.retain_mut(|c| {
+            // Once: its notes go if it falls silent before the others have answered.
+            if !c.is_settled(own) {
+                c.answers.insert(own, self.shared.check_at(c.index));
+            }
+            let open = members.replicas().filter(|id| !members.is_witness(*id) && !c.is_settled(*id));
+            let open: Vec<ReplicaId> = open.collect();
+            if open.is_empty() || c.reply.deadline <= now {
+                let verdict = c.verdict(members);
+                sometimes!(verdict.not_compared.is_empty(), "all-replicas-compared");
+                c.reply.resolve(Ok(verdict));
+                return false;
+            }
+            if c.again <= now {
+                c.pause = (2 * c.pause).min(pause_max.max(FIRST_PAUSE_NANOS));
+                c.again = now.plus_nanos(c.pause);
+                let body = Body::Check { index: c.index };
+                let ask = |to: ReplicaId| Message { from: own, to, term: Term::ZERO, body: body.clone() };
+                questions.extend(open.into_iter().filter(|id| *id != own).map(ask));
+            }
+            true
+        });
+        questions
+    }
+
+    /// When comparisons want a visit.
+    pub(crate) fn comparisons_deadline(&self) -> Time {
+        self.seldom.comparisons.iter().map(|c| c.again.min(c.reply.deadline)).min().unwrap_or(NEVER)
+    }
+}

@@ -1,0 +1,95 @@
+//! Commands of client sessions, and calls to a group's table of sessions, as clients leave them in its queue.
+//!
+//! Invariant: a call to the table is alone in its chunk, which is closed: its answer is of another type than the results of
+//! commands. Must not know: what the table does with a call.
+
+use crate::host::start::FIRST_EPOCH;
+use crate::shared::group::GroupShared;
+use crate::shared::group::client::{Body, Part};
+use bytes::BytesMut;
+use longboat_raft::{ProposeOptions, SessionCall, Time};
+use longboat_rsm::packed::PackedBatch;
+use longboat_rsm::snapshot::Compression;
+use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
+use std::panic::AssertUnwindSafe;
+
+impl GroupShared {
+    /// What registers a session of this group. Each import has begun an epoch.
+    ///
+    /// # Errors
+    /// [`RequestError::NoLeader`] when the replica has just joined, and nobody has told it in which epoch its group is.
+    pub fn registration(&self) -> Result<SessionCall, RequestError> {
+        if self.membership.lock().hosts.is_empty() {
+            return Err(RequestError::NoLeader);
+        }
+        let history = self.epoch().0.saturating_sub(FIRST_EPOCH.0);
+        Ok(SessionCall::Register { sessions_max: self.sessions_max, history })
+    }
+
+    /// Leaves a command of a session for a state machine of type `S`, which the replica must have.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue`], and [`RequestError::SessionsUnsupported`] where the state machine has no sessions.
+    pub fn enqueue_in_session<S: Machine>(
+        &self,
+        call: SessionCall,
+        command: &S::Command,
+        deadline: Time,
+    ) -> Result<Part<S::Output>, RequestError> {
+        self.check_sessions::<S>()?;
+        let mut parts = Vec::with_capacity(1);
+        let mut packed = PackedBatch::default();
+        if self.entry_compression != Compression::None {
+            self.pack_one(&mut packed, &mut BytesMut::new(), command)?;
+        }
+        {
+            let mut slot = self.inbox.lock();
+            let inbox = slot.get_or_insert_with(Box::default);
+            self.check_room(inbox, 1)?;
+            let mark = self.mark(inbox);
+            let options = ProposeOptions::default();
+            if inbox.chunks.back().is_some_and(|c| c.options != options) {
+                self.begin_chunk::<S>(inbox, options);
+            }
+            let body = match packed.payloads().next() {
+                Some((codec, payload)) => Body::Packed(codec, payload),
+                None => Body::Plain(command),
+            };
+            let add = AssertUnwindSafe(|| self.add::<S>(inbox, body, Some(call), options, deadline, &mut parts));
+            match std::panic::catch_unwind(add) {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    self.rollback(inbox, &mark);
+                    return Err(error);
+                }
+                Err(panic) => self.take_back(inbox, &mark, panic),
+            }
+        }
+        self.tell_worker();
+        Ok(parts.pop().expect("one command, one part"))
+    }
+
+    /// Leaves a call to the table of sessions: to register a session, or to close one.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue_in_session`].
+    pub fn enqueue_session_call<S: Machine>(
+        &self,
+        call: SessionCall,
+        deadline: Time,
+    ) -> Result<Pending<SessionAnswer>, RequestError> {
+        self.check_sessions::<S>()?;
+        self.enqueue_alone(deadline, |builder, sequence| {
+            builder.push_session_with(call, sequence, 0, |_| ()).expect("a call to the table has no payload");
+        })
+    }
+
+    /// A machine without sessions would refuse the entry when it is applied: refused here, it costs the group nothing.
+    fn check_sessions<S: Machine>(&self) -> Result<(), RequestError> {
+        self.check_open()?;
+        if S::session_results().is_none() {
+            return Err(RequestError::SessionsUnsupported);
+        }
+        self.check_takes_commands()
+    }
+}

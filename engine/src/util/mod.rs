@@ -1,0 +1,16 @@
+//! Scheduling primitives and small helpers that know nothing of hosts or replicas.
+
+pub(crate) mod backoff;
+pub mod client_queue;
+pub mod heap_trim;
+pub mod intern;
+pub mod notify;
+pub mod ready;
+pub(crate) mod sync;
+pub mod wheel;
+pub mod worker;
+
+use longboat_raft::Time;
+
+/// A deadline that is never reached.
+pub(crate) const NEVER: Time = Time(u64::MAX);
