@@ -1,6 +1,6 @@
 //! Limits and timings of a host and of a replica, with their reasons.
 
-use longboat_raft::{GroupId, HostId, ReplicaId};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::Compression;
 
 /// Bytes of one open chunk before the next is begun: what one append message carries, so that runs need no cutting on the way.
@@ -136,3 +136,9 @@ impl From<&ReplicaConfig> for ReplicaSettings {
         }
     }
 }
+
+/// The first epoch of a group's history; imports raise it.
+pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+
+/// The last history that a group can have: session ids name the epoch in 16 bits.
+pub const EPOCH_MAX: GroupEpoch = GroupEpoch(u16::MAX as u64);

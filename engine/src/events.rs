@@ -3,10 +3,9 @@
 //! Invariants: whoever tells an event never waits for who hears it; the queue is bounded, and what it has no room for is
 //! counted; without a listener nothing is kept. Must not know: who listens.
 
-use crate::shared::host::transfers::TransferInfo;
+use crossbeam_channel::{Receiver, Sender};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, StoreId, Term};
-use parking_lot::{Condvar, Mutex};
-use std::collections::VecDeque;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -154,74 +153,92 @@ pub enum ReplicaEvent {
     },
 }
 
-#[derive(Debug, Default)]
-struct Queue {
-    events: VecDeque<HostEvent>,
-    closed: bool,
+/// Which way a snapshot goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// From this host.
+    Sending,
+    /// To this host.
+    Receiving,
 }
 
-/// Events on their way to the listener's thread.
-#[derive(Debug, Default)]
+/// A snapshot on its way between this host and another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransferInfo {
+    /// The group.
+    pub group: GroupId,
+    /// Which way.
+    pub direction: Direction,
+    /// The replica at the other end.
+    pub peer: ReplicaId,
+    /// Its host.
+    pub host: HostId,
+    /// The index that the snapshot stands for.
+    pub index: Index,
+    /// Bytes that are on the receiver's disk, as far as is known here.
+    pub bytes: u64,
+    /// Bytes of all of it; `None` while it is made as it is sent.
+    pub total: Option<u64>,
+}
+
+/// Carries events to the listener's thread.
+#[derive(Debug)]
 pub struct EventQueue {
-    /// Somebody listens.
-    on: AtomicBool,
-    queue: Mutex<Queue>,
-    ready: Condvar,
+    listening: AtomicBool,
+    /// `None` once closed. The channel is unbounded so that it allocates on demand; the lock makes the bound exact.
+    sender: Mutex<Option<Sender<HostEvent>>>,
+    receiver: Receiver<HostEvent>,
     dropped: AtomicU64,
 }
 
+impl Default for EventQueue {
+    fn default() -> Self {
+        let (sender, receiver) = crossbeam_channel::unbounded();
+        Self {
+            listening: AtomicBool::new(false),
+            sender: Mutex::new(Some(sender)),
+            receiver,
+            dropped: AtomicU64::new(0),
+        }
+    }
+}
+
 impl EventQueue {
-    /// Keeps events from here on, for a thread that calls [`EventQueue::next`].
+    /// Starts to queue events for a thread that calls [`EventQueue::next`].
     pub fn listen(&self) {
-        self.on.store(true, Ordering::SeqCst);
+        self.listening.store(true, Ordering::SeqCst);
     }
 
-    /// Whether anybody listens: else an event need not even be made.
+    /// Whether there is a listener. Without one, events need not be built.
     pub fn is_on(&self) -> bool {
-        self.on.load(Ordering::Relaxed)
+        self.listening.load(Ordering::Relaxed)
     }
 
-    /// Tells an event, if anybody listens.
+    /// Queues an event if there is a listener.
     pub fn tell(&self, event: HostEvent) {
         if !self.is_on() {
             return;
         }
-        let mut queue = self.queue.lock();
-        // There is one of each in a host's life, after which it serves nobody: whoever runs it must hear of that.
-        let is_last = matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. });
-        if queue.closed || (queue.events.len() >= EVENTS_MAX && !is_last) {
+        // These occur once and end the host's service, so they may exceed the bound.
+        let is_fatal = matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. });
+        let sender = self.sender.lock();
+        let sender = sender.as_ref().filter(|sender| is_fatal || sender.len() < EVENTS_MAX);
+        if sender.is_none_or(|sender| sender.send(event).is_err()) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
-            return;
-        }
-        queue.events.push_back(event);
-        let first = queue.events.len() == 1;
-        drop(queue);
-        if first {
-            self.ready.notify_one();
         }
     }
 
-    /// The next event; waits for it. `None` once the queue is closed and empty.
+    /// Blocks until the next event. Returns `None` once the queue is closed and empty.
     pub fn next(&self) -> Option<HostEvent> {
-        let mut queue = self.queue.lock();
-        loop {
-            if let Some(event) = queue.events.pop_front() {
-                return Some(event);
-            }
-            if queue.closed {
-                return None;
-            }
-            self.ready.wait(&mut queue);
-        }
+        self.receiver.recv().ok()
     }
 
-    /// No more events come.
+    /// Accepts no further events.
     pub fn close(&self) {
-        self.queue.lock().closed = true;
-        self.ready.notify_all();
+        *self.sender.lock() = None;
     }
 
-    /// Events that there was no room for.
+    /// The number of events dropped because the queue was full or closed.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }

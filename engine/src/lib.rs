@@ -5,6 +5,7 @@
 
 pub mod apply;
 pub mod config;
+pub mod error;
 pub mod events;
 pub mod host;
 pub mod log;
@@ -16,20 +17,21 @@ pub mod snapshot;
 pub mod step;
 pub mod util;
 
-pub use config::{EngineConfig, ReplicaConfig};
+pub use config::{EPOCH_MAX, EngineConfig, ReplicaConfig};
+pub use error::{CloseError, StartError};
 pub use events::{EventQueue, HostEvent, ReplicaEvent};
-pub use host::start::{Start, StartError, StartSpec, Starter};
+pub use host::start::{Start, StartSpec, Starter};
 pub use host::stored::{QuarantinedReplica, StoredReplica};
-pub use host::threads::{CloseError, ThreadLayout, Threads};
+pub use host::threads::{ThreadLayout, Threads};
 pub use host::{Host, HostParts, Notifiers};
 pub use plants::PLANTS;
-pub use replica::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
-pub use replica::verify::{NotCompared, Verdict};
+pub use shared::group::GroupShared;
 pub use shared::group::admin::{Changed, Rare, Replacement, Reply, Transferred};
+pub use shared::group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
 pub use shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
-pub use shared::group::{GroupShared, HostShared};
+pub use shared::group::verify::{NotCompared, Verdict};
+pub use shared::host::HostShared;
 pub use shared::host::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
 pub use shared::host::incarnations::{Openings, Standing};
 pub use shared::host::stalls::{StallWatch, StalledMachine};
-pub use step::epochs::EPOCH_MAX;
 pub use util::worker::{Work, Worker};

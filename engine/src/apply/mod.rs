@@ -14,19 +14,19 @@
 //! - `published.applied` moves only after the state machine has returned.
 
 use crate::events::ReplicaEvent;
-use crate::replica::tracker::Waiter;
 use crate::shared::group::snapshot::{NotSaved, SaveTask};
-use crate::shared::group::{Command, GroupShared, HostShared, reason};
+use crate::shared::group::{GroupShared, reason};
+use crate::shared::host::HostShared;
+use crate::shared::host::send_permits::SendTicket;
 use crate::shared::host::stalls::Stalled;
-use crate::shared::mailbox::apply::ApplyInbox;
 use crate::shared::mailbox::apply_queue::{Lane, Next, Who};
-use crate::snapshot::recover::Recovery;
-use crate::snapshot::send::SendTicket;
-use crate::snapshot::{SnapshotIo, content_of, machine_failed};
+use crate::shared::mailbox::{ApplyItem, Command, Recovery, Waiter};
+use crate::snapshot::SnapshotIo;
+use crate::snapshot::save::content_of;
 use crate::util::worker::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::snapshot::{Content, LiveSnapshot, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
-use longboat_rsm::{AnyReads, DynMachine, MachineError, MachineKind, RequestError, WitnessMachine, panic_text};
+use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, panic_text};
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -34,50 +34,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Nanoseconds after which a round ends though there is more to apply.
 const ROUND_NANOS: u64 = 2_000_000;
-
-/// One thing to do for a group.
-#[derive(Debug)]
-pub enum ApplyItem {
-    /// Apply a committed run, and tell who waits for it.
-    Run(Run, Option<Waiter>),
-    /// Answer reads.
-    Reads(Box<dyn AnyReads>),
-    /// Save a snapshot at this point.
-    Save(Box<SaveTask>),
-    /// Send a follower the state as it is at this point.
-    Stream(Box<SendTicket>),
-    /// Replace the state by this snapshot's.
-    Recover(Box<SnapshotMeta>),
-    /// The replica is gone.
-    Close,
-}
-
-/// Things to do for one group, in order.
-#[derive(Debug)]
-pub struct ApplyTask {
-    /// The group.
-    pub shared: Arc<GroupShared>,
-    /// What to do.
-    pub items: Vec<ApplyItem>,
-}
-
-/// What a job of the snapshot pool did with a group's state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MachineJob {
-    /// It had the state machine for itself: a recovery, or a save under its lock.
-    Alone,
-    /// It saved a view of it.
-    SavedView,
-    /// It sent a view of it to a follower.
-    Streamed,
-}
-
-impl ApplyInbox {
-    /// The call that the worker is in, if it is in one.
-    pub fn call(&self) -> Option<Stalled> {
-        self.current().map(|call| Stalled { call })
-    }
-}
 
 /// One apply worker: the runner of a lane, or a former one.
 pub struct ApplyWorker {
@@ -123,13 +79,13 @@ impl ApplyWorker {
     /// Does what there is to do for one group; a panic there concerns that group alone.
     fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items))) {
-            machine_failed(shared, format!("what it was given to do contradicts itself: {}", panic_text(&*panic)));
+            shared.machine_failed(format!("what it was given to do contradicts itself: {}", panic_text(&*panic)));
         }
     }
 
     fn run_items(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
         let mut items = VecDeque::from(items);
-        let machine = Arc::clone(&shared.machine);
+        let machine = &shared.machine;
         let mut guard = Some(machine.lock());
         while let Some(mut item) = items.pop_front() {
             let failed = shared.refusal().or_else(|| state_lost(shared, &item));
@@ -205,14 +161,10 @@ impl ApplyWorker {
 
     /// Nothing more is done with the state machine. One with storage is let go of, so that the storage can be opened again.
     fn close(&self, shared: &Arc<GroupShared>) {
-        if shared.kind != MachineKind::OnDisk {
+        if shared.machine.kind() != MachineKind::OnDisk {
             return;
         }
-        let machine = std::mem::replace(&mut *shared.machine.lock(), Box::new(WitnessMachine));
-        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| drop(machine))) {
-            tracing::error!(group = %shared.group, reason = panic_text(&*panic), "a state machine panicked as it was dropped");
-        }
-        shared.machine_gone.store(true, Ordering::SeqCst);
+        shared.release_machine(shared.machine.lock());
         self.host.workers[shared.worker()].command(Command::MachineGone(Arc::clone(shared)));
     }
 
@@ -231,12 +183,12 @@ impl ApplyWorker {
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
         assert_eq!(applied, ticket.meta.pos.index, "a stream stands right behind the applies that precede it");
         let stop = Arc::new(AtomicBool::new(false));
-        let live = prepare(&shared.machine, machine, Content::Full, applied).and_then(|prepared| {
+        let live = prepare(shared.machine.shared(), machine, Content::Full, applied).and_then(|prepared| {
             let mut header = SnapshotHeader {
                 group: shared.group,
                 epoch: shared.epoch(),
                 meta: ticket.meta.clone(),
-                kind: shared.kind,
+                kind: shared.machine.kind(),
                 compression: shared.compression,
                 ..SnapshotHeader::default()
             };
@@ -247,7 +199,7 @@ impl ApplyWorker {
         match live {
             Ok(live) => {
                 self.lane().streams(shared, &stop);
-                ticket.send_live(live, stop);
+                self.snapshots.send_live(ticket, live, stop);
             }
             Err(reason) => {
                 tracing::warn!(group = %shared.group, replica = %shared.replica, reason, "state machine is not ready to be sent");
@@ -290,7 +242,7 @@ impl ApplyWorker {
             self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::SnapshotAborted));
             return false;
         }
-        match prepare(&shared.machine, machine, content_of(shared, &task), applied) {
+        match prepare(shared.machine.shared(), machine, content_of(shared, &task), applied) {
             Ok(prepared) => {
                 let alone = prepared.holds_machine();
                 if !alone {
@@ -310,7 +262,7 @@ impl ApplyWorker {
         let applied = shared.published.applied.load(Ordering::Relaxed);
         if run.first().0 != applied + 1 {
             let text = format!("entry {} was given after {applied}", run.first());
-            return self.machine_failed(shared, &text, waiter, run);
+            return self.apply_failed(shared, &text, waiter, run);
         }
         let results = waiter.as_ref().map(|w| (&*w.results, w.first_slot));
         let apply = || {
@@ -336,12 +288,12 @@ impl ApplyWorker {
                     shared.ready(reason::SNAPSHOT_DUE);
                 }
             }
-            Ok(Err(error)) => self.machine_failed(shared, &error.to_string(), waiter, run),
-            Err(panic) => self.machine_failed(shared, &panic_text(&*panic), waiter, run),
+            Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, run),
+            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, run),
         }
     }
 
-    fn machine_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<Waiter>, run: &Run) {
+    fn apply_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<Waiter>, run: &Run) {
         tracing::error!(group = %shared.group, replica = %shared.replica, reason = text, "state machine failed, its replica stops");
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         let error = RequestError::MachineFailed { replica: shared.replica, reason: text.to_owned() };
@@ -356,7 +308,7 @@ impl ApplyWorker {
 fn needs_no_views(shared: &GroupShared, item: &ApplyItem, sound: bool) -> bool {
     match item {
         ApplyItem::Recover(_) => sound,
-        ApplyItem::Close => shared.kind == MachineKind::OnDisk,
+        ApplyItem::Close => shared.machine.kind() == MachineKind::OnDisk,
         _ => false,
     }
 }
@@ -364,7 +316,7 @@ fn needs_no_views(shared: &GroupShared, item: &ApplyItem, sound: bool) -> bool {
 /// Why nothing but a recovery may be done with the state machine, if it stands nowhere.
 fn state_lost(shared: &GroupShared, item: &ApplyItem) -> Option<RequestError> {
     let recovers = matches!(item, ApplyItem::Recover(_) | ApplyItem::Close);
-    (shared.machine_lost.load(Ordering::SeqCst) && !recovers).then_some(RequestError::StateLost)
+    (shared.machine.is_lost() && !recovers).then_some(RequestError::StateLost)
 }
 
 /// What was committed but not applied here may be applied elsewhere: nothing else may be said of it.
@@ -399,14 +351,6 @@ fn prepare(
     match std::panic::catch_unwind(AssertUnwindSafe(prepare)) {
         Ok(prepared) => prepared.map_err(|e| e.to_string()),
         Err(panic) => Err(panic_text(&*panic)),
-    }
-}
-
-/// A lookup that panics fails its reads and stops nothing: it changed no replicated state.
-pub(crate) fn guarded(reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>)) {
-    let (results, count) = (reads.results(), reads.len() as u32);
-    if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| lookup(reads))) {
-        results.fail(0, count, &RequestError::LookupFailed(panic_text(&*panic)));
     }
 }
 

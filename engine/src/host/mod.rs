@@ -1,5 +1,6 @@
 //! A host put together from its parts: the same for threads and for the simulator.
 
+pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
 pub mod start;
@@ -14,29 +15,27 @@ use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
-use crate::shared::group::{HostCounters, HostShared};
-use crate::shared::host::disk_space::DiskSpace;
+use crate::shared::host::budgets::Budgets;
 use crate::shared::host::fencing::PeerStores;
+use crate::shared::host::health::Health;
 use crate::shared::host::incarnations::Openings;
-use crate::shared::host::memory::LogMemory;
 use crate::shared::host::peers::PeerTable;
+use crate::shared::host::registry::ReplicaRegistry;
 use crate::shared::host::snapshot_stalls::PoolCalls;
 use crate::shared::host::stalls::Stalls;
 use crate::shared::host::transfers::Transfers;
+use crate::shared::host::{HostCounters, HostShared};
 use crate::shared::mailbox::apply::ApplyInbox;
 use crate::shared::mailbox::step::WorkerInbox;
 use crate::snapshot::SnapshotIo;
 use crate::step::StepWorker;
 use crate::util::intern::Pool;
 use crate::util::notify::Notifier;
-use ahash::AHashMap;
 use longboat_io::{Clock, Spawner};
 use longboat_logdb::{LogDb, Opened};
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_transport::Transport;
-use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// What a host is made of.
 pub struct HostParts<L: LogDb> {
@@ -121,26 +120,16 @@ impl<L: LogDb> Host<L> {
         let workers = notifiers.step.iter().map(|n| WorkerInbox::new(Arc::clone(n))).collect();
         let apply = notifiers.apply.iter().map(|n| ApplyInbox::new(Arc::clone(n))).collect();
         let shared = Arc::new(HostShared {
-            log_memory: LogMemory::new(config.log_memory_bytes_max),
+            budgets: Budgets::new(&config),
+            registry: ReplicaRegistry::default(),
+            health: Health::default(),
             stores,
             openings,
-            space: DiskSpace::new(config.disk_reserve_bytes),
             config,
             clock,
             workers,
             apply,
-            groups: RwLock::new(AHashMap::new()),
-            quarantined: Mutex::new(AHashMap::new()),
-            stopped: Mutex::new(AHashMap::new()),
             pool: Pool::default(),
-            burying: Mutex::new(AHashMap::new()),
-            unsynced_bytes: AtomicU64::new(0),
-            log_overfull: AtomicBool::new(false),
-            log_flooded: AtomicBool::new(false),
-            unloading: Mutex::default(),
-            failed: Mutex::new(None),
-            has_failed: AtomicBool::new(false),
-            closing: Arc::default(),
             counters: HostCounters::default(),
             peers: PeerTable::default(),
             events: EventQueue::default(),
@@ -153,17 +142,16 @@ impl<L: LogDb> Host<L> {
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(
             Arc::clone(&shared),
-            snapshots.with_room(Arc::clone(&shared.space.none_for_snapshots)),
+            snapshots.with_room(Arc::clone(&shared.budgets.disk().none_for_snapshots)),
             (spawner, Arc::clone(&housekeeping)),
             Arc::clone(&transport),
-            Arc::clone(&reader),
+            reader,
         );
-        let starter = Starter::new(Arc::clone(&shared), Arc::clone(&writer_inbox), reader, Arc::clone(&io), log.groups);
-        let step = |i| {
-            let (transport, inbox) = (Arc::clone(&transport), Arc::clone(&writer_inbox));
-            StepWorker::new(i, Arc::clone(&shared), transport, inbox, Arc::clone(&io))
-        };
-        let steps = (0..notifiers.step.len()).map(step).collect();
+        let (loaders, arrivals): (Vec<_>, Vec<_>) =
+            notifiers.step.iter().map(|_| crossbeam_channel::unbounded()).unzip();
+        let starter = Starter::new(Arc::clone(&writer_inbox), Arc::clone(&io), loaders, log.groups);
+        let step = |(i, arrivals)| StepWorker::new(i, arrivals, Arc::clone(&writer_inbox), Arc::clone(&io));
+        let steps = arrivals.into_iter().enumerate().map(step).collect();
         let applies =
             (0..notifiers.apply.len()).map(|i| ApplyWorker::new(i, Arc::clone(&shared), Arc::clone(&io))).collect();
         let (inbox, out) = (Arc::clone(&writer_inbox), Arc::clone(&transport));

@@ -3,7 +3,7 @@
 //! Invariants: storage is opened before the replica's core is made, never on a step worker, and by one life of the replica
 //! at a time; a state machine is begun from nothing that it does not have whole. Must not know: how entries come to it later.
 
-use crate::host::start::FIRST_EPOCH;
+use crate::config::FIRST_EPOCH;
 use longboat_logdb::SnapshotRecord;
 use longboat_raft::{GroupEpoch, GroupId, Guard, Index, ReplicaId, SnapshotMeta};
 use longboat_rsm::snapshot::{Content, SnapshotStore};

@@ -1,7 +1,8 @@
 //! The transport poller: reads sockets and hands each frame to the workers that it concerns.
 
 use crate::net::failure_detector::Liveness;
-use crate::shared::group::{HostShared, InFrame};
+use crate::shared::host::HostShared;
+use crate::shared::mailbox::InFrame;
 use crate::snapshot::SnapshotIo;
 use crate::util::worker::{Work, Worker};
 use bytes::Bytes;
@@ -66,15 +67,15 @@ impl Sink {
     fn concerned(&self, from: HostId, frame: &Bytes) -> Vec<bool> {
         let mut concerned = vec![false; self.touched.len()];
         let mut unknown = Vec::new();
-        let groups = self.host.groups.read();
-        let walked = wire::for_each_group(frame, |group| match groups.get(&group) {
-            Some(shared) => concerned[shared.worker()] = true,
+        let worker_of = self.host.registry.router();
+        let walked = wire::for_each_group(frame, |group| match worker_of(group) {
+            Some(worker) => concerned[worker] = true,
             None => {
                 self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
                 unknown.push(group);
             }
         });
-        drop(groups);
+        drop(worker_of);
         if walked.is_err() {
             self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             concerned.fill(false);

@@ -1,25 +1,29 @@
 //! Starting and stopping replicas. Never blocks on workers, and may be called from inside a state machine.
 
-use crate::config::{CHUNK_BYTES_MAX, ReplicaConfig};
+use crate::config::{CHUNK_BYTES_MAX, FIRST_EPOCH, ReplicaConfig};
+use crate::error::StartError;
 use crate::events::ReplicaEvent;
+use crate::host::load_log::read_log;
 use crate::host::open_machine::{Beginning, Opened};
 use crate::host::stored::{QuarantinedReplica, is_blank};
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
 use crate::replica::Replica;
 use crate::shared::group::admin::Reply;
-use crate::shared::group::{Command, GroupParts, GroupShared, HostShared};
+use crate::shared::group::{GroupParts, GroupShared};
+use crate::shared::host::HostShared;
+use crate::shared::mailbox::Command;
+use crate::snapshot::SnapshotIo;
 use crate::snapshot::gc::remove_orphans;
-use crate::snapshot::{SnapshotIo, machine_failed};
-use crate::step::corruption::read_log;
+use crate::util::NEVER;
 use ahash::{AHashMap, AHashSet};
-use longboat_logdb::{Bootstrap, GroupState, LogReader, ReadError, Record, SnapshotRecord, Update};
+use crossbeam_channel::Sender;
+use longboat_logdb::{Bootstrap, GroupState, LogReader, Record, SnapshotRecord, Update};
 use longboat_raft::{
-    Core, CoreConfig, GroupEpoch, GroupId, Guard, HardState, HostId, Index, LogPos, Membership, ReplicaId, ReplicaKind,
-    Restored, SnapshotMeta, Time, Violation,
+    Core, CoreConfig, GroupId, Guard, HardState, HostId, Index, LogPos, Membership, ReplicaId, ReplicaKind, Restored,
+    SnapshotMeta,
 };
-use longboat_rsm::snapshot::SnapshotError;
-use longboat_rsm::{DynMachine, Pending, RequestError, StopSignal, WitnessMachine};
+use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::sync::Arc;
@@ -42,133 +46,6 @@ pub enum Start {
     Snapshot(Box<SnapshotRecord>),
 }
 
-/// Why a replica was not started.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StartError {
-    /// It runs already.
-    #[error("group {0} is already started on this host")]
-    AlreadyStarted(GroupId),
-    /// It has stopped, and a call of its state machine has not returned: its storage is in use until then.
-    #[error("group {0} has stopped on this host, but its state machine hangs and holds its storage")]
-    MachineHangs(GroupId),
-    /// The data of a replica of it that was here is being removed; it can be started under another id once that is done.
-    #[error("the data of group {0} is being removed from this host")]
-    BeingRemoved(GroupId),
-    /// There is nothing to restart.
-    #[error("group {0} has no replica in this data directory")]
-    NotFound(GroupId),
-    /// The directory holds another replica of the group.
-    #[error("group {group} is replica {found} in this data directory, not {asked}")]
-    OtherReplica {
-        /// The group.
-        group: GroupId,
-        /// The configured replica.
-        asked: ReplicaId,
-        /// The one that is here.
-        found: ReplicaId,
-    },
-    /// It was removed from its group; its id is never used again.
-    #[error("replica {replica} of group {group} was removed and can't come back")]
-    Removed {
-        /// The group.
-        group: GroupId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// It is a witness and was started with a state machine, or the other way round.
-    #[error("replica {replica} of group {group} is of kind {kind:?} in its group's membership")]
-    OtherKind {
-        /// The group.
-        group: GroupId,
-        /// The replica.
-        replica: ReplicaId,
-        /// What the group takes it for.
-        kind: ReplicaKind,
-    },
-    /// The first membership does not name the replica on this host.
-    #[error("group {group}: the first membership does not name replica {replica} on host {host}")]
-    NotAMember {
-        /// This host.
-        host: HostId,
-        /// The group.
-        group: GroupId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// The storage of its state machine can't be opened. Started along with others, such a replica stops with an event, and
-    /// the others start.
-    #[error("state machine of group {group}: {reason}")]
-    Machine {
-        /// The group.
-        group: GroupId,
-        /// What the state machine said.
-        reason: String,
-    },
-    /// It has a state machine, and none was given to start it with.
-    #[error("group {0} has a state machine here, and none was given to start it with")]
-    NoMachine(GroupId),
-    /// The snapshot that it was to begin from is damaged, holds no state, or can't be copied.
-    #[error("group {group} can't begin from the snapshot in {}: {source}", dir.display())]
-    Snapshot {
-        /// The group.
-        group: GroupId,
-        /// The snapshot's directory.
-        dir: std::path::PathBuf,
-        /// What went wrong.
-        source: SnapshotError,
-    },
-    /// Its log can't be read.
-    #[error("log of group {group} can't be read: {source}")]
-    Log {
-        /// The group.
-        group: GroupId,
-        /// What went wrong.
-        source: ReadError,
-    },
-    /// Its stored state contradicts itself.
-    #[error("stored state of group {group} is contradictory: {source}")]
-    Contradiction {
-        /// The group.
-        group: GroupId,
-        /// What contradicts what.
-        source: Violation,
-    },
-    /// It was stopped because of a contradiction, which the log of the host tells.
-    #[error(
-        "group {0} was stopped because of a contradiction in its state; see the host's log, restart the host or replace the replica"
-    )]
-    Quarantined(GroupId),
-    /// A part of what it had made durable was damaged on the disk: it may have voted and acknowledged what nobody remembers.
-    #[error(
-        "replica {replica} of group {group} is quarantined: record {record} of the journal is damaged; remove its data and put another in its place, under a new id"
-    )]
-    Rotten {
-        /// The group.
-        group: GroupId,
-        /// The replica that was here.
-        replica: ReplicaId,
-        /// The record of the journal.
-        record: u64,
-    },
-    /// As before, and the damage may have taken which replica it was: the group can't come back to this data directory.
-    #[error(
-        "group {group} is quarantined: record {record} of the journal is damaged, and which replica was here is not known; put another in its place, on another host"
-    )]
-    RottenUnknown {
-        /// The group.
-        group: GroupId,
-        /// The record of the journal.
-        record: u64,
-    },
-    /// Its configuration is out of limits.
-    #[error("configuration: {0}")]
-    Config(String),
-    /// The host is closing, or its log store failed.
-    #[error("the host takes no more replicas: {0}")]
-    Closed(String),
-}
-
 /// One replica to start.
 pub struct StartSpec {
     /// How it comes to be.
@@ -185,8 +62,6 @@ pub struct StartSpec {
 const INFLIGHT_BYTES_MAX: u64 = 64 << 20;
 /// Appends to one follower that may be on the way unacknowledged.
 const INFLIGHT_APPENDS_MAX: usize = 256;
-/// The first epoch of a group's history; imports raise it.
-pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 
 /// Starts and stops replicas of one host.
 pub struct Starter {
@@ -199,6 +74,8 @@ pub struct Starter {
     opening: Mutex<AHashSet<GroupId>>,
     /// Lives of replicas that began here since the host started.
     lives: AtomicU64,
+    /// The arrival channel of each step worker.
+    loaders: Vec<Sender<Box<Replica>>>,
     snapshots: Arc<SnapshotIo>,
 }
 
@@ -219,15 +96,15 @@ impl Drop for Claim<'_> {
 
 impl Starter {
     pub(crate) fn new(
-        host: Arc<HostShared>,
         writer: Arc<WriterInbox>,
-        reader: Arc<dyn LogReader>,
         snapshots: Arc<SnapshotIo>,
+        loaders: Vec<Sender<Box<Replica>>>,
         groups: Vec<GroupState>,
     ) -> Arc<Self> {
         let states: AHashMap<_, _> = groups.into_iter().map(|s| (s.group, s)).collect();
         remove_orphans(&snapshots, &states);
-        *host.stopped.lock() = states;
+        let (host, reader) = (Arc::clone(&snapshots.host), Arc::clone(&snapshots.reader));
+        host.registry.restore(states.into_values());
         Arc::new(Self {
             host,
             writer,
@@ -235,22 +112,19 @@ impl Starter {
             starting: Mutex::default(),
             opening: Mutex::default(),
             lives: AtomicU64::default(),
+            loaders,
             snapshots,
         })
     }
 
     /// The groups that the store holds and that are not running, sorted.
     pub fn stopped(&self) -> Vec<GroupId> {
-        let mut groups: Vec<_> = self.host.stopped.lock().values().filter(|s| !s.removed).map(|s| s.group).collect();
-        groups.sort_unstable();
-        groups
+        self.stopped_replicas().into_iter().map(|(group, _)| group).collect()
     }
 
     /// The replicas that the store holds and that are not running, sorted.
     pub fn stopped_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
-        let stopped = self.host.stopped.lock();
-        let mut found: Vec<_> =
-            stopped.values().filter(|s| !s.removed).map(|s| (s.group, s.bootstrap.replica)).collect();
+        let mut found = self.host.registry.filter_stored(|s| (!s.removed).then_some((s.group, s.bootstrap.replica)));
         found.sort_unstable();
         found
     }
@@ -260,10 +134,10 @@ impl Starter {
     /// # Errors
     /// The first replica that can't be started, and why.
     pub fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
-        if self.host.closing.load(Ordering::SeqCst) {
+        if self.host.health.is_closing() {
             return Err(StartError::Closed("it is closing".to_owned()));
         }
-        if let Some(reason) = self.host.failed.lock().clone() {
+        if let Some(reason) = self.host.health.failure() {
             return Err(StartError::Closed(reason));
         }
         let alone = specs.len() == 1;
@@ -274,22 +148,17 @@ impl Starter {
             return Err(StartError::Machine { group: spec.config.group, reason });
         }
         let _one_at_a_time = self.starting.lock();
-        let mut room = self.host.log_memory.room_for_a_start();
+        let mut room = self.host.budgets.memory().room_for_a_start();
         let mut built = Vec::with_capacity(specs.len());
         let (mut continued, mut new) = (Vec::new(), Vec::new());
         for (spec, opened) in specs {
             let group = spec.config.group;
-            if let Some(here) = self.host.group(group) {
-                return Err(here.why_not_started());
-            }
-            if self.host.quarantined.lock().contains_key(&group) {
-                return Err(StartError::Quarantined(group));
-            }
-            if self.host.burying.lock().contains_key(&group) {
+            self.check_not_loaded(group)?;
+            if self.host.registry.is_removing(group) {
                 return Err(StartError::BeingRemoved(group));
             }
             // Reading the log may take long: the table is not locked meanwhile.
-            let state = self.host.stopped.lock().get(&group).cloned();
+            let state = self.host.registry.stored(group);
             let (replica, first) = self.build(spec, opened, state, room)?;
             room = room.saturating_sub(replica.core.cached_bytes());
             if let Some(error) = replica.shared.refusal().filter(|_| alone) {
@@ -302,28 +171,7 @@ impl Starter {
             built.push(replica);
         }
         let started: Vec<_> = built.iter().map(|r| Arc::clone(&r.shared)).collect();
-        {
-            let mut states = self.host.stopped.lock();
-            // A worker may have begun, or begun and ended, to remove the data of one of these while its log was read.
-            let burying = self.host.burying.lock();
-            let is_gone = |group: &GroupId| states.get(group).is_none_or(|s| s.removed);
-            let found = started.iter().map(|s| &s.group).find(|g| burying.contains_key(g));
-            let found = found.or_else(|| continued.iter().find(|g| is_gone(g)));
-            if let Some(group) = found {
-                return Err(StartError::BeingRemoved(*group));
-            }
-            drop(burying);
-            let mut running = self.host.groups.write();
-            // Opening and reading may have taken long. A host says that it closes before it lets go, with this locked, of what
-            // runs: what comes after that nobody would stop.
-            if self.host.closing.load(Ordering::SeqCst) {
-                return Err(StartError::Closed("it is closing".to_owned()));
-            }
-            for shared in &started {
-                states.remove(&shared.group);
-                running.insert(shared.group, Arc::clone(shared));
-            }
-        }
+        self.host.registry.start(&started, &continued, &self.host.health)?;
         // Made when all replicas are: between them in memory they would leave holes, of which thousands are much.
         let first = |record: fn(&Replica) -> Option<Record>| {
             let records =
@@ -331,16 +179,29 @@ impl Starter {
             records.map(|(replica, hard_state, record)| first_update(replica, hard_state, record)).collect::<Vec<_>>()
         };
         let updates = first(|replica| Some(Record::Bootstrap(replica.stored_state().bootstrap)));
-        let snapshots = first(|replica| replica.snapshot.as_deref().cloned().map(Record::Snapshot));
+        let snapshots = first(|replica| replica.snapshots().newest().cloned().map(Record::Snapshot));
         // Left before the replicas move in: whatever they persist comes after their bootstrap records.
         for updates in [updates, snapshots].into_iter().filter(|u| !u.is_empty()) {
             self.writer.push(SealedBatch { updates, ..SealedBatch::default() });
         }
         for replica in built {
             let worker = replica.shared.worker();
-            self.host.workers[worker].command(Command::Start(replica));
+            // A worker that has exited drops the replica, which fails its requests.
+            if self.loaders[worker].send(replica).is_ok() {
+                self.host.command(worker, Command::Start);
+            }
         }
         Ok(started)
+    }
+
+    /// Fails if a replica of the group may be using its storage. The jobs of a quarantined one may still be running.
+    fn check_not_loaded(&self, group: GroupId) -> Result<(), StartError> {
+        match self.host.group(group) {
+            Some(shared) if shared.is_closed() && self.host.hangs(&shared) => Err(StartError::MachineHangs(group)),
+            Some(_) => Err(StartError::AlreadyStarted(group)),
+            None if self.host.registry.is_quarantined(group) => Err(StartError::Quarantined(group)),
+            None => Ok(()),
+        }
     }
 
     /// Opens the storage of the state machines, with nothing locked: that is the users' code, and may take long. A replica that
@@ -349,24 +210,15 @@ impl Starter {
         let mut claim = Claim { starter: self, groups: Vec::with_capacity(specs.len()) };
         {
             let mut opening = self.opening.lock();
-            let running = self.host.groups.read();
             for group in specs.iter().map(|s| s.config.group) {
-                // One that is quarantined is gone from the running ones at once, and was listed before: its jobs may still
-                // be at work on the storage.
-                let quarantined = !running.contains_key(&group) && self.host.quarantined.lock().contains_key(&group);
-                if quarantined {
-                    drop((opening, running));
-                    return Err(StartError::Quarantined(group));
-                }
-                let here = running.get(&group).cloned();
-                if here.is_some() || !opening.insert(group) {
-                    drop((opening, running));
-                    return Err(here.map_or(StartError::AlreadyStarted(group), |here| here.why_not_started()));
+                self.check_not_loaded(group)?;
+                if !opening.insert(group) {
+                    return Err(StartError::AlreadyStarted(group));
                 }
                 claim.groups.push(group);
             }
         }
-        let stop = StopSignal::new(Arc::clone(&self.host.closing));
+        let stop = self.host.health.closing_signal();
         let open = |mut spec: StartSpec| {
             let machine = std::mem::replace(&mut spec.machine, Box::new(WitnessMachine));
             (spec, Opened::open(machine, &stop))
@@ -462,29 +314,17 @@ impl Starter {
         if beginning.stands {
             shared.published.applied.store(applied.0, Ordering::Release);
         }
-        shared.machine_lost.store(beginning.former, Ordering::SeqCst);
+        shared.machine.set_lost(beginning.former);
         if beginning.guard != Guard::None {
             shared.tell(|| ReplicaEvent::SnapshotNeeded);
         }
         let older =
             self.older_snapshots(&shared, snapshot.as_ref().filter(|_| beginning.recover.is_some()), state.start);
         let mut replica = Replica::new(shared, core, &config, state.bootstrap, life);
-        if let Some(meta) = beginning.recover {
-            replica.seldom.recover_first = Some(Box::new(meta));
-        }
-        replica.recovered = if beginning.stands { applied } else { Index::ZERO };
         if let Some(reason) = opened.failed {
-            machine_failed(&replica.shared, reason);
+            replica.shared.machine_failed(reason);
         }
-        let surplus = older.len().saturating_sub(replica.config.snapshots_kept.max(1) as usize - 1);
-        if surplus < older.len() {
-            replica.seldom.older = older[surplus..].to_vec();
-        }
-        replica.last_request = applied;
-        replica.recorded = applied;
-        replica.snapshot = state.snapshot.map(Box::new);
-        // A power loss may have undone the removal of older ones. Who recovers from one of them asks for it again after that.
-        self.snapshots.remove_unneeded(&replica);
+        replica.restore_snapshots(&self.snapshots, state.snapshot, &older, beginning.recover, beginning.stands);
         // Whoever looks at the replica before its worker does sees what it starts from.
         replica.publish();
         Ok((Box::new(replica), new.then_some(state.hard_state)))
@@ -540,33 +380,10 @@ impl Starter {
     /// [`RequestError::StillRunning`] when it runs, [`RequestError::NotHere`] when there is nothing of it,
     /// [`RequestError::ReplicaNotKnown`] when it is quarantined and nobody knows under which id.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
-        let running = self.host.group(group);
-        if running.as_ref().is_some_and(|s| !s.stopping.load(Ordering::SeqCst)) {
-            return Err(RequestError::StillRunning(group));
+        let (pending, reply) = Reply::new(NEVER);
+        if let Some(reply) = self.host.registry.request_removal(group, reply, &self.host.health)? {
+            self.host.command(GroupShared::worker_for(&self.host, group), Command::RemoveData(group, reply));
         }
-        let (pending, reply) = Reply::new(Time(u64::MAX));
-        let states = self.host.stopped.lock();
-        // Whoever asks again is told when the first one is. Before that it would be untrue that there is nothing: if the host
-        // dies before the tombstone is durable, the data is back.
-        if let Some(waiting) = self.host.burying.lock().get_mut(&group) {
-            // With the list locked: whoever fails or closes looks at it after that.
-            if self.host.has_failed.load(Ordering::SeqCst) || self.host.closing.load(Ordering::SeqCst) {
-                return Err(RequestError::Stopped);
-            }
-            waiting.push(reply);
-            return Ok(pending);
-        }
-        // Between the two looks it may have stopped: what it is stopped as is found by the worker.
-        if running.is_none() && states.get(&group).is_none_or(|s| s.removed) {
-            return Err(RequestError::NotHere(group));
-        }
-        let rotten = states.get(&group).and_then(QuarantinedReplica::of);
-        if rotten.is_some_and(|rotten| rotten.replica.is_none()) {
-            return Err(RequestError::ReplicaNotKnown(group));
-        }
-        drop(states);
-        let worker = GroupShared::worker_for(&self.host, group);
-        self.host.command(worker, Command::RemoveData(group, reply));
         Ok(pending)
     }
 
@@ -584,7 +401,7 @@ impl Starter {
 
 impl std::fmt::Debug for Starter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Starter").field("stopped", &self.host.stopped.lock().len()).finish_non_exhaustive()
+        f.debug_struct("Starter").finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,8 @@
 //! What the store holds of replicas that are not running, for whoever lists or restarts them.
 
+use crate::error::StartError;
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::host::start::{StartError, Starter};
+use crate::host::start::Starter;
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupId, Index, ReplicaId, ReplicaKind};
 
@@ -53,7 +54,7 @@ impl QuarantinedReplica {
 impl Starter {
     /// The groups that are quarantined because of damage on the disk, sorted.
     pub fn quarantined(&self) -> Vec<QuarantinedReplica> {
-        let mut found: Vec<_> = self.host.stopped.lock().values().filter_map(QuarantinedReplica::of).collect();
+        let mut found: Vec<_> = self.host.registry.filter_stored(QuarantinedReplica::of);
         found.sort_unstable_by_key(|q| q.group);
         found
     }
@@ -70,8 +71,7 @@ impl Starter {
     /// The replicas that the store holds and that are not running, sorted. Reads the logs of those that joined and have no
     /// snapshot yet: what they are is said nowhere else.
     pub fn stored(&self) -> Vec<StoredReplica> {
-        let here = |s: &&GroupState| !s.removed && s.quarantined.is_none();
-        let states: Vec<GroupState> = self.host.stopped.lock().values().filter(here).cloned().collect();
+        let states = self.host.registry.filter_stored(|s| (!s.removed && s.quarantined.is_none()).then(|| s.clone()));
         let mut stored: Vec<StoredReplica> = states.iter().map(|state| self.stored_replica(state)).collect();
         stored.sort_unstable_by_key(|s| s.group);
         stored
@@ -80,12 +80,12 @@ impl Starter {
     /// Whether the store has a replica of this group that can be started again, or is quarantined.
     pub fn has_stored(&self, group: GroupId) -> bool {
         let is_something = |s: &GroupState| !s.removed && (s.quarantined.is_some() || !is_blank(s));
-        self.host.stopped.lock().get(&group).is_some_and(is_something)
+        self.host.registry.stored(group).as_ref().is_some_and(is_something)
     }
 
     /// Whether this replica was removed from its group, or its data from here: its id is never used again.
     pub fn is_gone(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.host.stopped.lock().get(&group).is_some_and(|s| s.bootstrap.gone.contains(&replica))
+        self.host.registry.stored(group).as_ref().is_some_and(|s| s.bootstrap.gone.contains(&replica))
     }
 
     fn stored_replica(&self, state: &GroupState) -> StoredReplica {

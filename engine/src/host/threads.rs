@@ -4,14 +4,14 @@
 
 use crate::apply::ApplyWorker;
 use crate::config::EngineConfig;
-use crate::host::worker_thread::{Guard, Post, round, spawn, until};
+use crate::error::CloseError;
+use crate::host::worker_thread::{Post, Watchdog, round, spawn, until};
 use crate::host::{Host, Notifiers};
 use crate::log::writer::LogWriter;
-use crate::shared::group::HostShared;
+use crate::shared::host::HostShared;
 use crate::util::notify::Notifier;
 use crate::util::worker::Worker;
 use longboat_logdb::{LogDb, LogError};
-use longboat_raft::{GroupId, ReplicaId};
 use longboat_transport::Transport;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -51,35 +51,12 @@ struct Shell {
 pub struct Threads {
     shared: Arc<HostShared>,
     posts: Vec<Arc<Post>>,
-    guard: Option<Guard>,
+    watchdog: Option<Watchdog>,
     writer: Option<Shell>,
     stop: Arc<AtomicBool>,
     stop_writer: Arc<AtomicBool>,
     closed: Arc<Mutex<Option<Result<(), LogError>>>>,
     transport: Arc<dyn Transport>,
-}
-
-/// Why a host did not close in order.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CloseError {
-    /// The log store failed, now or before.
-    #[error("the log was not sealed: {0}")]
-    Log(#[from] LogError),
-    /// A thread did not end in time; it is left behind.
-    #[error("thread {0} did not stop in time")]
-    Hung(String),
-    /// A call of the host on another thread, one that starts replicas above all, did not return in time.
-    #[error("a call of the host did not return in time, and holds its directory until it does")]
-    InUse,
-    /// A call of a state machine did not return in time; its thread is left behind.
-    #[error("the state machine of group {group} (replica {replica}) did not return in time")]
-    Machine {
-        /// The group.
-        group: GroupId,
-        /// The replica.
-        replica: ReplicaId,
-    },
 }
 
 fn writer_shell<L: LogDb>(
@@ -151,8 +128,8 @@ impl Threads {
                 posts.push((post("poll", &Notifier::new(), true, vec![Box::new(poller)], 0..0), Vec::new()));
             }
         }
-        let (started, guard) = (Vec::with_capacity(posts.len()), None);
-        let mut threads = Self { shared, posts: started, guard, writer: None, stop, stop_writer, closed, transport };
+        let (started, watchdog) = (Vec::with_capacity(posts.len()), None);
+        let mut threads = Self { shared, posts: started, watchdog, writer: None, stop, stop_writer, closed, transport };
         let begun = posts.into_iter().try_for_each(|(post, applies)| {
             post.start(applies)?;
             threads.posts.push(post);
@@ -160,7 +137,7 @@ impl Threads {
         });
         let begun = begun.and_then(|()| {
             let (shared, posts) = (&threads.shared, threads.posts.clone());
-            threads.guard = Some(Guard::start(name("watch"), shared, posts, template, snapshots)?);
+            threads.watchdog = Some(Watchdog::start(name("watch"), shared, posts, template, snapshots)?);
             let (shared, closed) = (Arc::clone(shared), Arc::clone(&threads.closed));
             let shell = writer_shell(name("log"), shared, &notifiers.writer, &threads.stop_writer, writer, closed)?;
             threads.writer = Some(shell);
@@ -190,8 +167,8 @@ impl Threads {
             }
             std::thread::sleep(Duration::from_micros(200));
         }
-        if let Some(guard) = self.guard.take() {
-            guard.stop();
+        if let Some(watchdog) = self.watchdog.take() {
+            watchdog.stop();
         }
         self.posts.iter().filter(|post| !post.has_ended()).for_each(|post| post.end_crew());
         for post in self.posts.drain(..).filter(|post| post.has_ended()) {

@@ -6,7 +6,7 @@
 //! - A thread whose apply worker was replaced touches nothing of its post any more: it ends when its group is done.
 
 use crate::apply::ApplyWorker;
-use crate::shared::group::HostShared;
+use crate::shared::host::HostShared;
 use crate::shared::host::stalls::{StallWatch, Stalled};
 use crate::snapshot::SnapshotIo;
 use crate::util::notify::Notifier;
@@ -159,12 +159,12 @@ impl Post {
 }
 
 /// The thread that gives posts their spares.
-pub(crate) struct Guard {
+pub(crate) struct Watchdog {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
-impl Guard {
+impl Watchdog {
     /// Watches these posts. `template` is how apply workers of this host are made.
     pub(crate) fn start(
         name: String,

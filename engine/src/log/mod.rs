@@ -2,5 +2,8 @@
 
 pub(crate) mod fetch;
 pub mod inbox;
+pub(crate) mod pipeline;
+pub(crate) mod query;
+pub(crate) mod reclaim;
 pub(crate) mod rewrite;
 pub mod writer;

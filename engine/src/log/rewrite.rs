@@ -10,12 +10,10 @@
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
-use crate::shared::group::HostShared;
-use ahash::AHashMap;
+use crate::shared::host::HostShared;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, LogReader, Update};
 use longboat_raft::{GroupId, HardState, Index};
-use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// Bytes that are read at once.
@@ -30,18 +28,10 @@ pub(crate) struct ResealJob {
 }
 
 impl ResealJob {
-    /// What the store holds of the group, if it was stopped in order, and the table that says so.
-    fn stopped(&self) -> Option<(&Mutex<AHashMap<GroupId, GroupState>>, GroupState)> {
-        [&self.host.stopped, &self.host.unloading].into_iter().find_map(|table| {
-            let state = table.lock().get(&self.group).filter(|s| !s.removed).cloned();
-            state.map(|state| (table, state))
-        })
-    }
-
     /// What the store holds of the group, if it was stopped because of a contradiction and nothing of it is under way any more:
     /// term, vote and commit, the first entry that may not be committed, and the last one.
     fn resting(&self) -> Option<(HardState, Index, Index)> {
-        let (term, vote) = self.host.quarantined.lock().get(&self.group)?.vote?;
+        let (term, vote) = self.host.registry.quarantined_vote(self.group)?;
         let kept = self.reader.kept(self.group)?;
         Some((HardState { term, vote, commit: kept.commit }, kept.commit.max(kept.start).next(), kept.last))
     }
@@ -75,15 +65,13 @@ impl ResealJob {
 
 impl Job for ResealJob {
     fn step(&mut self, _budget: usize) -> JobState {
-        // Read without the lock: it may take long. What was read counts only if the group has not run meanwhile.
-        if let Some((table, state)) = self.stopped() {
+        let read = |state: &GroupState| {
             let first = state.hard_state.commit.max(state.start.index).next();
-            let words = self.words(state.hard_state, first, state.last.index);
-            let stopped = table.lock();
-            if let Some(update) = words.filter(|_| stopped.get(&self.group) == Some(&state)) {
-                self.write(update);
-            }
-        } else if let Some(update) = self.resting().and_then(|(hard, first, last)| self.words(hard, first, last)) {
+            self.words(state.hard_state, first, state.last.index)
+        };
+        if !self.host.registry.rewrite_stopped(self.group, read, |update| self.write(update))
+            && let Some(update) = self.resting().and_then(|(hard, first, last)| self.words(hard, first, last))
+        {
             self.write(update);
         }
         JobState::Done

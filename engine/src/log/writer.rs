@@ -9,7 +9,8 @@ use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
 use crate::log::inbox::WriterInbox;
 use crate::log::rewrite::ResealJob;
 use crate::net::outbox::OutFrame;
-use crate::shared::group::{HostShared, reason};
+use crate::shared::group::reason;
+use crate::shared::host::HostShared;
 use crate::util::heap_trim::GiveBack;
 use crate::util::worker::{Work, Worker};
 use longboat_io::Spawner;
@@ -152,7 +153,7 @@ impl<L: LogDb> LogWriter<L> {
                 let inbox = &self.host.workers[worker];
                 let wanted = inbox.durable.reached(batch.worker_seq);
                 // Other workers wait for what this one still counts as unsynced, if that is much.
-                let much = self.host.unsynced_bytes.load(Ordering::Relaxed) > UNSYNCED_BYTES_MAX / 2;
+                let much = self.host.budgets.unsynced_bytes() > UNSYNCED_BYTES_MAX / 2;
                 self.touched[worker] |= wanted || much;
             }
         }
@@ -175,7 +176,7 @@ impl<L: LogDb> LogWriter<L> {
         }
         for group in self.log.pinned() {
             tracing::debug!(%group, "newest words keep the oldest segment of the journal");
-            let unloads = self.host.unloading.lock().contains_key(&group);
+            let unloads = self.host.registry.is_unloading(group);
             match self.host.group(group).filter(|_| !unloads) {
                 Some(group) => group.ready(reason::RESEAL),
                 None => self.spawner.spawn(Box::new(ResealJob {
@@ -191,13 +192,9 @@ impl<L: LogDb> LogWriter<L> {
         let overfull = stats.pressure_percent >= PRESSURE_PERCENT_MAX;
         let memory = self.host.config.log_memory_bytes_max.saturating_mul(FLOOD_TIMES_MEMORY);
         let flooded = stats.pressure_percent >= FLOOD_PERCENT && stats.live_bytes > memory;
-        let was_overfull = self.host.log_overfull.swap(overfull, Ordering::Relaxed);
-        let was_flooded = self.host.log_flooded.swap(flooded, Ordering::Relaxed);
-        if was_overfull && !overfull || was_flooded && !flooded {
+        if self.host.budgets.set_journal_pressure(overfull, flooded) {
             // Workers have put proposals aside, or refuse entries: they may go on.
-            for worker in &self.host.workers {
-                worker.notifier.notify();
-            }
+            self.host.wake_workers();
         }
         if !self.stated && !in_flight && now.nanos_since(self.last_submit) >= IDLE_NANOS {
             self.log.idle()?;
@@ -223,7 +220,7 @@ impl<L: LogDb> LogWriter<L> {
         self.release(progress.durable_through);
         self.housekeeping(now, progress.in_flight)?;
         self.look_for_room(now);
-        let silence = || (self.host.peers.silent.load(Ordering::Relaxed), self.host.groups.read().len() as u64);
+        let silence = || (self.host.peers.silent.load(Ordering::Relaxed), self.host.registry.running_count() as u64);
         self.give_back.look(now, silence, &self.host.shed, &*self.spawner);
         if self.host.shed.is_new(&mut self.shed_heard) {
             self.log.shed();

@@ -1,4 +1,5 @@
 //! Traffic between hosts: batching of outgoing messages, host heartbeats and failure detection.
 
-pub mod failure_detector;
+pub(crate) mod failure_detector;
+pub(crate) mod outbound;
 pub mod outbox;

@@ -11,9 +11,12 @@
 //! word is given again. Both orders of the word and the beat come to that, and so does the loss of either. Must not know: what wakes a replica.
 
 use crate::replica::Replica;
-use crate::shared::host::peers::Peer;
-use longboat_raft::{ReplicaId, Time};
-use longboat_transport::wire::Starts;
+use crate::shared::host::peers::{Peer, PeerTable};
+use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, Role, Term, Time};
+use longboat_transport::wire::{Side, SilentGroup, Starts};
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 impl Replica {
     /// A member's host says that it does not run there.
@@ -44,5 +47,89 @@ impl Replica {
         if let Some(seldom) = self.seldom.get_mut() {
             seldom.missed.retain(|m| self.core.is_gone(m.0));
         }
+    }
+
+    /// Tells the core which members are on suspected hosts.
+    pub(crate) fn tell_suspicions(&mut self, now: Time, peers: &PeerTable) {
+        let version = peers.version();
+        if std::mem::replace(&mut self.suspicions, version) == version {
+            return;
+        }
+        let members = Arc::clone(self.core.shared_membership());
+        let members = members.hosts.iter().map(|(id, member)| (*id, member.host));
+        for (id, host) in members.chain(self.seldom.routes.iter().copied()) {
+            if id != self.config.replica {
+                self.core.set_suspected(now, id, peers.is_suspected(host));
+            }
+        }
+    }
+
+    /// What a silent replica believes; `None` when the host of somebody that it counts on is not known.
+    pub(crate) fn current_silence(&self, peers: &PeerTable) -> Option<Silence> {
+        let core = &self.core;
+        let (own, leader) = (self.shared.host.config.host, core.leader()?);
+        let mut silence = Silence {
+            group: self.config.group,
+            epoch: self.shared.epoch(),
+            replica: self.config.replica,
+            term: core.term(),
+            leader,
+            ties: SmallVec::new(),
+        };
+        if core.role() != Role::Leader {
+            silence.ties.push((self.host_of(leader).filter(|h| *h != own)?, Tie::Follows));
+            return Some(silence);
+        }
+        // A host holds one replica of a group; of a wrong membership the first counts.
+        let mut ties: BTreeMap<HostId, Tie> = BTreeMap::new();
+        for member in core.membership().replicas().filter(|r| *r != self.config.replica) {
+            let host = self.host_of(member)?;
+            let tie = match core.lagging().contains(&member) {
+                true if self.misses(member, &peers.peer(host)) => Tie::Misses,
+                lagging => Tie::Leads { member, lagging },
+            };
+            ties.entry(host).or_insert(tie);
+        }
+        silence.ties = ties.into_iter().collect();
+        Some(silence)
+    }
+}
+
+/// What a silent replica believes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Silence {
+    pub(crate) group: GroupId,
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) replica: ReplicaId,
+    pub(crate) term: Term,
+    pub(crate) leader: ReplicaId,
+    pub(crate) ties: SmallVec<[(HostId, Tie); 2]>,
+}
+
+/// What a silent replica has to do with one other host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tie {
+    /// It leads, and this member is there; or it was left out although its host was only suspected.
+    Leads { member: ReplicaId, lagging: bool },
+    /// It leads, and the member there has stopped.
+    Misses,
+    /// It follows the leader there.
+    Follows,
+}
+
+impl Silence {
+    /// What its host's sums say of it to `host`.
+    pub(crate) fn told_to(&self, host: HostId) -> Option<(Side, SilentGroup)> {
+        self.ties.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
+    }
+
+    pub(crate) fn told(&self, tie: Tie) -> Option<(Side, SilentGroup)> {
+        let Self { group, epoch, term, leader, replica, .. } = *self;
+        let (side, member, lagging) = match tie {
+            Tie::Leads { member, lagging } => (Side::Led, member, lagging),
+            Tie::Follows => (Side::Followed, replica, false),
+            Tie::Misses => return None,
+        };
+        Some((side, SilentGroup { group, epoch, member, term, leader, lagging }))
     }
 }

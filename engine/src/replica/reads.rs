@@ -1,8 +1,8 @@
 //! The reads of a replica: they ask for an index, together, ask again when no answer comes, and go to apply right behind it.
 
-use crate::apply::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::parked::Asked;
+use crate::shared::mailbox::ApplyItem;
 use crate::util::NEVER;
 use longboat_raft::{Guard, Index, Time};
 
@@ -10,6 +10,24 @@ use longboat_raft::{Guard, Index, Time};
 const READ_PATIENCE: u64 = 2;
 /// How often that may double.
 const READ_PATIENCE_DOUBLED_MAX: u32 = 5;
+
+/// The part of the read path that outlives individual reads.
+pub(super) struct ReadState {
+    next_context: u64,
+    /// When to retry the reads that have no read index.
+    retry_at: Time,
+}
+
+impl ReadState {
+    /// Contexts derive from the incarnation, so that a response to an earlier incarnation matches no request.
+    pub(super) fn new(incarnation: u64) -> Self {
+        Self { next_context: incarnation | 1, retry_at: NEVER }
+    }
+
+    pub(super) fn retry_at(&self) -> Time {
+        self.retry_at
+    }
+}
 
 impl Replica {
     /// Asks for an index for somebody who is told by [`Replica::rare_read_ready`]. Returns the question's number.
@@ -21,8 +39,8 @@ impl Replica {
 
     /// A number that no other question of this replica has, in this life or an earlier one.
     pub(crate) fn next_question(&mut self) -> u64 {
-        let number = self.next_context;
-        self.next_context = self.next_context.wrapping_add(1);
+        let number = self.reads.next_context;
+        self.reads.next_context = self.reads.next_context.wrapping_add(1);
         number
     }
 
@@ -32,7 +50,7 @@ impl Replica {
             let context = self.ask_for_index(now);
             self.waiting.asked.push_back(Asked { context, since: now, chunk: reads });
         }
-        self.ask_again = NEVER;
+        self.reads.retry_at = NEVER;
     }
 
     /// How long reads that have asked wait before they ask again. An answer that comes later counts no more, so this doubles until
@@ -47,7 +65,7 @@ impl Replica {
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(patience) <= now) {
             let asked = self.waiting.asked.pop_front().expect("just seen");
             self.core.give_up_read(asked.context);
-            self.ask_again = now;
+            self.reads.retry_at = now;
             // One connection that was lost may have had many questions on it.
             let is_news = asked.since >= self.waiting.doubled_at;
             if is_news {
@@ -70,7 +88,7 @@ impl Replica {
             Some(index) => self.waiting.confirmed.push((index, reads)),
             None => {
                 self.waiting.unasked.push(reads);
-                self.ask_again = self.ask_again.min(now.plus_nanos(self.heartbeat_nanos()));
+                self.reads.retry_at = self.reads.retry_at.min(now.plus_nanos(self.heartbeat_nanos()));
             }
         }
     }

@@ -7,21 +7,13 @@
 //! is proposed again here.
 
 use crate::shared::group::queue::Deadlines;
+use crate::shared::mailbox::Waiter;
 use longboat_raft::spare::Emptied;
 use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-
-/// Where the results of one handed-out run go.
-#[derive(Clone, Debug)]
-pub struct Waiter {
-    /// The chunk's results.
-    pub results: Arc<dyn AnyCompletion>,
-    /// The slot of the run's first entry.
-    pub first_slot: u32,
-}
 
 /// A chunk whose entries were given to the core.
 #[derive(Debug)]

@@ -2,11 +2,19 @@
 //!
 //! Invariant: what a record names stays, and so do older snapshots from which the log goes on. Must not know: who starts later.
 
+use crate::shared::group::GroupShared;
+use crate::shared::group::admin::Reply;
+use crate::shared::host::HostShared;
 use crate::snapshot::SnapshotIo;
-use ahash::AHashMap;
+use crate::util::backoff::Patience;
+use ahash::{AHashMap, AHashSet};
+use longboat_io::{Clock, Job, JobState};
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupId, Index, ReplicaId, plant};
 use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Removes snapshot files that no record names: a crash left them, or a newer one has replaced them.
 pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, GroupState>) {
@@ -51,4 +59,140 @@ fn usable(
     let Some(newest) = state.snapshot.as_ref().map(|s| s.meta.pos.index) else { return Ok(Vec::new()) };
     let older = store.list(group, replica)?.into_iter().filter(|&i| i >= state.start.index && i < newest);
     Ok(older.chain([newest]).collect())
+}
+
+impl SnapshotIo {
+    /// Deletes the replica's snapshots older than `below`.
+    pub(crate) fn remove_older(&self, group: GroupId, replica: ReplicaId, below: Index) {
+        self.spawn_removal(group, replica, below, None);
+    }
+
+    /// Deletes one snapshot. Its name cannot be reused until that is done.
+    pub(crate) fn remove_one(&self, group: GroupId, replica: ReplicaId, index: Index) {
+        self.removing.lock().insert((group, index));
+        self.spawn_removal(group, replica, Index::ZERO, Some(index));
+    }
+
+    fn spawn_removal(&self, group: GroupId, replica: ReplicaId, below: Index, only: Option<Index>) {
+        let (store, removing) = (self.store.clone(), Arc::clone(&self.removing));
+        let (clock, patience) = (Arc::clone(&self.host.clock), Patience::default());
+        self.spawner.spawn(Box::new(RemoveJob { store, group, replica, below, only, removing, clock, patience }));
+    }
+
+    /// Deletes all files of a replica whose tombstone is durable, then completes the removal.
+    pub(crate) fn remove_replica(&self, group: GroupId, replica: ReplicaId, reply: Reply<()>) {
+        let (host, store, patience) = (Arc::clone(&self.host), self.store.clone(), Patience::default());
+        self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply, patience }));
+    }
+
+    /// Of a snapshot that was lost another copy may have come, from somebody who leads no more. One that comes right now is left to the
+    /// core, which will be told of it.
+    pub(crate) fn remove_copy(&self, group: GroupId, replica: ReplicaId, lost: Index) {
+        // Noted first: a transfer that is not seen here sees this, and waits. One that ends is received before it is gone from the list.
+        self.removing.lock().insert((group, lost));
+        if self.receives.is_coming(group) || self.has_received(group, lost) {
+            self.removing.lock().remove(&(group, lost));
+        } else {
+            self.remove_one(group, replica, lost);
+        }
+    }
+
+    /// Whether one at this index is still being removed.
+    pub(crate) fn is_removing(&self, group: GroupId, index: Index) -> bool {
+        self.removing.lock().contains(&(group, index))
+    }
+
+    /// A snapshot was received for a replica that has stopped since: raft never hears of it, and its files go. Not so if what the
+    /// replica left names them.
+    pub(crate) fn stray(&self, shared: &GroupShared, index: Index) {
+        let group = shared.group;
+        let was_received = self.take_received(group, index).is_some();
+        self.host.registry.inspect(group, |stored, running| {
+        let named = stored.and_then(|s| s.snapshot.as_ref()).is_some_and(|s| s.meta.pos.index == index);
+        let starts = running.is_some_and(|now| !std::ptr::eq(now, shared));
+        let recorded = index.0 <= shared.published.snapshot.load(Ordering::Relaxed);
+        if was_received && !named && !recorded && !starts {
+            tracing::debug!(%group, replica = %shared.replica, %index, "snapshot came for a replica that has stopped");
+            self.remove_one(group, shared.replica, index); } });
+    }
+}
+
+/// Removes snapshots: those below an index, or one.
+struct RemoveJob {
+    store: SnapshotStore,
+    group: GroupId,
+    replica: ReplicaId,
+    below: Index,
+    only: Option<Index>,
+    removing: Arc<Mutex<AHashSet<(GroupId, Index)>>>,
+    clock: Arc<dyn Clock>,
+    patience: Patience,
+}
+
+impl Drop for RemoveJob {
+    /// Also of a job that a closing pool drops.
+    fn drop(&mut self) {
+        if let Some(index) = self.only {
+            self.removing.lock().remove(&(self.group, index));
+        }
+    }
+}
+
+impl Job for RemoveJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        let now = self.clock.now();
+        if self.patience.waits(now) {
+            return JobState::Blocked;
+        }
+        let found = match self.only {
+            Some(index) => Ok(vec![index]),
+            None => self.store.list(self.group, self.replica),
+        };
+        let removed = found.and_then(|found| {
+            for index in found.into_iter().filter(|&i| self.only.is_some() || i < self.below) {
+                self.store.remove(self.group, self.replica, index)?;
+                tracing::debug!(group = %self.group, replica = %self.replica, %index, "snapshot removed");
+            }
+            Ok(())
+        });
+        if let Err(error) = removed {
+            if self.patience.fails(now) {
+                return JobState::Blocked;
+            }
+            // Left for the next start, which removes what no record names.
+            tracing::warn!(group = %self.group, replica = %self.replica, %error, "older snapshots were not removed");
+        }
+        JobState::Done
+    }
+}
+
+/// Deletes the files of a replica whose tombstone is durable.
+struct DeleteJob {
+    host: Arc<HostShared>,
+    store: SnapshotStore,
+    group: GroupId,
+    reply: Reply<()>,
+    replica: ReplicaId,
+    patience: Patience,
+}
+
+impl Job for DeleteJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        let (group, replica, now) = (self.group, self.replica, self.host.clock.now());
+        if self.patience.waits(now) {
+            return JobState::Blocked;
+        }
+        if let Err(error) = self.store.remove_replica(group, replica) {
+            if self.patience.fails(now) {
+                return JobState::Blocked;
+            }
+            // Left for the next start, which removes what no record names.
+            tracing::warn!(%group, %replica, %error, "files of a removed replica were not deleted");
+        }
+        // Before the answer: whoever has it may start the group under another id.
+        let waiting = self.host.registry.finish_removal(group);
+        self.reply.resolve(Ok(()));
+        waiting.into_iter().for_each(|mut reply| reply.resolve(Ok(())));
+        JobState::Done
+    }
 }

@@ -7,10 +7,13 @@
 //! limit alike: each step of a job takes one chunk, the pool's jobs take turns, and so do those that the limit holds up.
 
 use crate::config::SNAPSHOT_WINDOW_BYTES;
-use crate::shared::group::{Command, GroupShared};
-use crate::shared::host::transfers::{Direction, Pace, TransferInfo, Underway};
+use crate::events::{Direction, TransferInfo};
+use crate::shared::group::GroupShared;
+use crate::shared::host::transfers::Underway;
+use crate::shared::mailbox::Command;
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
+use crate::util::rate_limit::Pace;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
@@ -160,9 +163,12 @@ impl SnapshotIo {
     /// Whether a snapshot of this size may be received. One that could not come to its end would fill the disk again and again, and have
     /// commands refused each time. Of those that are made as they are sent nobody knows the size.
     fn has_room_for(&self, bytes: u64) -> bool {
-        let left =
-            || self.store.free_bytes().is_none_or(|free| free >= bytes.saturating_add(self.host.space.kept_bytes()));
-        self.host.space.takes_snapshots() && left()
+        let left = || {
+            self.store
+                .free_bytes()
+                .is_none_or(|free| free >= bytes.saturating_add(self.host.budgets.disk().kept_bytes()))
+        };
+        self.host.budgets.disk().takes_snapshots() && left()
     }
 
     /// The first chunk of a stream: a receive job takes it from here, unless it is of no use, a newer one is on its way, or there is
@@ -346,7 +352,7 @@ impl ReceiveJob {
         let Some(header) = self.file.as_ref().and_then(|f| f.header()) else { return false };
         let announced = (self.key.group, self.key.epoch, &self.stream.meta);
         let same = (header.group, header.epoch, &header.meta) == announced;
-        same && header.content == Content::Full && header.kind == self.shared.kind
+        same && header.content == Content::Full && header.kind == self.shared.machine.kind()
     }
 
     /// The files are durable: only now raft hears of the snapshot. What was announced must be what the file says.
@@ -367,7 +373,7 @@ impl ReceiveJob {
 
 impl Job for ReceiveJob {
     fn step(&mut self, _budget: usize) -> JobState {
-        let gone = self.shared.is_closed() || self.io.host.closing.load(Ordering::Relaxed);
+        let gone = self.shared.is_closed() || self.io.host.health.is_closing();
         // Nothing has come, and not only that the pool had no turn for what did.
         let late = !self.finishing && self.io.host.clock.now().nanos_since(self.moved) > STALL_NANOS;
         let stalled = late && self.stream.chunks.lock().chunks.is_empty();

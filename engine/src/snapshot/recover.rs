@@ -5,15 +5,11 @@
 //!
 //! Invariant: a state machine is used only when it stands where the replica says it does.
 
-use crate::apply::MachineJob;
-use crate::events::ReplicaEvent;
 use crate::log::fetch::PatientReader;
-use crate::shared::group::snapshot::SnapshotRequest;
-use crate::shared::group::{Command, GroupShared};
+use crate::shared::group::GroupShared;
 use crate::shared::host::snapshot_stalls::Place;
-use crate::snapshot::{SnapshotIo, machine_failed};
-use crate::step::StepWorker;
-use crate::step::deferred::Late;
+use crate::shared::mailbox::{Command, MachineJob, Recovery};
+use crate::snapshot::SnapshotIo;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, Run, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::{RecoverJob, RecoverTask, SnapshotError};
@@ -24,18 +20,6 @@ use std::sync::atomic::Ordering;
 
 /// Bytes of log that are applied in one step.
 const STEP_BYTES: usize = 1 << 20;
-
-/// How a recovery ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recovery {
-    /// The state machine has the state of this index, from the snapshot of this one: an older one if the newest was damaged.
-    Done {
-        /// The snapshot that was used.
-        used: Index,
-    },
-    /// No snapshot that could be used is left.
-    Lost,
-}
 
 impl SnapshotIo {
     /// The pool replaces the state machine's state by a snapshot's. Damage leaves the replica without state; another
@@ -59,12 +43,12 @@ impl SnapshotIo {
                 Err(SnapshotError::Stopped) if shared.is_closed() => {
                     tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery stopped");
                 }
-                Err(error) => machine_failed(&shared, format!("recovery at {index}: {error}")),
+                Err(error) => shared.machine_failed(format!("recovery at {index}: {error}")),
             }
             io.host.apply[shared.apply_worker].job_done(shared, MachineJob::Alone);
         };
         let job = RecoverJob::new(RecoverTask {
-            machine: Arc::clone(&shared.machine),
+            machine: Arc::clone(shared.machine.shared()),
             group: shared.group,
             replica: shared.replica,
             index,
@@ -95,7 +79,7 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     }
     sometimes!(how == Recovery::Lost, "state-lost-with-its-snapshots");
     let lost = how == Recovery::Lost;
-    shared.machine_lost.store(lost, Ordering::SeqCst);
+    shared.machine.set_lost(lost);
     if !lost {
         shared.published.applied.store(index.0, Ordering::Release);
     }
@@ -171,7 +155,7 @@ impl Job for CatchUpJob {
                 self.end(Recovery::Lost)
             }
             Err(Stuck::Machine(reason)) => {
-                machine_failed(&self.shared, reason);
+                self.shared.machine_failed(reason);
                 self.done()
             }
         }
@@ -179,40 +163,5 @@ impl Job for CatchUpJob {
 
     fn progress(&self) -> Option<&Arc<Progress>> {
         Some(&self.progress)
-    }
-}
-
-impl StepWorker {
-    /// The state machine stands at an installed or restored snapshot, or nowhere.
-    pub(crate) fn recovery_ended(&mut self, slot: u32, index: Index, how: Recovery) {
-        let (now, at) = (self.host.clock.now(), self.slot_ref(slot));
-        let snapshots = Arc::clone(&self.snapshots);
-        let replica = self.replica(slot);
-        let newest = replica.snapshot.as_ref().map_or(Index::ZERO, |snapshot| snapshot.meta.pos.index);
-        if newest > index {
-            // A newer one was installed meanwhile, and is recovered from next.
-            return;
-        }
-        match how {
-            Recovery::Lost => {
-                replica.core.lose_machine(now);
-                replica.forget_older(Index::ZERO);
-                replica.shared.tell(|| ReplicaEvent::StateLost { index });
-            }
-            Recovery::Done { used } => {
-                replica.core.applied(index);
-                replica.recovered = replica.recovered.max(used);
-                snapshots.remove_unneeded(replica);
-                if used < index {
-                    // The one that is recorded has no files: another takes its place, whether or not there is anything new.
-                    replica.forget_older(used);
-                    replica.record_is_hollow = true;
-                    replica.last_request = used;
-                    let request = SnapshotRequest::periodic(&replica.shared);
-                    replica.shared.tell(|| ReplicaEvent::SnapshotDamaged { index, used });
-                    self.late.push((at, Late::Request(request)));
-                }
-            }
-        }
     }
 }

@@ -6,24 +6,25 @@
 //! again by an empty chunk for [`ROOM_NANOS`]; then the place goes to the next follower in line. However it ends, the leader's core
 //! is told, once.
 
-use crate::apply::MachineJob;
 use crate::config::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_WINDOW_BYTES};
-use crate::replica::Replica;
-use crate::shared::group::{Command, GroupShared, reason};
+use crate::events::{Direction, TransferInfo};
+use crate::shared::host::send_permits::{Failed, SendTicket};
 use crate::shared::host::snapshot_stalls::Place;
-use crate::shared::host::transfers::{Direction, Pace, TransferInfo, Underway};
+use crate::shared::host::transfers::Underway;
+use crate::shared::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
+use crate::util::rate_limit::Pace;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{GroupId, HostId, ReplicaId, SnapshotMeta, Term, Time, sometimes};
+use longboat_raft::{GroupId, HostId, ReplicaId, Time, sometimes};
 use longboat_rsm::snapshot::{Chunk as Piece, LiveSnapshot, OutgoingSnapshot, SnapshotError};
 use longboat_transport::wire::{Chunk, ChunkOutcome, ChunkStatus};
 use longboat_transport::{Lane, Sent};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 /// Nanoseconds without progress after which a transfer is given up.
 pub(crate) const STALL_NANOS: u64 = 30_000_000_000;
@@ -59,43 +60,13 @@ struct Answers {
 #[derive(Debug)]
 pub(crate) struct Sends {
     next_id: AtomicU64,
-    next_ticket: AtomicU64,
-    running: AtomicUsize,
     answers: Mutex<AHashMap<u64, Arc<Answers>>>,
     pace: Pace,
-    /// Groups with followers that wait until there is room.
-    line: Mutex<VecDeque<Arc<GroupShared>>>,
 }
 
 impl Sends {
     pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self {
-            next_id: AtomicU64::new(0),
-            next_ticket: AtomicU64::new(1),
-            running: AtomicUsize::new(0),
-            answers: Mutex::default(),
-            pace: Pace::new(bytes_per_s),
-            line: Mutex::default(),
-        }
-    }
-
-    /// Joins the line of those that wait until there is room.
-    pub(crate) fn join_line(&self, shared: &Arc<GroupShared>) {
-        self.line.lock().push_back(Arc::clone(shared));
-    }
-
-    /// Gives as many groups a turn as there is room for. Called when room was made, and by whoever had a turn and may have made
-    /// no use of it.
-    pub(crate) fn next_in_line(&self, max: usize) {
-        let room = max.saturating_sub(self.running.load(Ordering::Relaxed));
-        let mut line = self.line.lock();
-        line.retain(|shared| !shared.is_closed());
-        let at = room.min(line.len());
-        let next: Vec<_> = line.drain(..at).collect();
-        drop(line);
-        for shared in next {
-            shared.ready(reason::MAY_SEND);
-        }
+        Self { next_id: AtomicU64::new(0), answers: Mutex::default(), pace: Pace::new(bytes_per_s) }
     }
 
     /// The receiver of a stream says how far it is.
@@ -129,119 +100,17 @@ impl Sends {
     }
 }
 
-/// One of the host's places for transfers. Left once: when the transfer ends, or before, when the state machine hangs whose view it
-/// sends.
-pub(crate) struct SendPlace {
-    io: Arc<SnapshotIo>,
-    left: AtomicBool,
-}
-
-impl SendPlace {
-    /// The place is somebody else's.
-    pub(crate) fn leave(&self) {
-        if !self.left.swap(true, Ordering::SeqCst) {
-            self.io.sends.running.fetch_sub(1, Ordering::Relaxed);
-            self.io.sends.next_in_line(self.io.host.config.snapshot_sends_max);
-        }
-    }
-}
-
-/// The right to send one snapshot to one follower. However it ends, also by being dropped, the leader's core is told.
-pub struct SendTicket {
-    io: Arc<SnapshotIo>,
-    shared: Arc<GroupShared>,
-    /// What tells the end of this transfer from that of an earlier one to the same follower.
-    pub(crate) number: u64,
-    pub(crate) to: ReplicaId,
-    host: HostId,
-    term: Term,
-    pub(crate) meta: SnapshotMeta,
-    /// Bytes of the file; `None` for what is made as it is sent.
-    bytes: Option<u64>,
-    /// Bytes that the receiver has.
-    pub(crate) received: Arc<AtomicU64>,
-    place: Arc<SendPlace>,
-    ended: bool,
-}
-
-impl SendTicket {
-    /// Takes one of the host's places; `None` when it sends as many as it may.
-    pub(crate) fn take(
-        io: &Arc<SnapshotIo>,
-        replica: &Replica,
-        to: ReplicaId,
-        host: HostId,
-        (meta, bytes): (SnapshotMeta, Option<u64>),
-    ) -> Option<Self> {
-        let max = io.host.config.snapshot_sends_max;
-        let free = |n: usize| (n < max).then_some(n + 1);
-        io.sends.running.fetch_update(Ordering::Relaxed, Ordering::Relaxed, free).ok()?;
-        let (shared, term) = (Arc::clone(&replica.shared), replica.core.term());
-        let number = io.sends.next_ticket.fetch_add(1, Ordering::Relaxed);
-        let place = Arc::new(SendPlace { io: Arc::clone(io), left: AtomicBool::new(false) });
-        let received = Arc::default();
-        Some(Self { io: Arc::clone(io), shared, number, to, host, term, meta, bytes, received, place, ended: false })
+impl SnapshotIo {
+    /// Starts to send a snapshot file.
+    pub(crate) fn send_file(self: &Arc<Self>, ticket: SendTicket) {
+        self.spawner.spawn(Box::new(SendJob::new(self, ticket, Source::File(None), None)));
     }
 
-    /// The transfer ended, or why it failed.
-    pub(crate) fn end(&mut self, outcome: Result<(), Failed>) {
-        if std::mem::replace(&mut self.ended, true) {
-            return;
-        }
-        self.place.leave();
-        let (group, replica, index) = (self.shared.group, self.shared.replica, self.meta.pos.index);
-        let ok = outcome.is_ok();
-        match outcome {
-            Ok(()) => tracing::info!(%group, %replica, to = %self.to, %index, "snapshot transfer done"),
-            // The follower has gone on, or another snapshot is on its way: nothing that anybody had to look into.
-            Err(why @ (Failed::Refused | Failed::NoRoom | Failed::Stopped)) => {
-                tracing::info!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed");
-            }
-            Err(why) => tracing::warn!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed"),
-        }
-        let command = Command::SnapshotSent { shared: Arc::clone(&self.shared), to: self.to, number: self.number, ok };
-        self.io.host.workers[self.shared.worker()].command(command);
+    /// Starts to stream a view of the state machine. Setting `stop` aborts the transfer.
+    pub(crate) fn send_live(self: &Arc<Self>, ticket: SendTicket, live: LiveSnapshot, stop: Arc<AtomicBool>) {
+        let (shared, place) = (Arc::clone(&ticket.shared), Place::Send(Arc::clone(&ticket.place)));
+        self.spawn_watched(&shared, place, SendJob::new(self, ticket, Source::Live(Box::new(live)), Some(stop)));
     }
-
-    /// Begins to send the snapshot's file.
-    pub(crate) fn send_file(self) {
-        let io = Arc::clone(&self.io);
-        io.spawner.spawn(Box::new(SendJob::new(self, Source::File(None), None)));
-    }
-
-    /// Begins to send what is made as it is sent, until `stop` is set.
-    pub(crate) fn send_live(self, live: LiveSnapshot, stop: Arc<AtomicBool>) {
-        let (io, shared, place) = (Arc::clone(&self.io), Arc::clone(&self.shared), Arc::clone(&self.place));
-        let job = SendJob::new(self, Source::Live(Box::new(live)), Some(stop));
-        io.spawn_watched(&shared, Place::Send(place), job);
-    }
-}
-
-impl Drop for SendTicket {
-    fn drop(&mut self) {
-        self.end(Err(Failed::Stopped));
-    }
-}
-
-impl std::fmt::Debug for SendTicket {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SendTicket").field("to", &self.to).field("meta", &self.meta).finish_non_exhaustive()
-    }
-}
-
-/// Why a transfer failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Failed {
-    /// The receiver has no use for it, or the leader has another one for it.
-    Refused,
-    /// The receiver had no room for so long that somebody else is to have the place.
-    NoRoom,
-    /// The replica, the host or the job ends.
-    Stopped,
-    /// Without progress for [`STALL_NANOS`].
-    Stalled,
-    /// It could not be read.
-    Unreadable,
 }
 
 /// How long a receiver has had no room, and when it is asked again.
@@ -267,6 +136,7 @@ struct Flying {
 
 /// Sends one snapshot to one replica.
 struct SendJob {
+    io: Arc<SnapshotIo>,
     ticket: SendTicket,
     stream_id: u64,
     answers: Arc<Answers>,
@@ -297,7 +167,7 @@ struct SendJob {
 impl Drop for SendJob {
     /// Also of a job that panicked, or that a closing pool drops.
     fn drop(&mut self) {
-        let SendTicket { io, shared, .. } = &self.ticket;
+        let (io, shared) = (&self.io, &self.ticket.shared);
         io.sends.answers.lock().remove(&self.stream_id);
         if self.stop.is_some() {
             // The view goes first: whoever waits for that may close the storage.
@@ -308,8 +178,7 @@ impl Drop for SendJob {
 }
 
 impl SendJob {
-    fn new(ticket: SendTicket, source: Source, stop: Option<Arc<AtomicBool>>) -> Self {
-        let io = &ticket.io;
+    fn new(io: &Arc<SnapshotIo>, ticket: SendTicket, source: Source, stop: Option<Arc<AtomicBool>>) -> Self {
         // The host's start is in the number, so that an answer to an earlier life's stream matches none.
         let stream_id = io.host.config.seed.wrapping_add(io.sends.next_id.fetch_add(1, Ordering::Relaxed));
         let (group, to, index) = (ticket.shared.group, ticket.to, ticket.meta.pos.index);
@@ -332,6 +201,7 @@ impl SendJob {
             Source::File(_) => None,
         };
         Self {
+            io: Arc::clone(io),
             ticket,
             stream_id,
             answers,
@@ -362,7 +232,7 @@ impl SendJob {
     fn is_over(&self, now: Time) -> Option<Failed> {
         let stopped = self.stop.as_ref().is_some_and(|stop| stop.load(Ordering::Relaxed));
         let closed = self.ticket.shared.is_closed();
-        let closing = self.ticket.io.host.closing.load(Ordering::Relaxed);
+        let closing = self.io.host.health.is_closing();
         let stalled = now.nanos_since(self.moved) > STALL_NANOS;
         sometimes!(stalled, "snapshot-transfer-stalled");
         match (stopped || closed || closing, stalled) {
@@ -388,7 +258,7 @@ impl SendJob {
         }
         self.no_room = Some(NoRoom { ask_at: now.plus_nanos(ASK_FOR_ROOM_NANOS), ..at });
         let question = self.chunk(Piece { offset: 0, data: Bytes::new(), last: false }, self.total);
-        self.ticket.io.transport.send(self.ticket.host, Lane::Snapshot, &question.encode());
+        self.io.transport.send(self.ticket.host, Lane::Snapshot, &question.encode());
         JobState::Blocked
     }
 
@@ -429,7 +299,7 @@ impl SendJob {
 
     /// Gives the next chunk to the transport.
     fn give(&mut self, now: Time) -> JobState {
-        let (io, next) = (&self.ticket.io, &self.flying[self.given]);
+        let (io, next) = (&self.io, &self.flying[self.given]);
         let bytes = next.parts.iter().map(Bytes::len).sum();
         if !io.sends.pace.let_through(self.stream_id, now, bytes) {
             return JobState::Blocked;
@@ -457,8 +327,8 @@ impl SendJob {
             Source::Live(live) => Ok((live.next_chunk(SNAPSHOT_CHUNK_BYTES)?, 0)),
             Source::File(file) => {
                 if file.is_none() {
-                    let SendTicket { io, shared, meta, .. } = &self.ticket;
-                    let opened = OutgoingSnapshot::open(&io.store, shared.group, shared.replica, meta.pos.index)?;
+                    let SendTicket { shared, meta, .. } = &self.ticket;
+                    let opened = OutgoingSnapshot::open(&self.io.store, shared.group, shared.replica, meta.pos.index)?;
                     *file = Some(Box::new(opened));
                 }
                 let file = file.as_mut().expect("just opened");
@@ -501,7 +371,7 @@ impl SendJob {
 
 impl Job for SendJob {
     fn step(&mut self, _budget: usize) -> JobState {
-        let now = self.ticket.io.host.clock.now();
+        let now = self.io.host.clock.now();
         match self.answers.outcome.load(Ordering::Acquire) {
             TAKEN => return self.end(Ok(())),
             REFUSED => return self.end(Err(Failed::Refused)),
@@ -525,7 +395,7 @@ impl Job for SendJob {
             Ok(()) => JobState::Again,
             Err(SnapshotError::Stopped) => self.end(Err(Failed::Stopped)),
             Err(error) => {
-                let (io, shared, index) = (&self.ticket.io, &self.ticket.shared, self.ticket.meta.pos.index);
+                let (io, shared, index) = (&self.io, &self.ticket.shared, self.ticket.meta.pos.index);
                 tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %error, "snapshot can't be read for sending");
                 if error.is_unusable() && matches!(self.source, Source::File(_)) {
                     io.host.workers[shared.worker()].command(Command::SnapshotDamaged(Arc::clone(shared), index));

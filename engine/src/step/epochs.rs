@@ -5,25 +5,21 @@
 //!
 //! Must not know: how an import is made.
 
+use crate::config::EPOCH_MAX;
 use crate::events::ReplicaEvent;
-use crate::log::writer::SealedBatch;
 use crate::step::StepWorker;
-use longboat_logdb::{Record, Update};
 use longboat_raft::{GroupEpoch, HostId, Message, ReplicaId, Time, sometimes};
 use longboat_rsm::RequestError;
 use longboat_transport::wire::GoneReplica;
 use std::sync::Arc;
-
-/// The last history that a group can have: session ids name the epoch in 16 bits.
-pub const EPOCH_MAX: GroupEpoch = GroupEpoch(u16::MAX as u64);
 
 impl StepWorker {
     /// A message of another epoch came. Returns whether it counts all the same.
     ///
     /// A replica that joins can't know how often its group was imported, and nobody speaks to it but members that do: they tell it. Once a
     /// snapshot has brought it members, those are of the epoch that it had then. Its term and its vote it keeps: they forbid, and promise nothing.
-    pub(crate) fn hear_other_epoch(&mut self, slot: u32, epoch: GroupEpoch, from: HostId, message: &Message) -> bool {
-        let replica = self.replica(slot);
+    pub(super) fn hear_other_epoch(&mut self, slot: u32, epoch: GroupEpoch, from: HostId, message: &Message) -> bool {
+        let replica = self.table.replica(slot);
         let core = &replica.core;
         let knows_nothing = core.membership().hosts.is_empty() && core.last().index.is_zero();
         // No import makes a later one: whoever says so is broken, and what it says would last.
@@ -33,40 +29,27 @@ impl StepWorker {
             return false;
         }
         sometimes!("joined-after-an-import");
-        replica.epoch = epoch;
-        // Of the former history, too: an id may live elsewhere in this one.
-        if !replica.seldom.routes.is_empty() {
-            replica.seldom.routes.clear();
-        }
-        // Who led the former history in this term is nobody here.
-        replica.core.forget_leader();
-        replica.shared.set_epoch(epoch);
-        // Left with the log writer before anything that comes of the message.
-        let record = Record::Bootstrap(replica.stored_state().bootstrap);
-        let hard_state = replica.core.hard_state();
-        let update =
-            Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() };
-        self.writer.push(SealedBatch { updates: vec![update], ..SealedBatch::default() });
+        replica.adopt_epoch(&self.cx, epoch);
         true
     }
 
     /// A replica of a history that an import has ended spoke: it is told. One of a later epoch is not: it knows more than
     /// this one, and will say so.
-    pub(crate) fn answer_former_epoch(&mut self, slot: u32, epoch: GroupEpoch, host: HostId, replica: ReplicaId) {
+    pub(super) fn answer_former_epoch(&mut self, slot: u32, epoch: GroupEpoch, host: HostId, replica: ReplicaId) {
         let as_of = self.host.starts();
-        let own = self.replica(slot);
+        let own = self.table.replica(slot);
         // Without members it has no history, and ends none: its import was cut short, or nobody has told it anything yet.
         let has_history = !own.core.membership().hosts.is_empty();
         if epoch < own.epoch && has_history {
             let superseded = GoneReplica { group: own.config.group, epoch: own.epoch, replica, as_of };
-            self.waking.tell(host, superseded);
+            self.cx.outbound.push_gone(host, superseded);
         }
     }
 
     /// Another host says that this replica is gone, in a later epoch than its own: its group's history was ended by an import.
     /// Believed of hosts that its group had members on.
-    pub(crate) fn hear_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
-        let replica = self.replica(slot);
+    pub(super) fn hear_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
+        let replica = self.table.replica(slot);
         let known = replica.core.membership().hosts.values().any(|m| m.host == from);
         if !known || replica.shared.stopping.swap(true, std::sync::atomic::Ordering::SeqCst) {
             return;

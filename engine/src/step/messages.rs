@@ -4,35 +4,64 @@
 //! and the sender's host are what this replica knows them to be; a frame counts against the worker's bound until it is stepped.
 
 use crate::config::ROUND_NANOS_MAX;
-use crate::replica::admin::Asker;
-use crate::shared::group::InFrame;
-use crate::step::{StepWorker, WARM_AHEAD};
+use crate::replica::admin::leader_transfer::Asker;
+use crate::shared::mailbox::InFrame;
+use crate::shared::mailbox::step::WorkerInbox;
+use crate::step::StepWorker;
+use crate::step::table::WARM_AHEAD;
 use crate::util::ready::SlotRef;
-use longboat_raft::{Body, GroupEpoch, Guard, HostId, Message, Term, Time};
+use longboat_raft::{Body, GroupEpoch, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-impl StepWorker {
-    /// Steps received frames, those of the control lane first, until the round's time is up. Returns whether some are left.
-    pub(crate) fn take_frames(&mut self, now: Time) -> bool {
-        let mut taken = std::mem::take(&mut self.taken);
-        self.inbox().take_frames(&mut taken);
-        for frame in taken.drain(..) {
+/// Received frames that have not been stepped yet.
+#[derive(Default)]
+pub(super) struct Inbound {
+    control: VecDeque<InFrame>,
+    bulk: VecDeque<InFrame>,
+    /// The buffer that is swapped with the mailbox's.
+    taken: Vec<InFrame>,
+    /// The buffer for decoded messages whose replicas are being prefetched.
+    ahead: Vec<(SlotRef, wire::Incoming)>,
+}
+
+impl Inbound {
+    fn refill(&mut self, inbox: &WorkerInbox) {
+        inbox.take_frames(&mut self.taken);
+        for frame in self.taken.drain(..) {
             let queue = if frame.lane == Lane::Control { &mut self.control } else { &mut self.bulk };
             queue.push_back(frame);
         }
-        self.taken = taken;
+    }
+
+    fn pop(&mut self, lane: Lane) -> Option<InFrame> {
+        if lane == Lane::Control { self.control.pop_front() } else { self.bulk.pop_front() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.control.is_empty() && self.bulk.is_empty()
+    }
+
+    pub(super) fn shed(&mut self) {
+        self.taken.shrink_to_fit();
+        self.ahead.shrink_to_fit();
+    }
+}
+
+impl StepWorker {
+    /// Steps received frames, those of the control lane first, until the round's time is up. Returns whether some are left.
+    pub(super) fn take_frames(&mut self, now: Time) -> bool {
+        self.inbound.refill(&self.host.workers[self.index]);
         self.step_lane(now, Lane::Control, ROUND_NANOS_MAX / 2);
         self.step_lane(now, Lane::Bulk, ROUND_NANOS_MAX);
-        !(self.control.is_empty() && self.bulk.is_empty())
+        !self.inbound.is_empty()
     }
 
     /// Steps a lane's frames until `nanos` after the round began, and at least one: a flood on one lane slows the other down,
     /// and never stops it.
     fn step_lane(&mut self, now: Time, lane: Lane, nanos: u64) {
-        loop {
-            let queue = if lane == Lane::Control { &mut self.control } else { &mut self.bulk };
-            let Some(frame) = queue.pop_front() else { return };
+        while let Some(frame) = self.inbound.pop(lane) {
             self.inbox().frame_done(&frame);
             self.step_frame(now, frame);
             if self.host.clock.now().nanos_since(now) > nanos {
@@ -44,22 +73,22 @@ impl StepWorker {
     /// Steps the messages of a frame, some at a time: the replicas that they are for are warmed first.
     fn step_frame(&mut self, now: Time, frame: InFrame) {
         let mut messages = wire::messages(frame.frame);
-        let mut ahead = std::mem::take(&mut self.ahead);
+        let mut ahead = std::mem::take(&mut self.inbound.ahead);
         let mut good = true;
         while good {
             good = self.look_ahead(frame.from, &mut messages, &mut ahead);
-            self.warm(ahead.iter().map(|(at, _)| at.slot));
+            self.table.warm(ahead.iter().map(|(at, _)| at.slot));
             if ahead.is_empty() {
                 break;
             }
             for (at, incoming) in ahead.drain(..) {
                 // An earlier message may have stopped the replica.
-                if self.replica_at(at).is_some() {
+                if self.table.replica_at(at).is_some() {
                     self.guarded(at.slot, |w| w.deliver(now, at.slot, incoming.epoch, frame.from, incoming.message));
                 }
             }
         }
-        self.ahead = ahead;
+        self.inbound.ahead = ahead;
     }
 
     /// Takes the next messages of a frame and finds whom they are for. Returns false at the end of the frame, and when the
@@ -80,12 +109,12 @@ impl StepWorker {
                 }
                 None => return false,
             };
-            match self.by_group.get(&incoming.group) {
+            match self.table.find(incoming.group) {
                 // A snapshot comes in chunks, and is told to raft when its files are durable; never like this.
                 Some(_) if matches!(incoming.message.body, Body::Snapshot(_)) => {
                     self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
                 }
-                Some(&slot) => ahead.push((self.slot_ref(slot), incoming)),
+                Some(slot) => ahead.push((self.table.slot_ref(slot), incoming)),
                 None if dropped_unknown => {
                     self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
                     self.hear_unknown(from, &incoming);
@@ -96,30 +125,23 @@ impl StepWorker {
         true
     }
 
-    /// A snapshot came, or was refused because its state is here. The latter is told without files: when the state has been
-    /// lost since, there is nothing to begin again from, and the leader is asked for all of it.
-    pub(crate) fn told_of_snapshot(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
-        let Some(replica) = self.replica_in(slot) else { return };
-        let group = replica.config.group;
-        if let Body::Snapshot(meta) = &message.body {
-            let has_files = self.snapshots.has_received(group, meta.pos.index);
-            if replica.core.guard() != Guard::None && !has_files {
-                return;
-            }
-            // Noted before anybody looks at who says it: what is not believed leaves no files either.
-            let index = meta.pos.index;
-            self.replica(slot).seldom.delivered = Some(index);
+    /// Delivers a snapshot message from the snapshot receiver.
+    pub(super) fn deliver_snapshot(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
+        if let Body::Snapshot(meta) = &message.body
+            && !self.table.replica(slot).admit_snapshot(&self.cx.io, meta.pos.index)
+        {
+            return;
         }
         self.deliver(now, slot, epoch, from, message);
     }
 
-    pub(crate) fn deliver(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
-        let replica = self.replica(slot);
+    fn deliver(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
+        let replica = self.table.replica(slot);
         if epoch != replica.epoch && !self.hear_other_epoch(slot, epoch, from, &message) {
             self.host.counters.dropped_epoch.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let replica = self.replica(slot);
+        let replica = self.table.replica(slot);
         if message.to != replica.config.replica || !replica.accepts_from(message.from, from) {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
             return;
@@ -129,28 +151,27 @@ impl StepWorker {
             return;
         }
         if matches!(message.body, Body::Forward(_) | Body::CloseForwards { .. } | Body::ReadIndex { .. }) {
-            self.early.is_asked(now, from);
+            self.cx.outbound.expedite(now, from);
         }
-        let replica = self.replica(slot);
         match message.body {
             // Only members have a say in who leads.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {
                 replica.asked_to_transfer(now, Asker { replica: message.from, question, to });
-                return self.activate(slot);
+                return self.table.activate(slot);
             }
             Body::TransferAnswer { to, question, answer } => {
                 replica.transfer_answered(now, message.from, Asker { replica: message.to, question, to }, answer);
-                return self.activate(slot);
+                return self.table.activate(slot);
             }
             Body::Check { index } => {
                 let body = Body::CheckAnswer { index, answer: replica.shared.check_at(index) };
                 let answer = Message { from: message.to, to: message.from, term: Term::ZERO, body };
                 let group = replica.config.group;
-                return self.early.push(from, group, epoch, &answer);
+                return self.cx.outbound.push(Some(from), group, epoch, &answer);
             }
             Body::CheckAnswer { index, answer } => {
                 replica.check_answered(message.from, index, answer);
-                return self.activate(slot);
+                return self.table.activate(slot);
             }
             _ => {}
         }
@@ -160,7 +181,7 @@ impl StepWorker {
         // What the majority lacks now may be what this host's own disk is busy with.
         let awaits_disk = may_pass && replica.core.awaits_disk();
         let passes = may_pass && stepped.is_ok() && !replica.wants_visit();
-        self.awaits_disk |= awaits_disk;
+        self.cx.pipeline.wake_when_durable(awaits_disk);
         if passes {
             return;
         }

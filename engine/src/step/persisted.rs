@@ -1,68 +1,36 @@
-//! What a step worker learns of its sealed batches.
-//!
-//! Invariants: batches complete in the order of their sealing, each once. A worker with a replica that does something as soon as
-//! a batch is durable is woken for it; one without, whose replicas all follow and know of nothing to apply, is not: the log writer
-//! has sent their acknowledgements, and the worker learns of the batch in its next round, whatever that is for.
+//! Completes a step worker's durable batches: cores get their tokens, and operations that waited for the disk continue.
 
-use crate::config::UNSYNCED_BYTES_MAX;
-use crate::snapshot::AfterDurable;
-use crate::step::{StepWorker, WARM_AHEAD};
+use crate::log::pipeline::AfterDurable;
+use crate::replica::Replica;
+use crate::replica::context::StepContext;
+use crate::step::StepWorker;
+use crate::step::table::WARM_AHEAD;
 use crate::util::ready::SlotRef;
 use longboat_raft::PersistToken;
-use std::sync::atomic::Ordering;
-
-/// What waits for a sealed batch to be durable.
-pub(crate) struct Sealed {
-    pub(crate) seq: u64,
-    pub(crate) bytes: u64,
-    pub(crate) tokens: Vec<(SlotRef, PersistToken)>,
-    pub(crate) after: Vec<(SlotRef, AfterDurable)>,
-}
 
 impl StepWorker {
-    /// Tells the replicas whose batches are durable.
-    pub(crate) fn complete_durable(&mut self) {
+    pub(super) fn complete_durable(&mut self) {
         let durable = self.inbox().durable.through();
-        while self.sealed.front().is_some_and(|s| s.seq <= durable) {
-            let sealed = self.sealed.pop_front().expect("just seen");
-            let before = self.host.unsynced_bytes.fetch_sub(sealed.bytes, Ordering::Relaxed);
-            let has_room_again = before >= UNSYNCED_BYTES_MAX && before - sealed.bytes < UNSYNCED_BYTES_MAX;
-            if has_room_again {
-                // Others may have put proposals aside for what this worker had under way.
-                self.host.workers.iter().for_each(|worker| worker.notifier.notify());
-            }
-            self.complete_tokens(sealed.tokens);
-            for (at, after) in sealed.after {
-                if self.replica_at(at).is_some() {
-                    self.guarded(at.slot, |w| w.after_durable(at, after));
-                } else {
-                    self.after_durable(at, after);
-                }
-            }
+        while let Some(batch) = self.cx.pipeline.pop_durable(durable, &self.host) {
+            self.complete_tokens(batch.tokens);
+            batch.after.into_iter().for_each(|after| self.after_durable(after));
         }
-        if !self.starved.is_empty() && self.host.takes_proposals() {
-            for at in std::mem::take(&mut self.starved) {
-                if let Some(replica) = self.replica_at(at) {
-                    replica.starved = false;
-                    self.ready.push(at);
-                }
-            }
-        }
+        self.backpressure.resume(&self.host.budgets, &mut self.table, &mut self.ready);
     }
 
     fn complete_tokens(&mut self, tokens: Vec<(SlotRef, PersistToken)>) {
         let mut tokens = tokens.into_iter();
         while !tokens.as_slice().is_empty() {
             let ahead = tokens.as_slice().iter().take(WARM_AHEAD).map(|(at, _)| at.slot);
-            let mix = ahead.filter_map(|slot| self.replica_in(slot)).fold(0, |mix, r| mix ^ r.core.warm_durable());
+            let mix = ahead.filter_map(|slot| self.table.get(slot)).fold(0, |mix, r| mix ^ r.core.warm_durable());
             std::hint::black_box(mix);
             for (at, token) in tokens.by_ref().take(WARM_AHEAD) {
                 // A token of a replica that has moved out is dropped with it.
-                if self.replica_at(at).is_none() {
+                if self.table.replica_at(at).is_none() {
                     continue;
                 }
                 self.guarded(at.slot, |w| {
-                    let replica = w.replica(at.slot);
+                    let replica = w.table.replica(at.slot);
                     let stepped = replica.core.persisted(token);
                     if stepped.is_err() || replica.wants_visit() {
                         w.after_step(at.slot, stepped);
@@ -72,18 +40,30 @@ impl StepWorker {
         }
     }
 
-    /// At the end of a round, after its batch was left with the log writer.
-    pub(crate) fn ask_to_be_woken(&mut self) {
-        let awaits = std::mem::take(&mut self.awaits_disk) || !self.starved.is_empty();
-        if let Some(newest) = self.sealed.back().filter(|_| awaits) {
-            self.inbox().durable.want(newest.seq);
+    fn after_durable(&mut self, after: AfterDurable) {
+        match after {
+            AfterDurable::Saved { at, index, compact_to, request } => {
+                self.with_replica_at(at, |replica, cx| replica.save_durable(&cx.io, index, compact_to, request))
+            }
+            AfterDurable::Compacted { at, compact_to, reply } => {
+                self.with_replica_at(at, |replica, cx| replica.compaction_durable(&cx.io, compact_to, reply))
+            }
+            AfterDurable::Installed { at, meta, resets_log } => {
+                self.with_replica_at(at, |replica, cx| replica.install_durable(cx, meta, resets_log))
+            }
+            AfterDurable::Stopped(state) => self.teardown.stop_durable(&mut self.cx, state),
+            AfterDurable::Quarantined { group, term, vote } => {
+                self.host.registry.set_quarantined_vote(group, term, vote)
+            }
+            AfterDurable::Tombstoned { group, replica, reply } => self.cx.io.remove_replica(group, replica, reply),
         }
     }
 
-    /// Whether a batch became durable before the log writer could see that this worker wants to know: then there is another
-    /// round. Either the writer sees the wish, which was left before this look, or this look sees the batch.
-    pub(crate) fn missed_durable(&self) -> bool {
-        let known = self.inbox().durable.wanted_and_reached();
-        self.sealed.front().is_some_and(|s| s.seq <= known)
+    /// Runs an operation and schedules ready handling, unless the replica has been unloaded.
+    fn with_replica_at(&mut self, at: SlotRef, act: impl FnOnce(&mut Replica, &mut StepContext)) {
+        if self.table.replica_at(at).is_some() {
+            self.guarded(at.slot, |w| act(w.table.replica(at.slot), &mut w.cx));
+            self.table.activate(at.slot);
+        }
     }
 }

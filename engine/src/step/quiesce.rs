@@ -4,18 +4,19 @@
 //! is told here is a hint: whom it wakes finds out by itself how things are. So it may be late, come twice or be
 //! about a former state, and none of it must be waited for.
 
-use crate::net::failure_detector::{PeerNews, SendToHost, gone_of, send_gone_to_all};
+use crate::net::failure_detector::gone_of;
 use crate::replica::Replica;
-use crate::shared::host::peers::{PeerTable, hosts_of};
+use crate::replica::quiesce::{Silence, Tie};
+use crate::shared::host::peers::hosts_of;
+use crate::shared::mailbox::PeerNews;
 use crate::step::StepWorker;
-use crate::step::quiesce_index::{Silence, SilentIndex, Tie};
+use crate::step::quiesce_index::SilentIndex;
 use crate::util::ready::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId, ReplicaId, Role, Time, plant, sometimes};
 use longboat_transport::wire::{GoneReplica, HOST_ITEMS_MAX, HostMessage, Incoming, Side, SilentGroup, Starts};
 use smallvec::SmallVec;
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
 
 /// Silent replicas that a worker wakes per millisecond: the votes and heartbeats of as many share frames and syncs, and what
 /// awake groups have to do goes on beside them.
@@ -84,40 +85,22 @@ impl Queue {
 
 /// What a worker has to wake, and whom it has to tell.
 #[derive(Default)]
-pub(crate) struct Waking {
-    pub(crate) index: SilentIndex,
+pub(super) struct Waking {
+    index: SilentIndex,
     queue: Queue,
     /// When the next ones may be woken.
     at: Time,
-    gone: Vec<(HostId, GoneReplica)>,
 }
 
 impl Waking {
     /// When the worker wants its next round for this.
-    pub(crate) fn next(&self) -> Option<Time> {
+    pub(super) fn next(&self) -> Option<Time> {
         (!self.queue.is_empty()).then_some(self.at)
-    }
-
-    /// This host is told at the end of the round.
-    pub(crate) fn tell(&mut self, host: HostId, gone: GoneReplica) {
-        self.gone.push((host, gone));
-    }
-
-    /// This replica has stopped, and its peers are told at the end of the round.
-    pub(crate) fn stopped(&mut self, replica: &Replica) {
-        let own = replica.shared.host.config.host;
-        let (group, epoch) = (replica.config.group, replica.shared.epoch());
-        let as_of = replica.shared.host.starts();
-        let gone = GoneReplica { group, epoch, replica: replica.config.replica, as_of };
-        let hosts = hosts_of(own, replica.core.membership());
-        if !plant::is("gone-notice-dropped") {
-            self.gone.extend(hosts.into_iter().map(|host| (host, gone)));
-        }
     }
 }
 
 impl StepWorker {
-    pub(crate) fn peer_news(&mut self, now: Time, news: PeerNews) {
+    pub(super) fn peer_news(&mut self, now: Time, news: PeerNews) {
         match news {
             PeerNews::Suspected(host) => self.wake_led_by(host, Why::Suspected(host)),
             PeerNews::Restarted(host) => self.wake_led_by(host, Why::Restarted(host)),
@@ -131,7 +114,7 @@ impl StepWorker {
             }
             PeerNews::Check(from, side, list) => self.check(from, side, &list),
             PeerNews::Differing(groups) => {
-                let slots: Vec<u32> = groups.iter().filter_map(|group| self.by_group.get(group).copied()).collect();
+                let slots: Vec<u32> = groups.iter().filter_map(|group| self.table.find(*group)).collect();
                 self.wake_later(slots, Why::Differs);
             }
             PeerNews::Gone(from, list) => {
@@ -149,13 +132,13 @@ impl StepWorker {
 
     fn wake_later(&mut self, slots: Vec<u32>, why: Why) {
         for slot in slots {
-            self.waking.queue.push(self.slot_ref(slot), why);
+            self.waking.queue.push(self.table.slot_ref(slot), why);
         }
     }
 
     fn hear_gone(&mut self, now: Time, from: HostId, gone: &GoneReplica) {
-        let Some(&slot) = self.by_group.get(&gone.group) else { return };
-        let replica = self.replica(slot);
+        let Some(slot) = self.table.find(gone.group) else { return };
+        let replica = self.table.replica(slot);
         if replica.shared.epoch() < gone.epoch && replica.config.replica == gone.replica {
             return self.hear_superseded(now, slot, from, gone.epoch);
         }
@@ -174,19 +157,19 @@ impl StepWorker {
         let parts = slots.len().div_ceil(HOST_ITEMS_MAX);
         let from = (turn % parts as u64) as usize * HOST_ITEMS_MAX;
         let told = |slot: &u32| {
-            let silence = self.replica_in(*slot)?.silence.as_deref()?;
+            let silence = self.table.get(*slot)?.silence.as_deref()?;
             silence.told_to(to).filter(|t| t.0 == side).map(|t| t.1)
         };
         let list: Vec<SilentGroup> = slots[from..].iter().take(HOST_ITEMS_MAX).filter_map(told).collect();
-        HostMessage::Silent(side, list).send(&*self.transport, to);
+        self.cx.outbound.send_to_host(to, &HostMessage::Silent(side, list));
     }
 
     /// What another host says is silent there. What is otherwise here wakes, here and there.
     fn check(&mut self, from: HostId, side: Side, list: &[SilentGroup]) {
         let mut differing: Vec<GroupId> = Vec::new();
         for theirs in list {
-            let Some(&slot) = self.by_group.get(&theirs.group) else { continue };
-            let replica = self.replica(slot);
+            let Some(slot) = self.table.find(theirs.group) else { continue };
+            let replica = self.table.replica(slot);
             // A leader that is still asking will be silent, or will wake its followers, soon.
             let asking = side == Side::Followed
                 && replica.core.is_falling_quiet()
@@ -202,12 +185,12 @@ impl StepWorker {
         if !differing.is_empty() {
             sometimes!("woken-by-a-digest");
             tracing::debug!(host = %from, groups = differing.len(), "groups are silent differently at two hosts");
-            HostMessage::Differing(differing).send(&*self.transport, from);
+            self.cx.outbound.send_to_host(from, &HostMessage::Differing(differing));
         }
     }
 
     /// Wakes those whose turn it is.
-    pub(crate) fn wake_due(&mut self, now: Time) {
+    pub(super) fn wake_due(&mut self, now: Time) {
         if self.waking.queue.is_empty() || now < self.waking.at {
             return;
         }
@@ -224,7 +207,7 @@ impl StepWorker {
         {
             return;
         }
-        let Some(replica) = self.replica_at(at) else { return };
+        let Some(replica) = self.table.replica_at(at) else { return };
         match why {
             Why::Suspected(host) | Why::Restarted(host) => {
                 // Meanwhile another may lead.
@@ -239,35 +222,22 @@ impl StepWorker {
                 replica.hear_gone(now, gone, as_of);
             }
         }
-        self.activate(at.slot);
-    }
-
-    /// What is suspected of the members' hosts, if that has changed since the last visit.
-    pub(crate) fn tell_suspicions(&mut self, now: Time, slot: u32) {
-        let version = self.host.peers.version();
-        if self.replica(slot).suspicions == version {
-            return;
-        }
-        let host = Arc::clone(&self.host);
-        let replica = self.replica(slot);
-        replica.suspicions = version;
-        replica.tell_suspicions(now, |at| host.peers.is_suspected(at));
+        self.table.activate(at.slot);
     }
 
     /// After a visit: the index and the sums follow what the replica is now.
-    pub(crate) fn note_silence(&mut self, now: Time, slot: u32) {
-        let host = Arc::clone(&self.host);
-        let replica = self.replica(slot);
+    pub(super) fn note_silence(&mut self, now: Time, slot: u32) {
+        let replica = self.table.replica(slot);
         if replica.silence.is_none() && !replica.core.is_quiet() {
             return;
         }
-        let silence = if replica.core.is_quiet() { silence_of(replica, &host.peers) } else { None };
+        let silence = if replica.core.is_quiet() { replica.current_silence(&self.host.peers) } else { None };
         if replica.core.is_quiet() && silence.is_none() {
             // Of a member whose host is not known nobody would ever tell that it differs.
             replica.core.wake(now);
-            self.activate(slot);
+            self.table.activate(slot);
         }
-        let replica = self.replica(slot);
+        let replica = self.table.replica(slot);
         if replica.silence.as_deref() == silence.as_ref() {
             return;
         }
@@ -277,9 +247,8 @@ impl StepWorker {
             self.waking.index.remove(&self.host.peers, slot, &stale);
         }
         if let Some(fresh) = fresh {
-            self.replica(slot).shed();
-            let at = self.slot_ref(slot);
-            self.count_memory(now, at);
+            replica.shed();
+            self.backpressure.charge(now, &self.host.budgets, replica);
             self.waking.index.insert(&self.host.peers, slot, &fresh);
             self.heed_suspicion(slot, &fresh);
         }
@@ -297,46 +266,30 @@ impl StepWorker {
     }
 
     /// A message for a group that does not run here.
-    pub(crate) fn hear_unknown(&mut self, from: HostId, incoming: &Incoming) {
-        self.waking.gone.extend(gone_of(&self.host, incoming).map(|gone| (from, gone)));
-    }
-
-    /// Tells other hosts which replicas do not run here.
-    pub(crate) fn send_gone(&mut self) {
-        if !self.waking.gone.is_empty() {
-            send_gone_to_all(&*self.transport, std::mem::take(&mut self.waking.gone));
+    pub(super) fn hear_unknown(&mut self, from: HostId, incoming: &Incoming) {
+        if let Some(gone) = gone_of(&self.host, incoming) {
+            self.cx.outbound.push_gone(from, gone);
         }
     }
-}
 
-/// What a silent replica believes; `None` when the host of somebody that it counts on is not known.
-fn silence_of(replica: &Replica, peers: &PeerTable) -> Option<Silence> {
-    let core = &replica.core;
-    let (own, leader) = (replica.shared.host.config.host, core.leader()?);
-    let mut silence = Silence {
-        group: replica.config.group,
-        epoch: replica.shared.epoch(),
-        replica: replica.config.replica,
-        term: core.term(),
-        leader,
-        ties: SmallVec::new(),
-    };
-    if core.role() != Role::Leader {
-        silence.ties.push((replica.host_of(leader).filter(|h| *h != own)?, Tie::Follows));
-        return Some(silence);
+    /// Removes an unloaded replica from the index.
+    pub(super) fn unindex(&mut self, replica: &mut Replica) {
+        if let Some(silence) = replica.silence.take() {
+            self.waking.index.remove(&self.host.peers, replica.at().slot, &silence);
+        }
     }
-    // A host holds one replica of a group; of a wrong membership the first counts.
-    let mut ties: BTreeMap<HostId, Tie> = BTreeMap::new();
-    for member in core.membership().replicas().filter(|r| *r != replica.config.replica) {
-        let host = replica.host_of(member)?;
-        let tie = match core.lagging().contains(&member) {
-            true if replica.misses(member, &peers.peer(host)) => Tie::Misses,
-            lagging => Tie::Leads { member, lagging },
-        };
-        ties.entry(host).or_insert(tie);
+
+    /// Notifies the hosts of a stopped replica's peers at the end of the round.
+    pub(super) fn announce_stop(&mut self, replica: &Replica) {
+        if plant::is("gone-notice-dropped") {
+            return;
+        }
+        let (group, epoch) = (replica.config.group, replica.epoch);
+        let gone = GoneReplica { group, epoch, replica: replica.config.replica, as_of: self.host.starts() };
+        for host in hosts_of(self.host.config.host, replica.core.membership()) {
+            self.cx.outbound.push_gone(host, gone);
+        }
     }
-    silence.ties = ties.into_iter().collect();
-    Some(silence)
 }
 
 #[cfg(test)]

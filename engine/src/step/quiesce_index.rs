@@ -4,52 +4,13 @@
 //! visit in which it fell silent to the visit in which it wakes. Costs four bytes per silent follower, and per member of a silent leader.
 //! Must not know: when anybody is woken.
 
+use crate::replica::quiesce::{Silence, Tie};
 use crate::shared::host::peers::{Peer, PeerTable, bucket_of};
 use ahash::AHashMap;
-use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, Term};
-use longboat_transport::wire::{DIGEST_BUCKETS, Side, SilentGroup};
-use smallvec::SmallVec;
+use longboat_raft::{GroupId, HostId};
+use longboat_transport::wire::{DIGEST_BUCKETS, Side};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// What a silent replica has to do with one other host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tie {
-    /// It leads, and this member is there; or it was left out although its host was only suspected.
-    Leads { member: ReplicaId, lagging: bool },
-    /// It leads, and the member there has stopped.
-    Misses,
-    /// It follows the leader there.
-    Follows,
-}
-
-/// What a silent replica believes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Silence {
-    pub(crate) group: GroupId,
-    pub(crate) epoch: GroupEpoch,
-    pub(crate) replica: ReplicaId,
-    pub(crate) term: Term,
-    pub(crate) leader: ReplicaId,
-    pub(crate) ties: SmallVec<[(HostId, Tie); 2]>,
-}
-
-impl Silence {
-    /// What its host's sums say of it to `host`.
-    pub(crate) fn told_to(&self, host: HostId) -> Option<(Side, SilentGroup)> {
-        self.ties.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
-    }
-
-    fn told(&self, tie: Tie) -> Option<(Side, SilentGroup)> {
-        let Self { group, epoch, term, leader, replica, .. } = *self;
-        let (side, member, lagging) = match tie {
-            Tie::Leads { member, lagging } => (Side::Led, member, lagging),
-            Tie::Follows => (Side::Followed, replica, false),
-            Tie::Misses => return None,
-        };
-        Some((side, SilentGroup { group, epoch, member, term, leader, lagging }))
-    }
-}
 
 /// The silent replicas of one worker that have to do with one host, as slots of the worker.
 struct PeerSlots {
@@ -72,12 +33,12 @@ impl PeerSlots {
 
 /// The index of one worker.
 #[derive(Default)]
-pub(crate) struct SilentIndex {
+pub(super) struct SilentIndex {
     by_host: AHashMap<HostId, PeerSlots>,
 }
 
 impl SilentIndex {
-    pub(crate) fn insert(&mut self, table: &PeerTable, slot: u32, silence: &Silence) {
+    pub(super) fn insert(&mut self, table: &PeerTable, slot: u32, silence: &Silence) {
         table.silent.fetch_add(1, Ordering::Relaxed);
         for (host, tie) in &silence.ties {
             let make = || PeerSlots {
@@ -94,7 +55,7 @@ impl SilentIndex {
         }
     }
 
-    pub(crate) fn remove(&mut self, table: &PeerTable, slot: u32, silence: &Silence) {
+    pub(super) fn remove(&mut self, table: &PeerTable, slot: u32, silence: &Silence) {
         table.silent.fetch_sub(1, Ordering::Relaxed);
         for (host, tie) in &silence.ties {
             let slots = self.by_host.get_mut(host).expect("what was put in is there");
@@ -112,7 +73,7 @@ impl SilentIndex {
     }
 
     /// The slots of one side and host, of the buckets in `mask`, in order.
-    pub(crate) fn slots(&self, host: HostId, side: Side, mask: u64) -> impl Iterator<Item = u32> + '_ {
+    pub(super) fn slots(&self, host: HostId, side: Side, mask: u64) -> impl Iterator<Item = u32> + '_ {
         let lists = self.by_host.get(&host).map(|slots| match side {
             Side::Led => &slots.led,
             Side::Followed => &slots.followed,
@@ -122,7 +83,7 @@ impl SilentIndex {
     }
 
     /// The slots of leaders that miss a member on `host`.
-    pub(crate) fn missing(&self, host: HostId) -> impl Iterator<Item = u32> + '_ {
+    pub(super) fn missing(&self, host: HostId) -> impl Iterator<Item = u32> + '_ {
         self.by_host.get(&host).into_iter().flat_map(|slots| slots.missing.iter().flatten().copied())
     }
 }
@@ -130,6 +91,7 @@ impl SilentIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use longboat_raft::{GroupEpoch, ReplicaId, Term};
 
     fn silence(group: u64, ties: &[(u64, Tie)]) -> Silence {
         Silence {

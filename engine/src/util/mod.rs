@@ -5,6 +5,7 @@ pub mod client_queue;
 pub mod heap_trim;
 pub mod intern;
 pub mod notify;
+pub(crate) mod rate_limit;
 pub mod ready;
 pub(crate) mod sync;
 pub mod wheel;

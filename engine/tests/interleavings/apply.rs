@@ -1,7 +1,7 @@
 //! The apply worker's inbox and lane, with tasks that are numbers.
 
 use crate::shared::group::GroupShared;
-pub use longboat_engine::apply::MachineJob;
+pub use longboat_engine::shared::mailbox::MachineJob;
 use std::sync::Arc;
 
 #[path = "../../src/shared/mailbox/apply_queue.rs"]

@@ -4,7 +4,7 @@ use crate::Case;
 use crate::client_queue::ClientQueue;
 use crate::notify::Notifier;
 use crate::ready::{ReadyFlags, SlotRef};
-use crate::shared::group::InFrame;
+use crate::shared::mailbox::InFrame;
 use crate::wakes::LONG;
 use crate::worker_inbox::WorkerInbox;
 use bytes::Bytes;

@@ -41,11 +41,11 @@ mod shared {
             pub group: longboat_raft::GroupId,
             pub replica: longboat_raft::ReplicaId,
         }
-        pub use crate::groups::Command;
-        pub use longboat_engine::shared::group::InFrame;
     }
     pub mod mailbox {
-        pub(crate) use crate::apply::apply_queue;
+        pub(crate) use crate::apply::{ApplyItem, ApplyTask, apply_queue};
+        pub use crate::groups::Command;
+        pub use longboat_engine::shared::mailbox::{InFrame, MachineJob};
     }
 }
 mod util {

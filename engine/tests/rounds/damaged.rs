@@ -133,5 +133,5 @@ fn a_replica_that_nobody_can_help_stops() {
     trio.put_on(leader, 0..VALUES);
     damage_at(&mut trio, leader);
     trio.restart(leader, |storage| storage);
-    trio.until("its end", |trio| !trio.one(1).host.shared.quarantined.lock().is_empty());
+    trio.until("its end", |trio| trio.one(1).host.shared.registry.is_quarantined(GROUP));
 }

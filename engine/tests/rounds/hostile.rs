@@ -128,7 +128,7 @@ fn snapshot() -> &'static (SnapshotMeta, Bytes) {
         let is_it = |path: &std::path::PathBuf| path.ends_with("snapshot.bin");
         let path = disk.files().into_iter().find(is_it).expect("it is saved");
         let replica = alone.host.steps[0].replicas().next().expect("it runs");
-        let meta = replica.snapshot.as_ref().expect("it is recorded").meta.clone();
+        let meta = replica.snapshots().newest().expect("it is recorded").meta.clone();
         (meta, disk.contents(&path).expect("it was listed").into())
     })
 }

@@ -5,6 +5,7 @@
 mod alone;
 #[path = "../../../raft/tests/scenarios/anything.rs"]
 mod anything;
+#[cfg(feature = "rocksdb")]
 mod crashes;
 mod damaged;
 mod drain;
@@ -15,6 +16,7 @@ mod hosts;
 mod hung_saves;
 mod hung_streams;
 mod interleavings;
+mod layers;
 mod life;
 mod list;
 mod log;
@@ -36,7 +38,7 @@ mod verify;
 mod wire;
 
 use alone::{Alone, GROUP, MILLI, outcome, voters};
-use longboat_engine::shared::group::Command;
+use longboat_engine::shared::mailbox::Command;
 use longboat_engine::{Changed, Rare};
 use longboat_io::Clock;
 use longboat_raft::{

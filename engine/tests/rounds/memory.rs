@@ -55,7 +55,7 @@ fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
             assert_eq!(taken, Ok(()), "after {proposed} entries, all of them applied");
             proposed += ENTRIES as u64;
             crowd.alone.pass(5);
-            most = crowd.alone.host.shared.log_memory.bytes().max(most);
+            most = crowd.alone.host.shared.budgets.memory().bytes().max(most);
         }
     }
     assert!(most > LOG_MEMORY_BYTES_MAX / 2, "little is held although there is room: {most} bytes");
@@ -134,7 +134,7 @@ fn a_follower_that_applies_nothing_leaves_memory_to_others() {
         alone.step();
         alone.said().iter().any(|message| is_pause(&message.body))
     });
-    let held = alone.host.shared.log_memory.bytes();
+    let held = alone.host.shared.budgets.memory().bytes();
     assert!(paused && held < LOG_MEMORY_BYTES_MAX / 2, "{held} bytes");
 }
 

@@ -6,7 +6,7 @@ use crate::list::{List, Open};
 use crate::transfers::led;
 use crate::trio::Trio;
 use longboat_engine::config::UNSYNCED_BYTES_MAX;
-use longboat_engine::shared::group::Command;
+use longboat_engine::shared::mailbox::Command;
 use longboat_engine::{Changed, EngineConfig, Rare, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
 use longboat_io::Clock;
 use longboat_raft::{
@@ -228,7 +228,8 @@ fn all_workers_learn_that_the_disk_has_room() {
     shared.enqueue::<List>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
     alone.step();
     let host = Arc::clone(&alone.host.shared);
-    assert!(host.unsynced_bytes.swap(UNSYNCED_BYTES_MAX, Ordering::Relaxed) > 0);
+    assert!(host.budgets.unsynced_bytes() > 0);
+    host.budgets.add_unsynced(UNSYNCED_BYTES_MAX - host.budgets.unsynced_bytes());
     host.workers[1].notifier.take();
     alone.write();
     alone.step();

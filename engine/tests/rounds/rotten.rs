@@ -18,7 +18,7 @@ fn quarantined(dir: &TempDir, replica: ReplicaId) -> Alone {
     let alone = Alone::open(dir.path());
     let bootstrap = Bootstrap { replica, ..Bootstrap::default() };
     let state = GroupState { group: GROUP, bootstrap, quarantined: Some(7), ..GroupState::default() };
-    alone.host.shared.stopped.lock().insert(GROUP, state);
+    alone.host.shared.registry.restore([state]);
     alone
 }
 
@@ -120,7 +120,7 @@ fn a_replica_that_was_told_what_can_not_be_lets_the_journal_go_on() {
     hear_of_entries(&mut alone);
     // Of entries that it never acknowledged a leader says that they are committed.
     hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0 });
-    assert!(alone.host.shared.quarantined.lock().contains_key(&GROUP));
+    assert!(alone.host.shared.registry.is_quarantined(GROUP));
     write_much(&mut alone, GroupId(2));
     drop(alone);
     has_forgotten_nothing(&dir, short(1));

@@ -4,9 +4,9 @@ use crate::alone::{Alone, GROUP, MILLI, voters};
 use crate::shelf::{Shelf, Storage};
 use crate::transfers::led;
 use crate::trio::Trio;
-use longboat_engine::apply::{ApplyItem, ApplyTask};
-use longboat_engine::shared::group::Command;
 use longboat_engine::shared::group::snapshot::{SaveTask, SnapshotRequest};
+use longboat_engine::shared::mailbox::Command;
+use longboat_engine::shared::mailbox::{ApplyItem, ApplyTask};
 use longboat_engine::{GroupShared, ReplicaConfig, SnapshotOptions, Start, StartError, StartSpec, Worker};
 use longboat_io::Clock;
 use longboat_raft::{Body, GroupId, HostId, Index, LogPos, Membership, Message, ReplicaId, SnapshotMeta, Term, Time};
@@ -28,7 +28,7 @@ fn storage_that_may_be_in_use_is_not_opened() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
     // What was stopped for a contradiction is gone from the table at once; jobs of it may still be at work.
-    alone.host.shared.quarantined.lock().insert(GROUP, Default::default());
+    alone.host.shared.registry.quarantine(GROUP, Default::default(), Arc::default());
     assert!(matches!(start(&alone, &storage), Err(StartError::Quarantined(GROUP))));
     assert!(!storage.lock().open, "opened while its former life may use it");
 }
@@ -64,7 +64,7 @@ fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() 
     storage.lock().open = false;
     let machine = OnDisk(Shelf::on(&storage));
     let shared = alone.start_machine(Alone::config(1), Start::Restart, machine);
-    assert!(shared.machine_lost.load(Ordering::SeqCst), "it is to get the state of its leader");
+    assert!(shared.machine.is_lost(), "it is to get the state of its leader");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
     let shared = Arc::clone(&alone.host.shared);
-    storage.lock().when_opened = Some(Box::new(move || shared.closing.store(true, Ordering::SeqCst)));
+    storage.lock().when_opened = Some(Box::new(move || shared.health.begin_closing()));
     assert!(matches!(start(&alone, &storage), Err(StartError::Closed(_))));
     assert!(storage.lock().told_to_stop, "it may take long to open what nobody needs any more");
     assert!(alone.host.shared.group(GROUP).is_none(), "nobody would stop it any more");

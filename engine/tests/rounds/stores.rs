@@ -309,12 +309,12 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     };
     assert_eq!(ask(&mut alone, own, place), Some(true));
     assert_eq!(ask(&mut alone, AFTER, place + 1), None, "that was a store which this host had before");
-    assert!(!alone.host.shared.has_failed.load(Ordering::SeqCst));
+    assert!(!alone.host.shared.health.has_failed());
     alone.host.shared.events.listen();
     assert_eq!(ask(&mut alone, own, place + 1), Some(false), "it never had that");
     alone.host.shared.events.close();
     assert!(told(&alone).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
-    assert!(alone.host.shared.has_failed.load(Ordering::SeqCst), "it goes on");
+    assert!(alone.host.shared.health.has_failed(), "it goes on");
     drop(alone);
     assert!(Alone::try_open(dir.path()).is_none(), "the directory was marked");
 }

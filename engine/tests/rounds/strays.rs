@@ -4,7 +4,7 @@ use crate::alone::GROUP;
 use crate::transfers::{answered, decoded, hold_chunks, led};
 use crate::trio::{Frame, Trio};
 use bytes::Bytes;
-use longboat_engine::shared::group::Command;
+use longboat_engine::shared::mailbox::Command;
 use longboat_engine::{SnapshotOptions, SnapshotOutcome, Worker};
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -98,7 +98,7 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     let outcome = |pending: longboat_rsm::Pending<SnapshotOutcome>| crate::alone::outcome(pending);
     assert_eq!(outcome(first), Err(RequestError::SnapshotAborted));
     assert_eq!(outcome(second), Ok(SnapshotOutcome::Ignored));
-    let last: Index = trio.one(1).host.steps[0].replicas().next().unwrap().last_request;
+    let last: Index = trio.one(1).host.steps[0].replicas().next().unwrap().snapshots().last_request();
     assert_eq!(last, saved, "the last request that came to something");
 }
 

@@ -5,9 +5,9 @@ use crate::list::List;
 use crate::shelf::Storage;
 use crate::trio::{Frame, Trio};
 use bytes::{Bytes, BytesMut};
-use longboat_engine::apply::{ApplyItem, ApplyTask};
-use longboat_engine::shared::group::Command;
-use longboat_engine::shared::host::transfers::{Direction, TransferInfo};
+use longboat_engine::events::{Direction, TransferInfo};
+use longboat_engine::shared::mailbox::Command;
+use longboat_engine::shared::mailbox::{ApplyItem, ApplyTask};
 use longboat_engine::{
     Changed, Compacted, HostEvent, LogHold, LogInfo, LogRequest, Rare, ReplicaEvent, SnapshotOptions,
 };

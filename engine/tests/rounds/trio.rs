@@ -466,7 +466,7 @@ impl Trio {
             let (failures, violations) =
                 (counters.machine_failures.load(Ordering::Relaxed), counters.violations.load(Ordering::Relaxed));
             assert_eq!((failures, violations), (0, 0), "host {}", one.host.shared.config.host);
-            assert_eq!(*one.host.shared.failed.lock(), None, "host {}", one.host.shared.config.host);
+            assert_eq!(one.host.shared.health.failure(), None, "host {}", one.host.shared.config.host);
         }
     }
 

@@ -18,9 +18,10 @@
 pub(crate) mod rollback_check;
 
 use crate::net::failure_detector::rollback_check::Doubt;
-use crate::shared::group::{Command, HostShared, InFrame};
+use crate::shared::host::HostShared;
 use crate::shared::host::incarnations::Standing;
 use crate::shared::host::peers::{Peer, SilentSums};
+use crate::shared::mailbox::{Command, InFrame, PeerNews};
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{Body, GroupId, HostId, StoreId, Time, plant};
@@ -44,34 +45,6 @@ const KEEP_NANOS: u64 = 10_000_000_000;
 const KEEP_BYTES: u64 = 1 << 20;
 /// The longest interval that another host's beats may claim, in nanoseconds: a quarter of the longest election timeout.
 const INTERVAL_NANOS_MAX: u64 = 150_000_000_000;
-
-/// What the liveness of hosts has for a step worker.
-#[derive(Clone, Debug)]
-pub enum PeerNews {
-    /// Nothing was heard of this host for too long.
-    Suspected(HostId),
-    /// The host has started anew: what led there does not any more.
-    Restarted(HostId),
-    /// The host has started replicas: one may be back that has stopped.
-    Started(HostId),
-    /// Tell this host what is silent in these buckets.
-    List {
-        /// The host.
-        to: HostId,
-        /// The buckets of those that lead here.
-        led: u64,
-        /// The buckets of those that follow a leader there.
-        followed: u64,
-        /// How many times this was asked: of a list that is too long, another part is told each time.
-        turn: u64,
-    },
-    /// What the host says is silent there.
-    Check(HostId, Side, Arc<Vec<SilentGroup>>),
-    /// Groups that the host says are otherwise there.
-    Differing(Arc<Vec<GroupId>>),
-    /// Replicas of that host that do not run.
-    Gone(HostId, Arc<Vec<GoneReplica>>),
-}
 
 /// What is known of another host's life.
 #[derive(Debug)]
@@ -147,7 +120,7 @@ impl Liveness {
     /// A host whose store failed, or whose disk hangs for an election timeout, does not pretend to live.
     fn may_beat(&self, now: Time, shortest: u64) -> bool {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
-        !self.host.has_failed.load(Ordering::SeqCst) && (since == 0 || now.nanos_since(Time(since)) <= shortest)
+        !self.host.health.has_failed() && (since == 0 || now.nanos_since(Time(since)) <= shortest)
     }
 
     /// Those that share a group, and those that think so: they beat.
@@ -270,7 +243,7 @@ impl Liveness {
         };
         // A host whose store has failed does not pretend to live: whatever it says would count as a sign of life, and the silent groups that
         // it led would wait for it. But who asks which store it has is told, or it would be believed in its next life.
-        let has_failed = self.host.has_failed.load(Ordering::SeqCst);
+        let has_failed = self.host.health.has_failed();
         if has_failed && !matches!(message, HostMessage::Asked { .. }) {
             return;
         }
@@ -361,7 +334,7 @@ impl Liveness {
 
     /// Messages for groups that do not run here.
     pub(crate) fn unknown(&self, from: HostId, frame: &Bytes, groups: &[GroupId]) {
-        if self.host.has_failed.load(Ordering::SeqCst) {
+        if self.host.health.has_failed() {
             return;
         }
         // One frame may be about thousands.
@@ -376,14 +349,14 @@ impl Liveness {
     fn give<T>(&self, list: Vec<T>, group: impl Fn(&T) -> GroupId, news: impl Fn(Vec<T>) -> PeerNews) -> Vec<T> {
         let mut parts: Vec<Vec<T>> = self.host.workers.iter().map(|_| Vec::new()).collect();
         let mut absent = Vec::new();
-        let groups = self.host.groups.read();
+        let worker_of = self.host.registry.router();
         for item in list {
-            match groups.get(&group(&item)) {
-                Some(shared) => parts[shared.worker()].push(item),
+            match worker_of(group(&item)) {
+                Some(worker) => parts[worker].push(item),
                 None => absent.push(item),
             }
         }
-        drop(groups);
+        drop(worker_of);
         for (worker, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.is_empty()) {
             self.host.workers[worker].command(Command::Peer(news(part)));
         }
@@ -435,7 +408,7 @@ pub(crate) fn gone_of(host: &HostShared, incoming: &Incoming) -> Option<GoneRepl
     let Incoming { group, epoch, message } = incoming;
     let counts_on_it = matches!(message.body, Body::Heartbeat { .. } | Body::Quiesce { .. });
     let gone = GoneReplica { group: *group, epoch: *epoch, replica: message.to, as_of: host.starts() };
-    (counts_on_it && host.was_here(*group)).then_some(gone)
+    (counts_on_it && host.registry.was_here(*group)).then_some(gone)
 }
 
 /// By host, in the order of their ids.

@@ -9,8 +9,8 @@
 
 use crate::events::HostEvent;
 use crate::net::failure_detector::{Liveness, SendToHost, Watch};
-use crate::shared::group::InFrame;
 use crate::shared::host::incarnations::Standing;
+use crate::shared::mailbox::InFrame;
 use longboat_raft::{HostId, Time, sometimes};
 use longboat_transport::Transport;
 use longboat_transport::wire::HostMessage;
@@ -99,7 +99,7 @@ impl Liveness {
     }
 
     pub(crate) fn ask_again(&mut self, now: Time) {
-        if self.host.has_failed.load(Ordering::SeqCst) {
+        if self.host.health.has_failed() {
             // Whatever it says would count as a sign of life.
             return;
         }
@@ -119,7 +119,7 @@ impl Liveness {
         let Some(follows) = openings.follows(heard) else { return };
         let Standing { incarnation: asked, place, .. } = heard;
         HostMessage::Answered { asked, place, incarnation, follows }.send(&*self.transport, from);
-        if !follows && !self.host.has_failed.load(Ordering::SeqCst) {
+        if !follows && !self.host.health.has_failed() {
             self.host.events.tell(HostEvent::RolledBack { told_by: from });
             self.host.fail("another host has seen more of this store than it has: the directory is an older copy");
             if let Err(error) = openings.mark() {

@@ -6,7 +6,8 @@
 //! membership it was decided by, so that deciding twice does nothing twice.
 
 use crate::replica::Replica;
-use crate::replica::admin::{Fate, Refusal, Stance};
+use crate::replica::admin::membership::{Fate, Stance};
+use crate::replica::proposals::Refusal;
 use crate::shared::group::admin::{Changed, Replacement, Reply};
 use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
 use longboat_rsm::{RequestError, Stage};

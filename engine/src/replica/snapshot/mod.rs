@@ -7,5 +7,10 @@
 //!
 //! A leader serves a lagging follower in `stream`; the follower installs the snapshot and recovers from it in `install`.
 
+mod compact;
+mod install;
+mod record;
 mod request;
-pub(crate) mod stream;
+pub mod state;
+mod stream;
+pub(crate) mod transfers;

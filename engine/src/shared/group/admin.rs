@@ -3,7 +3,7 @@
 //! They go to the replica's worker as commands and not through the group's queue, so that a proposal pays nothing for them.
 //! Invariant: a [`Reply`] is resolved once: by who carries the request out, or, when nobody can any more, by being dropped.
 
-use crate::replica::log::LogRequest;
+use crate::shared::group::log::LogRequest;
 use longboat_raft::{ConfigChange, Index, Member, Membership, ReplicaId, Term, Time};
 use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError, Stage};
 use std::sync::Arc;

@@ -8,7 +8,8 @@ use crate::config::CHUNK_BYTES_MAX;
 use crate::shared::group::admin::{Rare, Reply};
 use crate::shared::group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
 use crate::shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
-use crate::shared::group::{Command, GroupShared, reason};
+use crate::shared::group::{GroupShared, reason};
+use crate::shared::mailbox::Command;
 use bytes::BytesMut;
 use longboat_raft::{EntryKind, Index, PayloadCodec, ProposeOptions, RunBuilder, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
@@ -42,7 +43,7 @@ pub(crate) struct Mark {
 }
 
 /// What a command's entry will have.
-pub(crate) enum Body<'a, C> {
+pub(crate) enum CommandBody<'a, C> {
     /// What its codec writes.
     Plain(&'a C),
     /// This, which was made before and is within the limit.
@@ -59,10 +60,10 @@ impl GroupShared {
             return Err(error);
         }
         let host = &self.host;
-        if host.has_failed.load(Ordering::Relaxed) {
-            return Err(RequestError::HostFailed(host.failed.lock().clone().unwrap_or_default()));
+        if let Some(reason) = host.health.failure() {
+            return Err(RequestError::HostFailed(reason));
         }
-        if host.closing.load(Ordering::Relaxed) { Err(RequestError::Stopped) } else { Ok(()) }
+        if host.health.is_closing() { Err(RequestError::Stopped) } else { Ok(()) }
     }
 
     /// The moment at which a request that is made now gives up: on the next full millisecond, so that requests that
@@ -101,7 +102,7 @@ impl GroupShared {
                 self.begin_chunk::<S>(inbox, options);
             }
             let mut left = count;
-            let mut add = |body: Body<'_, S::Command>| {
+            let mut add = |body: CommandBody<'_, S::Command>| {
                 let added = self.add::<S>(inbox, body, None, options, deadline, &mut parts);
                 added.inspect_err(|_| self.rollback(inbox, &mark))?;
                 left -= 1;
@@ -109,8 +110,8 @@ impl GroupShared {
                 Ok(())
             };
             let add_all = || match &packed {
-                None => commands.iter().try_for_each(|command| add(Body::Plain(command))),
-                Some(packed) => packed.payloads().try_for_each(|p| add(Body::Packed(p.0, p.1))),
+                None => commands.iter().try_for_each(|command| add(CommandBody::Plain(command))),
+                Some(packed) => packed.payloads().try_for_each(|p| add(CommandBody::Packed(p.0, p.1))),
             };
             match std::panic::catch_unwind(AssertUnwindSafe(add_all)) {
                 Ok(added) => added?,
@@ -134,7 +135,7 @@ impl GroupShared {
         if self.host.has_no_memory() {
             return Err(RequestError::Busy);
         }
-        self.host.space.refuses_commands().map_or(Ok(()), Err)
+        self.host.budgets.disk().refuses_commands().map_or(Ok(()), Err)
     }
 
     /// Leaves an entry that is alone in its chunk, since its result is of another type than those of commands.
@@ -214,7 +215,7 @@ impl GroupShared {
     pub(crate) fn add<S: Machine>(
         &self,
         inbox: &mut Inbox,
-        body: Body<'_, S::Command>,
+        body: CommandBody<'_, S::Command>,
         call: Option<SessionCall>,
         options: ProposeOptions,
         deadline: Time,
@@ -231,9 +232,13 @@ impl GroupShared {
         let slot = chunk.builder.count() as u32;
         let limit = self.host.config.payload_bytes_max;
         let pushed = match (body, call) {
-            (Body::Plain(c), None) => chunk.builder.push_with(EntryKind::Command, sequence, limit, |b| c.encode(b)),
-            (Body::Plain(c), Some(call)) => chunk.builder.push_session_with(call, sequence, limit, |b| c.encode(b)),
-            (Body::Packed(codec, payload), call) => {
+            (CommandBody::Plain(c), None) => {
+                chunk.builder.push_with(EntryKind::Command, sequence, limit, |b| c.encode(b))
+            }
+            (CommandBody::Plain(c), Some(call)) => {
+                chunk.builder.push_session_with(call, sequence, limit, |b| c.encode(b))
+            }
+            (CommandBody::Packed(codec, payload), call) => {
                 chunk.builder.push_coded(call, codec, sequence, payload);
                 Ok(payload.len())
             }

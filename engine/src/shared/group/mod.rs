@@ -4,47 +4,24 @@
 
 pub mod admin;
 pub mod client;
+pub mod log;
+pub mod machine;
 pub mod queue;
 mod sessions;
 pub mod snapshot;
+pub mod verify;
 
-use crate::apply::guarded;
-use crate::config::{EngineConfig, UNSYNCED_BYTES_MAX};
-use crate::events::{EventQueue, HostEvent, ReplicaEvent};
-use crate::net::failure_detector::PeerNews;
-use crate::replica::Replica;
-use crate::shared::group::admin::{Rare, Reply};
+use crate::events::{HostEvent, ReplicaEvent};
+use crate::shared::group::machine::MachineHandle;
 use crate::shared::group::queue::Inbox;
-use crate::shared::group::snapshot::SaveOutcome;
-use crate::shared::host::disk_space::DiskSpace;
-use crate::shared::host::fencing::PeerStores;
-use crate::shared::host::incarnations::Openings;
-use crate::shared::host::memory::LogMemory;
-use crate::shared::host::peers::PeerTable;
-use crate::shared::host::snapshot_stalls::PoolCalls;
-use crate::shared::host::stalls::Stalls;
-use crate::shared::host::transfers::Transfers;
-use crate::shared::mailbox::apply::ApplyInbox;
-use crate::shared::mailbox::step::WorkerInbox;
-use crate::snapshot::SnapshotCounters;
-use crate::snapshot::recover::Recovery;
+use crate::shared::host::HostShared;
 use crate::util::client_queue::ClientQueue;
-use crate::util::heap_trim::ShedCall;
-use crate::util::intern::Pool;
-use crate::util::notify::Notifier;
 use crate::util::ready::{ReadyFlags, SlotRef};
-use ahash::AHashMap;
-use bytes::Bytes;
-use longboat_io::Clock;
-use longboat_logdb::GroupState;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, Message, ReplicaId, Term};
+use longboat_raft::{GroupEpoch, GroupId, Index, Membership, ReplicaId, Term};
 use longboat_rsm::snapshot::Compression;
-use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, WitnessMachine};
-use longboat_transport::Lane;
-use longboat_transport::wire::Starts;
-use parking_lot::{Mutex, RwLock};
+use longboat_rsm::{DynMachine, RequestError};
+use parking_lot::Mutex;
 use std::any::TypeId;
-use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -66,77 +43,6 @@ pub mod reason {
     pub const CHECKED: u32 = 64;
     /// The state machine has applied so much that more is read for it.
     pub const APPLIED: u32 = 128;
-}
-
-/// Something for a step worker to do that is rare. Those about a replica name that very replica, so that one that was
-/// stopped and started again is not taken for its former life.
-pub enum Command {
-    /// A replica moves in.
-    Start(Box<Replica>),
-    /// The replica stops.
-    Stop(Arc<GroupShared>),
-    /// All that the store has of a group goes, once it is unloaded.
-    RemoveData(GroupId, Reply<()>),
-    /// A client's request of the kind that is rare.
-    Request(Arc<GroupShared>, Rare),
-    /// A snapshot of the group's own was saved, or was not.
-    SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),
-    /// The file of the snapshot at this index can't be sent: it is damaged, or gone.
-    SnapshotDamaged(Arc<GroupShared>, Index),
-    /// A transfer to a follower ended.
-    SnapshotSent {
-        /// The replica that sent.
-        shared: Arc<GroupShared>,
-        /// The follower.
-        to: ReplicaId,
-        /// Which of the transfers to it.
-        number: u64,
-        /// Whether all of it arrived.
-        ok: bool,
-    },
-    /// A message that did not come in a frame: a snapshot whose files are durable here.
-    Deliver {
-        /// The replica that it is for.
-        shared: Arc<GroupShared>,
-        /// The epoch that the snapshot is of.
-        epoch: GroupEpoch,
-        /// The host that it came from.
-        from: HostId,
-        /// The message.
-        message: Box<Message>,
-    },
-    /// The state machine was to recover to this index.
-    Recovered(Arc<GroupShared>, Index, Recovery),
-    /// The storage of a stopped replica's state machine was let go of.
-    MachineGone(Arc<GroupShared>),
-    /// A state machine of this group hangs.
-    MachineHangs(GroupId),
-    /// An apply worker's call of this replica's state machine lasts too long, or has returned.
-    MachineStalled(Arc<GroupShared>, bool),
-    /// Something about another host.
-    Peer(PeerNews),
-    /// A cold read is done.
-    Fetched {
-        /// The replica that asked.
-        shared: Arc<GroupShared>,
-        /// The core's ticket.
-        ticket: u64,
-        /// The first entry that it asked for.
-        lo: Index,
-        /// The entries.
-        runs: Result<Vec<longboat_raft::Run>, longboat_logdb::ReadError>,
-    },
-}
-
-/// A received frame and who sent it.
-#[derive(Clone, Debug)]
-pub struct InFrame {
-    /// The host at the other end of the connection.
-    pub from: HostId,
-    /// The lane it came on.
-    pub lane: Lane,
-    /// The frame.
-    pub frame: Bytes,
 }
 
 /// Figures of a replica that clients read without asking a worker.
@@ -168,6 +74,17 @@ pub struct Published {
     pub counters: SnapshotCounters,
 }
 
+/// What a replica has done about snapshots since it started.
+#[derive(Debug, Default)]
+pub struct SnapshotCounters {
+    /// Snapshots saved.
+    pub saved: AtomicU64,
+    /// Snapshots installed from a leader.
+    pub installed: AtomicU64,
+    /// Entries truncated from the log.
+    pub truncated: AtomicU64,
+}
+
 /// One replica of this host, as everybody but its worker sees it.
 pub struct GroupShared {
     /// The group.
@@ -190,26 +107,16 @@ pub struct GroupShared {
     pub published: Published,
     /// The effective membership.
     pub membership: Mutex<Arc<Membership>>,
-    /// The state machine's type: a typed handle of another type is refused.
-    pub machine_type: TypeId,
     /// It is a witness: nothing is applied, saved or recovered.
     pub witness: bool,
-    /// The kind of the state machine.
-    pub kind: MachineKind,
-    /// The state machine. The apply worker locks it once per batch; stale reads lock it where there is nothing in `lookups`.
-    pub machine: Arc<Mutex<Box<dyn DynMachine>>>,
-    /// Answers reads without the state machine, for the kinds that can.
-    lookups: Option<Arc<dyn Lookups>>,
+    /// The state machine.
+    pub machine: MachineHandle,
     /// Set when it was asked to stop, or was removed: it will not run for long.
     pub stopping: AtomicBool,
     /// Client sessions that the group keeps, as a registration that is made here says.
     pub sessions_max: u32,
-    /// The state machine stands nowhere: no snapshot could be recovered, and a leader's has not come yet.
-    pub machine_lost: AtomicBool,
     /// What most replicas have nothing of.
-    pub(crate) seldom: Mutex<Option<Box<SeldomShared>>>,
-    /// The state machine's storage was let go of: another life of the replica may open it.
-    pub machine_gone: AtomicBool,
+    seldom: Mutex<Option<Box<SeldomShared>>>,
     /// How its snapshots are compressed.
     pub compression: Compression,
     /// How the commands that are proposed here are compressed.
@@ -231,7 +138,7 @@ const fn spread(group: GroupId) -> usize {
 
 /// What of a replica only its snapshots and comparisons need, in memory only while they do.
 #[derive(Default)]
-pub(crate) struct SeldomShared {
+struct SeldomShared {
     /// Older snapshots from which the log can bring the state machine up to date, newest first: for its first recovery.
     fallbacks: Vec<Index>,
     /// What stops each of the saves and recoveries that are asked for or under way; of those that have ended nothing is left to
@@ -239,7 +146,7 @@ pub(crate) struct SeldomShared {
     saves: Vec<Weak<AtomicBool>>,
     recoveries: Vec<Weak<AtomicBool>>,
     /// The last checks, and the hash of the state at each if it has one.
-    pub(crate) checks: Vec<(Index, Option<u64>)>,
+    checks: Vec<(Index, Option<u64>)>,
 }
 
 fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
@@ -277,18 +184,6 @@ pub struct GroupParts {
     pub first_sequence: u64,
 }
 
-impl Drop for GroupShared {
-    /// The last handle may be anybody's, and a state machine that panics as it is dropped concerns nobody else.
-    fn drop(&mut self) {
-        if let Some(machine) = Arc::get_mut(&mut self.machine) {
-            let machine = std::mem::replace(machine.get_mut(), Box::new(WitnessMachine));
-            if std::panic::catch_unwind(AssertUnwindSafe(|| drop(machine))).is_err() {
-                tracing::error!(group = %self.group, "a state machine panicked as it was dropped");
-            }
-        }
-    }
-}
-
 impl GroupShared {
     /// The incarnation of the group's history.
     pub fn epoch(&self) -> GroupEpoch {
@@ -317,18 +212,13 @@ impl GroupShared {
             inbox: ClientQueue::default(),
             rare_waiting: AtomicU32::new(0),
             sequence: AtomicU64::new(parts.first_sequence),
-            machine_type: parts.machine_type,
             published: Published::default(),
             membership: Mutex::new(parts.membership),
             witness: parts.witness,
-            kind: parts.machine.kind(),
-            lookups: parts.machine.lookups(),
-            machine: Arc::new(Mutex::new(parts.machine)),
+            machine: MachineHandle::new(parts.machine, parts.machine_type),
             stopping: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
             seldom: Mutex::new(None),
-            machine_lost: AtomicBool::new(false),
-            machine_gone: AtomicBool::new(false),
             compression: parts.compression,
             entry_compression: parts.entry_compression,
             snapshot_entries: parts.snapshot_entries,
@@ -336,30 +226,6 @@ impl GroupShared {
             reads_on_at: AtomicU64::new(u64::MAX),
             host: Arc::clone(host),
         })
-    }
-
-    /// Answers reads: without the state machine where its kind can, else with the one given, else with it locked. A lookup
-    /// that panics fails its reads and stops nothing.
-    pub fn lookup(&self, machine: Option<&dyn DynMachine>, mut reads: Box<dyn AnyReads>) {
-        if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
-            return;
-        }
-        if self.machine_lost.load(Ordering::SeqCst) {
-            return reads.fail(&RequestError::StateLost);
-        }
-        guarded(reads, |reads| match (&self.lookups, machine) {
-            (Some(lookups), _) => lookups.lookup(reads),
-            (None, Some(machine)) => machine.lookup(reads),
-            (None, None) => {
-                let machine = self.machine.lock();
-                // It may have waited for a recovery that was broken off, or for an apply that panicked.
-                let lost = || self.machine_lost.load(Ordering::SeqCst).then_some(RequestError::StateLost);
-                match self.refusal().or_else(lost) {
-                    Some(error) => reads.fail(&error),
-                    None => machine.lookup(reads),
-                }
-            }
-        });
     }
 
     /// Sets a reason; on the first one the group goes on its worker's ready list and the worker is woken if it sleeps.
@@ -478,192 +344,5 @@ impl std::fmt::Debug for GroupShared {
             .field("group", &self.group)
             .field("replica", &self.replica)
             .finish_non_exhaustive()
-    }
-}
-
-/// Counters of a host.
-#[derive(Debug, Default)]
-pub struct HostCounters {
-    /// Messages for groups or replicas that are not here, or from hosts that do not hold their sender.
-    pub dropped_unknown: AtomicU64,
-    /// Messages of another epoch of their group.
-    pub dropped_epoch: AtomicU64,
-    /// Messages of members whose hosts lost the stores that they spoke from.
-    pub dropped_fenced: AtomicU64,
-    /// Frames of hosts that have not shown yet that their store has all that it had.
-    pub dropped_doubted: AtomicU64,
-    /// Frames that were malformed.
-    pub bad_frames: AtomicU64,
-    /// Frames that were dropped because a worker had too much waiting.
-    pub dropped_full: AtomicU64,
-    /// Replicas stopped because of a contradiction in what they were told.
-    pub violations: AtomicU64,
-    /// Replicas stopped because their state machine failed.
-    pub machine_failures: AtomicU64,
-}
-
-/// What all threads of a host share.
-pub struct HostShared {
-    /// Settings.
-    pub config: EngineConfig,
-    /// The clock.
-    pub clock: Arc<dyn Clock>,
-    /// Inboxes of the step workers.
-    pub workers: Vec<WorkerInbox>,
-    /// Inboxes of the apply workers.
-    pub apply: Vec<ApplyInbox>,
-    /// What replicas have in common.
-    pub pool: Pool,
-    /// The groups on this host.
-    pub groups: RwLock<AHashMap<GroupId, Arc<GroupShared>>>,
-    /// Groups that were stopped because of a contradiction: they stay so while the host runs.
-    pub quarantined: Mutex<AHashMap<GroupId, Resting>>,
-    /// What the store holds of groups that are not running. Locked before `groups` where both are.
-    pub stopped: Mutex<AHashMap<GroupId, GroupState>>,
-    /// Groups whose tombstone is not durable yet, or whose files are still going: none of them starts. With whoever asked for
-    /// that again. Added to with `stopped` locked.
-    pub burying: Mutex<AHashMap<GroupId, Vec<Reply<()>>>>,
-    /// Bytes that were sealed and are not durable yet.
-    pub unsynced_bytes: AtomicU64,
-    /// Bytes of log in memory.
-    pub log_memory: LogMemory,
-    /// The stores that other hosts have, and who is not to be believed.
-    pub stores: PeerStores,
-    /// The openings of the own store.
-    pub openings: Openings,
-    /// Room on the disk.
-    pub space: DiskSpace,
-    /// The journal is far beyond its bound.
-    pub log_overfull: AtomicBool,
-    /// It is so far beyond that entries of other hosts' leaders are refused, too.
-    pub log_flooded: AtomicBool,
-    /// What the store holds of stopped replicas whose state machine's storage is still in use. They count as running until it is not.
-    pub(crate) unloading: Mutex<AHashMap<GroupId, GroupState>>,
-    /// Set when the log store failed: nothing is released any more.
-    pub failed: Mutex<Option<String>>,
-    /// Set together with `failed`; checked without a lock.
-    pub has_failed: AtomicBool,
-    /// Set when the host closes. State machines whose storage is being opened are shown it.
-    pub closing: Arc<AtomicBool>,
-    /// Counters.
-    pub counters: HostCounters,
-    /// The other hosts, and what is silent between them and this one.
-    pub peers: PeerTable,
-    /// What happens, for a listener.
-    pub events: EventQueue,
-    /// Snapshots on their way between this host and others.
-    pub transfers: Transfers,
-    /// State machines that hang.
-    pub stalls: Stalls,
-    /// What the snapshot pool does with state machines.
-    pub pool_calls: PoolCalls,
-    /// Asks the workers to let go of buffers.
-    pub shed: ShedCall,
-}
-
-/// What is known of a replica that was stopped because of a contradiction.
-#[derive(Clone, Debug, Default)]
-pub struct Resting {
-    /// The incarnation of its group's history.
-    pub epoch: GroupEpoch,
-    /// The members.
-    pub members: Arc<Membership>,
-    /// The term and the vote that its store holds, once all that it had sealed is durable.
-    pub vote: Option<(Term, ReplicaId)>,
-}
-
-impl HostShared {
-    /// How often threads that step or apply were woken. One thread may run several workers.
-    pub fn thread_wakes(&self) -> u64 {
-        let all = self.workers.iter().map(|w| &w.notifier).chain(self.apply.iter().map(|a| &a.notifier));
-        let mut distinct: Vec<&Arc<Notifier>> = Vec::new();
-        for notifier in all {
-            if !distinct.iter().any(|known| Arc::ptr_eq(known, notifier)) {
-                distinct.push(notifier);
-            }
-        }
-        distinct.iter().map(|notifier| notifier.wakes()).sum()
-    }
-
-    /// What this host has started so far. What is said of a replica that does not run here is said as of this, read before it was
-    /// looked for: what moves in later counts itself later.
-    pub(crate) fn starts(&self) -> Starts {
-        Starts { incarnation: self.config.incarnation, count: self.peers.starts() }
-    }
-
-    /// Whether the group's replica does not run here, but once did.
-    pub fn was_here(&self, group: GroupId) -> bool {
-        (self.stopped.lock().contains_key(&group) || self.quarantined.lock().contains_key(&group))
-            && !self.groups.read().contains_key(&group)
-    }
-
-    /// The group's replica on this host.
-    pub fn group(&self, group: GroupId) -> Option<Arc<GroupShared>> {
-        self.groups.read().get(&group).cloned()
-    }
-
-    /// Leaves a command with a worker, or, if the workers are gone, lets go of it: what waits for it is told so.
-    pub fn command(&self, worker: usize, command: Command) {
-        self.workers[worker].command(command);
-    }
-
-    /// The host's threads have ended, and so have the jobs of its pool: what is left of its replicas is let go of, their
-    /// state machines with their storage above all, so that this process can open them again. Threads that end may leave
-    /// things undone, and the replicas and the host hold each other.
-    pub fn let_go(&self) {
-        let groups: Vec<_> = self.groups.write().drain().map(|(_, shared)| shared).collect();
-        for shared in groups {
-            shared.close(RequestError::Stopped);
-            if let Some(inbox) = shared.inbox.take() {
-                inbox.fail(&RequestError::Stopped);
-            }
-            // One that is locked is in the hands of a thread that hangs, and goes with it.
-            let machine = shared.machine.try_lock().map(|mut m| std::mem::replace(&mut *m, Box::new(WitnessMachine)));
-            if std::panic::catch_unwind(AssertUnwindSafe(|| drop(machine))).is_err() {
-                tracing::error!(group = %shared.group, "a state machine panicked as it was dropped");
-            }
-        }
-        self.apply.iter().for_each(ApplyInbox::clear);
-        self.forget_burials();
-    }
-
-    /// Nobody will say any more that data has gone: who waits for that is told so.
-    pub(crate) fn forget_burials(&self) {
-        let waiting: Vec<_> = self.burying.lock().values_mut().map(std::mem::take).collect();
-        drop(waiting);
-    }
-
-    /// No worker runs a round any more.
-    pub fn forget_commands(&self) {
-        self.workers.iter().for_each(WorkerInbox::worker_is_gone);
-    }
-
-    /// Whether workers may take proposals: the disk keeps up.
-    pub fn takes_proposals(&self) -> bool {
-        self.unsynced_bytes.load(Ordering::Relaxed) < UNSYNCED_BYTES_MAX && !self.log_overfull.load(Ordering::Relaxed)
-    }
-
-    /// The log store failed: no message that depends on it leaves, requests end, nothing is retried.
-    pub fn fail(&self, reason: &str) {
-        {
-            let mut failed = self.failed.lock();
-            if failed.is_some() {
-                return;
-            }
-            *failed = Some(reason.to_owned());
-        }
-        self.has_failed.store(true, Ordering::SeqCst);
-        tracing::error!(reason, "log store failed, the host stops serving");
-        self.events.tell(HostEvent::LogFailed(reason.to_owned()));
-        for worker in &self.workers {
-            worker.notifier.notify();
-        }
-        self.forget_burials();
-    }
-}
-
-impl std::fmt::Debug for HostShared {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HostShared").field("host", &self.config.host).finish_non_exhaustive()
     }
 }

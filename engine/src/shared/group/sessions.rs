@@ -3,9 +3,9 @@
 //! Invariant: a call to the table is alone in its chunk, which is closed: its answer is of another type than the results of
 //! commands. Must not know: what the table does with a call.
 
-use crate::host::start::FIRST_EPOCH;
+use crate::config::FIRST_EPOCH;
 use crate::shared::group::GroupShared;
-use crate::shared::group::client::{Body, Part};
+use crate::shared::group::client::{CommandBody, Part};
 use bytes::BytesMut;
 use longboat_raft::{ProposeOptions, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
@@ -52,8 +52,8 @@ impl GroupShared {
                 self.begin_chunk::<S>(inbox, options);
             }
             let body = match packed.payloads().next() {
-                Some((codec, payload)) => Body::Packed(codec, payload),
-                None => Body::Plain(command),
+                Some((codec, payload)) => CommandBody::Packed(codec, payload),
+                None => CommandBody::Plain(command),
             };
             let add = AssertUnwindSafe(|| self.add::<S>(inbox, body, Some(call), options, deadline, &mut parts));
             match std::panic::catch_unwind(add) {

@@ -8,9 +8,8 @@
 //! Invariants: what is refused is taken again well above the bound at which it was refused, without anybody's doing; a worker's
 //! replicas are told in the round in which it sees the change. Must not know: who filled the disk.
 
-use crate::shared::group::HostShared;
-use crate::step::StepWorker;
-use longboat_raft::{Time, plant, sometimes};
+use crate::shared::host::HostShared;
+use longboat_raft::plant;
 use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -100,28 +99,8 @@ impl DiskSpace {
 impl HostShared {
     /// So much is left on the disk: workers are told if that changes what they take.
     pub(crate) fn note_free_bytes(&self, free_bytes: u64) {
-        if self.space.note(free_bytes) {
-            self.workers.iter().for_each(|worker| worker.notifier.notify());
-        }
-    }
-}
-
-impl StepWorker {
-    /// Once a round: when the room on the disk has changed, every replica is told.
-    pub(crate) fn heed_room(&mut self, now: Time) {
-        let room = self.host.space.room();
-        if std::mem::replace(&mut self.room, room) == room {
-            return;
-        }
-        sometimes!(room == Room::Little, "disk-has-little-room");
-        sometimes!(room == Room::None, "disk-has-no-room-for-entries");
-        let full = room != Room::Enough && !plant::is("commands-fill-the-disk");
-        for slot in 0..self.slots_len() {
-            if self.replica_in(slot).is_some() {
-                self.replica(slot).core.set_full(now, full);
-                // A visit tells whether entries are taken.
-                self.activate(slot);
-            }
+        if self.budgets.disk().note(free_bytes) {
+            self.wake_workers();
         }
     }
 }

@@ -17,10 +17,9 @@
 //! Must not know: raft state, connections.
 
 use crate::events::HostEvent;
-use crate::shared::group::HostShared;
+use crate::shared::host::HostShared;
 use crate::shared::host::incarnations::Standing;
 use longboat_io::{Job, JobState, SharedDisk};
-use longboat_logdb::GroupState;
 use longboat_raft::{
     ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
 };
@@ -394,46 +393,16 @@ enum Seen {
     },
 }
 
-/// The members of a group that does not run, as far as its records say.
-fn members_on_record(state: &GroupState) -> (GroupEpoch, Arc<Membership>) {
-    let newest = state.snapshot.as_ref().map_or(&state.bootstrap.membership, |s| &s.meta.membership);
-    (state.bootstrap.epoch, Arc::new(newest.clone()))
-}
-
 impl HostShared {
-    /// The members of every group that is here, running or not: a quarantined one runs again when this host is started anew.
-    fn members_of_all(&self) -> Vec<(GroupId, GroupEpoch, Arc<Membership>)> {
-        // Whoever is on the way between the two lists is in one of them: the locks are taken in the order in which replicas move.
-        let stopped = self.stopped.lock();
-        let running = self.groups.read();
-        let here =
-            running.iter().map(|(group, shared)| (*group, (shared.epoch(), Arc::clone(&shared.membership.lock()))));
-        let restored = stopped.iter().filter(|(_, state)| !state.removed);
-        let restored = restored.map(|(group, state)| (*group, members_on_record(state)));
-        let quarantined = self.quarantined.lock();
-        let resting = quarantined.iter().map(|(group, r)| (*group, (r.epoch, Arc::clone(&r.members))));
-        here.chain(restored).chain(resting).map(|(group, (epoch, members))| (group, epoch, members)).collect()
-    }
-
-    /// As [`HostShared::members_of_all`] for one of them.
-    fn members_of(&self, group: GroupId) -> Option<(GroupEpoch, Arc<Membership>)> {
-        let stopped = self.stopped.lock();
-        if let Some(shared) = self.groups.read().get(&group) {
-            return Some((shared.epoch(), Arc::clone(&shared.membership.lock())));
-        }
-        let restored = stopped.get(&group).filter(|state| !state.removed).map(members_on_record);
-        restored.or_else(|| self.quarantined.lock().get(&group).map(|r| (r.epoch, Arc::clone(&r.members))))
-    }
-
     /// Binds members that have waited for this host to show its store. All groups are looked through once in a life of this one, and
     /// later those that are known to have such members: connections come and go, and there may be very many groups.
     fn bind_members_of(&self, host: HostId) {
         if !self.stores.is_searched.swap(true, Ordering::AcqRel) {
-            let all = self.members_of_all();
+            let all = self.registry.memberships();
             all.iter().for_each(|(group, epoch, members)| self.stores.bind(*group, *epoch, members));
         }
         for group in self.stores.take_waiting(host) {
-            if let Some((epoch, members)) = self.members_of(group) {
+            if let Some((epoch, members)) = self.registry.membership(group) {
                 self.stores.bind(group, epoch, &members);
             }
         }
@@ -441,7 +410,7 @@ impl HostShared {
 
     /// A host has connected and shows its store. Returns a job that makes a change of the table durable.
     pub(crate) fn store_seen(self: &Arc<Self>, host: HostId, store: StoreId) -> Option<Box<dyn Job>> {
-        let seen = self.stores.seen(host, store, || self.members_of_all());
+        let seen = self.stores.seen(host, store, || self.registry.memberships());
         if seen != Seen::AsBefore {
             self.bind_members_of(host);
         }

@@ -11,13 +11,13 @@
 //! Must not know: threads. The pool does what it is told.
 
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::shared::group::{GroupShared, HostShared};
+use crate::shared::group::GroupShared;
+use crate::shared::host::HostShared;
 use crate::shared::host::save_permits::Turn;
+use crate::shared::host::send_permits::SendPlace;
 use crate::shared::host::stalls::StalledMachine;
 use crate::shared::mailbox::apply_queue::Who;
-use crate::snapshot::SnapshotIo;
-use crate::snapshot::send::SendPlace;
-use longboat_io::{Job, JobState, Progress, Replaced};
+use longboat_io::{Job, JobState, Progress, Replaced, Spawner};
 use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -89,8 +89,8 @@ impl PoolCall {
     }
 
     /// It has been in one place for too long.
-    fn stalled(&self, io: &SnapshotIo) {
-        let others_go_on = match io.spawner.replace(&self.progress) {
+    fn stalled(&self, host: &HostShared, spawner: &dyn Spawner) {
+        let others_go_on = match spawner.replace(&self.progress) {
             Replaced::Ended => return,
             Replaced::Yes => true,
             Replaced::NoSpare => false,
@@ -100,9 +100,9 @@ impl PoolCall {
             return;
         }
         tracing::warn!(group = %self.who.group, replica = %self.who.replica, others_go_on, "the state machine hangs in its snapshot");
-        self.tell(&io.host, ReplicaEvent::SnapshotStalled { others_go_on });
+        self.tell(host, ReplicaEvent::SnapshotStalled { others_go_on });
         drop(seen);
-        io.host.machine_hangs(self.who.group);
+        host.machine_hangs(self.who.group);
         match &self.place {
             Place::Save(turn) => turn.end(),
             Place::Send(place) => place.leave(),
@@ -126,37 +126,34 @@ impl PoolCalls {
         };
         self.0.lock().iter().filter_map(stalled).collect()
     }
-}
 
-impl SnapshotIo {
     /// Looks for state machines that hang in the pool.
-    pub fn look_for_stalls(&self, now: Time) {
+    pub(crate) fn check(&self, host: &HostShared, spawner: &dyn Spawner, now: Time) {
         // Without the lock on them: what is told of one may end another.
-        let calls = self.host.pool_calls.0.lock().clone();
+        let calls = self.0.lock().clone();
         for call in calls {
             match call.since(now) {
                 None => {
                     let told = call.seen.lock().told.is_some();
                     if told {
-                        call.returned(&self.host, false);
+                        call.returned(host, false);
                     }
                 }
-                Some(since) if now.nanos_since(since) >= self.host.config.snapshot_stall_nanos => call.stalled(self),
+                Some(since) if now.nanos_since(since) >= host.config.snapshot_stall_nanos => {
+                    call.stalled(host, spawner)
+                }
                 Some(_) => {}
             }
         }
-        if !self.spawner.is_stuck() {
-            self.admission.go_on();
-        }
     }
 
-    /// The pool runs this job, whose calls of the replica's state machine are watched.
-    pub(crate) fn spawn_watched(self: &Arc<Self>, shared: &Arc<GroupShared>, place: Place, job: impl Job) {
+    /// Wraps a job so that its calls of the replica's state machine are watched.
+    pub(crate) fn watch(&self, shared: &Arc<GroupShared>, place: Place, job: impl Job) -> Box<dyn Job> {
         let progress = Arc::clone(job.progress().expect("it calls a state machine"));
         let call = Arc::new(PoolCall { who: Who::of(shared), progress, place, seen: Mutex::default() });
-        self.host.pool_calls.0.lock().push(Arc::clone(&call));
+        self.0.lock().push(Arc::clone(&call));
         let registered = Registered { call, shared: Arc::clone(shared) };
-        self.spawner.spawn(Box::new(Watched { job, _registered: registered }));
+        Box::new(Watched { job, _registered: registered })
     }
 }
 

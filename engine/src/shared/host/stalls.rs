@@ -9,8 +9,10 @@
 
 use crate::config::APPLY_SPARES_MAX;
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::host::start::StartError;
-use crate::shared::group::{Command, GroupShared, HostShared};
+use crate::shared::group::GroupShared;
+use crate::shared::host::HostShared;
+use crate::shared::mailbox::Command;
+use crate::shared::mailbox::apply::ApplyInbox;
 use crate::shared::mailbox::apply_queue::{Call, Who};
 use longboat_raft::{GroupId, ReplicaId, Time};
 use parking_lot::Mutex;
@@ -92,15 +94,15 @@ impl Stalls {
             host.events.tell(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineReturned });
         }
     }
-}
 
-impl GroupShared {
-    /// Why its group can't be started while it is here.
-    pub(crate) fn why_not_started(self: &Arc<Self>) -> StartError {
-        match self.is_closed() && self.host.hangs(self) {
-            true => StartError::MachineHangs(self.group),
-            false => StartError::AlreadyStarted(self.group),
-        }
+    /// The call returned before its worker could be replaced, or the system had no thread to give.
+    pub(crate) fn not_replaced(&self, host: &HostShared, stalled: &Stalled) {
+        self.returned(host, stalled.call.who);
+    }
+
+    /// Whether the call's worker waits for it, for lack of a spare.
+    fn is_waited_for(&self, who: Who) -> bool {
+        self.0.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)
     }
 }
 
@@ -115,26 +117,12 @@ impl HostShared {
     pub(crate) fn machine_hangs(&self, group: GroupId) {
         self.command(GroupShared::worker_for(self, group), Command::MachineHangs(group));
     }
-}
 
-impl HostShared {
     /// Entries wait for this replica's state machine, or not any more: somebody else is to lead meanwhile.
     fn machine_stalled(&self, who: Who, hangs: bool) {
         if let Some(shared) = self.group(who.group).filter(|shared| Who::of(shared) == who) {
             self.command(GroupShared::worker_for(self, who.group), Command::MachineStalled(shared, hangs));
         }
-    }
-}
-
-impl Stalls {
-    /// The call returned before its worker could be replaced, or the system had no thread to give.
-    pub(crate) fn not_replaced(&self, host: &HostShared, stalled: &Stalled) {
-        self.returned(host, stalled.call.who);
-    }
-
-    /// Whether the call's worker waits for it, for lack of a spare.
-    fn is_waited_for(&self, who: Who) -> bool {
-        self.0.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)
     }
 }
 
@@ -172,5 +160,12 @@ impl StallWatch {
             }
         }
         stalled
+    }
+}
+
+impl ApplyInbox {
+    /// The call that the worker is in, if it is in one.
+    pub fn call(&self) -> Option<Stalled> {
+        self.current().map(|call| Stalled { call })
     }
 }

@@ -2,49 +2,15 @@
 //!
 //! Invariant: a transfer is in the table from its first chunk until it has ended, however it ends.
 
-use crate::events::ReplicaEvent;
+use crate::events::{ReplicaEvent, TransferInfo};
 use crate::shared::group::GroupShared;
-use longboat_raft::{GroupId, HostId, Index, ReplicaId, Time};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes between two events of one transfer's progress.
 const TELL_BYTES: u64 = 16 << 20;
-/// How long a limit may be saved up, in nanoseconds: what was not used for longer is lost.
-const BURST_NANOS: u64 = 20_000_000;
-/// How long after its last question a transfer that was refused keeps its turn, in nanoseconds: many times as long as a pool takes to come
-/// round to it again.
-const GONE_NANOS: u64 = 20_000_000;
-
-/// Which way a snapshot goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// From this host.
-    Sending,
-    /// To this host.
-    Receiving,
-}
-
-/// A snapshot on its way between this host and another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TransferInfo {
-    /// The group.
-    pub group: GroupId,
-    /// Which way.
-    pub direction: Direction,
-    /// The replica at the other end.
-    pub peer: ReplicaId,
-    /// Its host.
-    pub host: HostId,
-    /// The index that the snapshot stands for.
-    pub index: Index,
-    /// Bytes that are on the receiver's disk, as far as is known here.
-    pub bytes: u64,
-    /// Bytes of all of it; `None` while it is made as it is sent.
-    pub total: Option<u64>,
-}
 
 #[derive(Debug)]
 struct Entry {
@@ -100,86 +66,5 @@ impl Underway {
 impl Drop for Underway {
     fn drop(&mut self) {
         self.shared.host.transfers.table.lock().remove(&self.number);
-    }
-}
-
-/// A limit of bytes per second that all transfers of one direction share: who was refused has its turn before who asks later, so that
-/// none of them takes it all.
-#[derive(Debug)]
-pub(crate) struct Pace {
-    /// Zero for none.
-    bytes_per_s: u64,
-    state: Mutex<Paid>,
-}
-
-#[derive(Debug, Default)]
-struct Paid {
-    /// The moment through which what was let through is paid for.
-    through: Time,
-    /// Who was refused, in that order, and when it last asked.
-    waiting: VecDeque<(u64, Time)>,
-}
-
-impl Pace {
-    pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self { bytes_per_s, state: Mutex::default() }
-    }
-
-    /// Whether so many bytes of the transfer with this number may go now; they are paid for then. A chunk may go beyond the limit, the
-    /// next waits for it.
-    pub(crate) fn let_through(&self, number: u64, now: Time, bytes: usize) -> bool {
-        if self.bytes_per_s == 0 {
-            return true;
-        }
-        let mut state = self.state.lock();
-        // Who does not ask any more has ended, or waits for something else.
-        state.waiting.retain(|&(who, asked)| who == number || now.nanos_since(asked) < GONE_NANOS);
-        let is_next = state.waiting.front().is_none_or(|w| w.0 == number);
-        if state.through > now || !is_next {
-            match state.waiting.iter_mut().find(|w| w.0 == number) {
-                Some(known) => known.1 = now,
-                None => state.waiting.push_back((number, now)),
-            }
-            return false;
-        }
-        state.waiting.retain(|w| w.0 != number);
-        let earliest = Time(now.0.saturating_sub(BURST_NANOS));
-        let cost = (bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_s)) as u64;
-        state.through = state.through.max(earliest).plus_nanos(cost);
-        true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_limit_holds_over_time_and_lets_no_more_through_after_a_pause() {
-        let pace = Pace::new(100 << 20);
-        let second = |pace: &Pace, from: u64| -> usize {
-            let steps = (0..100_000u64).map(|i| Time(from + i * 10_000));
-            steps.filter(|now| pace.let_through(1, *now, 256 << 10)).count() * (256 << 10)
-        };
-        for from in [1_000_000_000, 60_000_000_000] {
-            let bytes = second(&pace, from);
-            assert!((98 << 20..=103 << 20).contains(&bytes), "{bytes} bytes in a second");
-        }
-        assert!((0..1000).all(|_| Pace::new(0).let_through(1, Time(1), usize::MAX)));
-    }
-
-    #[test]
-    fn transfers_share_a_limit_alike_whoever_asks_first() {
-        let pace = Pace::new(100 << 20);
-        let mut chunks = [0; 3];
-        for now in (0..100_000).map(|i| Time(1_000_000_000 + i * 10_000)) {
-            for (number, chunks) in chunks.iter_mut().enumerate() {
-                // The second one ends half way.
-                let asks = number != 1 || now.0 < 1_500_000_000;
-                *chunks += i32::from(asks && pace.let_through(number as u64, now, 256 << 10));
-            }
-        }
-        let [first, ended, last] = chunks;
-        assert!((first - last).abs() <= 2 && (60..75).contains(&ended) && first + ended + last > 380, "{chunks:?}");
     }
 }

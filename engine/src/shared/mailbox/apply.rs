@@ -3,9 +3,9 @@
 //! Invariants: nothing that was left is lost or taken twice; tasks of one group, which one step worker leaves, are taken in
 //! that order; the worker is woken for what is left after that is there.
 
-use crate::apply::{ApplyTask, MachineJob};
 use crate::shared::group::GroupShared;
 use crate::shared::mailbox::apply_queue::{Call, Lane, Next};
+use crate::shared::mailbox::{ApplyTask, MachineJob};
 use crate::util::notify::Notifier;
 use crate::util::sync::Mutex;
 use longboat_raft::{GroupId, ReplicaId};

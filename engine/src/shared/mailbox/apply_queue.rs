@@ -15,8 +15,8 @@
 //!
 //! It costs the steady path one lock a task, which nobody else wants but a watch that looks twice a second: no clock is read.
 
-use crate::apply::{ApplyItem, ApplyTask, MachineJob};
 use crate::shared::group::GroupShared;
+use crate::shared::mailbox::{ApplyItem, ApplyTask, MachineJob};
 use crate::util::sync::Mutex;
 use longboat_raft::{GroupId, ReplicaId, plant};
 use std::collections::VecDeque;

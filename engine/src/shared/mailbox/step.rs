@@ -8,7 +8,7 @@
 //! - What is left after the worker is gone is let go of, with whatever waits for it, by whoever comes second.
 
 use crate::config::INBOX_BYTES_MAX;
-use crate::shared::group::{Command, InFrame};
+use crate::shared::mailbox::{Command, InFrame};
 use crate::util::notify::Notifier;
 use crate::util::ready::SlotRef;
 use crate::util::sync::{AtomicBool, AtomicU64, Mutex, Ordering};

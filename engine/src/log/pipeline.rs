@@ -1,0 +1,159 @@
+//! A step worker's write pipeline: the batch that the current round fills, and the sealed batches that are not durable yet.
+//!
+//! Invariants:
+//! - Batches complete once each, in the order in which they were sealed.
+//! - Held messages travel in the batch; the log writer sends them when it and all earlier batches are durable.
+//! - Tokens never leave the worker. Only the number of the newest durable batch crosses threads.
+//! - The log writer wakes the worker only if a replica acts on the batch at once. A follower with nothing to apply does not: its
+//!   acknowledgement has been sent, and the worker sees the batch in its next round.
+
+use crate::log::inbox::WriterInbox;
+use crate::log::writer::SealedBatch;
+use crate::net::outbox::Outbox;
+use crate::shared::group::admin::Reply;
+use crate::shared::group::log::Compacted;
+use crate::shared::group::snapshot::SnapshotRequest;
+use crate::shared::host::HostShared;
+use crate::shared::host::budgets::Budgets;
+use crate::util::ready::SlotRef;
+use longboat_logdb::{GroupState, Update};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// The batches of one step worker.
+pub(crate) struct WritePipeline {
+    worker: usize,
+    writer: Arc<WriterInbox>,
+    updates: Vec<Update>,
+    held: Outbox,
+    open: Batch,
+    sealed: VecDeque<Batch>,
+    wants_wake: bool,
+}
+
+/// The part of a batch that stays with the worker until it is durable.
+#[derive(Default)]
+pub(crate) struct Batch {
+    seq: u64,
+    bytes: u64,
+    pub(crate) tokens: Vec<(SlotRef, PersistToken)>,
+    pub(crate) after: Vec<AfterDurable>,
+}
+
+/// The next step of an operation, taken when its batch is durable. Dropping it fails any request that it holds.
+pub(crate) enum AfterDurable {
+    /// The replica's own snapshot is recorded, and the log is compacted through `compact_to`.
+    Saved { at: SlotRef, index: Index, compact_to: Option<LogPos>, request: SnapshotRequest },
+    /// The log is compacted through `compact_to`.
+    Compacted { at: SlotRef, compact_to: Option<LogPos>, reply: Option<Reply<Compacted>> },
+    /// A leader's snapshot is recorded. If it has reset the log, the state machine may now recover from it.
+    Installed { at: SlotRef, meta: Box<SnapshotMeta>, resets_log: bool },
+    /// A replica has stopped with this stored state.
+    Stopped(Box<GroupState>),
+    /// A replica was quarantined with this stored term and vote.
+    Quarantined { group: GroupId, term: Term, vote: ReplicaId },
+    /// A replica's tombstone is written, so its files can be deleted.
+    Tombstoned { group: GroupId, replica: ReplicaId, reply: Reply<()> },
+}
+
+impl WritePipeline {
+    pub(crate) fn new(worker: usize, writer: Arc<WriterInbox>) -> Self {
+        let open = Batch { seq: 1, ..Batch::default() };
+        Self {
+            worker,
+            writer,
+            updates: Vec::new(),
+            held: Outbox::default(),
+            open,
+            sealed: VecDeque::new(),
+            wants_wake: false,
+        }
+    }
+
+    /// The log writer's inbox. A batch pushed there directly precedes the open one.
+    pub(crate) fn writer(&self) -> &Arc<WriterInbox> {
+        &self.writer
+    }
+
+    pub(crate) fn push(&mut self, update: Update) {
+        self.open.bytes += 64 + update.runs.iter().map(|r| r.encoded_len() as u64).sum::<u64>();
+        self.updates.push(update);
+    }
+
+    pub(crate) fn push_token(&mut self, at: SlotRef, token: PersistToken) {
+        self.open.tokens.push((at, token));
+    }
+
+    pub(crate) fn after_durable(&mut self, after: AfterDurable) {
+        self.open.after.push(after);
+    }
+
+    /// Holds a message until the open batch is durable.
+    pub(crate) fn hold(&mut self, host: HostId, group: GroupId, epoch: GroupEpoch, message: &Message) {
+        self.held.push(host, group, epoch, message);
+    }
+
+    /// Has the worker woken for the batches sealed up to the end of this round, if `wanted`.
+    pub(crate) fn wake_when_durable(&mut self, wanted: bool) {
+        self.wants_wake |= wanted;
+    }
+
+    /// The approximate size of the open batch.
+    pub(crate) fn open_bytes(&self) -> u64 {
+        self.open.bytes
+    }
+
+    /// Submits the open batch to the log writer, unless it is empty.
+    pub(crate) fn seal(&mut self, budgets: &Budgets) {
+        if self.updates.is_empty() && self.held.is_empty() && self.open.tokens.is_empty() && self.open.after.is_empty()
+        {
+            return;
+        }
+        let Batch { seq, bytes, .. } = self.open;
+        budgets.add_unsynced(bytes);
+        self.wants_wake |= !self.open.after.is_empty();
+        // The next round is likely to be as large as this one.
+        let next = Batch { seq: seq + 1, tokens: Vec::with_capacity(self.open.tokens.len()), ..Batch::default() };
+        self.sealed.push_back(std::mem::replace(&mut self.open, next));
+        let (updates, held) = (std::mem::take(&mut self.updates), self.held.take());
+        self.updates = self.writer.exchange(SealedBatch { worker: Some(self.worker), seq, bytes, updates, held });
+    }
+
+    /// Publishes the round's wake request. Called after [`WritePipeline::seal`].
+    pub(crate) fn request_wake(&mut self, host: &HostShared) {
+        if std::mem::take(&mut self.wants_wake)
+            && let Some(newest) = self.sealed.back()
+        {
+            host.workers[self.worker].durable.want(newest.seq);
+        }
+    }
+
+    /// Whether a batch became durable before the log writer could see the wake request, so that another round is needed.
+    pub(crate) fn missed_wake(&self, host: &HostShared) -> bool {
+        let reached = host.workers[self.worker].durable.wanted_and_reached();
+        self.sealed.front().is_some_and(|batch| batch.seq <= reached)
+    }
+
+    /// Takes the oldest batch if its number is at most `durable`.
+    pub(crate) fn pop_durable(&mut self, durable: u64, host: &HostShared) -> Option<Batch> {
+        self.sealed.front().filter(|batch| batch.seq <= durable)?;
+        let batch = self.sealed.pop_front()?;
+        if host.budgets.release_unsynced(batch.bytes) {
+            // Other workers may have paused proposals because of this batch.
+            host.wake_workers();
+        }
+        Some(batch)
+    }
+
+    /// Drops the sealed batches after the log store has failed.
+    pub(crate) fn abandon(&mut self) {
+        self.sealed.clear();
+    }
+
+    pub(crate) fn shed(&mut self) {
+        self.held.shed();
+        self.updates.shrink_to_fit();
+        self.sealed.shrink_to_fit();
+    }
+}

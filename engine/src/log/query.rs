@@ -1,0 +1,103 @@
+//! Reads a range of a group's log for a client, off the step workers.
+
+use crate::shared::group::GroupShared;
+use crate::shared::group::admin::Reply;
+use crate::shared::group::log::{EntryLimits, LogEntries, LogEntry};
+use longboat_io::{Job, JobState};
+use longboat_logdb::{LogReader, ReadError};
+use longboat_raft::{GroupId, Index, Run};
+use longboat_rsm::{RequestError, Stage, packed};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+/// Entries of one answer.
+const ENTRIES_MAX: usize = 64 * 1024;
+
+/// Payload bytes of one answer, as soon as they are more than one entry's.
+const BYTES_MAX: usize = 64 << 20;
+
+/// Bytes that are read at once.
+const READ_BYTES: usize = 1 << 20;
+
+/// Reads part of a log: never on a step worker's time.
+pub(crate) struct QueryJob {
+    reader: Arc<dyn LogReader>,
+    shared: Arc<GroupShared>,
+    found: LogEntries,
+    hi: Index,
+    limits: EntryLimits,
+    bytes: usize,
+    reply: Reply<LogEntries>,
+}
+
+impl QueryJob {
+    pub(crate) fn new(
+        reader: Arc<dyn LogReader>,
+        shared: Arc<GroupShared>,
+        range: RangeInclusive<Index>,
+        limits: EntryLimits,
+        reply: Reply<LogEntries>,
+    ) -> Self {
+        let limits = EntryLimits { entries: limits.entries.min(ENTRIES_MAX), bytes: limits.bytes.min(BYTES_MAX) };
+        let (next, hi) = range.into_inner();
+        Self { reader, shared, found: LogEntries { entries: Vec::new(), next }, hi, limits, bytes: 0, reply }
+    }
+
+    /// Takes entries while there is room. Returns whether there is any left.
+    fn take(&mut self, run: &Run) -> Result<bool, RequestError> {
+        for entry in run.entries() {
+            let shared = || run.shared_payload(entry.payload_offset..entry.payload_offset + entry.payload.len());
+            let unpacked = if run.is_stripped() { Ok(None) } else { packed::unpack(&entry) };
+            let unreadable = |e| RequestError::LogUnreadable { group: self.shared.group, reason: format!("{e}") };
+            let payload = unpacked.map_err(unreadable)?.unwrap_or_else(shared);
+            let (entries, bytes) = (self.found.entries.len(), self.bytes + payload.len());
+            if entries >= self.limits.entries || (entries > 0 && bytes > self.limits.bytes) {
+                return Ok(false);
+            }
+            self.bytes = bytes;
+            let (index, term, kind) = (entry.index, entry.term, entry.kind);
+            self.found.entries.push(LogEntry { index, term, kind, payload });
+            self.found.next = index.next();
+        }
+        Ok(true)
+    }
+
+    fn read(&mut self) -> Result<bool, RequestError> {
+        if self.found.next > self.hi || self.limits.entries == 0 {
+            return Ok(false);
+        }
+        let bytes = READ_BYTES.min(self.limits.bytes.max(1));
+        let group = self.shared.group;
+        let runs = self.reader.entries(group, self.found.next, self.hi, bytes).map_err(|e| self.failed(group, &e))?;
+        for run in &runs {
+            if !self.take(run)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn failed(&self, group: GroupId, error: &ReadError) -> RequestError {
+        match error {
+            // Truncated meanwhile.
+            ReadError::Compacted(first) => RequestError::LogRange { first: *first, last: self.hi },
+            other => RequestError::LogUnreadable { group, reason: other.to_string() },
+        }
+    }
+}
+
+impl Job for QueryJob {
+    fn step(&mut self, _budget: usize) -> JobState {
+        self.reply.expire(self.shared.host.clock.now(), Stage::Disk, false);
+        match self.read() {
+            Ok(true) if self.reply.is_open() => return JobState::Again,
+            Ok(_) => {
+                let next = self.found.next;
+                let found = std::mem::replace(&mut self.found, LogEntries { entries: Vec::new(), next });
+                self.reply.resolve(Ok(found));
+            }
+            Err(error) => self.reply.resolve(Err(error)),
+        }
+        JobState::Done
+    }
+}

@@ -1,0 +1,171 @@
+//! Leader transfer requests. A follower forwards the request to its leader, which reports the outcome.
+
+use crate::replica::Replica;
+use crate::replica::admin::RareState;
+use crate::shared::group::admin::{Reply, Transferred};
+use crate::util::NEVER;
+use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
+use longboat_rsm::{RequestError, Stage};
+
+/// Followers that may wait for the end of a transfer at one leader: each may ask again.
+const ASKERS_MAX: usize = 256;
+
+/// A leader transfer that somebody waits for here.
+#[derive(Debug)]
+pub(super) struct Transfer {
+    to: ReplicaId,
+    /// This replica's core was asked.
+    asked_here: bool,
+    /// The number of the question that another replica was asked. An answer to an earlier one, to another leader or of
+    /// another request for the same target, says nothing of this.
+    question: Option<u64>,
+    again: Time,
+    reply: Reply<Transferred>,
+}
+
+/// A follower that asked its leader to hand over: under which number, and to whom.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Asker {
+    pub(crate) replica: ReplicaId,
+    pub(crate) question: u64,
+    pub(crate) to: ReplicaId,
+}
+
+impl Transfer {
+    pub(super) fn new(to: ReplicaId, now: Time, reply: Reply<Transferred>) -> Self {
+        Self { to, asked_here: false, question: None, again: now, reply }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.reply.is_open()
+    }
+
+    pub(super) fn deadline(&self) -> Time {
+        self.again.min(self.reply.deadline)
+    }
+
+    pub(super) fn fail(&mut self, error: &RequestError) {
+        self.reply.resolve(Err(error.clone()));
+    }
+}
+
+impl Replica {
+    pub(super) fn drive_transfer(&mut self, now: Time, state: &mut RareState, at: usize) {
+        let transfer = &mut state.transfers[at];
+        let (leader, to) = (self.core.leader(), transfer.to);
+        if leader == Some(to) {
+            let done = Transferred { leader: to, term: self.core.term() };
+            return transfer.reply.resolve(Ok(done));
+        }
+        if self.core.role() == Role::Leader {
+            if !transfer.asked_here {
+                transfer.again = NEVER;
+                self.stirred = true;
+                match self.core.transfer_leader(now, to) {
+                    Ok(()) => transfer.asked_here = true,
+                    Err(why) => transfer.reply.resolve(Err(RequestError::TransferFailed(why.into()))),
+                }
+            }
+        } else if let Some(leader) = leader
+            && !transfer.asked_here
+            && transfer.again <= now
+        {
+            transfer.again = self.patience_from(now);
+            // Numbers that are unique over restarts, as those of questions for an index are.
+            let question = *transfer.question.get_or_insert_with(|| self.next_question());
+            state.messages.push(self.message(leader, Body::Transfer { to, question }));
+        } else if leader.is_none() {
+            // Whoever leads next is asked as soon as it is known: until then there is nothing to look at.
+            transfer.again = NEVER;
+        }
+        let transfer = &mut state.transfers[at];
+        let stage = if leader.is_none() { Stage::NoLeader } else { Stage::Quorum };
+        transfer.reply.expire(now, stage, true);
+    }
+
+    fn message(&self, to: ReplicaId, body: Body) -> Message {
+        Message { from: self.config.replica, to, term: Term::ZERO, body }
+    }
+
+    /// A transfer that this leader was asked for has ended.
+    pub(crate) fn rare_transfer_ended(&mut self, to: ReplicaId, outcome: TransferOutcome) {
+        let term = self.core.term();
+        let own = self.config.replica;
+        let leads = self.core.leader() == Some(to);
+        let Some(state) = &mut self.rare else { return };
+        for t in state.transfers.iter_mut().filter(|t| t.to == to && t.asked_here) {
+            t.reply.resolve(match outcome {
+                TransferOutcome::Done if leads => Ok(Transferred { leader: to, term }),
+                // Another term has begun meanwhile: the next leader is asked, if it is another one.
+                TransferOutcome::Done => {
+                    t.asked_here = false;
+                    continue;
+                }
+                failed => Err(RequestError::TransferFailed(failed.into())),
+            });
+        }
+        for Asker { replica, question, .. } in state.askers.extract_if(.., |asker| asker.to == to) {
+            let body = Body::TransferAnswer { to, question, answer: TransferAnswer::Ended(outcome) };
+            state.messages.push(Message { from: own, to: replica, term: Term::ZERO, body });
+        }
+        state.try_changes();
+        state.forget_resolved();
+    }
+
+    /// A follower asks this replica to hand leadership over.
+    pub(crate) fn asked_to_transfer(&mut self, now: Time, asker: Asker) {
+        self.core.wake(now);
+        let mut state = self.rare.take().unwrap_or_default();
+        let Asker { replica, question, to } = asker;
+        let answer = match self.core.transfer_leader(now, to) {
+            Ok(()) if state.askers.contains(&asker) || state.askers.len() >= ASKERS_MAX => None,
+            Ok(()) => {
+                state.askers.push(asker);
+                None
+            }
+            Err(TransferRefused::AlreadyLeader) => Some(TransferAnswer::Ended(TransferOutcome::Done)),
+            Err(why) => Some(TransferAnswer::Refused(why)),
+        };
+        if let Some(answer) = answer {
+            state.messages.push(self.message(replica, Body::TransferAnswer { to, question, answer }));
+        }
+        self.rare = Some(state);
+    }
+
+    /// The leader that was asked to hand over answers.
+    pub(crate) fn transfer_answered(&mut self, now: Time, from: ReplicaId, asker: Asker, answer: TransferAnswer) {
+        let Asker { question, to, .. } = asker;
+        let term = self.core.term();
+        let leader = self.core.leader();
+        let still_leads = leader == Some(from);
+        let patience = self.patience_from(now);
+        let Some(state) = &mut self.rare else { return };
+        let asked = |t: &&mut Transfer| t.question == Some(question);
+        for t in state.transfers.iter_mut().filter(|t| t.to == to && !t.asked_here).filter(asked) {
+            match answer {
+                TransferAnswer::Ended(TransferOutcome::Done) if leader == Some(to) => {
+                    t.reply.resolve(Ok(Transferred { leader: to, term }));
+                }
+                // In which term it leads is known here only once this replica follows it.
+                TransferAnswer::Ended(TransferOutcome::Done) => t.again = patience,
+                // Whoever leads now is asked as soon as it is known here.
+                TransferAnswer::Refused(TransferRefused::NotLeader) => {
+                    t.again = if still_leads { t.again } else { now };
+                }
+                TransferAnswer::Ended(failed) => t.reply.resolve(Err(RequestError::TransferFailed(failed.into()))),
+                TransferAnswer::Refused(why) => t.reply.resolve(Err(RequestError::TransferFailed(why.into()))),
+            }
+        }
+        state.forget_resolved();
+    }
+
+    /// Another leader is known, or none: whoever was asked may not answer any more.
+    pub(crate) fn rare_leader_changed(&mut self, now: Time) {
+        if let Some(state) = &mut self.rare {
+            for t in state.transfers.iter_mut().filter(|t| !t.asked_here) {
+                (t.again, t.question) = (now, None);
+            }
+            state.try_changes();
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Membership change requests. A follower forwards the change as a proposal; the leader's refusal carries its reason.
+//!
+//! Invariant: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
+
+use crate::replica::Replica;
+use crate::replica::admin::RareState;
+use crate::replica::admin::replace::Replace;
+use crate::replica::proposals::{Refusal, forward_refusal_of, refusal_of};
+use crate::shared::group::admin::{Changed, Reply};
+use crate::util::NEVER;
+use longboat_raft::{
+    ConfigChange, EntryKind, Index, LogPos, ProposeOptions, Proposed, RefusedForward, Run, Term, Time,
+};
+use longboat_rsm::{RequestError, Stage};
+use std::sync::Arc;
+
+/// The sequence numbers of changes have this bit, so that they are never those of commands, whose chunks count on without a gap.
+const CHANGE_SEQUENCES: u64 = 1 << 63;
+
+/// A change that somebody waits for here.
+#[derive(Debug)]
+pub(super) struct Change {
+    change: ConfigChange,
+    stance: Stance,
+    reply: Reply<Changed>,
+}
+
+impl Change {
+    pub(super) fn new(change: ConfigChange, now: Time, reply: Reply<Changed>) -> Self {
+        Self { change, stance: Stance::Waiting { again: now }, reply }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.reply.is_open()
+    }
+
+    pub(super) fn deadline(&self) -> Time {
+        match self.stance {
+            Stance::Waiting { again } | Stance::Forwarded(_, _, again) => again.min(self.reply.deadline),
+            _ => self.reply.deadline,
+        }
+    }
+
+    /// Makes a change that is not proposed yet due at once.
+    pub(super) fn retry(&mut self) {
+        if let Stance::Waiting { again } = &mut self.stance {
+            *again = Time::ZERO;
+        }
+    }
+
+    pub(super) fn fail(&mut self, queued: &RequestError, under_way: &RequestError) {
+        let is_queued = matches!(self.stance, Stance::Waiting { .. });
+        self.reply.resolve(Err(if is_queued { queued } else { under_way }.clone()));
+    }
+}
+
+/// How far a change has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stance {
+    /// Waits for a leader, or for the end of a transfer.
+    Waiting {
+        /// When to try again, whatever happens.
+        again: Time,
+    },
+    /// In this leader's log.
+    Appended(Term, Index),
+    /// On its way to the leader of this term, under this number. When to ask what became of it.
+    Forwarded(Term, u64, Time),
+    /// In effect, and the joint configuration that it went through is about to be left.
+    Leaving,
+}
+
+/// What a change's commit, or a later one, says of it.
+pub(crate) enum Fate {
+    Open,
+    InEffect,
+    Dropped,
+    Unknown,
+}
+
+impl Stance {
+    /// What the committed run says of a change in this stance that was proposed by `own`.
+    pub(crate) fn fate(self, run: &Run, own: longboat_raft::Origin) -> Fate {
+        match self {
+            Self::Appended(term, index) if run.last() >= index => match run.first() <= index && run.term() == term {
+                true => Fate::InEffect,
+                // Log matching: another term at its place, so it is in no log that counts.
+                false if run.first() <= index => Fate::Dropped,
+                // Its place was passed without being handed out.
+                false => Fate::Unknown,
+            },
+            // Terms never fall along the log: its own does not come after a later one.
+            Self::Appended(term, _) if run.term() > term => Fate::Dropped,
+            Self::Forwarded(term, sequence, _) => {
+                let has = |run: &Run| run.entries().any(|e| e.kind == EntryKind::Config && e.sequence == sequence);
+                if run.has_config() && run.origin() == own && has(run) {
+                    Fate::InEffect
+                } else if run.term() > term {
+                    // Appended only by the leader of the term in which it was sent, before any entry of a later term.
+                    Fate::Dropped
+                } else {
+                    Fate::Open
+                }
+            }
+            _ => Fate::Open,
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn drive_change(&mut self, now: Time, change: &mut Change, sequences: &mut u64) {
+        // Not on every visit: a change that nobody can take yet would cost one visit after the other.
+        if let Stance::Waiting { again } = change.stance
+            && again <= now
+        {
+            match self.propose_change(now, &change.change, sequences) {
+                Ok(stance) => change.stance = stance,
+                Err(Refusal::Later) => change.stance = Stance::Waiting { again: self.patience_from(now) },
+                Err(Refusal::Final(error)) => change.reply.resolve(Err(error)),
+            }
+        }
+        let waits = matches!(change.stance, Stance::Waiting { .. });
+        change.reply.expire(now, if waits { Stage::NoLeader } else { Stage::Quorum }, !waits);
+    }
+
+    /// Gives a change to the core.
+    pub(crate) fn propose_change(
+        &mut self,
+        now: Time,
+        change: &ConfigChange,
+        sequences: &mut u64,
+    ) -> Result<Stance, Refusal> {
+        *sequences += 1;
+        let sequence = CHANGE_SEQUENCES | *sequences;
+        let options = ProposeOptions::default();
+        let mut change = change.clone();
+        self.shared.host.stores.fill_in(&mut change, self.core.membership());
+        let proposed = self.core.propose_change(now, change, sequence, self.origin, options);
+        // A core that refused has nothing new to put out.
+        self.stirred |= proposed.is_ok();
+        match proposed {
+            Ok(Proposed::Appended { term, first, .. }) => Ok(Stance::Appended(term, first)),
+            Ok(Proposed::Forwarded { .. }) => {
+                let ask_at = now.plus_nanos(self.forward_patience_nanos());
+                Ok(Stance::Forwarded(self.core.term(), sequence, ask_at))
+            }
+            Err(refused) => Err(refusal_of(refused.reason, self.core.leader())),
+        }
+    }
+
+    /// The membership in effect, as an answer.
+    pub(crate) fn changed(&self) -> Changed {
+        let membership = Arc::new(self.core.membership().clone());
+        Changed { change_id: membership.change_id, membership }
+    }
+
+    /// A run is committed, and what it changes is in effect.
+    pub(crate) fn rare_committed(&mut self, run: &Run) {
+        let Some(mut state) = self.rare.take() else { return };
+        for c in &mut state.changes {
+            match c.stance.fate(run, self.origin) {
+                Fate::Open => {}
+                Fate::InEffect => c.stance = Stance::Leaving,
+                Fate::Dropped => c.reply.resolve(Err(RequestError::Dropped)),
+                Fate::Unknown => c.reply.resolve(Err(RequestError::OutcomeUnknown)),
+            }
+        }
+        self.resolve_in_effect(&mut state);
+        state.replaces.iter_mut().for_each(|r| r.committed(run, self.origin));
+        state.forget_resolved();
+        self.rare = Some(state);
+    }
+
+    /// Tells of the changes that are in effect, but for those whose joint configuration is about to be left.
+    fn resolve_in_effect(&self, state: &mut RareState) {
+        let m = self.core.membership();
+        if m.is_joint() && m.auto_leave {
+            return;
+        }
+        for c in state.changes.iter_mut().filter(|c| c.stance == Stance::Leaving) {
+            c.reply.resolve(Ok(self.changed()));
+        }
+    }
+
+    /// The log was reset to a snapshot: what it covers may or may not have been applied.
+    pub(crate) fn rare_skipped(&mut self, through: LogPos) {
+        let Some(mut state) = self.rare.take() else { return };
+        // The snapshot may cover the entry that leaves a joint configuration.
+        self.resolve_in_effect(&mut state);
+        for c in &mut state.changes {
+            let error = match c.stance {
+                Stance::Appended(_, index) if index <= through.index => RequestError::OutcomeUnknown,
+                // As for commands: nothing of an earlier term comes behind it.
+                Stance::Appended(term, _) if term < through.term => RequestError::Dropped,
+                Stance::Forwarded(..) => RequestError::OutcomeUnknown,
+                _ => continue,
+            };
+            c.reply.resolve(Err(error));
+        }
+        state.replaces.iter_mut().for_each(Replace::ask_again);
+        state.forget_resolved();
+        self.rare = Some(state);
+    }
+
+    /// The leader refused something forwarded. Returns whether it was one of these.
+    pub(crate) fn rare_refused(&mut self, refused: &RefusedForward) -> bool {
+        if refused.first_sequence & CHANGE_SEQUENCES == 0 {
+            return false;
+        }
+        let Some(state) = &mut self.rare else { return true };
+        let is_it = |stance: Stance| matches!(stance, Stance::Forwarded(_, s, _) if s == refused.first_sequence);
+        let error = forward_refusal_of(refused.reason);
+        for c in state.changes.iter_mut().filter(|c| is_it(c.stance)) {
+            c.reply.resolve(Err(error.clone()));
+        }
+        for r in state.replaces.iter_mut().filter(|r| is_it(r.stance())) {
+            r.refused(&error);
+        }
+        state.forget_resolved();
+        true
+    }
+
+    /// As [`crate::tracker::Tracker::due_forwards`], of changes.
+    pub(crate) fn rare_due_forwards(&mut self, now: Time, term: Term, again: Time) -> u64 {
+        let Some(state) = &mut self.rare else { return 0 };
+        let changes = state.changes.iter_mut().map(|c| &mut c.stance);
+        let mut before = 0;
+        for stance in changes.chain(state.replaces.iter_mut().filter_map(Replace::stance_mut)) {
+            if let Stance::Forwarded(of, sequence, ask_at) = stance
+                && *ask_at <= now
+            {
+                *ask_at = if *of == term { again } else { NEVER };
+                before = if *of == term { before.max(*sequence + 1) } else { before };
+            }
+        }
+        before
+    }
+
+    /// As [`crate::tracker::Tracker::closed`], of changes.
+    pub(crate) fn rare_closed(&mut self, term: Term, before: u64) {
+        let Some(state) = &mut self.rare else { return };
+        let is_it = |stance: Stance| matches!(stance, Stance::Forwarded(t, s, _) if t == term && s < before);
+        for c in state.changes.iter_mut().filter(|c| is_it(c.stance)) {
+            c.reply.resolve(Err(RequestError::Dropped));
+        }
+        for r in state.replaces.iter_mut().filter(|r| is_it(r.stance())) {
+            r.refused(&RequestError::Dropped);
+        }
+        state.forget_resolved();
+    }
+
+    /// The answer to a question for an index came. Returns whether it was asked for one of these.
+    pub(crate) fn rare_read_ready(&mut self, context: u64, index: Option<Index>) {
+        if let Some(state) = &mut self.rare {
+            state.replaces.iter_mut().for_each(|r| r.read_ready(context, index));
+        }
+    }
+}

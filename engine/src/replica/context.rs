@@ -1,0 +1,93 @@
+//! The outputs of a round, which a step worker lends to each replica operation.
+//!
+//! Invariant: deferred work runs after the replica's ready handling, when its whole log is sealed and its committed entries are queued
+//! for apply. So a commit index written then never points past the journal, no entry is written twice, and a save follows the
+//! recovery and the applies that precede it.
+
+use crate::log::pipeline::WritePipeline;
+use crate::net::outbound::Outbound;
+use crate::replica::Replica;
+use crate::shared::group::GroupShared;
+use crate::shared::group::log::LogRequest;
+use crate::shared::group::snapshot::{SaveOutcome, SnapshotRequest};
+use crate::shared::mailbox::{ApplyItem, ApplyTask};
+use crate::snapshot::SnapshotIo;
+use crate::util::ready::SlotRef;
+use std::sync::Arc;
+
+/// Where a replica puts its writes, messages and apply tasks. The worker flushes it once per round.
+pub(crate) struct StepContext {
+    pub(crate) io: Arc<SnapshotIo>,
+    pub(crate) pipeline: WritePipeline,
+    pub(crate) outbound: Outbound,
+    /// The round's tasks, by apply worker.
+    apply: Vec<Vec<ApplyTask>>,
+    deferred: Vec<(SlotRef, Deferred)>,
+}
+
+/// Work that waits until the replica's ready handling is done.
+pub(crate) enum Deferred {
+    /// A snapshot request.
+    Request(SnapshotRequest),
+    /// A save has ended.
+    Saved(Box<SaveOutcome>),
+    /// The log store wants to recycle the segment that holds the group's hard state or uncommitted entries.
+    Rewrite,
+    /// A client's request about the log.
+    Log(Box<LogRequest>),
+    /// A hold on the log was released, so a postponed compaction can proceed.
+    Compact,
+}
+
+impl StepContext {
+    pub(crate) fn new(pipeline: WritePipeline, io: Arc<SnapshotIo>) -> Self {
+        let apply = io.host.apply.iter().map(|_| Vec::new()).collect();
+        Self { outbound: Outbound::new(Arc::clone(&io.transport)), io, pipeline, apply, deferred: Vec::new() }
+    }
+
+    /// Queues work for the replica's state machine.
+    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
+        if !items.is_empty() {
+            self.apply[shared.apply_worker].push(ApplyTask { shared: Arc::clone(shared), items });
+        }
+    }
+
+    /// Hands each apply worker its tasks.
+    pub(crate) fn flush_apply(&mut self) {
+        for (tasks, inbox) in self.apply.iter_mut().zip(&self.io.host.apply).filter(|(tasks, _)| !tasks.is_empty()) {
+            inbox.push(tasks);
+        }
+    }
+
+    pub(crate) fn defer(&mut self, at: SlotRef, work: Deferred) {
+        self.deferred.push((at, work));
+    }
+
+    pub(crate) fn take_deferred(&mut self) -> Vec<(SlotRef, Deferred)> {
+        std::mem::take(&mut self.deferred)
+    }
+
+    pub(crate) fn shed(&mut self) {
+        self.outbound.shed();
+        self.pipeline.shed();
+        self.deferred.shrink_to_fit();
+    }
+}
+
+impl Replica {
+    /// Runs deferred work. Returns whether the replica needs ready handling again.
+    pub(crate) fn run_deferred(&mut self, cx: &mut StepContext, work: Deferred) -> bool {
+        match work {
+            Deferred::Request(request) => return self.request_snapshot(cx, request),
+            Deferred::Saved(outcome) => return self.save_ended(cx, *outcome),
+            Deferred::Rewrite => self.rewrite_tail(cx),
+            Deferred::Compact => self.resume_compaction(cx),
+            Deferred::Log(request) => {
+                self.log_request(cx, *request);
+                // The request may have added a deadline.
+                return true;
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,63 @@
+//! A replica's part in its worker's backpressure.
+
+use crate::replica::Replica;
+use longboat_raft::Time;
+
+/// Tracks which of its worker's backpressure queues a replica is in, so that it is in each at most once.
+#[derive(Default)]
+pub(crate) struct FlowState {
+    /// The log bytes in memory that are charged to the host's budget.
+    charged_bytes: usize,
+    /// Its proposals are paused until the disk catches up.
+    paused: bool,
+    /// It is in the eviction queue.
+    evictable: bool,
+    /// Its core refuses appends.
+    overloaded: bool,
+}
+
+impl FlowState {
+    pub(crate) fn charged_bytes(&self) -> usize {
+        self.charged_bytes
+    }
+
+    /// Updates the charge, and returns the difference.
+    pub(crate) fn charge(&mut self, bytes: usize) -> i64 {
+        bytes as i64 - std::mem::replace(&mut self.charged_bytes, bytes) as i64
+    }
+
+    /// Returns whether the replica must be added to the eviction queue.
+    pub(crate) fn enter_eviction_queue(&mut self) -> bool {
+        self.charged_bytes > 0 && !std::mem::replace(&mut self.evictable, true)
+    }
+
+    pub(crate) fn leave_eviction_queue(&mut self) {
+        self.evictable = false;
+    }
+
+    /// Returns whether this is a change.
+    pub(crate) fn set_paused(&mut self, paused: bool) -> bool {
+        std::mem::replace(&mut self.paused, paused) != paused
+    }
+
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.overloaded
+    }
+}
+
+impl Replica {
+    /// Makes the core refuse or accept appends. Returns whether this is a change.
+    pub(crate) fn set_overloaded(&mut self, now: Time, overloaded: bool) -> bool {
+        let changed = std::mem::replace(&mut self.flow.overloaded, overloaded) != overloaded;
+        if changed {
+            self.core.set_overloaded(now, overloaded);
+        }
+        changed
+    }
+
+    /// Whether it can free memory by applying. Only then may it refuse appends for lack of memory: uncommitted entries are resolved
+    /// by further appends, so hosts full of them would deadlock.
+    pub(crate) fn has_unapplied(&self) -> bool {
+        self.core.applied_index() < self.core.commit()
+    }
+}

@@ -1,0 +1,162 @@
+//! Drains a replica's client queue into its core. Proposals are parked while there is no leader.
+
+use crate::replica::Replica;
+use crate::replica::context::{Deferred, StepContext};
+use crate::replica::tracker::Ticket;
+use crate::shared::group::queue::{Chunk, Inbox};
+use crate::shared::group::reason;
+use crate::shared::group::snapshot::SnapshotRequest;
+use crate::util::NEVER;
+use longboat_raft::{Proposed, RefusedReason, RefusedWhy, ReplicaId, Time};
+use longboat_rsm::RequestError;
+
+/// Bytes of proposals that one visit takes from a group: what one record of the journal holds. Each record costs a flush of the
+/// disk and, where its blocks are new, a commit of the file system: with 2 MiB under way, half a megabyte at a time was a
+/// fifth slower. A visit of this much takes a few milliseconds, for which the worker's other groups wait.
+const DRAIN_BYTES_MAX: usize = 4 << 20;
+
+impl Replica {
+    /// Acts on the ready flags in `reasons`. `take_proposals` is false while the disk is behind.
+    pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) {
+        if reasons & reason::MAY_SEND != 0 {
+            self.sending.has_turn();
+        }
+        if let Some(request) = self.drain_queue(now, take_proposals) {
+            if let Some(timeout) = request.timeout() {
+                self.waiting.watch(timeout);
+            }
+            cx.defer(self.at, Deferred::Request(request));
+        } else if reasons & reason::SNAPSHOT_DUE != 0 {
+            cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
+        }
+        if reasons & reason::RESEAL != 0 {
+            cx.defer(self.at, Deferred::Rewrite);
+        }
+        if reasons & reason::TRUNCATE != 0 {
+            cx.defer(self.at, Deferred::Compact);
+        }
+    }
+
+    /// Takes what the clients left and gives it to the core. `take_proposals` is false while the host has too much unsynced.
+    fn drain_queue(&mut self, now: Time, take_proposals: bool) -> Option<SnapshotRequest> {
+        let mut inbox = {
+            let mut waiting = self.shared.inbox.lock();
+            if waiting.is_some() {
+                super::show_busy(&mut self.told, &self.shared);
+            }
+            waiting.take()?
+        };
+        let extras = inbox.extras.take().map(|e| *e).unwrap_or_default();
+        if !extras.waits.is_empty() {
+            self.waiting.waits.add(extras.waits);
+        }
+        if inbox.reads.is_some() || extras.index_reads.is_some() {
+            self.waiting.unasked.extend(inbox.reads.take().into_iter().chain(extras.index_reads));
+            self.ask_reads(now);
+        }
+        let snapshot = inbox.snapshot.take();
+        self.queued_until = NEVER;
+        if !take_proposals || !self.waiting.parked.is_empty() {
+            inbox.expire(now);
+            self.put_back(inbox);
+            return snapshot;
+        }
+        let mut bytes = 0;
+        while let Some(chunk) = inbox.chunks.pop_front() {
+            inbox.entries -= chunk.builder.count();
+            inbox.bytes -= chunk.builder.payload_bytes();
+            bytes += chunk.builder.encoded_len();
+            self.propose(now, chunk);
+            if bytes >= DRAIN_BYTES_MAX && !inbox.chunks.is_empty() {
+                // What was taken goes to the disk and to the followers while the rest is summed and sealed.
+                self.put_back(inbox);
+                self.queued_until = NEVER;
+                self.shared.ready(reason::QUEUE);
+                break;
+            }
+        }
+        snapshot
+    }
+
+    /// Puts chunks back in front of what clients have left meanwhile.
+    fn put_back(&mut self, inbox: Box<Inbox>) {
+        if inbox.chunks.is_empty() {
+            return;
+        }
+        self.queued_until = inbox.chunks.iter().map(|c| c.deadlines.earliest()).fold(NEVER, Time::min);
+        self.shared.inbox.put_back(inbox, Inbox::join);
+    }
+
+    fn propose(&mut self, now: Time, chunk: Chunk) {
+        if chunk.builder.is_empty() {
+            return;
+        }
+        if !self.waiting.parked.is_empty() {
+            self.waiting.parked.push_back(chunk);
+            return;
+        }
+        let Chunk { builder, completion, first_sequence, deadlines, options, closed } = chunk;
+        let count = builder.count() as u32;
+        match self.core.propose(now, builder, self.origin, options) {
+            Ok(proposed) => {
+                let ticket = Ticket { results: completion, first_sequence, count, deadlines };
+                match proposed {
+                    Proposed::Appended { term, first, .. } => self.tracker.appended(ticket, term, first),
+                    Proposed::Forwarded { .. } => {
+                        let ask_at = now.plus_nanos(self.forward_patience_nanos());
+                        self.tracker.forwarded(ticket, self.core.term(), ask_at);
+                    }
+                }
+            }
+            Err(refused) => {
+                let chunk = Chunk { builder: refused.chunk, completion, first_sequence, deadlines, options, closed };
+                match refusal_of(refused.reason, self.core.leader()) {
+                    // A leader comes, or the transfer ends: then it may be proposed.
+                    Refusal::Later => self.waiting.parked.push_back(chunk),
+                    Refusal::Final(error) => chunk.fail(&error),
+                }
+            }
+        }
+    }
+
+    /// Proposes what waited for a leader, if there is one now. What was left in the queue behind it has its turn when
+    /// nothing waits any more, or when its own clients give up.
+    pub(super) fn unpark(&mut self, now: Time) {
+        if self.core.leader().is_some() && !self.waiting.parked.is_empty() {
+            for chunk in std::mem::take(&mut self.waiting.parked) {
+                self.propose(now, chunk);
+            }
+            self.waiting.shed();
+        }
+        if self.queued_until != NEVER && (self.waiting.parked.is_empty() || self.queued_until <= now) {
+            self.queued_until = NEVER;
+            self.shared.ready(reason::QUEUE);
+        }
+    }
+}
+
+/// What a proposal's refusal means for a change.
+pub(crate) enum Refusal {
+    /// Nothing was decided: to be tried again.
+    Later,
+    Final(RequestError),
+}
+
+pub(crate) fn refusal_of(why: RefusedWhy, leader: Option<ReplicaId>) -> Refusal {
+    match why {
+        RefusedWhy::NoLeader | RefusedWhy::Transferring => Refusal::Later,
+        RefusedWhy::ConfigChange(why) => Refusal::Final(RequestError::ConfigRefused(why)),
+        RefusedWhy::NotLeader => Refusal::Final(RequestError::NotLeader { leader }),
+        RefusedWhy::TermChanged { current } => Refusal::Final(RequestError::TermChanged { current }),
+        _ => Refusal::Final(RequestError::Busy),
+    }
+}
+
+/// What a leader's refusal means for a forwarded request.
+pub(crate) fn forward_refusal_of(reason: RefusedReason) -> RequestError {
+    match reason {
+        RefusedReason::Busy => RequestError::Busy,
+        RefusedReason::NotLeader => RequestError::Dropped,
+        RefusedReason::ConfigChange(why) => RequestError::ConfigRefused(why),
+    }
+}

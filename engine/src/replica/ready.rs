@@ -1,0 +1,172 @@
+//! Ready handling: routes the output of a replica's core to the log, the network and the apply worker.
+//!
+//! Invariant: a message leaves before the round's batch is durable only if the core marked it as early, or if it is a leader transfer
+//! or consistency check message, which promises nothing.
+
+use crate::events::ReplicaEvent;
+use crate::replica::Replica;
+use crate::replica::context::{Deferred, StepContext};
+use crate::replica::proposals::forward_refusal_of;
+use crate::shared::mailbox::ApplyItem;
+use longboat_logdb::Update;
+use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+impl Replica {
+    /// Handles the core's output, using `out` as a buffer. Returns whether there may be more.
+    pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
+        self.tell_suspicions(now, &cx.io.host.peers);
+        self.take_applied();
+        self.core.take_output(now, out);
+        self.keep_routes(out);
+        // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they depend on.
+        self.persist(cx, now, out);
+        let (group, epoch) = (self.config.group, self.epoch);
+        for message in out.early.drain(..) {
+            cx.outbound.push(self.host_of(message.to), group, epoch, &message);
+        }
+        let mut items = Vec::with_capacity(out.committed.len());
+        let mut again = self.digest(now, out, &mut items);
+        for message in self.rare_messages().into_iter().chain(self.drive_comparisons(now)) {
+            cx.outbound.push(self.host_of(message.to), group, epoch, &message);
+        }
+        self.discard_uninstalled(&cx.io);
+        self.serve_snapshots(cx, out, &mut items);
+        for fetch in out.fetches.drain(..) {
+            self.fetch(&cx.io, fetch);
+        }
+        self.core.trim();
+        if let Some(index) = self.core.reads_on_when_applied() {
+            // Store, then load: the apply worker does the reverse, so one of the two sees the other.
+            self.shared.reads_on_at.store(index.0, Ordering::SeqCst);
+            again |= self.shared.published.applied.load(Ordering::SeqCst) >= index.0;
+        }
+        self.publish();
+        cx.apply(&self.shared, items);
+        if self.can_resume_compaction() {
+            cx.defer(self.at, Deferred::Compact);
+        }
+        out.clear();
+        again
+    }
+
+    /// Adds the core's writes to the open batch, with the messages that must wait for them.
+    fn persist(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) {
+        let group = self.config.group;
+        cx.pipeline.wake_when_durable(self.core.awaits_disk());
+        if let Some(Persist { hard_state, cut_tail, runs, install }) = out.persist.take() {
+            self.sending.logged(runs.iter().map(|r| r.encoded_len() as u64).sum());
+            let record = install.map(|meta| self.record_install(cx, meta, true));
+            cx.pipeline.push(Update { group, hard_state, cut_tail, runs, compact_to: None, record });
+        }
+        if let Some(token) = out.token.take() {
+            cx.pipeline.push_token(self.at, token);
+        }
+        if let Some(meta) = out.recover.clone() {
+            // The log is kept, so recovery need not wait for the record: a crash only leaves the state machine further along that log.
+            let record = Some(self.record_install(cx, meta, false));
+            cx.pipeline.push(Update { record, ..self.empty_update() });
+        }
+        for message in out.held.drain(..) {
+            let Some(host) = self.host_of(message.to) else { continue };
+            if message.body == Body::TimeoutNow {
+                // The target should know the latest commit index when it campaigns.
+                cx.outbound.expedite(now, host);
+            }
+            cx.pipeline.hold(host, group, self.epoch, &message);
+        }
+    }
+
+    /// Digests what the core put out besides messages and persistence; what goes to the apply worker goes to `items`, in order.
+    /// Returns whether the core was given something new and wants another visit.
+    fn digest(&mut self, now: Time, out: &mut Output, items: &mut Vec<ApplyItem>) -> bool {
+        for refused in out.refused.drain(..) {
+            if self.rare_refused(&refused) {
+                continue;
+            }
+            let error = forward_refusal_of(refused.reason);
+            if let Some(tracker) = self.tracker.get_mut() {
+                tracker.refused(refused.first_sequence, &error);
+            }
+        }
+        if let Some(meta) = out.install.take() {
+            self.skipped(meta.pos);
+            self.seldom.installing = Some(meta.pos.index);
+        }
+        if let Some(meta) = out.recover.take() {
+            self.skipped(meta.pos);
+            items.push(ApplyItem::Recover(Box::new(meta)));
+        }
+        for run in out.committed.drain(..) {
+            let waiter = if run.is_check() {
+                self.check_committed(now, &run);
+                None
+            } else {
+                self.tracker.get_mut().and_then(|tracker| tracker.handed(&run, self.origin))
+            };
+            if self.rare.is_some() {
+                self.rare_committed(&run);
+            }
+            items.push(ApplyItem::Run(run, waiter));
+        }
+        for closed in out.closed.drain(..) {
+            self.forwards_closed(closed);
+        }
+        self.settle_closed();
+        for ready in out.reads.drain(..) {
+            self.read_ready(now, ready.context, ready.index);
+        }
+        self.hand_reads(items);
+        let (mut moved, mut ended) = (false, false);
+        for event in out.events.drain(..) {
+            match event {
+                Event::TransferEnded { to, outcome } => {
+                    self.rare_transfer_ended(to, outcome);
+                    ended = true;
+                }
+                Event::Removed { change } => self.seldom.removed = Some(change),
+                Event::MembershipChanged { .. } => {
+                    // The hosts of the new members are not known to be suspected or not.
+                    self.suspicions = 0;
+                    self.fences = 0;
+                    let after = self.shared.host.pool.membership(Arc::clone(self.core.shared_membership()));
+                    let config = Arc::clone(self.core.shared_config());
+                    self.core.share(&after, &config);
+                    let before = std::mem::replace(&mut *self.shared.membership.lock(), Arc::clone(&after));
+                    self.shared.host.stores.bind(self.config.group, self.epoch, &after);
+                    let host = &self.shared.host;
+                    host.peers.members_changed(host.config.host, &before, &after);
+                    self.shared.tell(|| ReplicaEvent::MembershipChanged(after));
+                }
+                Event::LeaderChanged { leader, term } => {
+                    moved = true;
+                    self.shared.tell(|| ReplicaEvent::LeaderChanged { leader, term });
+                }
+                _ => {}
+            }
+        }
+        if moved {
+            tracing::debug!(group = %self.config.group, replica = %self.config.replica, term = %self.core.term(), leader = ?self.core.leader(), "leader changed");
+            self.rare_leader_changed(now);
+            if !self.waiting.unasked.is_empty() {
+                self.ask_reads(now);
+            }
+        }
+        // What waited for a leader, or for the end of a transfer, has its turn.
+        if moved || ended {
+            self.unpark(now);
+        }
+        self.rare_drive(now);
+        let stirred = std::mem::take(&mut self.stirred);
+        moved || ended || stirred
+    }
+
+    /// The log was reset to a snapshot at `through`: what it covers may or may not have been applied.
+    fn skipped(&mut self, through: LogPos) {
+        if let Some(tracker) = self.tracker.get_mut() {
+            tracker.skipped(through);
+        }
+        self.rare_skipped(through);
+    }
+}

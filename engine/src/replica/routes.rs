@@ -1,0 +1,87 @@
+//! Where a replica's peers are, and whose messages it accepts.
+
+use crate::log::writer::SealedBatch;
+use crate::replica::Replica;
+use crate::replica::context::StepContext;
+use longboat_logdb::{Record, Update};
+use longboat_raft::{Event, GroupEpoch, HostId, Output, ReplicaId};
+use std::sync::Arc;
+
+/// Senders that the membership does not name yet, and members that it names no more, that one replica keeps routes to.
+const ROUTES_MAX: usize = 256;
+
+impl Replica {
+    /// The host of a member, if known.
+    pub fn host_of(&self, id: ReplicaId) -> Option<HostId> {
+        let learnt = || self.seldom.routes.iter().find(|r| r.0 == id).map(|r| r.1);
+        self.core.membership().host_of(id).or_else(learnt)
+    }
+
+    /// Whether a message of `from` may come from `host`: its known host, or, for a sender that the membership does not
+    /// know yet, any (a joining replica learns its leader's host this way; the handshake proved the host's id).
+    pub fn accepts_from(&mut self, from: ReplicaId, host: HostId) -> bool {
+        match self.host_of(from) {
+            Some(known) => known == host,
+            None => {
+                Self::set_route(&mut self.seldom.routes, from, host);
+                true
+            }
+        }
+    }
+
+    /// Whether this member's host lost the store that it spoke from: what it says now it may have said otherwise.
+    pub(crate) fn is_fenced(&mut self, from: ReplicaId) -> bool {
+        let stores = &self.shared.host.stores;
+        let version = stores.version();
+        if self.fences != version {
+            self.fences = version;
+            let fenced = stores.fenced(self.config.group, self.epoch, self.core.membership());
+            if fenced != self.seldom.fenced {
+                self.seldom.fenced = fenced;
+            }
+        }
+        self.seldom.fenced.contains(&from)
+    }
+
+    /// Right after output was taken, before anything of it is sent: who is a member no more is told so by what is in it.
+    pub(crate) fn keep_routes(&mut self, out: &Output) {
+        if !out.events.iter().any(|event| matches!(event, Event::MembershipChanged { .. })) {
+            return;
+        }
+        // Whoever is new is looked up among the stores, too.
+        self.fences = 0;
+        let before = Arc::clone(&self.shared.membership.lock());
+        let now = Arc::clone(self.core.shared_membership());
+        for (&id, member) in before.hosts.iter().filter(|(id, _)| !now.hosts.contains_key(id)) {
+            Self::set_route(&mut self.seldom.routes, id, member.host);
+        }
+    }
+
+    fn set_route(routes: &mut Vec<(ReplicaId, HostId)>, id: ReplicaId, host: HostId) {
+        match routes.iter_mut().find(|r| r.0 == id) {
+            Some(route) => route.1 = host,
+            None => {
+                // The oldest goes: a replica may live through any number of members.
+                if routes.len() >= ROUTES_MAX {
+                    routes.remove(0);
+                }
+                routes.push((id, host));
+            }
+        }
+    }
+
+    /// Moves a joining replica, which has neither members nor a log yet, to its group's current epoch.
+    pub(crate) fn adopt_epoch(&mut self, cx: &StepContext, epoch: GroupEpoch) {
+        self.epoch = epoch;
+        // In the new epoch a replica ID may be on another host, and this term may have another leader.
+        if let Some(seldom) = self.seldom.get_mut() {
+            seldom.routes.clear();
+        }
+        self.core.forget_leader();
+        self.shared.set_epoch(epoch);
+        // Submitted at once, ahead of everything that the replica writes in the new epoch.
+        let record = Some(Box::new(Record::Bootstrap(self.stored_state().bootstrap)));
+        let updates = vec![Update { record, ..self.empty_update() }];
+        cx.pipeline.writer().push(SealedBatch { updates, ..SealedBatch::default() });
+    }
+}

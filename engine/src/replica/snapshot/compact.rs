@@ -1,0 +1,138 @@
+//! Step 4 of a snapshot: log compaction. Every compaction is decided in [`Replica::begin_compaction`].
+//!
+//! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never past an entry
+//! that a pin, a fallback snapshot or a follower's install needs.
+
+use crate::log::pipeline::AfterDurable;
+use crate::log::reclaim::ReclaimJob;
+use crate::replica::Replica;
+use crate::replica::context::StepContext;
+use crate::shared::group::admin::Reply;
+use crate::shared::group::log::{Compacted, LogHold};
+use crate::shared::group::snapshot::SnapshotOptions;
+use crate::snapshot::SnapshotIo;
+use longboat_logdb::Update;
+use longboat_raft::{Index, LogPos, Progress};
+use longboat_rsm::{RequestError, SnapshotRefusal, Stage};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+impl Replica {
+    /// Begins the compaction that goes with a new snapshot at `index`.
+    pub(super) fn compaction_point(&mut self, index: Index, options: &SnapshotOptions) -> Option<LogPos> {
+        let overhead = options.compaction_overhead.unwrap_or(self.config.compaction_overhead);
+        let wanted = match options.compaction_index {
+            Some(asked) => asked.min(index),
+            None if !self.config.auto_compaction && options.compaction_overhead.is_none() => return None,
+            None => Index(index.0.checked_sub(overhead)?),
+        };
+        self.begin_compaction(wanted)
+    }
+
+    /// Returns how far towards `wanted` the log can be compacted now. The rest is postponed until its hold is released.
+    fn begin_compaction(&mut self, wanted: Index) -> Option<LogPos> {
+        let to = self.hold().map_or(wanted, |(bound, _)| wanted.min(bound));
+        if to < wanted {
+            self.retention.postpone(wanted);
+        }
+        let term = self.core.term_at(to).filter(|_| to > self.core.start().index)?;
+        self.retention.advance(to).then_some(LogPos::new(term, to))
+    }
+
+    /// Handles a client's compaction request.
+    pub(crate) fn request_compaction(
+        &mut self,
+        cx: &mut StepContext,
+        through: Option<Index>,
+        mut reply: Reply<Compacted>,
+    ) {
+        let index = self.snapshots.recorded();
+        if let Some(asked) = through.filter(|&asked| asked > index) {
+            let refusal = SnapshotRefusal::CompactionIndex { asked, index };
+            return reply.resolve(Err(RequestError::SnapshotRefused(refusal)));
+        }
+        self.compact(cx, through.unwrap_or_else(|| self.configured_compaction()), Some(reply));
+    }
+
+    /// Retries the postponed compaction, if there is one.
+    pub(crate) fn resume_compaction(&mut self, cx: &mut StepContext) {
+        if let Some(wanted) = self.retention.take_postponed() {
+            self.compact(cx, wanted, None);
+        }
+    }
+
+    /// Whether a postponed compaction was held for a follower that has caught up since.
+    pub(crate) fn can_resume_compaction(&self) -> bool {
+        self.retention.has_postponed() && self.sending.has_gone_on(|to| self.core.progress(to).map(Progress::matched))
+    }
+
+    fn compact(&mut self, cx: &mut StepContext, wanted: Index, reply: Option<Reply<Compacted>>) {
+        self.abort_lagging_transfers(&cx.io);
+        // A recovering state machine has not reached its snapshot yet.
+        let compact_to = self.begin_compaction(wanted.min(self.snapshots.recorded()).min(self.core.applied_index()));
+        if let Some(to) = compact_to {
+            tracing::debug!(group = %self.config.group, replica = %self.config.replica, index = %to.index, "log truncation on its way");
+        } else if reply.is_none() {
+            return;
+        }
+        if let Some(timeout) = reply.as_ref().and_then(|reply| reply.timeout(Stage::Disk)) {
+            self.waiting.watch(timeout);
+        }
+        // Written even with nothing to compact, so that the reply follows any compaction in flight.
+        cx.pipeline.push(Update { compact_to, ..self.empty_update() });
+        cx.pipeline.after_durable(AfterDurable::Compacted { at: self.at, compact_to, reply });
+    }
+
+    /// Finishes a durable compaction. The client is answered once the space is reclaimed.
+    pub(crate) fn compaction_durable(
+        &mut self,
+        io: &SnapshotIo,
+        compact_to: Option<LogPos>,
+        reply: Option<Reply<Compacted>>,
+    ) {
+        self.drop_compacted(compact_to);
+        if let Some(reply) = reply {
+            let done = Compacted { through: self.core.start().index, held_by: self.held_by() };
+            let (reader, shared) = (Arc::clone(&io.reader), Arc::clone(&self.shared));
+            io.housekeeping.spawn(Box::new(ReclaimJob { reader, shared, done, reply }));
+        }
+        self.publish();
+    }
+
+    /// Drops durably compacted entries from the core.
+    pub(super) fn drop_compacted(&mut self, to: Option<LogPos>) {
+        let Some(to) = to else { return };
+        let before = self.core.start().index;
+        self.core.compact(to.index);
+        let index = self.core.start().index;
+        let entries = index.0.saturating_sub(before.0);
+        self.shared.published.counters.truncated.fetch_add(entries, Ordering::Relaxed);
+        tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, entries, "log truncated");
+    }
+
+    /// What holds the log where, if anything does.
+    fn hold(&self) -> Option<(Index, LogHold)> {
+        let start = self.core.start().index;
+        let pinned = self.retention.first_pinned(start);
+        let pinned = pinned.map(|index| (index.prev(), LogHold::Pinned { index }));
+        let older = self.seldom.older.first().map(|&index| (index, LogHold::OlderSnapshot { index }));
+        let sent = self.sending.floor().map(|index| (index, LogHold::Install { index }));
+        pinned.into_iter().chain(older).chain(sent).min_by_key(|(bound, _)| *bound)
+    }
+
+    /// Through where the log goes behind the newest recorded snapshot, held or not.
+    fn configured_compaction(&self) -> Index {
+        Index(self.snapshots.recorded().0.saturating_sub(self.config.compaction_overhead))
+    }
+
+    pub(crate) fn held_by(&self) -> LogHold {
+        let start = self.core.start().index;
+        match self.hold() {
+            _ if self.snapshots.recorded().is_zero() => LogHold::NoSnapshot,
+            _ if start >= self.snapshots.recorded() => LogHold::Snapshot,
+            Some((bound, hold)) if bound <= start => hold,
+            _ if start < self.configured_compaction() && !self.config.auto_compaction => LogHold::NotAutomatic,
+            _ => LogHold::Overhead,
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! A follower's side of a snapshot: the received file is recorded, and the state machine recovers from it.
+//!
+//! Invariant: after a snapshot has reset the log, nothing is read, saved or applied until its record is durable. A crash must not leave
+//! the state machine ahead of a log that has no record of the snapshot.
+
+use crate::events::ReplicaEvent;
+use crate::log::pipeline::AfterDurable;
+use crate::replica::Replica;
+use crate::replica::context::{Deferred, StepContext};
+use crate::shared::group::snapshot::SnapshotRequest;
+use crate::shared::mailbox::{ApplyItem, Recovery};
+use crate::snapshot::SnapshotIo;
+use longboat_logdb::{Record, SnapshotRecord};
+use longboat_raft::{Guard, Index, SnapshotMeta, sometimes};
+use std::sync::atomic::Ordering;
+
+impl Replica {
+    /// Whether the core may be given a leader's snapshot at `index`. A redundant snapshot is delivered without its file; if the state
+    /// was lost since, there would be nothing to recover from.
+    pub(crate) fn admit_snapshot(&mut self, io: &SnapshotIo, index: Index) -> bool {
+        if self.core.guard() != Guard::None && !io.has_received(self.config.group, index) {
+            return false;
+        }
+        // Set before the sender is checked, so that the file of a rejected sender is deleted too.
+        self.seldom.delivered = Some(index);
+        true
+    }
+
+    /// Deletes a delivered snapshot that the core did not install.
+    pub(crate) fn discard_uninstalled(&mut self, io: &SnapshotIo) {
+        if let Some(index) = self.seldom.get_mut().and_then(|s| s.delivered.take())
+            && io.take_received(self.config.group, index).is_some()
+        {
+            self.discard_snapshot(io, index);
+        }
+    }
+
+    /// Returns the record of a snapshot that the core has accepted, for the caller to add to the open batch.
+    pub(crate) fn record_install(&mut self, cx: &mut StepContext, meta: SnapshotMeta, resets_log: bool) -> Box<Record> {
+        let bytes = cx.io.take_received(self.config.group, meta.pos.index).unwrap_or(0);
+        let record = SnapshotRecord { meta: meta.clone(), bytes, resets_log };
+        self.snapshots.installed(record.clone());
+        cx.pipeline.after_durable(AfterDurable::Installed { at: self.at, meta: Box::new(meta), resets_log });
+        Box::new(Record::Snapshot(record))
+    }
+
+    /// Finishes an install whose record is durable, and starts the recovery that waited for it.
+    pub(crate) fn install_durable(&mut self, cx: &mut StepContext, meta: Box<SnapshotMeta>, resets_log: bool) {
+        let (group, replica, index) = (self.config.group, self.config.replica, meta.pos.index);
+        if resets_log && self.seldom.installing == Some(index) {
+            self.seldom.installing = None;
+            cx.apply(&self.shared, vec![ApplyItem::Recover(meta)]);
+        }
+        let shared = &self.shared;
+        shared.published.counters.installed.fetch_add(1, Ordering::Relaxed);
+        shared.published.snapshot.store(index.0, Ordering::Relaxed);
+        if shared.snapshot_entries > 0 {
+            shared.snapshot_due.store(index.0.saturating_add(shared.snapshot_entries), Ordering::Relaxed);
+        }
+        sometimes!("snapshot-installed");
+        tracing::info!(%group, %replica, %index, "snapshot installed");
+        shared.tell(|| ReplicaEvent::SnapshotInstalled { index });
+        let lost = self.snapshots.install_recorded(index);
+        if lost > index {
+            cx.io.remove_copy(group, replica, lost);
+        }
+        // The log no longer continues from the fallback snapshots.
+        self.forget_older(Index::ZERO);
+        self.remove_obsolete_snapshots(&cx.io);
+    }
+
+    /// Handles the outcome of a recovery to `index`.
+    pub(crate) fn recovery_ended(&mut self, cx: &mut StepContext, index: Index, how: Recovery) {
+        if self.snapshots.newest_index() > index {
+            // A newer snapshot was installed meanwhile, and its recovery comes next.
+            return;
+        }
+        let Recovery::Done { used } = how else {
+            self.core.lose_machine(cx.io.host.clock.now());
+            self.forget_older(Index::ZERO);
+            return self.shared.tell(|| ReplicaEvent::StateLost { index });
+        };
+        self.core.applied(index);
+        self.snapshots.recovered(index, used);
+        self.remove_obsolete_snapshots(&cx.io);
+        if used < index {
+            // The recorded snapshot is corrupt: save a replacement.
+            self.forget_older(used);
+            self.shared.tell(|| ReplicaEvent::SnapshotDamaged { index, used });
+            cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Step 3 of a snapshot: its record is written to the log store, and the files that it replaces are deleted.
+//!
+//! Invariant: files that a durable record refers to are deleted only after another durable record has replaced it.
+
+use crate::events::ReplicaEvent;
+use crate::log::pipeline::AfterDurable;
+use crate::replica::Replica;
+use crate::replica::context::{Deferred, StepContext};
+use crate::replica::snapshot::state::SnapshotState;
+use crate::shared::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
+use crate::snapshot::SnapshotIo;
+use longboat_logdb::{Record, SnapshotRecord, Update};
+use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};
+use longboat_rsm::RequestError;
+use longboat_rsm::snapshot::{SavedSnapshot, export_path};
+use std::sync::atomic::Ordering;
+
+impl Replica {
+    /// Handles the outcome of a save. Returns whether a postponed request follows it.
+    pub(crate) fn save_ended(&mut self, cx: &mut StepContext, outcome: SaveOutcome) -> bool {
+        let was_last = self.snapshots.end_save();
+        let SaveOutcome { result, index, previous, request } = outcome;
+        match (result, request.export_to()) {
+            (Ok(saved), None) => self.record_snapshot(cx, saved, request),
+            (Ok(_), Some(dir)) => {
+                let dir = export_path(dir, self.config.group, index);
+                tracing::info!(group = %self.config.group, replica = %self.config.replica, %index, dir = %dir.display(), "snapshot exported");
+                request.complete(Ok(SnapshotOutcome::Exported { index, dir }));
+            }
+            (Err(why), export) => {
+                self.snapshots.save_failed(index, previous, export.is_some());
+                request.complete(self.not_saved(index, why));
+            }
+        }
+        let Some(next) = self.seldom.get_mut().and_then(|s| s.next_save.take_if(|_| was_last)) else { return false };
+        cx.defer(self.at, Deferred::Request(*next));
+        true
+    }
+
+    fn not_saved(&self, index: Index, why: NotSaved) -> Result<SnapshotOutcome, RequestError> {
+        let (group, replica) = (self.config.group, self.config.replica);
+        let NotSaved::Failed(error) = why else {
+            tracing::debug!(%group, %replica, %index, "snapshot request ignored, another save is under way");
+            return Ok(SnapshotOutcome::Ignored);
+        };
+        match error {
+            RequestError::SnapshotAborted => tracing::debug!(%group, %replica, %index, "snapshot save aborted"),
+            _ => tracing::warn!(%group, %replica, %index, %error, "snapshot save failed"),
+        }
+        Err(error)
+    }
+
+    /// Writes the record, and the compaction that it allows, in one update.
+    fn record_snapshot(&mut self, cx: &mut StepContext, saved: SavedSnapshot, request: SnapshotRequest) {
+        let (group, replica, index) = (self.config.group, self.config.replica, saved.meta.pos.index);
+        if self.snapshots.is_overtaken(index) {
+            sometimes!("save-overtaken-by-an-install");
+            tracing::debug!(%group, %replica, %index, "snapshot overtaken by an install");
+            self.discard_snapshot(&cx.io, index);
+            return request.complete(Err(RequestError::Snapshot("overtaken by an install".to_owned())));
+        }
+        self.abort_lagging_transfers(&cx.io);
+        self.keep_previous();
+        let compact_to = self.compaction_point(index, request.options());
+        let record = SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: false };
+        self.snapshots.saved(record.clone(), self.sending.log_bytes());
+        tracing::debug!(%group, %replica, %index, ?compact_to, "snapshot record on its way");
+        cx.pipeline.push(Update {
+            compact_to,
+            record: Some(Box::new(Record::Snapshot(record))),
+            ..self.empty_update()
+        });
+        cx.pipeline.after_durable(AfterDurable::Saved { at: self.at, index, compact_to, request });
+    }
+
+    /// Completes a request whose record is durable.
+    pub(crate) fn save_durable(
+        &mut self,
+        io: &SnapshotIo,
+        index: Index,
+        compact_to: Option<LogPos>,
+        request: SnapshotRequest,
+    ) {
+        self.drop_compacted(compact_to);
+        let published = &self.shared.published;
+        published.counters.saved.fetch_add(1, Ordering::Relaxed);
+        published.snapshot.fetch_max(index.0, Ordering::Relaxed);
+        tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, "snapshot saved");
+        self.shared.tell(|| ReplicaEvent::SnapshotSaved { index });
+        self.snapshots.save_recorded(index);
+        self.remove_obsolete_snapshots(io);
+        // Published first, so that the client sees the compacted log.
+        self.publish();
+        request.complete(Ok(SnapshotOutcome::Saved { index }));
+    }
+
+    /// Sets up a starting replica's snapshots: the recorded one, the `older` ones on disk in ascending order, and the one that its state
+    /// machine must `recover` from. `recovered` says that the state machine already contains the recorded one.
+    pub(crate) fn restore_snapshots(
+        &mut self,
+        io: &SnapshotIo,
+        newest: Option<SnapshotRecord>,
+        older: &[Index],
+        recover: Option<SnapshotMeta>,
+        recovered: bool,
+    ) {
+        self.snapshots = SnapshotState::restored(newest, recovered);
+        if let Some(meta) = recover {
+            self.seldom.recover_first = Some(Box::new(meta));
+        }
+        let kept = &older[older.len().saturating_sub(self.older_kept())..];
+        if !kept.is_empty() {
+            self.seldom.older = kept.to_vec();
+        }
+        // A power loss may have undone an earlier deletion.
+        self.remove_obsolete_snapshots(io);
+    }
+
+    /// How many snapshots are kept beside the newest.
+    fn older_kept(&self) -> usize {
+        self.config.snapshots_kept.max(1) as usize - 1
+    }
+
+    /// Keeps the snapshot that is about to be replaced as a fallback, if so configured and the log reaches back to it.
+    fn keep_previous(&mut self) {
+        let kept = self.older_kept();
+        let previous = self.snapshots.intact().map_or(Index::ZERO, |s| s.meta.pos.index);
+        if kept > 0 && previous >= self.core.start().index && !previous.is_zero() {
+            self.seldom.older.push(previous);
+        }
+        if let Some(seldom) = self.seldom.get_mut() {
+            seldom.older.drain(..seldom.older.len().saturating_sub(kept));
+        }
+    }
+
+    /// Forgets the fallback snapshots after `through`.
+    pub(super) fn forget_older(&mut self, through: Index) {
+        if let Some(seldom) = self.seldom.get_mut() {
+            seldom.older.retain(|&older| older <= through);
+        }
+    }
+
+    /// Deletes the snapshots that neither a restart, a recovery nor a fallback needs.
+    pub(super) fn remove_obsolete_snapshots(&self, io: &SnapshotIo) {
+        let keep = self.snapshots.oldest_needed();
+        let keep = self.seldom.older.first().map_or(keep, |&oldest| keep.min(oldest));
+        if !keep.is_zero() {
+            io.remove_older(self.config.group, self.config.replica, keep);
+        }
+    }
+
+    /// Deletes an unused snapshot, unless another one at the same index, and so with the same name and content, is in use.
+    pub(super) fn discard_snapshot(&self, io: &SnapshotIo, index: Index) {
+        if !self.snapshots.refers_to(index) && !self.seldom.older.contains(&index) {
+            io.remove_one(self.config.group, self.config.replica, index);
+        }
+    }
+}

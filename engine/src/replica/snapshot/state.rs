@@ -1,0 +1,158 @@
+//! A replica's bookkeeping of its snapshots.
+//!
+//! Invariants:
+//! - A failed or aborted save restores the index of the previous request, so that the next request is not ignored.
+//! - An export changes neither the newest record nor the index of the last request.
+
+use longboat_logdb::SnapshotRecord;
+use longboat_raft::Index;
+
+/// The newest snapshot of a replica, and the saves in progress.
+#[derive(Debug, Default)]
+pub struct SnapshotState {
+    newest: Option<Box<SnapshotRecord>>,
+    /// The files of `newest` are corrupt, so the next save runs even if nothing new was applied.
+    newest_is_corrupt: bool,
+    last_request: Index,
+    /// Saves that are queued or running.
+    saves: u32,
+    /// The latest of them is an export.
+    exporting: bool,
+    /// Bytes appended to the log when the newest snapshot was saved.
+    log_bytes_saved: u64,
+    /// The newest snapshot that the state machine has recovered from or saved.
+    recovered: Index,
+    recorded: Index,
+}
+
+impl SnapshotState {
+    /// The state at start-up. `recovered` says whether the state machine already contains `newest`.
+    pub(super) fn restored(newest: Option<SnapshotRecord>, recovered: bool) -> Self {
+        let index = newest.as_ref().map_or(Index::ZERO, |s| s.meta.pos.index);
+        let recovered = if recovered { index } else { Index::ZERO };
+        Self { newest: newest.map(Box::new), last_request: index, recorded: index, recovered, ..Self::default() }
+    }
+
+    /// The newest snapshot whose record is durable or being written.
+    pub fn newest(&self) -> Option<&SnapshotRecord> {
+        self.newest.as_deref()
+    }
+
+    pub(super) fn newest_index(&self) -> Index {
+        self.newest().map_or(Index::ZERO, |s| s.meta.pos.index)
+    }
+
+    /// The newest snapshot, unless its files are corrupt.
+    pub(super) fn intact(&self) -> Option<&SnapshotRecord> {
+        self.newest().filter(|_| !self.newest_is_corrupt)
+    }
+
+    /// The index of the newest snapshot whose record is durable.
+    pub fn recorded(&self) -> Index {
+        self.recorded
+    }
+
+    /// The applied index of the last snapshot request.
+    pub fn last_request(&self) -> Index {
+        self.last_request
+    }
+
+    /// The oldest snapshot that a restart or a running recovery may need.
+    pub(super) fn oldest_needed(&self) -> Index {
+        self.recorded.min(self.recovered)
+    }
+
+    /// Whether a record or a running save may refer to the files of the snapshot at `index`.
+    pub(super) fn refers_to(&self, index: Index) -> bool {
+        [self.last_request, self.newest_index(), self.recorded].contains(&index)
+    }
+
+    /// How many of the `log_bytes` appended so far a new snapshot would allow to be compacted.
+    pub(super) fn unsaved_bytes(&self, log_bytes: u64) -> u64 {
+        log_bytes - self.log_bytes_saved
+    }
+
+    /// Whether a save at `index` would repeat an earlier one.
+    pub(super) fn is_redundant(&self, index: Index) -> bool {
+        index <= self.last_request && !(self.newest_is_corrupt && self.saves == 0)
+    }
+
+    /// Whether a request must wait for the running saves: an export and a local save cannot stand in for each other.
+    pub(super) fn must_wait(&self, export: bool) -> bool {
+        self.saves > 0 && (self.exporting || export)
+    }
+
+    /// Counts a save at `index`. Returns the index of the previous request.
+    pub(super) fn begin_save(&mut self, index: Index, export: bool) -> Index {
+        self.saves += 1;
+        self.exporting = export;
+        if export { self.last_request } else { std::mem::replace(&mut self.last_request, index) }
+    }
+
+    /// Counts the end of a save. Returns whether it was the last one running.
+    pub(super) fn end_save(&mut self) -> bool {
+        self.saves -= 1;
+        self.saves == 0
+    }
+
+    /// Undoes the request of a save that has ended without a snapshot.
+    pub(super) fn save_failed(&mut self, index: Index, previous: Index, export: bool) {
+        // A leader's snapshot that was installed meanwhile is newer than both.
+        if !export && self.last_request == index {
+            self.last_request = previous;
+        }
+        // The previous request may have failed too, and have ended first.
+        if self.saves == 0 {
+            self.last_request = self.last_request.min(self.newest_index());
+        }
+    }
+
+    /// Whether an install has made the save at `index` obsolete.
+    pub(super) fn is_overtaken(&self, index: Index) -> bool {
+        self.newest_index() > index || (self.newest_index() == index && !self.newest_is_corrupt)
+    }
+
+    /// Makes the replica's own snapshot the newest.
+    pub(super) fn saved(&mut self, record: SnapshotRecord, log_bytes: u64) {
+        self.set_newest(record);
+        self.log_bytes_saved = log_bytes;
+    }
+
+    /// Makes a leader's snapshot the newest.
+    pub(super) fn installed(&mut self, record: SnapshotRecord) {
+        let index = record.meta.pos.index;
+        self.last_request = if record.resets_log { index } else { self.last_request.max(index) };
+        self.set_newest(record);
+    }
+
+    fn set_newest(&mut self, record: SnapshotRecord) {
+        self.newest = Some(Box::new(record));
+        self.newest_is_corrupt = false;
+    }
+
+    pub(super) fn save_recorded(&mut self, index: Index) {
+        self.recorded = self.recorded.max(index);
+        self.recovered = self.recovered.max(index);
+    }
+
+    /// Returns the index that was recorded before, which is higher if that snapshot was lost.
+    pub(super) fn install_recorded(&mut self, index: Index) -> Index {
+        std::mem::replace(&mut self.recorded, index)
+    }
+
+    /// The state machine has recovered to `index` from the snapshot at `used`, which is older if the newest is corrupt.
+    pub(super) fn recovered(&mut self, index: Index, used: Index) {
+        self.recovered = self.recovered.max(used);
+        if used < index {
+            self.newest_is_corrupt = true;
+            self.last_request = used;
+        }
+    }
+
+    /// Marks the snapshot at `index` as corrupt. Returns whether it is the newest and was not marked before.
+    pub(super) fn mark_corrupt(&mut self, index: Index) -> bool {
+        let is_new = self.intact().is_some_and(|s| s.meta.pos.index == index);
+        self.newest_is_corrupt |= is_new;
+        is_new
+    }
+}

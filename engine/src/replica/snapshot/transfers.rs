@@ -1,0 +1,193 @@
+//! What a leader keeps of its log for followers that are being sent snapshots.
+//!
+//! Invariant: while a snapshot is on its way, and until its receiver has gone on from it, the entries after it stay in the
+//! log: else it would arrive to find that another one is needed. That ends when they are too much: the transfer is broken
+//! off then, and a newer snapshot is sent. It is never too much as long as the snapshot comes on faster than the log grows: a newer one would
+//! take as long.
+
+use longboat_raft::spare::{Emptied, Spare};
+use longboat_raft::{Index, ReplicaId};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Bytes of log that may gather behind a snapshot that is on its way, or as many as its receiver has of it.
+pub(crate) const KEPT_BYTES_MAX: u64 = 256 << 20;
+
+#[derive(Debug)]
+struct One {
+    to: ReplicaId,
+    index: Index,
+    /// Bytes that the log had taken in this life when the transfer began.
+    log_bytes: u64,
+    /// Bytes that the receiver has.
+    received: Arc<AtomicU64>,
+    /// When it had arrived, the log went through here: with that the receiver has gone on from it.
+    arrived: Option<Index>,
+}
+
+impl One {
+    /// Whether its receiver has gone on, and needs none of the log for that any more.
+    fn is_over(&self, matched: Index) -> bool {
+        self.arrived.is_some_and(|last| matched >= last.max(self.index.next()))
+    }
+}
+
+/// The snapshots on their way to a group's followers.
+#[derive(Debug, Default)]
+pub(crate) struct Sending {
+    /// Bytes that the log has taken in this life.
+    log_bytes: u64,
+    transfers: Spare<Transfers>,
+}
+
+/// What most groups have none of.
+#[derive(Debug, Default)]
+struct Transfers {
+    list: Vec<One>,
+    /// The newest transfer to each follower, until it has ended.
+    under_way: Vec<(ReplicaId, u64)>,
+    /// Followers that wait until the host has room for another transfer.
+    waiting: Vec<ReplicaId>,
+    /// The group is in the host's line.
+    in_line: bool,
+    has_turn: bool,
+}
+
+impl Emptied for Transfers {
+    const EMPTY: &'static Self =
+        &Self { list: Vec::new(), under_way: Vec::new(), waiting: Vec::new(), in_line: false, has_turn: false };
+
+    fn is_emptied(&self) -> bool {
+        let unlisted = self.list.is_empty() && self.under_way.is_empty() && self.waiting.is_empty();
+        unlisted && !self.in_line && !self.has_turn
+    }
+}
+
+impl Sending {
+    /// The host has no room for another transfer. Returns whether the group is to join the host's line.
+    pub(crate) fn wait(&mut self, to: ReplicaId) -> bool {
+        let transfers = &mut *self.transfers;
+        if !transfers.waiting.contains(&to) {
+            transfers.waiting.push(to);
+        }
+        !std::mem::replace(&mut transfers.in_line, true)
+    }
+
+    /// The group was the next in line.
+    pub(crate) fn has_turn(&mut self) {
+        let transfers = &mut *self.transfers;
+        (transfers.in_line, transfers.has_turn) = (false, true);
+    }
+
+    /// The followers that waited, if it is their turn.
+    pub(crate) fn take_turn(&mut self) -> Option<Vec<ReplicaId>> {
+        let transfers = self.transfers.get_mut()?;
+        let waited = std::mem::take(&mut transfers.has_turn).then(|| std::mem::take(&mut transfers.waiting));
+        self.transfers.shed();
+        waited
+    }
+
+    /// The log has taken so many bytes.
+    pub(crate) fn logged(&mut self, bytes: u64) {
+        self.log_bytes += bytes;
+    }
+
+    /// Bytes that the log has taken in this life.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.log_bytes
+    }
+
+    /// Whether a follower is being sent one.
+    pub(crate) fn is_under_way(&self) -> bool {
+        !self.transfers.under_way.is_empty()
+    }
+
+    /// A snapshot at `index` is on its way to a follower.
+    pub(crate) fn begins(&mut self, to: ReplicaId, index: Index, number: u64, received: Arc<AtomicU64>) {
+        let transfers = &mut *self.transfers;
+        transfers.under_way.retain(|one| one.0 != to);
+        transfers.under_way.push((to, number));
+        transfers.list.retain(|one| one.to != to);
+        transfers.list.push(One { to, index, log_bytes: self.log_bytes, received, arrived: None });
+    }
+
+    /// It arrived, or did not; the log goes through `last`. Returns false when another one to the same follower has taken its place: the
+    /// end of one that began in an earlier leadership, and stood since, says nothing of that.
+    pub(crate) fn ended(&mut self, to: ReplicaId, number: u64, ok: bool, last: Index) -> bool {
+        let transfers = &mut *self.transfers;
+        let before = transfers.under_way.len();
+        transfers.under_way.retain(|one| *one != (to, number));
+        if transfers.under_way.len() == before {
+            return false;
+        }
+        transfers.list.retain(|one| one.to != to || ok);
+        transfers.list.iter_mut().filter(|one| one.to == to).for_each(|one| one.arrived = Some(last));
+        true
+    }
+
+    /// Whether log was kept for a follower that needs it no more.
+    pub(crate) fn has_gone_on(&self, matched: impl Fn(ReplicaId) -> Option<Index>) -> bool {
+        self.transfers.list.iter().any(|one| matched(one.to).is_none_or(|matched| one.is_over(matched)))
+    }
+
+    /// Forgets those that need the log no more, by how much of it each member is known to have. Returns the followers whose transfers are
+    /// to be broken off, because too much has gathered behind them.
+    pub(crate) fn settle(&mut self, matched: impl Fn(ReplicaId) -> Option<Index>) -> Vec<ReplicaId> {
+        let (now, mut late) = (self.log_bytes, Vec::new());
+        let Some(transfers) = self.transfers.get_mut() else { return late };
+        transfers.list.retain_mut(|one| {
+            let Some(matched) = matched(one.to) else { return false };
+            let too_much = now - one.log_bytes > KEPT_BYTES_MAX.max(one.received.load(Ordering::Relaxed));
+            if too_much && one.arrived.is_none() {
+                late.push(one.to);
+            }
+            let is_over = one.is_over(matched);
+            if one.arrived.is_some() && !is_over {
+                // What it has of the log need not be kept for it.
+                one.index = one.index.max(matched);
+            }
+            !is_over && !too_much
+        });
+        self.transfers.shed();
+        late
+    }
+
+    /// The index that the log must not be truncated beyond, if any.
+    pub(crate) fn floor(&self) -> Option<Index> {
+        self.transfers.list.iter().map(|one| one.index).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TO: ReplicaId = ReplicaId(2);
+
+    #[test]
+    fn log_is_kept_for_who_is_sent_a_snapshot_until_it_goes_on_or_there_is_too_much() {
+        let mut sending = Sending::default();
+        let has = |index| move |_: ReplicaId| Some(Index(index));
+        sending.logged(5);
+        let received = Arc::<AtomicU64>::default();
+        sending.begins(TO, Index(10), 1, Arc::clone(&received));
+        sending.logged(KEPT_BYTES_MAX);
+        assert_eq!((sending.settle(has(0)), sending.floor()), (vec![], Some(Index(10))));
+        // It has arrived, and its receiver has not gone on from it.
+        assert!(sending.ended(TO, 1, true, Index(15)));
+        assert_eq!((sending.settle(has(10)), sending.floor()), (vec![], Some(Index(10))));
+        assert_eq!((sending.settle(has(14)), sending.floor()), (vec![], Some(Index(14))), "the rest is still to come");
+        assert!(!sending.has_gone_on(has(14)) && sending.has_gone_on(has(15)));
+        assert_eq!((sending.settle(has(15)), sending.floor()), (vec![], None));
+        // One that is slower than the log grows is broken off, and a newer snapshot is sent in its place.
+        sending.begins(TO, Index(20), 2, Arc::clone(&received));
+        received.store(2 * KEPT_BYTES_MAX, Ordering::Relaxed);
+        sending.logged(2 * KEPT_BYTES_MAX);
+        assert_eq!((sending.settle(has(11)), sending.floor()), (vec![], Some(Index(20))));
+        sending.logged(1);
+        assert_eq!((sending.settle(has(11)), sending.floor()), (vec![TO], None));
+        // Who is no member any more needs nothing.
+        sending.begins(TO, Index(30), 3, received);
+        assert_eq!((sending.settle(|_| None), sending.floor()), (vec![], None));
+    }
+}

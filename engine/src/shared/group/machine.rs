@@ -1,0 +1,138 @@
+//! The handle through which threads share a replica's state machine, and the isolation of its failures.
+
+use crate::events::ReplicaEvent;
+use crate::shared::group::{GroupShared, reason};
+use longboat_raft::Index;
+use longboat_rsm::snapshot::SharedMachine;
+use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, WitnessMachine, panic_text};
+use parking_lot::{Mutex, MutexGuard};
+use std::any::TypeId;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A replica's state machine and its availability.
+pub struct MachineHandle {
+    /// Locked once per batch by the apply worker, and by stale reads if there are no `lookups`.
+    machine: SharedMachine,
+    /// Answers reads without the lock, for the kinds of state machine that can.
+    lookups: Option<Arc<dyn Lookups>>,
+    machine_type: TypeId,
+    kind: MachineKind,
+    lost: AtomicBool,
+    released: AtomicBool,
+}
+
+impl MachineHandle {
+    pub(super) fn new(machine: Box<dyn DynMachine>, machine_type: TypeId) -> Self {
+        Self {
+            kind: machine.kind(),
+            lookups: machine.lookups(),
+            machine: Arc::new(Mutex::new(machine)),
+            machine_type,
+            lost: AtomicBool::new(false),
+            released: AtomicBool::new(false),
+        }
+    }
+
+    /// The kind of state machine.
+    pub fn kind(&self) -> MachineKind {
+        self.kind
+    }
+
+    /// Whether the user's state machine has type `S`.
+    pub fn is<S: 'static>(&self) -> bool {
+        self.machine_type == TypeId::of::<S>()
+    }
+
+    /// Locks the state machine.
+    pub fn lock(&self) -> MutexGuard<'_, Box<dyn DynMachine>> {
+        self.machine.lock()
+    }
+
+    /// Locks the state machine unless it is in use.
+    pub fn try_lock(&self) -> Option<MutexGuard<'_, Box<dyn DynMachine>>> {
+        self.machine.try_lock()
+    }
+
+    /// The handle that snapshot jobs keep.
+    pub(crate) fn shared(&self) -> &SharedMachine {
+        &self.machine
+    }
+
+    /// Whether the state is lost: no snapshot could be recovered, and the leader's has not arrived yet.
+    pub fn is_lost(&self) -> bool {
+        self.lost.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_lost(&self, lost: bool) {
+        self.lost.store(lost, Ordering::SeqCst);
+    }
+
+    /// Whether it has storage open, which the next incarnation of the replica must not open as well.
+    pub(crate) fn holds_storage(&self) -> bool {
+        self.kind == MachineKind::OnDisk && !self.released.load(Ordering::SeqCst)
+    }
+}
+
+impl GroupShared {
+    /// Answers reads: without the state machine where its kind can, else with the one given, else with it locked. A lookup
+    /// that panics fails its reads and stops nothing.
+    pub fn lookup(&self, machine: Option<&dyn DynMachine>, mut reads: Box<dyn AnyReads>) {
+        if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
+            return;
+        }
+        if self.machine.is_lost() {
+            return reads.fail(&RequestError::StateLost);
+        }
+        guarded(reads, |reads| match (&self.machine.lookups, machine) {
+            (Some(lookups), _) => lookups.lookup(reads),
+            (None, Some(machine)) => machine.lookup(reads),
+            (None, None) => {
+                let machine = self.machine.lock();
+                // It may have waited for a recovery that was broken off, or for an apply that panicked.
+                let lost = || self.machine.is_lost().then_some(RequestError::StateLost);
+                match self.refusal().or_else(lost) {
+                    Some(error) => reads.fail(&error),
+                    None => machine.lookup(reads),
+                }
+            }
+        });
+    }
+
+    /// Stops this replica, and nothing else, because its state machine returned an error or panicked.
+    pub(crate) fn machine_failed(&self, reason: String) {
+        tracing::error!(group = %self.group, replica = %self.replica, reason, "state machine failed; stopping its replica");
+        self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
+        self.close(RequestError::MachineFailed { replica: self.replica, reason: reason.clone() });
+        self.tell(|| ReplicaEvent::MachineFailed { reason });
+        self.ready(reason::MACHINE_FAILED);
+    }
+
+    /// Drops the locked state machine, which closes its storage. A panic in its destructor is only logged.
+    pub(crate) fn release_machine(&self, mut locked: MutexGuard<'_, Box<dyn DynMachine>>) {
+        let machine = std::mem::replace(&mut *locked, Box::new(WitnessMachine));
+        drop(locked);
+        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| drop(machine))) {
+            tracing::error!(group = %self.group, reason = panic_text(&*panic), "state machine panicked while being dropped");
+        }
+        self.machine.released.store(true, Ordering::SeqCst);
+    }
+}
+
+impl Drop for GroupShared {
+    /// Any thread may drop the last handle, and must not see a panic of the state machine's destructor.
+    fn drop(&mut self) {
+        if Arc::get_mut(&mut self.machine.machine).is_some() {
+            self.release_machine(self.machine.lock());
+        }
+    }
+}
+
+/// A lookup that panics fails its reads and stops nothing: it changed no replicated state.
+fn guarded(reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>)) {
+    let (results, count) = (reads.results(), reads.len() as u32);
+    if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| lookup(reads))) {
+        results.fail(0, count, &RequestError::LookupFailed(panic_text(&*panic)));
+    }
+}

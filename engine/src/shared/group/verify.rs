@@ -1,0 +1,101 @@
+//! The shared side of a consistency check: the request, the state hashes that the apply worker records, and the report.
+
+use crate::shared::group::GroupShared;
+use crate::util::NEVER;
+use longboat_raft::{CheckAnswer, EntryKind, Index, ReplicaId, Time};
+use longboat_rsm::{DynMachine, Pending, RequestError, panic_text};
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
+
+/// Checks that a replica remembers, and comparisons that may be under way at one.
+pub(crate) const CHECKS_MAX: usize = 16;
+
+/// What comparing the replicas of a group came to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    /// The index at which they were compared.
+    pub index: Index,
+    /// The hash of the state there, of each replica that was compared.
+    pub hashes: BTreeMap<ReplicaId, u64>,
+    /// The other members, and why they were not.
+    pub not_compared: BTreeMap<ReplicaId, NotCompared>,
+}
+
+impl Verdict {
+    /// Whether those that were compared have the same state. If they do not, a state machine is not deterministic, or its memory
+    /// or disk was damaged: replace the odd one out. Also true when fewer than two replicas were compared: `hashes` has one hash for
+    /// each that was, and `not_compared` says why the others were not.
+    pub fn is_equal(&self) -> bool {
+        let mut hashes = self.hashes.values();
+        let first = hashes.next();
+        hashes.all(|hash| Some(hash) == first)
+    }
+}
+
+/// Why a member was not compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NotCompared {
+    /// It did not answer in time: it does not run, or can't be reached.
+    Silent,
+    /// It had applied only this far when it was last heard.
+    Behind(Index),
+    /// Its state machine has no hash.
+    NoHash,
+    /// It passed the index without a look at its state: it was brought by a snapshot, or started anew with storage of its own that
+    /// was ahead, or was asked too late.
+    Skipped,
+    /// It is a witness, and has no state.
+    Witness,
+}
+
+impl GroupShared {
+    /// Asks for a comparison of the group's replicas.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue`]; and what a read gets at a witness, which proposes nothing.
+    pub fn enqueue_check(&self, deadline: Time) -> Result<Pending<Verdict>, RequestError> {
+        self.check_open()?;
+        if self.witness {
+            return Err(RequestError::LookupFailed("a witness has no state".to_owned()));
+        }
+        self.check_takes_commands()?;
+        // A deadline that has passed is noted as never.
+        let deadline = deadline.min(Time(NEVER.0 - 1));
+        self.enqueue_alone(deadline, |builder, sequence| builder.push(EntryKind::Check, sequence, b""))
+    }
+
+    /// The state machine has just applied the check at `index`.
+    pub(crate) fn note_check(&self, machine: &dyn DynMachine, index: Index) {
+        // Right after a start storage has what is handed out again, and maybe more.
+        let ahead = machine.storage().is_some_and(|storage| storage.last_command > index);
+        if self.witness || ahead {
+            return;
+        }
+        // It changes nothing that is replicated: where it panics there is no hash. As a part of the apply it would stop every replica, at
+        // each start again.
+        let hash = std::panic::catch_unwind(AssertUnwindSafe(|| machine.state_hash())).unwrap_or_else(|panic| {
+            tracing::error!(group = %self.group, %index, reason = panic_text(&*panic), "hashing the state panicked");
+            None
+        });
+        let mut seldom = self.seldom.lock();
+        let checks = &mut seldom.get_or_insert_default().checks;
+        if checks.len() >= CHECKS_MAX {
+            checks.remove(0);
+        }
+        checks.push((index, hash));
+    }
+
+    /// What there is to say of the check at `index`.
+    pub(crate) fn check_at(&self, index: Index) -> CheckAnswer {
+        // Noted before it counts as applied.
+        let applied = Index(self.published.applied.load(Ordering::Acquire));
+        if applied < index {
+            return CheckAnswer::Behind(applied);
+        }
+        let seldom = self.seldom.lock();
+        let noted = seldom.as_ref().and_then(|s| s.checks.iter().find(|check| check.0 == index));
+        noted.map_or(CheckAnswer::Skipped, |check| check.1.map_or(CheckAnswer::NoHash, CheckAnswer::Hash))
+    }
+}

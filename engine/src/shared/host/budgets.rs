@@ -1,0 +1,72 @@
+//! The resource budgets of a host, from which its workers derive backpressure.
+
+use crate::config::{EngineConfig, UNSYNCED_BYTES_MAX};
+use crate::shared::host::disk_space::DiskSpace;
+use crate::shared::host::memory::LogMemory;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// How much memory, disk space and journal capacity the host has left.
+#[derive(Debug)]
+pub struct Budgets {
+    memory: LogMemory,
+    disk: DiskSpace,
+    /// Bytes that are sealed and not yet durable.
+    unsynced_bytes: AtomicU64,
+    /// The journal is so far over its bound that proposals wait.
+    journal_overfull: AtomicBool,
+    /// The journal is so far over its bound that appends from other hosts are refused too.
+    journal_flooded: AtomicBool,
+}
+
+impl Budgets {
+    pub(crate) fn new(config: &EngineConfig) -> Self {
+        Self {
+            memory: LogMemory::new(config.log_memory_bytes_max),
+            disk: DiskSpace::new(config.disk_reserve_bytes),
+            unsynced_bytes: AtomicU64::new(0),
+            journal_overfull: AtomicBool::new(false),
+            journal_flooded: AtomicBool::new(false),
+        }
+    }
+
+    /// The budget for log entries in memory.
+    pub fn memory(&self) -> &LogMemory {
+        &self.memory
+    }
+
+    pub(crate) fn disk(&self) -> &DiskSpace {
+        &self.disk
+    }
+
+    /// Bytes that are sealed and not yet durable.
+    pub fn unsynced_bytes(&self) -> u64 {
+        self.unsynced_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Counts a sealed batch.
+    pub fn add_unsynced(&self, bytes: u64) {
+        self.unsynced_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Releases a durable batch. Returns whether this brought the total back under its bound.
+    pub(crate) fn release_unsynced(&self, bytes: u64) -> bool {
+        let before = self.unsynced_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        before >= UNSYNCED_BYTES_MAX && before - bytes < UNSYNCED_BYTES_MAX
+    }
+
+    /// Records the pressure on the journal. Returns whether a restriction was lifted.
+    pub(crate) fn set_journal_pressure(&self, overfull: bool, flooded: bool) -> bool {
+        let was_overfull = self.journal_overfull.swap(overfull, Ordering::Relaxed);
+        let was_flooded = self.journal_flooded.swap(flooded, Ordering::Relaxed);
+        was_overfull && !overfull || was_flooded && !flooded
+    }
+
+    pub(crate) fn is_journal_flooded(&self) -> bool {
+        self.journal_flooded.load(Ordering::Relaxed)
+    }
+
+    /// Whether the disk keeps up, so that workers may take proposals.
+    pub fn takes_proposals(&self) -> bool {
+        self.unsynced_bytes() < UNSYNCED_BYTES_MAX && !self.journal_overfull.load(Ordering::Relaxed)
+    }
+}

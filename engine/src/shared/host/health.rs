@@ -1,0 +1,48 @@
+//! Whether a host still serves. Failure and closing are both permanent.
+
+use longboat_rsm::StopSignal;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// The failure and shutdown state of a host.
+#[derive(Debug, Default)]
+pub struct Health {
+    reason: OnceLock<String>,
+    /// Set after `reason`.
+    failed: AtomicBool,
+    closing: Arc<AtomicBool>,
+}
+
+impl Health {
+    /// Records a failure. Returns false, and keeps the first reason, if the host had already failed.
+    pub(super) fn fail(&self, reason: &str) -> bool {
+        let is_first = self.reason.set(reason.to_owned()).is_ok();
+        self.failed.store(true, Ordering::SeqCst);
+        is_first
+    }
+
+    /// Whether the host has failed.
+    pub fn has_failed(&self) -> bool {
+        self.failed.load(Ordering::SeqCst)
+    }
+
+    /// Why the host has failed, if it has.
+    pub fn failure(&self) -> Option<String> {
+        self.reason.get().cloned()
+    }
+
+    /// Refuses new requests and replicas from now on.
+    pub fn begin_closing(&self) {
+        self.closing.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether the host is closing or closed.
+    pub fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::SeqCst)
+    }
+
+    /// A signal that is raised when the host begins to close.
+    pub(crate) fn closing_signal(&self) -> StopSignal {
+        StopSignal::new(Arc::clone(&self.closing))
+    }
+}

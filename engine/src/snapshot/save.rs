@@ -1,0 +1,75 @@
+//! Saves or exports a prepared state machine on the snapshot pool, and reports the outcome to the replica's step worker.
+
+use crate::shared::group::GroupShared;
+use crate::shared::group::snapshot::{NotSaved, SaveTask};
+use crate::shared::host::snapshot_stalls::Place;
+use crate::shared::mailbox::{Command, MachineJob};
+use crate::snapshot::SnapshotIo;
+use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader};
+use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
+use std::path::Path;
+use std::sync::Arc;
+
+impl SnapshotIo {
+    /// Step 4: the pool saves the state machine as it was prepared at the task's index.
+    pub fn save(self: &Arc<Self>, shared: &Arc<GroupShared>, task: SaveTask, prepared: Prepared) {
+        tracing::debug!(group = %shared.group, replica = %shared.replica, index = %task.meta.pos.index, export = task.request.export_to().is_some(), "snapshot save begins");
+        let header = SnapshotHeader {
+            group: shared.group,
+            epoch: shared.epoch(),
+            meta: task.meta.clone(),
+            kind: shared.machine.kind(),
+            content: content_of(shared, &task),
+            compression: shared.compression,
+            ..SnapshotHeader::default()
+        };
+        let needs_sync = header.content == Content::Metadata;
+        let job = if prepared.holds_machine() { MachineJob::Alone } else { MachineJob::SavedView };
+        let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
+        let (stop, export_to) = (Arc::clone(task.request.stop()), task.request.export_to().map(Path::to_owned));
+        let index = task.meta.pos.index;
+        let place = task.request.admitted.as_ref().map_or(Place::Nothing, |admitted| Place::Save(admitted.turn()));
+        let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
+            // Storage that can't be synced is not to be trusted with more.
+            if let Err(error @ (SnapshotError::Machine(_) | SnapshotError::Panicked(_))) = &result
+                && needs_sync
+            {
+                group_shared.machine_failed(format!("sync at {index}: {error}"));
+            }
+            let outcome = task.ended(result.map_err(|error| NotSaved::Failed(failure_of(error))));
+            io.host.apply[group_shared.apply_worker].job_done(Arc::clone(&group_shared), job);
+            io.host.workers[group_shared.worker()].command(Command::SnapshotSaved(group_shared, Box::new(outcome)));
+        };
+        let job = SaveJob::new(longboat_rsm::snapshot::SaveTask {
+            prepared,
+            header,
+            replica: shared.replica,
+            store: self.store.clone(),
+            export_to,
+            stop,
+            on_done: Box::new(on_done),
+        });
+        self.spawn_watched(shared, place, job);
+    }
+
+    /// A save did not begin: its request ends, and the last request's index is put back.
+    pub fn not_saved(&self, shared: &Arc<GroupShared>, task: SaveTask, why: NotSaved) {
+        let outcome = Box::new(task.ended(Err(why)));
+        self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
+    }
+}
+
+/// What a snapshot holds. One that stays here has no state of an on-disk state machine: that is in its own storage.
+pub(crate) fn content_of(shared: &GroupShared, task: &SaveTask) -> Content {
+    let stays = task.request.export_to().is_none();
+    if shared.machine.kind() == MachineKind::OnDisk && stays { Content::Metadata } else { Content::Full }
+}
+
+/// How a request ends whose save did. A replica that stops says so itself: what else stops a save is its user.
+fn failure_of(error: SnapshotError) -> RequestError {
+    match error {
+        SnapshotError::Stopped => RequestError::SnapshotAborted,
+        SnapshotError::ExportDirectory(dir) => RequestError::SnapshotRefused(SnapshotRefusal::ExportDirectory(dir)),
+        other => RequestError::Snapshot(other.to_string()),
+    }
+}

@@ -1,0 +1,63 @@
+//! Dispatches the commands in a step worker's mailbox. A command for an unloaded replica is dropped, which fails its request.
+
+use crate::replica::Replica;
+use crate::replica::context::{Deferred, StepContext};
+use crate::shared::group::GroupShared;
+use crate::shared::mailbox::Command;
+use crate::step::StepWorker;
+use longboat_raft::{Body, Time};
+use longboat_rsm::RequestError;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+impl StepWorker {
+    pub(super) fn run_command(&mut self, now: Time, command: Command) {
+        match command {
+            Command::Start => self.start(now, self.arrivals.try_recv().expect("a replica is sent before its command")),
+            Command::Stop(shared) => self.with_slot(&shared, |w, slot| {
+                w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
+            }),
+            Command::RemoveData(group, reply) => self.teardown.remove_data(&mut self.cx, group, reply),
+            Command::Request(shared, request) => {
+                self.with_replica(&shared, |replica, cx| replica.rare_request(cx, now, request));
+                shared.rare_waiting.fetch_sub(1, Ordering::SeqCst);
+            }
+            Command::SnapshotSaved(shared, outcome) => {
+                self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Saved(outcome)))
+            }
+            Command::SnapshotDamaged(shared, index) => {
+                self.with_replica(&shared, |replica, cx| replica.snapshot_corrupt(cx, index))
+            }
+            Command::SnapshotSent { shared, to, number, ok } => {
+                self.with_replica(&shared, |replica, _| replica.snapshot_sent(to, number, ok))
+            }
+            Command::Deliver { shared, epoch, from, message } => match (self.table.slot_of(&shared), &message.body) {
+                (None, Body::Snapshot(meta)) => self.cx.io.stray(&shared, meta.pos.index),
+                _ => self.with_slot(&shared, |w, slot| w.deliver_snapshot(now, slot, epoch, from, *message)),
+            },
+            Command::Recovered(shared, index, how) => {
+                self.with_replica(&shared, |replica, cx| replica.recovery_ended(cx, index, how))
+            }
+            Command::MachineGone(shared) => self.teardown.storage_closed(&mut self.cx, &shared),
+            Command::MachineHangs(group) => self.teardown.refuse_if_stalled(&self.host, group),
+            Command::MachineStalled(shared, stalled) => {
+                self.with_replica(&shared, |replica, _| replica.core.set_machine_hangs(now, stalled))
+            }
+            Command::Peer(news) => self.peer_news(now, news),
+            Command::Fetched { shared, ticket, lo, runs } => {
+                self.with_slot(&shared, |w, slot| w.fetched(slot, ticket, lo, runs))
+            }
+        }
+    }
+
+    fn with_slot(&mut self, shared: &Arc<GroupShared>, act: impl FnOnce(&mut Self, u32)) {
+        if let Some(slot) = self.table.slot_of(shared) {
+            self.guarded(slot, |w| act(w, slot));
+            self.table.activate(slot);
+        }
+    }
+
+    fn with_replica(&mut self, shared: &Arc<GroupShared>, act: impl FnOnce(&mut Replica, &mut StepContext)) {
+        self.with_slot(shared, |w, slot| act(w.table.replica(slot), &mut w.cx));
+    }
+}

@@ -1,0 +1,132 @@
+//! The replicas of one step worker.
+//!
+//! Invariants: a slot's generation changes whenever a replica enters or leaves it, so a stale [`SlotRef`] finds no replica. A slot is in
+//! the active list at most once.
+
+use crate::replica::Replica;
+use crate::shared::group::GroupShared;
+use crate::util::ready::SlotRef;
+use ahash::AHashMap;
+use longboat_raft::GroupId;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Replicas that are warmed before the first of them is stepped or visited: enough to hide the way to memory, few enough
+/// that what is fetched is still there when its turn comes.
+pub(crate) const WARM_AHEAD: usize = 16;
+
+/// Replicas by slot and by group, and the list of those that need ready handling.
+#[derive(Default)]
+pub(super) struct ReplicaTable {
+    slots: Vec<Slot>,
+    free: Vec<u32>,
+    by_group: AHashMap<GroupId, u32>,
+    active: Vec<u32>,
+}
+
+#[derive(Default)]
+struct Slot {
+    generation: u32,
+    active: bool,
+    replica: Option<Box<Replica>>,
+}
+
+impl Slot {
+    /// Generations have 24 bits, as in the route of a replica's ready flags.
+    fn next_generation(&mut self) {
+        self.generation = (self.generation + 1) & 0xFF_FFFF;
+    }
+}
+
+impl ReplicaTable {
+    pub(super) fn insert(&mut self, replica: Box<Replica>) -> SlotRef {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(Slot::default());
+            (self.slots.len() - 1) as u32
+        });
+        self.by_group.insert(replica.config.group, slot);
+        let entry = &mut self.slots[slot as usize];
+        entry.next_generation();
+        entry.replica = Some(replica);
+        self.slot_ref(slot)
+    }
+
+    pub(super) fn remove(&mut self, slot: u32) -> Option<Box<Replica>> {
+        let entry = &mut self.slots[slot as usize];
+        let replica = entry.replica.take()?;
+        entry.next_generation();
+        self.free.push(slot);
+        self.by_group.remove(&replica.config.group);
+        Some(replica)
+    }
+
+    /// All slot numbers, occupied or not.
+    pub(super) fn slots(&self) -> Range<u32> {
+        0..self.slots.len() as u32
+    }
+
+    pub(super) fn find(&self, group: GroupId) -> Option<u32> {
+        self.by_group.get(&group).copied()
+    }
+
+    /// The slot of this incarnation of the replica, and not of a later one.
+    pub(super) fn slot_of(&self, shared: &Arc<GroupShared>) -> Option<u32> {
+        self.find(shared.group).filter(|&slot| self.get(slot).is_some_and(|r| Arc::ptr_eq(&r.shared, shared)))
+    }
+
+    pub(super) fn slot_ref(&self, slot: u32) -> SlotRef {
+        SlotRef { slot, generation: self.slots[slot as usize].generation }
+    }
+
+    pub(super) fn get(&self, slot: u32) -> Option<&Replica> {
+        self.slots[slot as usize].replica.as_deref()
+    }
+
+    /// The replica in a slot that is known to be occupied.
+    pub(super) fn replica(&mut self, slot: u32) -> &mut Replica {
+        self.slots[slot as usize].replica.as_deref_mut().expect("the caller found the slot occupied")
+    }
+
+    /// The replica that `at` refers to, unless it has been unloaded.
+    pub(super) fn replica_at(&mut self, at: SlotRef) -> Option<&mut Replica> {
+        self.slots.get_mut(at.slot as usize).filter(|slot| slot.generation == at.generation)?.replica.as_deref_mut()
+    }
+
+    /// Schedules ready handling for the slot's replica, if it has one.
+    pub(super) fn activate(&mut self, slot: u32) {
+        let entry = &mut self.slots[slot as usize];
+        if !entry.active && entry.replica.is_some() {
+            entry.active = true;
+            self.active.push(slot);
+        }
+    }
+
+    pub(super) fn is_active(&self, slot: u32) -> bool {
+        self.slots[slot as usize].active
+    }
+
+    pub(super) fn has_active(&self) -> bool {
+        !self.active.is_empty()
+    }
+
+    /// Swaps the active list with an empty buffer. The caller must [`ReplicaTable::deactivate`] each slot in it.
+    pub(super) fn swap_active(&mut self, buffer: &mut Vec<u32>) {
+        std::mem::swap(&mut self.active, buffer);
+    }
+
+    pub(super) fn deactivate(&mut self, slot: u32) {
+        self.slots[slot as usize].active = false;
+    }
+
+    pub(super) fn shed(&mut self) {
+        self.active.shrink_to_fit();
+    }
+
+    /// Fetches what visits of these replicas will look at.
+    pub(super) fn warm(&self, slots: impl Iterator<Item = u32> + Clone) {
+        let replica = |slot: u32| self.get(slot);
+        let near = slots.clone().filter_map(replica).map(Replica::warm).fold(0, |a, b| a ^ b);
+        let far = slots.filter_map(replica).map(Replica::warm_deep).fold(0, |a, b| a ^ b);
+        std::hint::black_box(near ^ far);
+    }
+}
