@@ -210,13 +210,13 @@ impl EventQueue {
     }
 
     /// Whether there is a listener. Without one, events need not be built.
-    pub fn is_on(&self) -> bool {
+    pub fn is_listening(&self) -> bool {
         self.listening.load(Ordering::Relaxed)
     }
 
     /// Queues an event if there is a listener.
-    pub fn tell(&self, event: HostEvent) {
-        if !self.is_on() {
+    pub fn emit(&self, event: HostEvent) {
+        if !self.is_listening() {
             return;
         }
         // These occur once and end the host's service, so they may exceed the bound.
@@ -251,13 +251,13 @@ mod tests {
     #[test]
     fn events_beyond_the_bound_are_counted_and_those_before_it_are_kept_in_order() {
         let queue = EventQueue::default();
-        queue.tell(HostEvent::HostSuspected(HostId(1)));
+        queue.emit(HostEvent::HostSuspected(HostId(1)));
         queue.listen();
         for n in 0..EVENTS_MAX as u64 + 3 {
-            queue.tell(HostEvent::HostReturned(HostId(n)));
+            queue.emit(HostEvent::HostReturned(HostId(n)));
         }
         assert_eq!(queue.dropped(), 3, "what nobody listened for is not dropped but never kept");
-        queue.tell(HostEvent::LogFailed("the disk".to_owned()));
+        queue.emit(HostEvent::LogFailed("the disk".to_owned()));
         queue.close();
         for n in 0..EVENTS_MAX as u64 {
             assert_eq!(queue.next(), Some(HostEvent::HostReturned(HostId(n))));

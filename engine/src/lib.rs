@@ -2,6 +2,7 @@
 //!
 //! Workers are plain structs with rounds ([`Worker`]); a thread is a thin shell around them ([`Threads`]), and the
 //! simulator calls the same rounds from one thread. Must not know: sockets' and files' real forms, users' types.
+#![forbid(unsafe_code)]
 
 pub mod apply;
 pub mod config;
@@ -26,12 +27,12 @@ pub use host::threads::{ThreadLayout, Threads};
 pub use host::{Host, HostParts, Notifiers};
 pub use plants::PLANTS;
 pub use shared::group::GroupShared;
-pub use shared::group::admin::{Changed, Rare, Replacement, Reply, Transferred};
+pub use shared::group::admin::{AdminRequest, Changed, Replacement, Reply, Transferred};
 pub use shared::group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
 pub use shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 pub use shared::group::verify::{NotCompared, Verdict};
 pub use shared::host::HostShared;
 pub use shared::host::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
-pub use shared::host::incarnations::{Openings, Standing};
+pub use shared::host::incarnations::{Incarnations, StorePosition};
 pub use shared::host::stalls::{StallWatch, StalledMachine};
 pub use util::worker::{Work, Worker};

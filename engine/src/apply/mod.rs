@@ -19,7 +19,7 @@ use crate::shared::group::{GroupShared, reason};
 use crate::shared::host::HostShared;
 use crate::shared::host::send_permits::SendTicket;
 use crate::shared::host::stalls::Stalled;
-use crate::shared::mailbox::apply_queue::{Lane, Next, Who};
+use crate::shared::mailbox::apply_queue::{ApplyQueue, Next, ReplicaKey};
 use crate::shared::mailbox::{ApplyItem, Command, Recovery, Waiter};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
@@ -57,14 +57,14 @@ impl ApplyWorker {
     }
 
     /// Takes the place of the worker with this index while that is in this call. `None` when the call has returned.
-    pub fn in_place_of(&self, index: usize, stalled: &Stalled) -> Option<Self> {
-        let runner = self.host.apply[index].lane.replace(stalled.call)?;
+    pub fn replacing(&self, index: usize, stalled: &Stalled) -> Option<Self> {
+        let runner = self.host.apply[index].queue.replace(stalled.call)?;
         Some(Self { index, runner, ..self.another() })
     }
 
     /// Takes the place of the worker with this index, which is run by the thread of one that was just replaced.
     pub fn beside(&self, index: usize) -> Self {
-        Self { index, runner: self.host.apply[index].lane.take_over(), ..self.another() }
+        Self { index, runner: self.host.apply[index].queue.take_over(), ..self.another() }
     }
 
     /// As this one.
@@ -72,8 +72,8 @@ impl ApplyWorker {
         Self { host: Arc::clone(&self.host), snapshots: Arc::clone(&self.snapshots), ..*self }
     }
 
-    fn lane(&self) -> &Lane {
-        &self.host.apply[self.index].lane
+    fn queue(&self) -> &ApplyQueue {
+        &self.host.apply[self.index].queue
     }
 
     /// Does what there is to do for one group; a panic there concerns that group alone.
@@ -91,7 +91,7 @@ impl ApplyWorker {
             let failed = shared.refusal().or_else(|| state_lost(shared, &item));
             if needs_no_views(shared, &item, failed.is_none()) {
                 items.push_front(item);
-                let Some(back) = self.lane().wait_for_views(shared, items) else { return };
+                let Some(back) = self.queue().wait_for_views(shared, items) else { return };
                 items = back;
                 item = items.pop_front().expect("it was given back");
             }
@@ -146,7 +146,7 @@ impl ApplyWorker {
                 }
             };
             if starts_job {
-                let Some(back) = self.lane().wait_for_job(shared, items) else { return };
+                let Some(back) = self.queue().wait_for_job(shared, items) else { return };
                 items = back;
             }
             if guard.is_none() {
@@ -165,7 +165,7 @@ impl ApplyWorker {
             return;
         }
         shared.release_machine(shared.machine.lock());
-        self.host.workers[shared.worker()].command(Command::MachineGone(Arc::clone(shared)));
+        self.host.workers[shared.worker()].command(Command::StorageClosed(Arc::clone(shared)));
     }
 
     /// A follower is sent a view of the state machine, if that is ready and nobody is being sent one. The ticket tells how it
@@ -177,7 +177,7 @@ impl ApplyWorker {
         ticket: SendTicket,
         failed: Option<RequestError>,
     ) {
-        if failed.is_some() || self.lane().is_streaming(shared) {
+        if failed.is_some() || self.queue().is_streaming(shared) {
             return;
         }
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
@@ -198,7 +198,7 @@ impl ApplyWorker {
         });
         match live {
             Ok(live) => {
-                self.lane().streams(shared, &stop);
+                self.queue().streams(shared, &stop);
                 self.snapshots.send_live(ticket, live, stop);
             }
             Err(reason) => {
@@ -229,7 +229,7 @@ impl ApplyWorker {
             self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
             return false;
         }
-        if self.lane().is_saving(shared) {
+        if self.queue().is_saving(shared) {
             self.snapshots.not_saved(shared, task, NotSaved::Overlaps);
             return false;
         }
@@ -246,7 +246,7 @@ impl ApplyWorker {
             Ok(prepared) => {
                 let alone = prepared.holds_machine();
                 if !alone {
-                    self.lane().saves(shared);
+                    self.queue().saves(shared);
                 }
                 self.snapshots.save(shared, task, prepared);
                 alone
@@ -298,7 +298,7 @@ impl ApplyWorker {
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         let error = RequestError::MachineFailed { replica: shared.replica, reason: text.to_owned() };
         shared.close(error.clone());
-        shared.tell(|| ReplicaEvent::MachineFailed { reason: text.to_owned() });
+        shared.emit(|| ReplicaEvent::MachineFailed { reason: text.to_owned() });
         fail_waiter(waiter, run.count() as u32, &error);
         shared.ready(reason::MACHINE_FAILED);
     }
@@ -358,10 +358,10 @@ impl ApplyWorker {
     /// This worker was replaced while it did something for a group. It goes on with that group, whose state machine may well
     /// hang again, until there is nothing more; then the group is its successor's.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
-        while let Some(items) = self.lane().give_back(self.runner, shared) {
+        while let Some(items) = self.queue().give_back(self.runner, shared) {
             self.run(shared, items);
         }
-        self.host.stalls.returned(&self.host, Who::of(shared));
+        self.host.stalls.returned(&self.host, ReplicaKey::of(shared));
     }
 }
 

@@ -18,10 +18,10 @@ use crate::log::writer::LogWriter;
 use crate::shared::host::budgets::Budgets;
 use crate::shared::host::fencing::PeerStores;
 use crate::shared::host::health::Health;
-use crate::shared::host::incarnations::Openings;
+use crate::shared::host::incarnations::Incarnations;
 use crate::shared::host::peers::PeerTable;
 use crate::shared::host::registry::ReplicaRegistry;
-use crate::shared::host::snapshot_stalls::PoolCalls;
+use crate::shared::host::snapshot_stalls::SnapshotStalls;
 use crate::shared::host::stalls::Stalls;
 use crate::shared::host::transfers::Transfers;
 use crate::shared::host::{HostCounters, HostShared};
@@ -29,7 +29,7 @@ use crate::shared::mailbox::apply::ApplyInbox;
 use crate::shared::mailbox::step::WorkerInbox;
 use crate::snapshot::SnapshotIo;
 use crate::step::StepWorker;
-use crate::util::intern::Pool;
+use crate::util::intern::Interner;
 use crate::util::notify::Notifier;
 use longboat_io::{Clock, Spawner};
 use longboat_logdb::{LogDb, Opened};
@@ -48,7 +48,7 @@ pub struct HostParts<L: LogDb> {
     /// The stores that other hosts were seen to have.
     pub stores: PeerStores,
     /// The openings of the own store.
-    pub openings: Openings,
+    pub openings: Incarnations,
     /// The snapshots' files.
     pub snapshots: SnapshotStore,
     /// Runs snapshot work.
@@ -129,20 +129,20 @@ impl<L: LogDb> Host<L> {
             clock,
             workers,
             apply,
-            pool: Pool::default(),
+            interner: Interner::default(),
             counters: HostCounters::default(),
             peers: PeerTable::default(),
             events: EventQueue::default(),
             transfers: Transfers::default(),
             stalls: Stalls::default(),
-            pool_calls: PoolCalls::default(),
+            snapshot_stalls: SnapshotStalls::default(),
             shed: Default::default(),
         });
         let reader = log.log.reader();
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(
             Arc::clone(&shared),
-            snapshots.with_room(Arc::clone(&shared.budgets.disk().none_for_snapshots)),
+            snapshots.with_room(Arc::clone(&shared.budgets.disk().blocks_snapshots)),
             (spawner, Arc::clone(&housekeeping)),
             Arc::clone(&transport),
             reader,

@@ -41,7 +41,7 @@ impl Opened {
     ///
     /// # Errors
     /// Why it must not be started.
-    pub(crate) fn begin_anew(
+    pub(crate) fn prepare_new(
         &self,
         store: &SnapshotStore,
         (group, replica): (GroupId, ReplicaId),
@@ -77,11 +77,11 @@ impl Opened {
 
 /// What a replica begins from.
 #[derive(Debug, Default)]
-pub(crate) struct Beginning {
+pub(crate) struct StartPoint {
     /// The snapshot that the state machine must recover from before it is given entries.
     pub(crate) recover: Option<SnapshotMeta>,
     /// The state machine stands at the newest snapshot, or beyond it.
-    pub(crate) stands: bool,
+    pub(crate) is_current: bool,
     /// What the core must not do.
     pub(crate) guard: Guard,
     /// What the state machine says it has: committed entries, maybe more than the log has.
@@ -90,7 +90,7 @@ pub(crate) struct Beginning {
     pub(crate) former: bool,
 }
 
-impl Beginning {
+impl StartPoint {
     /// What there is to begin from. A state machine in memory begins from the newest snapshot. One with storage goes on from
     /// what it has, when that is all that the snapshot stands for; from the snapshot, when that holds the whole state; and
     /// else from one of the leader's: its storage was lost, and the log before the snapshot is gone.
@@ -147,7 +147,7 @@ impl Beginning {
         let machine = opened.has;
         let resumed = std::panic::catch_unwind(AssertUnwindSafe(|| opened.machine.resume_at(index, last_command)));
         match resumed {
-            Ok(Ok(())) => return Self { stands: true, machine, ..Self::default() },
+            Ok(Ok(())) => return Self { is_current: true, machine, ..Self::default() },
             Ok(Err(MachineError::Behind { .. })) => {
                 return Self { guard: Guard::NeedsSnapshot { through: Index::ZERO }, machine, ..Self::default() };
             }

@@ -1,6 +1,6 @@
 //! The transport poller: reads sockets and hands each frame to the workers that it concerns.
 
-use crate::net::failure_detector::Liveness;
+use crate::net::failure_detector::FailureDetector;
 use crate::shared::host::HostShared;
 use crate::shared::mailbox::InFrame;
 use crate::snapshot::SnapshotIo;
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 pub struct Poller {
     transport: Arc<dyn Transport>,
     sink: Sink,
-    shed_heard: u64,
+    shrink_seen: u64,
 }
 
 struct Sink {
@@ -24,7 +24,7 @@ struct Sink {
     snapshots: Arc<SnapshotIo>,
     /// Workers that were given something in this round, to be woken once each.
     touched: Vec<bool>,
-    liveness: Liveness,
+    detector: FailureDetector,
     /// The round's moment.
     now: Time,
 }
@@ -33,9 +33,9 @@ impl Poller {
     /// The poller of a host.
     pub fn new(host: Arc<HostShared>, transport: Arc<dyn Transport>, snapshots: Arc<SnapshotIo>) -> Self {
         let touched = vec![false; host.workers.len()];
-        let liveness = Liveness::new(Arc::clone(&host), Arc::clone(&transport));
+        let detector = FailureDetector::new(Arc::clone(&host), Arc::clone(&transport));
         let now = host.clock.now();
-        Self { transport, sink: Sink { host, snapshots, touched, liveness, now }, shed_heard: 0 }
+        Self { transport, sink: Sink { host, snapshots, touched, detector, now }, shrink_seen: 0 }
     }
 }
 
@@ -80,7 +80,7 @@ impl Sink {
             self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             concerned.fill(false);
         } else if !unknown.is_empty() {
-            self.liveness.unknown(from, frame, &unknown);
+            self.detector.unknown(from, frame, &unknown);
         }
         concerned
     }
@@ -88,28 +88,28 @@ impl Sink {
 
 impl FrameSink for Sink {
     fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes) {
-        self.liveness.heard(self.now, from);
+        self.detector.heard(self.now, from);
         if HostMessage::is_one(&frame) {
-            self.liveness.message(self.now, from, &frame);
-            self.liveness.released().into_iter().for_each(|frame| self.hand_over(frame));
-        } else if let Some(frame) = self.liveness.believes(InFrame { from, lane, frame }) {
+            self.detector.message(self.now, from, &frame);
+            self.detector.released().into_iter().for_each(|frame| self.hand_over(frame));
+        } else if let Some(frame) = self.detector.admit(InFrame { from, lane, frame }) {
             self.hand_over(frame);
         }
     }
 
     fn disconnected(&mut self, host: HostId) {
         tracing::debug!(%host, "peer disconnected");
-        self.host.stores.lost_sight(host);
+        self.host.stores.disconnected(host);
     }
 
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         let job = self.host.store_seen(host, store);
-        self.liveness.store(self.now, host, store);
-        self.liveness.shown(self.now, host, incarnation);
+        self.detector.store(self.now, host, store);
+        self.detector.shown(self.now, host, incarnation);
         if let Some(job) = job {
             self.snapshots.housekeeping.spawn(job);
         }
-        self.liveness.incarnation(self.now, host, incarnation);
+        self.detector.incarnation(self.now, host, incarnation);
     }
 }
 
@@ -123,12 +123,12 @@ impl Worker for Poller {
             }
         }
         // After what has arrived was handed over: whoever was heard just now is not suspected.
-        let next = self.sink.liveness.round(now);
-        if self.sink.host.shed.is_new(&mut self.shed_heard) {
+        let next = self.sink.detector.round(now);
+        if self.sink.host.shed.is_new(&mut self.shrink_seen) {
             self.transport.shed();
         }
-        if self.sink.liveness.is_to_keep(now) | self.sink.host.stores.is_to_keep() {
-            self.sink.snapshots.housekeeping.spawn(self.sink.host.keep_stores());
+        if self.sink.detector.needs_persist(now) | self.sink.host.stores.needs_persist() {
+            self.sink.snapshots.housekeeping.spawn(self.sink.host.persist_stores());
         }
         Work { did: frames > 0, again: false, next: Some(next) }
     }

@@ -4,7 +4,7 @@ use crate::config::{CHUNK_BYTES_MAX, FIRST_EPOCH, ReplicaConfig};
 use crate::error::StartError;
 use crate::events::ReplicaEvent;
 use crate::host::load_log::read_log;
-use crate::host::open_machine::{Beginning, Opened};
+use crate::host::open_machine::{Opened, StartPoint};
 use crate::host::stored::{QuarantinedReplica, is_blank};
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
@@ -31,7 +31,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Election timeouts for which a write may be under way before a leader takes its disk to hang. One would do for a disk that is as
 /// fast as the others'; where all are slow, a new leader would be no better.
-const DISK_PATIENCE: u64 = 2;
+const DISK_STALL_TIMEOUTS: u64 = 2;
 
 /// How a replica comes to be on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub struct Starter {
     /// Groups whose state machine is being opened: nobody else opens it meanwhile.
     opening: Mutex<AHashSet<GroupId>>,
     /// Lives of replicas that began here since the host started.
-    lives: AtomicU64,
+    incarnations: AtomicU64,
     /// The arrival channel of each step worker.
     loaders: Vec<Sender<Box<Replica>>>,
     snapshots: Arc<SnapshotIo>,
@@ -111,7 +111,7 @@ impl Starter {
             reader,
             starting: Mutex::default(),
             opening: Mutex::default(),
-            lives: AtomicU64::default(),
+            incarnations: AtomicU64::default(),
             loaders,
             snapshots,
         })
@@ -148,7 +148,7 @@ impl Starter {
             return Err(StartError::Machine { group: spec.config.group, reason });
         }
         let _one_at_a_time = self.starting.lock();
-        let mut room = self.host.budgets.memory().room_for_a_start();
+        let mut room = self.host.budgets.memory().start_budget();
         let mut built = Vec::with_capacity(specs.len());
         let (mut continued, mut new) = (Vec::new(), Vec::new());
         for (spec, opened) in specs {
@@ -197,7 +197,7 @@ impl Starter {
     /// Fails if a replica of the group may be using its storage. The jobs of a quarantined one may still be running.
     fn check_not_loaded(&self, group: GroupId) -> Result<(), StartError> {
         match self.host.group(group) {
-            Some(shared) if shared.is_closed() && self.host.hangs(&shared) => Err(StartError::MachineHangs(group)),
+            Some(shared) if shared.is_closed() && self.host.is_stalled(&shared) => Err(StartError::MachineHangs(group)),
             Some(_) => Err(StartError::AlreadyStarted(group)),
             None if self.host.registry.is_quarantined(group) => Err(StartError::Quarantined(group)),
             None => Ok(()),
@@ -240,8 +240,8 @@ impl Starter {
         if state.as_ref().is_some_and(|s| s.bootstrap.gone.contains(&id)) {
             return Err(StartError::Removed { group, replica: id });
         }
-        if let Some(rotten) = state.as_ref().and_then(QuarantinedReplica::of) {
-            return Err(rotten.refusal());
+        if let Some(corrupt) = state.as_ref().and_then(QuarantinedReplica::of) {
+            return Err(corrupt.refusal());
         }
         let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(_));
         let (state, new) = match state {
@@ -250,14 +250,14 @@ impl Starter {
                 (state, false)
             }
             former => {
-                let mut first = first_state(start, group, id, self.host.config.host)?;
+                let mut first = initial_state(start, group, id, self.host.config.host)?;
                 // What was removed from here stays removed under whatever id the group comes back.
                 first.bootstrap.gone = former.map(|s| s.bootstrap.gone).unwrap_or_default();
                 (first, true)
             }
         };
         if new {
-            let begun = opened.begin_anew(self.snapshots.store(), (group, id), from_elsewhere);
+            let begun = opened.prepare_new(self.snapshots.store(), (group, id), from_elsewhere);
             begun.map_err(|reason| StartError::Machine { group, reason })?;
         }
         if state.bootstrap.replica != id {
@@ -267,10 +267,10 @@ impl Starter {
         let applied = snapshot.as_ref().map_or(Index::ZERO, |s| s.pos.index);
         let membership = snapshot.as_ref().map_or_else(|| state.bootstrap.membership.clone(), |s| s.membership.clone());
         check_kind(&config, &membership)?;
-        let membership = self.host.pool.membership(Arc::new(membership));
+        let membership = self.host.interner.membership(Arc::new(membership));
         let epoch = state.bootstrap.epoch;
-        let beginning =
-            Beginning::find(&mut opened, self.snapshots.store(), (group, id, epoch), state.snapshot.as_ref());
+        let start_point =
+            StartPoint::find(&mut opened, self.snapshots.store(), (group, id, epoch), state.snapshot.as_ref());
         let restored = Restored {
             hard_state: state.hard_state,
             membership: Arc::clone(&membership),
@@ -279,19 +279,19 @@ impl Starter {
             terms: state.terms.clone(),
             runs: read_log(&*self.reader, &state, applied, room)?,
             applied,
-            machine: beginning.machine,
-            guard: beginning.guard,
+            machine: start_point.machine,
+            guard: start_point.guard,
         };
         let seed = mix(self.host.config.seed, group.0, id.0);
         let core_config = self.core_config(&config, seed);
         let mut core = Core::new(core_config, restored, self.host.clock.now())
             .map_err(|source| StartError::Contradiction { group, source })?;
-        let shared_config = self.host.pool.config(core.shared_config());
+        let shared_config = self.host.interner.config(core.shared_config());
         core.share(&membership, &shared_config);
         core.start_early(mix(0, group.0, 0));
         let snapshot_entries = config.snapshot_entries;
-        let life = self.new_life(seed);
-        let first_sequence = (life >> 16) + 1;
+        let incarnation = self.new_incarnation(seed);
+        let first_sequence = (incarnation >> 16) + 1;
         let parts = GroupParts {
             group,
             replica: id,
@@ -311,20 +311,20 @@ impl Starter {
         if snapshot_entries > 0 {
             shared.snapshot_due.store(applied.0.saturating_add(snapshot_entries), Ordering::Relaxed);
         }
-        if beginning.stands {
+        if start_point.is_current {
             shared.published.applied.store(applied.0, Ordering::Release);
         }
-        shared.machine.set_lost(beginning.former);
-        if beginning.guard != Guard::None {
-            shared.tell(|| ReplicaEvent::SnapshotNeeded);
+        shared.machine.set_lost(start_point.former);
+        if start_point.guard != Guard::None {
+            shared.emit(|| ReplicaEvent::SnapshotNeeded);
         }
         let older =
-            self.older_snapshots(&shared, snapshot.as_ref().filter(|_| beginning.recover.is_some()), state.start);
-        let mut replica = Replica::new(shared, core, &config, state.bootstrap, life);
+            self.older_snapshots(&shared, snapshot.as_ref().filter(|_| start_point.recover.is_some()), state.start);
+        let mut replica = Replica::new(shared, core, &config, state.bootstrap, incarnation);
         if let Some(reason) = opened.failed {
             replica.shared.machine_failed(reason);
         }
-        replica.restore_snapshots(&self.snapshots, state.snapshot, &older, beginning.recover, beginning.stands);
+        replica.restore_snapshots(&self.snapshots, state.snapshot, &older, start_point.recover, start_point.is_current);
         // Whoever looks at the replica before its worker does sees what it starts from.
         replica.publish();
         Ok((Box::new(replica), new.then_some(state.hard_state)))
@@ -346,8 +346,8 @@ impl Starter {
     /// Invariant: no two lives of a replica have the same one. Its host's seed is another in each life of the host, and within
     /// one the lives are counted: a clock would not do, since two starts may fall into one moment of it. Two lives with one number
     /// would name two proposals alike, and the log's entry of the former would complete the latter, which may be lost.
-    fn new_life(&self, seed: u64) -> u64 {
-        let count = self.lives.fetch_add(1, Ordering::Relaxed);
+    fn new_incarnation(&self, seed: u64) -> u64 {
+        let count = self.incarnations.fetch_add(1, Ordering::Relaxed);
         mix(seed, count, 1) | 1
     }
 
@@ -369,7 +369,7 @@ impl Starter {
             preferred: config.preferred,
             witness: config.witness,
             quiesce_after_nanos: config.quiesce_after_nanos,
-            disk_patience_nanos: DISK_PATIENCE * config.election_timeout_nanos,
+            disk_patience_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
             ..CoreConfig::default()
         }
     }
@@ -412,7 +412,7 @@ fn first_update(replica: &Replica, hard_state: HardState, record: Record) -> Upd
 }
 
 /// The state of a replica that was never here.
-fn first_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId) -> Result<GroupState, StartError> {
+fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId) -> Result<GroupState, StartError> {
     let membership = match start {
         Start::Bootstrap(membership) => {
             let here = membership.host_of(replica) == Some(host);

@@ -60,11 +60,11 @@ impl Starter {
     }
 
     /// Tells the listener of those.
-    pub fn tell_quarantined(&self) {
+    pub fn emit_quarantined(&self) {
         for quarantined in self.quarantined() {
             let QuarantinedReplica { group, replica, record } = quarantined;
             let what = ReplicaEvent::Rotten { record };
-            self.host.events.tell(HostEvent::Replica { group, replica: replica.unwrap_or_default(), what });
+            self.host.events.emit(HostEvent::Replica { group, replica: replica.unwrap_or_default(), what });
         }
     }
 

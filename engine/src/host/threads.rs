@@ -5,7 +5,7 @@
 use crate::apply::ApplyWorker;
 use crate::config::EngineConfig;
 use crate::error::CloseError;
-use crate::host::worker_thread::{Post, Watchdog, round, spawn, until};
+use crate::host::worker_thread::{Watchdog, WorkerThread, round, spawn, until};
 use crate::host::{Host, Notifiers};
 use crate::log::writer::LogWriter;
 use crate::shared::host::HostShared;
@@ -42,7 +42,7 @@ impl ThreadLayout {
 /// How long threads that were started in vain have to end.
 const UNDO: Duration = Duration::from_secs(1);
 
-struct Shell {
+struct WriterThread {
     handle: JoinHandle<()>,
     notifier: Arc<Notifier>,
 }
@@ -50,23 +50,23 @@ struct Shell {
 /// The running threads of a host.
 pub struct Threads {
     shared: Arc<HostShared>,
-    posts: Vec<Arc<Post>>,
+    worker_threads: Vec<Arc<WorkerThread>>,
     watchdog: Option<Watchdog>,
-    writer: Option<Shell>,
+    writer: Option<WriterThread>,
     stop: Arc<AtomicBool>,
     stop_writer: Arc<AtomicBool>,
     closed: Arc<Mutex<Option<Result<(), LogError>>>>,
     transport: Arc<dyn Transport>,
 }
 
-fn writer_shell<L: LogDb>(
+fn spawn_writer<L: LogDb>(
     name: String,
     shared: Arc<HostShared>,
     notifier: &Arc<Notifier>,
     stop: &Arc<AtomicBool>,
     mut writer: LogWriter<L>,
     closed: Arc<Mutex<Option<Result<(), LogError>>>>,
-) -> std::io::Result<Shell> {
+) -> std::io::Result<WriterThread> {
     let (own, stop) = (Arc::clone(notifier), Arc::clone(stop));
     let handle = spawn(name, move || {
         own.attach(None);
@@ -84,7 +84,7 @@ fn writer_shell<L: LogDb>(
             }
         }
     })?;
-    Ok(Shell { handle, notifier: Arc::clone(notifier) })
+    Ok(WriterThread { handle, notifier: Arc::clone(notifier) })
 }
 
 impl Threads {
@@ -104,42 +104,51 @@ impl Threads {
         let stop = Arc::new(AtomicBool::new(false));
         let stop_writer = Arc::new(AtomicBool::new(false));
         let closed = Arc::new(Mutex::new(None));
-        let post = |role: &str, notifier: &Arc<Notifier>, polls: bool, crew, applies| {
+        let worker_thread = |role: &str, notifier: &Arc<Notifier>, polls: bool, workers, applies| {
             let transport = polls.then(|| Arc::clone(&transport));
-            Post::new(name(role), &shared, notifier, transport, &stop, crew, applies)
+            WorkerThread::new(name(role), &shared, notifier, transport, &stop, workers, applies)
         };
         let boxed = |step| vec![Box::new(step) as Box<dyn Worker>];
         let template = ApplyWorker::new(0, Arc::clone(&shared), Arc::clone(&snapshots));
-        let mut posts: Vec<(Arc<Post>, Vec<ApplyWorker>)> = Vec::new();
+        let mut worker_threads: Vec<(Arc<WorkerThread>, Vec<ApplyWorker>)> = Vec::new();
         match layout {
             ThreadLayout::Compact => {
-                let mut crew: Vec<Box<dyn Worker>> = vec![Box::new(poller)];
-                crew.extend(steps.into_iter().map(|w| Box::new(w) as Box<dyn Worker>));
-                posts.push((post("core", &notifiers.step[0], true, crew, 0..applies.len()), applies));
+                let mut workers: Vec<Box<dyn Worker>> = vec![Box::new(poller)];
+                workers.extend(steps.into_iter().map(|w| Box::new(w) as Box<dyn Worker>));
+                worker_threads
+                    .push((worker_thread("core", &notifiers.step[0], true, workers, 0..applies.len()), applies));
             }
             ThreadLayout::Separate => {
                 for (i, w) in steps.into_iter().enumerate() {
-                    posts.push((post(&format!("step{i}"), &notifiers.step[i], false, boxed(w), 0..0), Vec::new()));
+                    worker_threads.push((
+                        worker_thread(&format!("step{i}"), &notifiers.step[i], false, boxed(w), 0..0),
+                        Vec::new(),
+                    ));
                 }
                 for (i, w) in applies.into_iter().enumerate() {
                     let one = i..i + 1;
-                    posts.push((post(&format!("apply{i}"), &notifiers.apply[i], false, Vec::new(), one), vec![w]));
+                    worker_threads.push((
+                        worker_thread(&format!("apply{i}"), &notifiers.apply[i], false, Vec::new(), one),
+                        vec![w],
+                    ));
                 }
-                posts.push((post("poll", &Notifier::new(), true, vec![Box::new(poller)], 0..0), Vec::new()));
+                worker_threads
+                    .push((worker_thread("poll", &Notifier::new(), true, vec![Box::new(poller)], 0..0), Vec::new()));
             }
         }
-        let (started, watchdog) = (Vec::with_capacity(posts.len()), None);
-        let mut threads = Self { shared, posts: started, watchdog, writer: None, stop, stop_writer, closed, transport };
-        let begun = posts.into_iter().try_for_each(|(post, applies)| {
-            post.start(applies)?;
-            threads.posts.push(post);
+        let (started, watchdog) = (Vec::with_capacity(worker_threads.len()), None);
+        let mut threads =
+            Self { shared, worker_threads: started, watchdog, writer: None, stop, stop_writer, closed, transport };
+        let begun = worker_threads.into_iter().try_for_each(|(worker_thread, applies)| {
+            worker_thread.start(applies)?;
+            threads.worker_threads.push(worker_thread);
             Ok(())
         });
         let begun = begun.and_then(|()| {
-            let (shared, posts) = (&threads.shared, threads.posts.clone());
-            threads.watchdog = Some(Watchdog::start(name("watch"), shared, posts, template, snapshots)?);
+            let (shared, worker_threads) = (&threads.shared, threads.worker_threads.clone());
+            threads.watchdog = Some(Watchdog::start(name("watch"), shared, worker_threads, template, snapshots)?);
             let (shared, closed) = (Arc::clone(shared), Arc::clone(&threads.closed));
-            let shell = writer_shell(name("log"), shared, &notifiers.writer, &threads.stop_writer, writer, closed)?;
+            let shell = spawn_writer(name("log"), shared, &notifiers.writer, &threads.stop_writer, writer, closed)?;
             threads.writer = Some(shell);
             Ok(())
         });
@@ -159,8 +168,8 @@ impl Threads {
         self.stop.store(true, Ordering::SeqCst);
         let mut hung = None;
         // Meanwhile those whose state machines hang are given spares, so that all others come to their end.
-        while !self.posts.iter().all(|post| post.has_ended()) {
-            self.posts.iter().for_each(|post| post.wake());
+        while !self.worker_threads.iter().all(|worker_thread| worker_thread.has_ended()) {
+            self.worker_threads.iter().for_each(|worker_thread| worker_thread.wake());
             if Instant::now() >= deadline {
                 hung = self.hung();
                 break;
@@ -170,11 +179,14 @@ impl Threads {
         if let Some(watchdog) = self.watchdog.take() {
             watchdog.stop();
         }
-        self.posts.iter().filter(|post| !post.has_ended()).for_each(|post| post.end_crew());
-        for post in self.posts.drain(..).filter(|post| post.has_ended()) {
-            if post.join() {
-                tracing::error!(thread = post.name(), "thread panicked");
-                hung = hung.or(Some(CloseError::Hung(post.name().to_owned())));
+        self.worker_threads
+            .iter()
+            .filter(|worker_thread| !worker_thread.has_ended())
+            .for_each(|worker_thread| worker_thread.finish_workers());
+        for worker_thread in self.worker_threads.drain(..).filter(|worker_thread| worker_thread.has_ended()) {
+            if worker_thread.join() {
+                tracing::error!(thread = worker_thread.name(), "thread panicked");
+                hung = hung.or(Some(CloseError::Hung(worker_thread.name().to_owned())));
             }
         }
         self.stop_writer.store(true, Ordering::SeqCst);
@@ -196,13 +208,13 @@ impl Threads {
         if let Some((group, replica)) = stalled.chain(called).next() {
             return Some(CloseError::Machine { group, replica });
         }
-        let post = self.posts.iter().find(|post| !post.has_ended())?;
-        Some(CloseError::Hung(post.name().to_owned()))
+        let worker_thread = self.worker_threads.iter().find(|worker_thread| !worker_thread.has_ended())?;
+        Some(CloseError::Hung(worker_thread.name().to_owned()))
     }
 }
 
 /// Joins a thread; its name if it did not end in time.
-fn join(shell: Shell, deadline: Instant) -> Option<String> {
+fn join(shell: WriterThread, deadline: Instant) -> Option<String> {
     let name = shell.handle.thread().name().unwrap_or("longboat").to_owned();
     while !shell.handle.is_finished() {
         shell.notifier.notify();
@@ -220,6 +232,6 @@ fn join(shell: Shell, deadline: Instant) -> Option<String> {
 
 impl std::fmt::Debug for Threads {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Threads").field("posts", &self.posts.len()).finish_non_exhaustive()
+        f.debug_struct("Threads").field("posts", &self.worker_threads.len()).finish_non_exhaustive()
     }
 }

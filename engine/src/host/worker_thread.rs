@@ -31,39 +31,39 @@ const PARK_MAX: Duration = Duration::from_millis(500);
 const LAST_ROUNDS_MAX: usize = 10_000;
 
 /// Workers that one thread runs in turn.
-pub(crate) struct Post {
+pub(crate) struct WorkerThread {
     name: String,
     shared: Arc<HostShared>,
     notifier: Arc<Notifier>,
     transport: Option<Arc<dyn Transport>>,
     stop: Arc<AtomicBool>,
     /// Poller and step workers, in the hands of the thread that runs their rounds, and of nobody while it runs other ones.
-    crew: Mutex<Vec<Box<dyn Worker>>>,
+    workers: Mutex<Vec<Box<dyn Worker>>>,
     /// Its apply workers, by index.
     applies: Range<usize>,
     /// The thread that runs it, and those that hang.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl Post {
+impl WorkerThread {
     pub(crate) fn new(
         name: String,
         shared: &Arc<HostShared>,
         notifier: &Arc<Notifier>,
         transport: Option<Arc<dyn Transport>>,
         stop: &Arc<AtomicBool>,
-        crew: Vec<Box<dyn Worker>>,
+        workers: Vec<Box<dyn Worker>>,
         applies: Range<usize>,
     ) -> Arc<Self> {
         let (shared, notifier, stop) = (Arc::clone(shared), Arc::clone(notifier), Arc::clone(stop));
-        let (crew, threads) = (Mutex::new(crew), Mutex::default());
-        Arc::new(Self { name, shared, notifier, transport, stop, crew, applies, threads })
+        let (workers, threads) = (Mutex::new(workers), Mutex::default());
+        Arc::new(Self { name, shared, notifier, transport, stop, workers, applies, threads })
     }
 
     /// Starts the post's first thread.
     pub(crate) fn start(self: &Arc<Self>, applies: Vec<ApplyWorker>) -> std::io::Result<()> {
-        let post = Arc::clone(self);
-        self.spawn(move || post.run(applies))
+        let worker_thread = Arc::clone(self);
+        self.spawn(move || worker_thread.run(applies))
     }
 
     fn spawn(&self, work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
@@ -81,7 +81,7 @@ impl Post {
         loop {
             self.notifier.take();
             let stopping = self.stop.load(Ordering::SeqCst);
-            let Some((mut again, mut next)) = self.crew_round() else { return };
+            let Some((mut again, mut next)) = self.run_workers() else { return };
             for worker in &mut applies {
                 let Some(work) = round_or_end(&self.shared, worker) else { return };
                 if worker.is_replaced() {
@@ -99,9 +99,9 @@ impl Post {
         }
     }
 
-    fn crew_round(&self) -> Option<(bool, Option<Time>)> {
+    fn run_workers(&self) -> Option<(bool, Option<Time>)> {
         let (mut again, mut next) = (false, None);
-        for worker in &mut *self.crew.lock() {
+        for worker in &mut *self.workers.lock() {
             let work = round_or_end(&self.shared, &mut **worker)?;
             again |= work.again;
             next = earlier(next, work.next);
@@ -112,16 +112,17 @@ impl Post {
     /// Has another thread run this post in place of the one whose apply worker is in this call. Whether that was so is known
     /// when this returns; a system that has no thread to give leaves all as it is.
     fn replace(self: &Arc<Self>, template: &ApplyWorker, at: usize, stalled: Stalled) -> bool {
-        let (post, template) = (Arc::clone(self), template.another());
-        let (tell, told) = bounded(1);
+        let (worker_thread, template) = (Arc::clone(self), template.another());
+        let (sender, told) = bounded(1);
         let spawned = self.spawn(move || {
-            let spare = template.in_place_of(at, &stalled);
-            let _ = tell.send(spare.is_some());
+            let spare = template.replacing(at, &stalled);
+            let _ = sender.send(spare.is_some());
             if let Some(spare) = spare {
-                let beside = post.applies.clone().filter(|&other| other != at).map(|other| template.beside(other));
+                let beside =
+                    worker_thread.applies.clone().filter(|&other| other != at).map(|other| template.beside(other));
                 let mut applies: Vec<_> = beside.collect();
                 applies.push(spare);
-                post.run(applies);
+                worker_thread.run(applies);
             }
         });
         spawned.is_ok() && told.recv().unwrap_or(false)
@@ -129,9 +130,9 @@ impl Post {
 
     /// Brings poller and step workers to their end, in the place of a thread that hangs in a state machine and got no spare: who waits for
     /// them would wait for ever. When the thread returns it finds none of them.
-    pub(crate) fn end_crew(&self) {
-        let crew = self.crew.try_lock().map(|mut crew| std::mem::take(&mut *crew));
-        for mut worker in crew.into_iter().flatten() {
+    pub(crate) fn finish_workers(&self) {
+        let workers = self.workers.try_lock().map(|mut workers| std::mem::take(&mut *workers));
+        for mut worker in workers.into_iter().flatten() {
             let goes_on = |_: &usize| round_or_end(&self.shared, &mut *worker).is_some_and(|work| work.again);
             (0..LAST_ROUNDS_MAX).take_while(goes_on).count();
         }
@@ -169,7 +170,7 @@ impl Watchdog {
     pub(crate) fn start(
         name: String,
         shared: &Arc<HostShared>,
-        posts: Vec<Arc<Post>>,
+        worker_threads: Vec<Arc<WorkerThread>>,
         template: ApplyWorker,
         snapshots: Arc<SnapshotIo>,
     ) -> std::io::Result<Self> {
@@ -182,13 +183,14 @@ impl Watchdog {
         let thread = spawn(name, move || {
             while !stopped.load(Ordering::SeqCst) {
                 for (at, stalled) in watch.look(shared.clock.now()) {
-                    let post = posts.iter().find(|post| post.applies.contains(&at));
-                    let replaced = post.is_some_and(|post| post.replace(&template, at, stalled));
+                    let worker_thread = worker_threads.iter().find(|worker_thread| worker_thread.applies.contains(&at));
+                    let replaced =
+                        worker_thread.is_some_and(|worker_thread| worker_thread.replace(&template, at, stalled));
                     if !replaced {
                         shared.stalls.not_replaced(&shared, &stalled);
                     }
                 }
-                snapshots.look_for_stalls(shared.clock.now());
+                snapshots.check_stalls(shared.clock.now());
                 std::thread::park_timeout(every);
             }
         })?;

@@ -1,7 +1,7 @@
 //! Cold reads: entries that are not in memory any more, for a follower that lags behind or for the own state machine. Never on a step
 //! worker's time.
 
-use crate::util::backoff::Patience;
+use crate::util::backoff::Backoff;
 use longboat_io::{Clock, Job, JobState};
 use longboat_logdb::{LogReader, ReadError};
 use longboat_raft::{Fetch, GroupId, Index, Run};
@@ -11,38 +11,38 @@ type Entries = Result<Vec<Run>, ReadError>;
 
 /// Reads entries, and reads again what can't be read for the moment. Whoever needs them does without them otherwise: a follower is sent a
 /// whole snapshot.
-pub(crate) struct PatientReader {
+pub(crate) struct RetryingReader {
     reader: Arc<dyn LogReader>,
     clock: Arc<dyn Clock>,
-    patience: Patience,
+    backoff: Backoff,
 }
 
-impl PatientReader {
+impl RetryingReader {
     pub(crate) fn new(reader: Arc<dyn LogReader>, clock: Arc<dyn Clock>) -> Self {
-        Self { reader, clock, patience: Patience::default() }
+        Self { reader, clock, backoff: Backoff::default() }
     }
 
     /// As [`LogReader::entries`]; nothing if that is to be asked again later.
     pub(crate) fn entries(&mut self, group: GroupId, lo: Index, hi: Index, bytes_max: usize) -> Option<Entries> {
         let now = self.clock.now();
-        if self.patience.waits(now) {
+        if self.backoff.is_waiting(now) {
             return None;
         }
         let entries = self.reader.entries(group, lo, hi, bytes_max);
         if let Err(ReadError::Failed(why)) = &entries
-            && self.patience.fails(now)
+            && self.backoff.failed(now)
         {
             tracing::debug!(%group, why, "entries can't be read at present");
             return None;
         }
-        self.patience.ends();
+        self.backoff.reset();
         Some(entries)
     }
 }
 
 /// One cold read.
 pub(crate) struct FetchJob {
-    reader: PatientReader,
+    reader: RetryingReader,
     group: GroupId,
     fetch: Fetch,
     on_done: Option<Box<dyn FnOnce(Entries) + Send>>,
@@ -57,7 +57,7 @@ impl FetchJob {
         clock: Arc<dyn Clock>,
         on_done: impl FnOnce(Entries) + Send + 'static,
     ) -> Self {
-        Self { reader: PatientReader::new(reader, clock), group, fetch, on_done: Some(Box::new(on_done)) }
+        Self { reader: RetryingReader::new(reader, clock), group, fetch, on_done: Some(Box::new(on_done)) }
     }
 }
 
@@ -84,7 +84,7 @@ impl Drop for FetchJob {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::backoff::tests::Hand;
+    use crate::util::backoff::tests::ManualClock;
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::sync::mpsc;
 
@@ -93,23 +93,23 @@ mod tests {
 
     impl LogReader for Failing {
         fn entries(&self, _: GroupId, _: Index, _: Index, _: usize) -> Entries {
-            let fails = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
-            if fails { Err(ReadError::Failed("too many open files".into())) } else { Ok(Vec::new()) }
+            let failed = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+            if failed { Err(ReadError::Failed("too many open files".into())) } else { Ok(Vec::new()) }
         }
     }
 
-    fn reading(fails: u64) -> (Arc<Hand>, mpsc::Receiver<bool>, FetchJob) {
-        let (clock, reader) = (Arc::new(Hand::default()), Arc::new(Failing(AtomicU64::new(fails))));
+    fn reading(failed: u64) -> (Arc<ManualClock>, mpsc::Receiver<bool>, FetchJob) {
+        let (clock, reader) = (Arc::new(ManualClock::default()), Arc::new(Failing(AtomicU64::new(failed))));
         let fetch = Fetch { ticket: 1, lo: Index(5), hi: Index(9), bytes_max: 1000 };
-        let (tell, told) = mpsc::channel();
+        let (sender, told) = mpsc::channel();
         let job = FetchJob::new(reader, GroupId(1), fetch, Arc::clone(&clock) as Arc<dyn Clock>, move |entries| {
-            tell.send(entries.is_ok()).expect("somebody listens");
+            sender.send(entries.is_ok()).expect("somebody listens");
         });
         (clock, told, job)
     }
 
     /// Turns until it has something to say, each after another pause.
-    fn turns(clock: &Hand, job: &mut FetchJob) -> u32 {
+    fn turns(clock: &ManualClock, job: &mut FetchJob) -> u32 {
         let mut turns = 1;
         while job.step(1) == JobState::Blocked {
             assert_eq!(job.step(1), JobState::Blocked, "a read that fails is not repeated at once");

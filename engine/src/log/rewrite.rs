@@ -20,24 +20,24 @@ use std::sync::Arc;
 const READ_BYTES: usize = 1 << 20;
 
 /// Writes the words of one group again that does not run.
-pub(crate) struct ResealJob {
+pub(crate) struct RewriteJob {
     pub(crate) host: Arc<HostShared>,
     pub(crate) writer: Arc<WriterInbox>,
     pub(crate) reader: Arc<dyn LogReader>,
     pub(crate) group: GroupId,
 }
 
-impl ResealJob {
+impl RewriteJob {
     /// What the store holds of the group, if it was stopped because of a contradiction and nothing of it is under way any more:
     /// term, vote and commit, the first entry that may not be committed, and the last one.
-    fn resting(&self) -> Option<(HardState, Index, Index)> {
+    fn quarantined(&self) -> Option<(HardState, Index, Index)> {
         let (term, vote) = self.host.registry.quarantined_vote(self.group)?;
         let kept = self.reader.kept(self.group)?;
         Some((HardState { term, vote, commit: kept.commit }, kept.commit.max(kept.start).next(), kept.last))
     }
 
     /// The group's last words, from the store. `None` when they can't be read.
-    fn words(&self, hard_state: HardState, first: Index, last: Index) -> Option<Update> {
+    fn read_tail(&self, hard_state: HardState, first: Index, last: Index) -> Option<Update> {
         let mut update = Update { group: self.group, hard_state, ..Update::default() };
         let mut next = first;
         while next <= last {
@@ -63,14 +63,14 @@ impl ResealJob {
     }
 }
 
-impl Job for ResealJob {
+impl Job for RewriteJob {
     fn step(&mut self, _budget: usize) -> JobState {
         let read = |state: &GroupState| {
             let first = state.hard_state.commit.max(state.start.index).next();
-            self.words(state.hard_state, first, state.last.index)
+            self.read_tail(state.hard_state, first, state.last.index)
         };
         if !self.host.registry.rewrite_stopped(self.group, read, |update| self.write(update))
-            && let Some(update) = self.resting().and_then(|(hard, first, last)| self.words(hard, first, last))
+            && let Some(update) = self.quarantined().and_then(|(hard, first, last)| self.read_tail(hard, first, last))
         {
             self.write(update);
         }

@@ -7,11 +7,11 @@
 
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
 use crate::log::inbox::WriterInbox;
-use crate::log::rewrite::ResealJob;
+use crate::log::rewrite::RewriteJob;
 use crate::net::outbox::OutFrame;
 use crate::shared::group::reason;
 use crate::shared::host::HostShared;
-use crate::util::heap_trim::GiveBack;
+use crate::util::heap_trim::HeapTrim;
 use crate::util::worker::{Work, Worker};
 use longboat_io::Spawner;
 use longboat_logdb::{LogDb, LogError, Seq, Update};
@@ -74,8 +74,8 @@ pub struct LogWriter<L: LogDb> {
     stated: bool,
     next_housekeeping: Time,
     next_look: Time,
-    give_back: GiveBack,
-    shed_heard: u64,
+    heap_trim: HeapTrim,
+    shrink_seen: u64,
     failed: bool,
     touched: Vec<bool>,
 }
@@ -103,8 +103,8 @@ impl<L: LogDb> LogWriter<L> {
             stated: true,
             next_housekeeping: Time::ZERO,
             next_look: Time::ZERO,
-            give_back: GiveBack::default(),
-            shed_heard: 0,
+            heap_trim: HeapTrim::default(),
+            shrink_seen: 0,
             failed: false,
             touched,
         }
@@ -178,8 +178,8 @@ impl<L: LogDb> LogWriter<L> {
             tracing::debug!(%group, "newest words keep the oldest segment of the journal");
             let unloads = self.host.registry.is_unloading(group);
             match self.host.group(group).filter(|_| !unloads) {
-                Some(group) => group.ready(reason::RESEAL),
-                None => self.spawner.spawn(Box::new(ResealJob {
+                Some(group) => group.ready(reason::REWRITE),
+                None => self.spawner.spawn(Box::new(RewriteJob {
                     host: Arc::clone(&self.host),
                     writer: Arc::clone(&self.inbox),
                     reader: self.log.reader(),
@@ -204,7 +204,7 @@ impl<L: LogDb> LogWriter<L> {
         Ok(())
     }
 
-    fn look_for_room(&mut self, now: Time) {
+    fn poll_disk_space(&mut self, now: Time) {
         if now >= self.next_look {
             self.next_look = now.plus_nanos(DISK_POLL_NANOS);
             if let Some(free) = self.log.free_bytes() {
@@ -219,10 +219,10 @@ impl<L: LogDb> LogWriter<L> {
         self.host.openings.reached(progress.place);
         self.release(progress.durable_through);
         self.housekeeping(now, progress.in_flight)?;
-        self.look_for_room(now);
-        let silence = || (self.host.peers.silent.load(Ordering::Relaxed), self.host.registry.running_count() as u64);
-        self.give_back.look(now, silence, &self.host.shed, &*self.spawner);
-        if self.host.shed.is_new(&mut self.shed_heard) {
+        self.poll_disk_space(now);
+        let quiesced = || (self.host.peers.quiesced.load(Ordering::Relaxed), self.host.registry.running_count() as u64);
+        self.heap_trim.look(now, quiesced, &self.host.shed, &*self.spawner);
+        if self.host.shed.is_new(&mut self.shrink_seen) {
             self.log.shed();
             self.inbox.shed();
             self.taken.shrink_to_fit();

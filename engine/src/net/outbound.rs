@@ -35,7 +35,7 @@ impl Outbound {
 
     /// Stops delaying commit indexes for a host that is waiting for one.
     pub(crate) fn expedite(&mut self, now: Time, host: HostId) {
-        self.early.is_asked(now, host);
+        self.early.expedite(now, host);
     }
 
     /// Sends a host message at once.

@@ -139,7 +139,7 @@ impl Outbox {
     }
 
     /// The host waits for something that this one has to tell it: for a while, nothing is kept back.
-    pub fn is_asked(&mut self, now: Time, host: HostId) {
+    pub fn expedite(&mut self, now: Time, host: HostId) {
         self.host(host).prompt_until = now.plus_nanos(PROMPT_NANOS);
     }
 
@@ -265,12 +265,12 @@ mod tests {
     #[test]
     fn a_host_that_asked_for_something_is_told_at_once() {
         let mut outbox = Outbox::default();
-        outbox.is_asked(Time(10), HOST);
+        outbox.expedite(Time(10), HOST);
         outbox.push(HOST, GroupId(1), EPOCH, &commit(5));
         assert_eq!(sent(&mut outbox, 10), [Body::Commit { commit: Index(5) }]);
         outbox.push(HOST, GroupId(1), EPOCH, &commit(6));
         assert_eq!(sent(&mut outbox, 10 + PROMPT_NANOS), []);
-        outbox.is_asked(Time(11 + PROMPT_NANOS), HOST);
+        outbox.expedite(Time(11 + PROMPT_NANOS), HOST);
         assert_eq!(sent(&mut outbox, 11 + PROMPT_NANOS), [Body::Commit { commit: Index(6) }]);
     }
 

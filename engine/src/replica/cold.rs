@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 /// What most replicas have nothing of.
 #[derive(Debug, Default)]
-pub(crate) struct Seldom {
+pub(crate) struct ColdState {
     /// The membership change by which the replica is gone for good, once it was told so.
     pub(crate) removed: Option<Index>,
     /// Replicas of the group that were removed from this host before.
@@ -39,7 +39,7 @@ pub(crate) struct Seldom {
     pub(crate) comparisons: Vec<Comparison>,
 }
 
-impl Emptied for Seldom {
+impl Emptied for ColdState {
     const EMPTY: &'static Self = &Self {
         removed: None,
         gone: BTreeSet::new(),

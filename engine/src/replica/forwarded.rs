@@ -14,18 +14,18 @@ use longboat_rsm::RequestError;
 
 impl Replica {
     /// How long what was forwarded may be open before its leader is asked.
-    pub(crate) fn forward_patience_nanos(&self) -> u64 {
+    pub(crate) fn forward_timeout_nanos(&self) -> u64 {
         self.core.shared_config().election_timeout_nanos
     }
 
     /// Asks about what has been open for long.
     pub(crate) fn ask_about_forwards(&mut self, now: Time) {
-        if self.tracker.deadline() > now && self.rare_deadline() > now {
+        if self.tracker.deadline() > now && self.admin_deadline() > now {
             return;
         }
-        let (term, again) = (self.core.term(), now.plus_nanos(self.forward_patience_nanos()));
+        let (term, again) = (self.core.term(), now.plus_nanos(self.forward_timeout_nanos()));
         let commands = self.tracker.get_mut().map_or(0, |tracker| tracker.due_forwards(now, term, again));
-        let changes = self.rare_due_forwards(now, term, again);
+        let changes = self.admin_due_forwards(now, term, again);
         // What this term's leader has said already needs only to be handed out.
         let answered = self.closed.as_ref().is_some_and(|closed| closed.term == term);
         let nothing = commands == 0 && changes == 0;
@@ -53,13 +53,13 @@ impl Replica {
         if let Some(ClosedForwards { term, forwards, .. }) = self.closed.take_if(is_over).map(|closed| *closed) {
             let lost = self.tracker.get_mut().is_some_and(|tracker| tracker.closed(term, forwards.commands));
             sometimes!(lost, "forwarded-chunk-lost");
-            self.rare_closed(term, forwards.changes);
+            self.admin_closed(term, forwards.changes);
         }
     }
 
     /// A forwarded run did not leave this host.
     pub(crate) fn forward_not_sent(&mut self, refused: &RefusedForward) {
-        if self.rare_refused(refused) {
+        if self.admin_refused(refused) {
             return;
         }
         if let Some(tracker) = self.tracker.get_mut() {

@@ -103,8 +103,8 @@ impl Replica {
             bootstrap: Bootstrap {
                 replica: self.config.replica,
                 epoch: self.epoch,
-                membership: (*self.first_membership).clone(),
-                gone: self.seldom.gone.clone(),
+                membership: (*self.initial_membership).clone(),
+                gone: self.cold.gone.clone(),
             },
             hard_state: self.core.hard_state(),
             snapshot: self.snapshots.newest().cloned(),

@@ -9,7 +9,7 @@ pub(crate) mod context;
 pub(crate) mod flow;
 mod forwarded;
 mod log;
-pub(crate) mod parked;
+pub(crate) mod pending;
 pub(crate) mod proposals;
 pub(crate) mod quiesce;
 mod reads;
@@ -22,16 +22,16 @@ pub(crate) mod verify;
 pub(crate) mod wait_applied;
 
 use crate::config::{ReplicaConfig, ReplicaSettings};
-use crate::replica::admin::RareState;
-use crate::replica::cold::Seldom;
+use crate::replica::admin::AdminState;
+use crate::replica::cold::ColdState;
 use crate::replica::context::StepContext;
 use crate::replica::flow::FlowState;
-use crate::replica::parked::Waiting;
-use crate::replica::quiesce::Silence;
+use crate::replica::pending::PendingRequests;
+use crate::replica::quiesce::Quiesced;
 use crate::replica::reads::ReadState;
 use crate::replica::retention::LogRetention;
 use crate::replica::snapshot::state::SnapshotState;
-use crate::replica::snapshot::transfers::Sending;
+use crate::replica::snapshot::transfers::OutgoingSnapshots;
 use crate::replica::tracker::Tracker;
 use crate::shared::group::{GroupShared, reason};
 use crate::shared::mailbox::ApplyItem;
@@ -46,7 +46,7 @@ use std::sync::atomic::Ordering;
 
 /// What others were last told, so that telling them again costs no look at memory that all threads share.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Told {
+struct LastPublished {
     term: Term,
     leader: ReplicaId,
     commit: Index,
@@ -64,7 +64,7 @@ pub struct Replica {
     /// The incarnation of the group's history: what every message must carry.
     pub epoch: GroupEpoch,
     /// What others saw last.
-    told: Option<Told>,
+    told: Option<LastPublished>,
     /// The protocol.
     pub core: Core,
     /// Settings.
@@ -74,15 +74,15 @@ pub struct Replica {
     /// This replica's name as a proposer.
     origin: Origin,
     /// Requests outside of the core.
-    waiting: Spare<Waiting>,
+    waiting: Spare<PendingRequests>,
     /// The earliest deadline of the chunks that were left in the queue; never when none were.
     queued_until: Time,
     /// Leader transfers and membership changes under way.
-    rare: Option<Box<RareState>>,
+    admin: Option<Box<AdminState>>,
     /// The core was given something outside of a visit's beginning: it is visited once more.
-    stirred: bool,
+    has_new_input: bool,
     /// What it has only at rare times.
-    seldom: Spare<Seldom>,
+    cold: Spare<ColdState>,
     /// What the leader said of forwarded proposals, until it can be used.
     closed: Option<Box<ClosedForwards>>,
     reads: ReadState,
@@ -92,11 +92,11 @@ pub struct Replica {
     /// Its slot in the worker's table, set when it is loaded.
     at: SlotRef,
     /// The membership that the replica began with on this host.
-    first_membership: Arc<Membership>,
+    initial_membership: Arc<Membership>,
     /// Followers that are being sent a snapshot, and the log that they will go on with.
-    sending: Sending,
+    sending: OutgoingSnapshots,
     /// What it was noted with when it fell silent.
-    pub(crate) silence: Option<Box<Silence>>,
+    pub(crate) quiesced: Option<Box<Quiesced>>,
     /// The version of the hosts' suspicions that its core was told.
     suspicions: u64,
     /// The version of what is known of stores that its list of fenced members is of.
@@ -107,7 +107,7 @@ impl Replica {
     /// A replica about to move in with its worker.
     pub fn new(shared: Arc<GroupShared>, core: Core, config: &ReplicaConfig, bootstrap: Bootstrap, start: u64) -> Self {
         let origin = Origin { replica: config.replica, start };
-        let first_membership = match core.shared_membership() {
+        let initial_membership = match core.shared_membership() {
             now if **now == bootstrap.membership => Arc::clone(now),
             _ => Arc::new(bootstrap.membership),
         };
@@ -121,18 +121,18 @@ impl Replica {
             origin,
             waiting: Spare::default(),
             queued_until: NEVER,
-            rare: None,
-            stirred: false,
-            seldom: Spare::from(Seldom { gone: bootstrap.gone, ..Seldom::default() }),
+            admin: None,
+            has_new_input: false,
+            cold: Spare::from(ColdState { gone: bootstrap.gone, ..ColdState::default() }),
             closed: None,
             reads: ReadState::new(start),
             snapshots: SnapshotState::default(),
             retention: LogRetention::default(),
             flow: FlowState::default(),
             at: SlotRef { slot: 0, generation: 0 },
-            first_membership,
-            sending: Sending::default(),
-            silence: None,
+            initial_membership,
+            sending: OutgoingSnapshots::default(),
+            quiesced: None,
             suspicions: 0,
             fences: 0,
         }
@@ -141,7 +141,7 @@ impl Replica {
     /// Gives the replica its slot, and queues the recovery that must precede its first apply.
     pub(crate) fn load(&mut self, cx: &mut StepContext, at: SlotRef) {
         self.at = at;
-        if let Some(meta) = self.seldom.get_mut().and_then(|s| s.recover_first.take()) {
+        if let Some(meta) = self.cold.get_mut().and_then(|s| s.recover_first.take()) {
             cx.apply(&self.shared, vec![ApplyItem::Recover(meta)]);
         }
         self.publish();
@@ -158,7 +158,7 @@ impl Replica {
 
     /// The membership change that removed this replica, once it has learned of it.
     pub(crate) fn removed_by(&self) -> Option<Index> {
-        self.seldom.removed
+        self.cold.removed
     }
 
     /// Lets go of room that only requests under way need, and of log that was applied: the group has fallen silent.
@@ -171,7 +171,7 @@ impl Replica {
         self.tracker.shed();
         self.waiting.shed();
         self.forget_returned();
-        self.seldom.shed();
+        self.cold.shed();
         self.shared.shed();
     }
 
@@ -182,7 +182,8 @@ impl Replica {
 
     /// As [`Replica::deadline`], of all but the protocol.
     pub(crate) fn requests_deadline(&self) -> Time {
-        let waiting = self.waiting.deadline(self.patience_nanos()).min(self.queued_until).min(self.rare_deadline());
+        let waiting =
+            self.waiting.deadline(self.read_timeout_nanos()).min(self.queued_until).min(self.admin_deadline());
         let waiting =
             waiting.min(self.retention.deadline()).min(self.reads.retry_at()).min(self.comparisons_deadline());
         self.tracker.deadline().min(waiting)
@@ -209,17 +210,17 @@ impl Replica {
             self.ask_reads(now);
         }
         if self.retention.expire(now) {
-            self.shared.ready(reason::TRUNCATE);
+            self.shared.ready(reason::COMPACT);
         }
-        if self.rare_deadline() <= now {
-            self.rare_drive(now);
+        if self.admin_deadline() <= now {
+            self.admin_drive(now);
         }
         self.unpark(now);
     }
 
     /// Whether a visit would find something to do after what was durable, or acknowledged, was told to the core: neither changes
     /// anything else that a visit looks at.
-    pub fn wants_visit(&self) -> bool {
+    pub fn has_ready(&self) -> bool {
         self.core.has_output() || self.core.is_quiet() || self.core.is_falling_quiet()
     }
 
@@ -238,13 +239,13 @@ impl Replica {
     }
 
     /// Something is about to be taken up that waits elsewhere: who looks whether there is anything finds it in one of the two places.
-    pub(crate) fn takes_up(&mut self) {
-        show_busy(&mut self.told, &self.shared);
+    pub(crate) fn mark_busy(&mut self) {
+        publish_busy(&mut self.told, &self.shared);
     }
 
     /// Publishes what clients may see without asking.
     pub fn publish(&mut self) {
-        let now = Told {
+        let now = LastPublished {
             term: self.core.term(),
             leader: self.core.leader().unwrap_or(ReplicaId::ZERO),
             commit: self.core.commit(),
@@ -252,8 +253,8 @@ impl Replica {
             last: self.core.last().index,
             under_way: self.tracker.under_way()
                 + self.waiting.count()
-                + self.rare_count()
-                + self.seldom.comparisons.len(),
+                + self.admin_count()
+                + self.cold.comparisons.len(),
             reads_taken: self.tracker.reads_handed() + self.waiting.reads() as u64,
             guarded: self.core.guard() != Guard::None,
         };
@@ -306,17 +307,17 @@ impl Replica {
         if let Some(waiting) = self.waiting.get_mut() {
             waiting.fail(queued);
         }
-        self.rare_fail(queued, under_way);
-        if let Some(seldom) = self.seldom.get_mut() {
-            seldom.comparisons.clear();
+        self.admin_fail(queued, under_way);
+        if let Some(cold) = self.cold.get_mut() {
+            cold.comparisons.clear();
         }
         self.shared.published.under_way.store(0, Ordering::Release);
         self.told = None;
     }
 }
 
-/// See [`Replica::takes_up`].
-fn show_busy(told: &mut Option<Told>, shared: &GroupShared) {
+/// See [`Replica::mark_busy`].
+fn publish_busy(told: &mut Option<LastPublished>, shared: &GroupShared) {
     *told = None;
     if shared.published.under_way.load(Ordering::Relaxed) == 0 {
         shared.published.under_way.store(1, Ordering::SeqCst);

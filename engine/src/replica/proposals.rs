@@ -29,10 +29,10 @@ impl Replica {
         } else if reasons & reason::SNAPSHOT_DUE != 0 {
             cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
         }
-        if reasons & reason::RESEAL != 0 {
+        if reasons & reason::REWRITE != 0 {
             cx.defer(self.at, Deferred::Rewrite);
         }
-        if reasons & reason::TRUNCATE != 0 {
+        if reasons & reason::COMPACT != 0 {
             cx.defer(self.at, Deferred::Compact);
         }
     }
@@ -42,7 +42,7 @@ impl Replica {
         let mut inbox = {
             let mut waiting = self.shared.inbox.lock();
             if waiting.is_some() {
-                super::show_busy(&mut self.told, &self.shared);
+                super::publish_busy(&mut self.told, &self.shared);
             }
             waiting.take()?
         };
@@ -103,7 +103,7 @@ impl Replica {
                 match proposed {
                     Proposed::Appended { term, first, .. } => self.tracker.appended(ticket, term, first),
                     Proposed::Forwarded { .. } => {
-                        let ask_at = now.plus_nanos(self.forward_patience_nanos());
+                        let ask_at = now.plus_nanos(self.forward_timeout_nanos());
                         self.tracker.forwarded(ticket, self.core.term(), ask_at);
                     }
                 }

@@ -20,14 +20,14 @@ use std::sync::Arc;
 
 impl Replica {
     /// A member's host says that it does not run there.
-    pub(crate) fn hear_gone(&mut self, now: Time, member: ReplicaId, as_of: Starts) {
+    pub(crate) fn on_replica_stopped(&mut self, now: Time, member: ReplicaId, as_of: Starts) {
         self.forget_returned();
         self.core.replica_gone(now, member);
         if !self.core.is_gone(member) {
             // It is no member, or this replica itself.
             return;
         }
-        let missed = &mut self.seldom.missed;
+        let missed = &mut self.cold.missed;
         match missed.iter_mut().find(|m| m.0 == member) {
             // Of two words the one that was said later, whichever came later.
             Some((_, known)) => *known = as_of.max(*known),
@@ -37,27 +37,27 @@ impl Replica {
 
     /// Whether a member that was left out has stopped, and its host has started nothing since it said so.
     pub(crate) fn misses(&self, member: ReplicaId, host: &Peer) -> bool {
-        let said = || self.seldom.missed.iter().find(|m| m.0 == member).map(|m| m.1);
+        let said = || self.cold.missed.iter().find(|m| m.0 == member).map(|m| m.1);
         let holds = || said().is_some_and(|as_of| as_of >= host.started());
         self.core.is_gone(member) && holds()
     }
 
     /// Lets go of words about members that were heard of since.
     pub(crate) fn forget_returned(&mut self) {
-        if let Some(seldom) = self.seldom.get_mut() {
-            seldom.missed.retain(|m| self.core.is_gone(m.0));
+        if let Some(cold) = self.cold.get_mut() {
+            cold.missed.retain(|m| self.core.is_gone(m.0));
         }
     }
 
     /// Tells the core which members are on suspected hosts.
-    pub(crate) fn tell_suspicions(&mut self, now: Time, peers: &PeerTable) {
+    pub(crate) fn sync_suspicions(&mut self, now: Time, peers: &PeerTable) {
         let version = peers.version();
         if std::mem::replace(&mut self.suspicions, version) == version {
             return;
         }
         let members = Arc::clone(self.core.shared_membership());
         let members = members.hosts.iter().map(|(id, member)| (*id, member.host));
-        for (id, host) in members.chain(self.seldom.routes.iter().copied()) {
+        for (id, host) in members.chain(self.cold.routes.iter().copied()) {
             if id != self.config.replica {
                 self.core.set_suspected(now, id, peers.is_suspected(host));
             }
@@ -65,50 +65,50 @@ impl Replica {
     }
 
     /// What a silent replica believes; `None` when the host of somebody that it counts on is not known.
-    pub(crate) fn current_silence(&self, peers: &PeerTable) -> Option<Silence> {
+    pub(crate) fn quiesced_state(&self, peers: &PeerTable) -> Option<Quiesced> {
         let core = &self.core;
         let (own, leader) = (self.shared.host.config.host, core.leader()?);
-        let mut silence = Silence {
+        let mut quiesced = Quiesced {
             group: self.config.group,
             epoch: self.shared.epoch(),
             replica: self.config.replica,
             term: core.term(),
             leader,
-            ties: SmallVec::new(),
+            roles: SmallVec::new(),
         };
         if core.role() != Role::Leader {
-            silence.ties.push((self.host_of(leader).filter(|h| *h != own)?, Tie::Follows));
-            return Some(silence);
+            quiesced.roles.push((self.host_of(leader).filter(|h| *h != own)?, PeerRole::Follows));
+            return Some(quiesced);
         }
         // A host holds one replica of a group; of a wrong membership the first counts.
-        let mut ties: BTreeMap<HostId, Tie> = BTreeMap::new();
+        let mut roles: BTreeMap<HostId, PeerRole> = BTreeMap::new();
         for member in core.membership().replicas().filter(|r| *r != self.config.replica) {
             let host = self.host_of(member)?;
-            let tie = match core.lagging().contains(&member) {
-                true if self.misses(member, &peers.peer(host)) => Tie::Misses,
-                lagging => Tie::Leads { member, lagging },
+            let role = match core.lagging().contains(&member) {
+                true if self.misses(member, &peers.peer(host)) => PeerRole::Misses,
+                lagging => PeerRole::Leads { member, lagging },
             };
-            ties.entry(host).or_insert(tie);
+            roles.entry(host).or_insert(role);
         }
-        silence.ties = ties.into_iter().collect();
-        Some(silence)
+        quiesced.roles = roles.into_iter().collect();
+        Some(quiesced)
     }
 }
 
 /// What a silent replica believes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Silence {
+pub(crate) struct Quiesced {
     pub(crate) group: GroupId,
     pub(crate) epoch: GroupEpoch,
     pub(crate) replica: ReplicaId,
     pub(crate) term: Term,
     pub(crate) leader: ReplicaId,
-    pub(crate) ties: SmallVec<[(HostId, Tie); 2]>,
+    pub(crate) roles: SmallVec<[(HostId, PeerRole); 2]>,
 }
 
 /// What a silent replica has to do with one other host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tie {
+pub(crate) enum PeerRole {
     /// It leads, and this member is there; or it was left out although its host was only suspected.
     Leads { member: ReplicaId, lagging: bool },
     /// It leads, and the member there has stopped.
@@ -117,18 +117,18 @@ pub(crate) enum Tie {
     Follows,
 }
 
-impl Silence {
+impl Quiesced {
     /// What its host's sums say of it to `host`.
-    pub(crate) fn told_to(&self, host: HostId) -> Option<(Side, SilentGroup)> {
-        self.ties.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
+    pub(crate) fn summary_for(&self, host: HostId) -> Option<(Side, SilentGroup)> {
+        self.roles.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
     }
 
-    pub(crate) fn told(&self, tie: Tie) -> Option<(Side, SilentGroup)> {
+    pub(crate) fn told(&self, role: PeerRole) -> Option<(Side, SilentGroup)> {
         let Self { group, epoch, term, leader, replica, .. } = *self;
-        let (side, member, lagging) = match tie {
-            Tie::Leads { member, lagging } => (Side::Led, member, lagging),
-            Tie::Follows => (Side::Followed, replica, false),
-            Tie::Misses => return None,
+        let (side, member, lagging) = match role {
+            PeerRole::Leads { member, lagging } => (Side::Led, member, lagging),
+            PeerRole::Follows => (Side::Followed, replica, false),
+            PeerRole::Misses => return None,
         };
         Some((side, SilentGroup { group, epoch, member, term, leader, lagging }))
     }

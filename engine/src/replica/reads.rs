@@ -1,15 +1,15 @@
 //! The reads of a replica: they ask for an index, together, ask again when no answer comes, and go to apply right behind it.
 
 use crate::replica::Replica;
-use crate::replica::parked::Asked;
+use crate::replica::pending::Asked;
 use crate::shared::mailbox::ApplyItem;
 use crate::util::NEVER;
 use longboat_raft::{Guard, Index, Time};
 
 /// Heartbeats after which a read whose answer has not come asks again: the question or the answer was lost.
-const READ_PATIENCE: u64 = 2;
+const READ_RETRY_HEARTBEATS: u64 = 2;
 /// How often that may double.
-const READ_PATIENCE_DOUBLED_MAX: u32 = 5;
+const READ_BACKOFF_MAX: u32 = 5;
 
 /// The part of the read path that outlives individual reads.
 pub(super) struct ReadState {
@@ -30,15 +30,15 @@ impl ReadState {
 }
 
 impl Replica {
-    /// Asks for an index for somebody who is told by [`Replica::rare_read_ready`]. Returns the question's number.
+    /// Asks for an index for somebody who is told by [`Replica::admin_read_ready`]. Returns the question's number.
     pub(crate) fn ask_for_index(&mut self, now: Time) -> u64 {
-        let context = self.next_question();
+        let context = self.next_context();
         self.core.read_index(now, context);
         context
     }
 
     /// A number that no other question of this replica has, in this life or an earlier one.
-    pub(crate) fn next_question(&mut self) -> u64 {
+    pub(crate) fn next_context(&mut self) -> u64 {
         let number = self.reads.next_context;
         self.reads.next_context = self.reads.next_context.wrapping_add(1);
         number
@@ -55,22 +55,22 @@ impl Replica {
 
     /// How long reads that have asked wait before they ask again. An answer that comes later counts no more, so this doubles until
     /// they come in time.
-    pub(crate) fn patience_nanos(&self) -> u64 {
-        (READ_PATIENCE * self.heartbeat_nanos()) << self.waiting.patience_doubled
+    pub(crate) fn read_timeout_nanos(&self) -> u64 {
+        (READ_RETRY_HEARTBEATS * self.heartbeat_nanos()) << self.waiting.read_backoff
     }
 
     /// Reads whose answer has not come for long ask again, under a new context: an answer to the old one counts no more.
     pub(crate) fn give_up_answers(&mut self, now: Time) {
-        let patience = self.patience_nanos();
-        while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(patience) <= now) {
+        let timeout = self.read_timeout_nanos();
+        while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(timeout) <= now) {
             let asked = self.waiting.asked.pop_front().expect("just seen");
             self.core.give_up_read(asked.context);
             self.reads.retry_at = now;
             // One connection that was lost may have had many questions on it.
-            let is_news = asked.since >= self.waiting.doubled_at;
+            let is_news = asked.since >= self.waiting.backed_off_at;
             if is_news {
-                self.waiting.patience_doubled = (self.waiting.patience_doubled + 1).min(READ_PATIENCE_DOUBLED_MAX);
-                self.waiting.doubled_at = now;
+                self.waiting.read_backoff = (self.waiting.read_backoff + 1).min(READ_BACKOFF_MAX);
+                self.waiting.backed_off_at = now;
             }
             self.waiting.unasked.push(asked.chunk);
         }
@@ -78,11 +78,11 @@ impl Replica {
 
     pub(crate) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
         let Some(at) = self.waiting.asked.iter().position(|r| r.context == context) else {
-            return self.rare_read_ready(context, index);
+            return self.admin_read_ready(context, index);
         };
         let Asked { since, chunk: reads, .. } = self.waiting.asked.remove(at).expect("just found");
-        if now.nanos_since(since) < self.patience_nanos() / 4 {
-            self.waiting.patience_doubled = self.waiting.patience_doubled.saturating_sub(1);
+        if now.nanos_since(since) < self.read_timeout_nanos() / 4 {
+            self.waiting.read_backoff = self.waiting.read_backoff.saturating_sub(1);
         }
         match index {
             Some(index) => self.waiting.confirmed.push((index, reads)),
@@ -97,7 +97,7 @@ impl Replica {
     pub(crate) fn hand_reads(&mut self, items: &mut Vec<ApplyItem>) {
         // Without state nothing has been applied, whatever was handed out before that was lost.
         let lost = self.core.guard() != Guard::None;
-        if self.seldom.installing.is_some() || lost {
+        if self.cold.installing.is_some() || lost {
             return;
         }
         let Some(waiting) = self.waiting.get_mut() else { return };

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 impl Replica {
     /// Handles the core's output, using `out` as a buffer. Returns whether there may be more.
     pub(crate) fn handle_ready(&mut self, cx: &mut StepContext, now: Time, out: &mut Output) -> bool {
-        self.tell_suspicions(now, &cx.io.host.peers);
+        self.sync_suspicions(now, &cx.io.host.peers);
         self.take_applied();
         self.core.take_output(now, out);
         self.keep_routes(out);
@@ -28,7 +28,7 @@ impl Replica {
         }
         let mut items = Vec::with_capacity(out.committed.len());
         let mut again = self.digest(now, out, &mut items);
-        for message in self.rare_messages().into_iter().chain(self.drive_comparisons(now)) {
+        for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
             cx.outbound.push(self.host_of(message.to), group, epoch, &message);
         }
         self.discard_uninstalled(&cx.io);
@@ -82,7 +82,7 @@ impl Replica {
     /// Returns whether the core was given something new and wants another visit.
     fn digest(&mut self, now: Time, out: &mut Output, items: &mut Vec<ApplyItem>) -> bool {
         for refused in out.refused.drain(..) {
-            if self.rare_refused(&refused) {
+            if self.admin_refused(&refused) {
                 continue;
             }
             let error = forward_refusal_of(refused.reason);
@@ -92,7 +92,7 @@ impl Replica {
         }
         if let Some(meta) = out.install.take() {
             self.skipped(meta.pos);
-            self.seldom.installing = Some(meta.pos.index);
+            self.cold.installing = Some(meta.pos.index);
         }
         if let Some(meta) = out.recover.take() {
             self.skipped(meta.pos);
@@ -105,8 +105,8 @@ impl Replica {
             } else {
                 self.tracker.get_mut().and_then(|tracker| tracker.handed(&run, self.origin))
             };
-            if self.rare.is_some() {
-                self.rare_committed(&run);
+            if self.admin.is_some() {
+                self.admin_committed(&run);
             }
             items.push(ApplyItem::Run(run, waiter));
         }
@@ -122,33 +122,33 @@ impl Replica {
         for event in out.events.drain(..) {
             match event {
                 Event::TransferEnded { to, outcome } => {
-                    self.rare_transfer_ended(to, outcome);
+                    self.admin_transfer_ended(to, outcome);
                     ended = true;
                 }
-                Event::Removed { change } => self.seldom.removed = Some(change),
+                Event::Removed { change } => self.cold.removed = Some(change),
                 Event::MembershipChanged { .. } => {
                     // The hosts of the new members are not known to be suspected or not.
                     self.suspicions = 0;
                     self.fences = 0;
-                    let after = self.shared.host.pool.membership(Arc::clone(self.core.shared_membership()));
+                    let after = self.shared.host.interner.membership(Arc::clone(self.core.shared_membership()));
                     let config = Arc::clone(self.core.shared_config());
                     self.core.share(&after, &config);
                     let before = std::mem::replace(&mut *self.shared.membership.lock(), Arc::clone(&after));
                     self.shared.host.stores.bind(self.config.group, self.epoch, &after);
                     let host = &self.shared.host;
                     host.peers.members_changed(host.config.host, &before, &after);
-                    self.shared.tell(|| ReplicaEvent::MembershipChanged(after));
+                    self.shared.emit(|| ReplicaEvent::MembershipChanged(after));
                 }
                 Event::LeaderChanged { leader, term } => {
                     moved = true;
-                    self.shared.tell(|| ReplicaEvent::LeaderChanged { leader, term });
+                    self.shared.emit(|| ReplicaEvent::LeaderChanged { leader, term });
                 }
                 _ => {}
             }
         }
         if moved {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, term = %self.core.term(), leader = ?self.core.leader(), "leader changed");
-            self.rare_leader_changed(now);
+            self.admin_leader_changed(now);
             if !self.waiting.unasked.is_empty() {
                 self.ask_reads(now);
             }
@@ -157,9 +157,9 @@ impl Replica {
         if moved || ended {
             self.unpark(now);
         }
-        self.rare_drive(now);
-        let stirred = std::mem::take(&mut self.stirred);
-        moved || ended || stirred
+        self.admin_drive(now);
+        let has_new_input = std::mem::take(&mut self.has_new_input);
+        moved || ended || has_new_input
     }
 
     /// The log was reset to a snapshot at `through`: what it covers may or may not have been applied.
@@ -167,6 +167,6 @@ impl Replica {
         if let Some(tracker) = self.tracker.get_mut() {
             tracker.skipped(through);
         }
-        self.rare_skipped(through);
+        self.admin_skipped(through);
     }
 }

@@ -13,7 +13,7 @@ const ROUTES_MAX: usize = 256;
 impl Replica {
     /// The host of a member, if known.
     pub fn host_of(&self, id: ReplicaId) -> Option<HostId> {
-        let learnt = || self.seldom.routes.iter().find(|r| r.0 == id).map(|r| r.1);
+        let learnt = || self.cold.routes.iter().find(|r| r.0 == id).map(|r| r.1);
         self.core.membership().host_of(id).or_else(learnt)
     }
 
@@ -23,7 +23,7 @@ impl Replica {
         match self.host_of(from) {
             Some(known) => known == host,
             None => {
-                Self::set_route(&mut self.seldom.routes, from, host);
+                Self::set_route(&mut self.cold.routes, from, host);
                 true
             }
         }
@@ -36,11 +36,11 @@ impl Replica {
         if self.fences != version {
             self.fences = version;
             let fenced = stores.fenced(self.config.group, self.epoch, self.core.membership());
-            if fenced != self.seldom.fenced {
-                self.seldom.fenced = fenced;
+            if fenced != self.cold.fenced {
+                self.cold.fenced = fenced;
             }
         }
-        self.seldom.fenced.contains(&from)
+        self.cold.fenced.contains(&from)
     }
 
     /// Right after output was taken, before anything of it is sent: who is a member no more is told so by what is in it.
@@ -53,7 +53,7 @@ impl Replica {
         let before = Arc::clone(&self.shared.membership.lock());
         let now = Arc::clone(self.core.shared_membership());
         for (&id, member) in before.hosts.iter().filter(|(id, _)| !now.hosts.contains_key(id)) {
-            Self::set_route(&mut self.seldom.routes, id, member.host);
+            Self::set_route(&mut self.cold.routes, id, member.host);
         }
     }
 
@@ -74,8 +74,8 @@ impl Replica {
     pub(crate) fn adopt_epoch(&mut self, cx: &StepContext, epoch: GroupEpoch) {
         self.epoch = epoch;
         // In the new epoch a replica ID may be on another host, and this term may have another leader.
-        if let Some(seldom) = self.seldom.get_mut() {
-            seldom.routes.clear();
+        if let Some(cold) = self.cold.get_mut() {
+            cold.routes.clear();
         }
         self.core.forget_leader();
         self.shared.set_epoch(epoch);

@@ -85,7 +85,7 @@ struct Handed {
 }
 
 /// Most groups of many have one chunk under way at a time: a first one takes room for itself alone.
-fn first_room<T>(queue: &mut VecDeque<T>) {
+fn reserve_first<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() == 0 {
         queue.reserve_exact(1);
     }
@@ -137,7 +137,7 @@ impl Tracker {
     /// The leader appended the chunk at this place.
     pub fn appended(&mut self, ticket: Ticket, term: Term, first: Index) {
         self.note(ticket.deadlines.earliest());
-        first_room(&mut self.local);
+        reserve_first(&mut self.local);
         self.local.push_back(Local { term, first, next_slot: 0, ticket });
     }
 
@@ -215,7 +215,7 @@ impl Tracker {
     pub fn handed(&mut self, run: &Run, own: Origin) -> Option<Waiter> {
         let (waiter, deadlines) = self.claim(run, own)?;
         let slots = waiter.first_slot..waiter.first_slot + run.count() as u32;
-        first_room(&mut self.handed);
+        reserve_first(&mut self.handed);
         self.handed.push_back(Handed {
             through: run.last(),
             results: Arc::clone(&waiter.results),

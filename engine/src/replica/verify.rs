@@ -68,18 +68,18 @@ impl Replica {
             // Its client was told that it took too long.
             return;
         }
-        if self.seldom.comparisons.len() >= CHECKS_MAX {
+        if self.cold.comparisons.len() >= CHECKS_MAX {
             return reply.resolve(Err(RequestError::Busy));
         }
         let (answers, again) = (BTreeMap::new(), now.plus_nanos(FIRST_PAUSE_NANOS));
         let comparison = Comparison { index: run.first(), answers, again, pause: FIRST_PAUSE_NANOS, reply };
-        self.seldom.comparisons.push(comparison);
+        self.cold.comparisons.push(comparison);
     }
 
     /// Another replica says what it noted.
     pub(crate) fn check_answered(&mut self, from: ReplicaId, index: Index, answer: CheckAnswer) {
-        let Some(seldom) = self.seldom.get_mut() else { return };
-        for comparison in seldom.comparisons.iter_mut().filter(|c| c.index == index && !c.is_settled(from)) {
+        let Some(cold) = self.cold.get_mut() else { return };
+        for comparison in cold.comparisons.iter_mut().filter(|c| c.index == index && !c.is_settled(from)) {
             comparison.answers.insert(from, answer);
         }
     }
@@ -87,13 +87,13 @@ impl Replica {
     /// Ends the comparisons of which all is known, or whose time is up. Returns the questions that are due.
     pub(crate) fn drive_comparisons(&mut self, now: Time) -> Vec<Message> {
         let mut questions = Vec::new();
-        if self.seldom.comparisons.is_empty() {
+        if self.cold.comparisons.is_empty() {
             return questions;
         }
         let (own, pause_max) = (self.config.replica, self.heartbeat_nanos());
         let members = self.core.membership();
-        let Some(seldom) = self.seldom.get_mut() else { return questions };
-        seldom.comparisons.retain_mut(|c| {
+        let Some(cold) = self.cold.get_mut() else { return questions };
+        cold.comparisons.retain_mut(|c| {
             // Once: its notes go if it falls silent before the others have answered.
             if !c.is_settled(own) {
                 c.answers.insert(own, self.shared.check_at(c.index));
@@ -120,6 +120,6 @@ impl Replica {
 
     /// When comparisons want a visit.
     pub(crate) fn comparisons_deadline(&self) -> Time {
-        self.seldom.comparisons.iter().map(|c| c.again.min(c.reply.deadline)).min().unwrap_or(NEVER)
+        self.cold.comparisons.iter().map(|c| c.again.min(c.reply.deadline)).min().unwrap_or(NEVER)
     }
 }

@@ -13,20 +13,20 @@ const WAITS_MAX: usize = 64 * 1024;
 
 /// The waiting requests of one replica, by index.
 #[derive(Debug)]
-pub(crate) struct Waits {
+pub(crate) struct AppliedWaiters {
     by_index: BTreeMap<Index, Vec<ReadChunk>>,
     count: usize,
     /// No deadline is earlier.
     earliest: Time,
 }
 
-impl Default for Waits {
+impl Default for AppliedWaiters {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Waits {
+impl AppliedWaiters {
     /// Nobody waits.
     pub(crate) const fn new() -> Self {
         Self { by_index: BTreeMap::new(), count: 0, earliest: NEVER }

@@ -6,7 +6,7 @@ use crate::shared::group::GroupShared;
 use crate::shared::group::admin::Reply;
 use crate::shared::host::HostShared;
 use crate::snapshot::SnapshotIo;
-use crate::util::backoff::Patience;
+use crate::util::backoff::Backoff;
 use ahash::{AHashMap, AHashSet};
 use longboat_io::{Clock, Job, JobState};
 use longboat_logdb::GroupState;
@@ -75,14 +75,14 @@ impl SnapshotIo {
 
     fn spawn_removal(&self, group: GroupId, replica: ReplicaId, below: Index, only: Option<Index>) {
         let (store, removing) = (self.store.clone(), Arc::clone(&self.removing));
-        let (clock, patience) = (Arc::clone(&self.host.clock), Patience::default());
-        self.spawner.spawn(Box::new(RemoveJob { store, group, replica, below, only, removing, clock, patience }));
+        let (clock, backoff) = (Arc::clone(&self.host.clock), Backoff::default());
+        self.spawner.spawn(Box::new(RemoveJob { store, group, replica, below, only, removing, clock, backoff }));
     }
 
     /// Deletes all files of a replica whose tombstone is durable, then completes the removal.
     pub(crate) fn remove_replica(&self, group: GroupId, replica: ReplicaId, reply: Reply<()>) {
-        let (host, store, patience) = (Arc::clone(&self.host), self.store.clone(), Patience::default());
-        self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply, patience }));
+        let (host, store, backoff) = (Arc::clone(&self.host), self.store.clone(), Backoff::default());
+        self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply, backoff }));
     }
 
     /// Of a snapshot that was lost another copy may have come, from somebody who leads no more. One that comes right now is left to the
@@ -126,7 +126,7 @@ struct RemoveJob {
     only: Option<Index>,
     removing: Arc<Mutex<AHashSet<(GroupId, Index)>>>,
     clock: Arc<dyn Clock>,
-    patience: Patience,
+    backoff: Backoff,
 }
 
 impl Drop for RemoveJob {
@@ -141,7 +141,7 @@ impl Drop for RemoveJob {
 impl Job for RemoveJob {
     fn step(&mut self, _budget: usize) -> JobState {
         let now = self.clock.now();
-        if self.patience.waits(now) {
+        if self.backoff.is_waiting(now) {
             return JobState::Blocked;
         }
         let found = match self.only {
@@ -156,7 +156,7 @@ impl Job for RemoveJob {
             Ok(())
         });
         if let Err(error) = removed {
-            if self.patience.fails(now) {
+            if self.backoff.failed(now) {
                 return JobState::Blocked;
             }
             // Left for the next start, which removes what no record names.
@@ -173,17 +173,17 @@ struct DeleteJob {
     group: GroupId,
     reply: Reply<()>,
     replica: ReplicaId,
-    patience: Patience,
+    backoff: Backoff,
 }
 
 impl Job for DeleteJob {
     fn step(&mut self, _budget: usize) -> JobState {
         let (group, replica, now) = (self.group, self.replica, self.host.clock.now());
-        if self.patience.waits(now) {
+        if self.backoff.is_waiting(now) {
             return JobState::Blocked;
         }
         if let Err(error) = self.store.remove_replica(group, replica) {
-            if self.patience.fails(now) {
+            if self.backoff.failed(now) {
                 return JobState::Blocked;
             }
             // Left for the next start, which removes what no record names.

@@ -14,9 +14,9 @@ pub(crate) mod send;
 
 use crate::shared::group::GroupShared;
 use crate::shared::host::HostShared;
-use crate::shared::host::save_permits::Admission;
+use crate::shared::host::save_permits::SavePermits;
 use crate::shared::host::send_permits::SendPermits;
-use crate::shared::host::snapshot_stalls::Place;
+use crate::shared::host::snapshot_stalls::HeldPermit;
 use crate::snapshot::receive::Receives;
 use crate::snapshot::send::Sends;
 use ahash::{AHashMap, AHashSet};
@@ -40,7 +40,7 @@ pub struct SnapshotIo {
     pub(crate) sends: Sends,
     pub(crate) send_permits: Arc<SendPermits>,
     /// How many saves there are.
-    pub admission: Arc<Admission>,
+    pub save_permits: Arc<SavePermits>,
     receives: Receives,
     /// Sizes of received files whose record is not made yet.
     received: Mutex<AHashMap<(GroupId, Index), u64>>,
@@ -63,7 +63,7 @@ impl SnapshotIo {
             housekeeping,
             transport,
             reader,
-            admission: Admission::new(host.config.snapshot_saves_max),
+            save_permits: SavePermits::new(host.config.snapshot_saves_max),
             send_permits: SendPermits::new(host.config.snapshot_sends_max),
             sends: Sends::new(host.config.snapshot_send_bytes_per_s),
             receives: Receives::new(host.config.snapshot_receive_bytes_per_s),
@@ -89,16 +89,16 @@ impl SnapshotIo {
     }
 
     /// Checks for state machines that have stalled on the pool.
-    pub fn look_for_stalls(&self, now: Time) {
-        self.host.pool_calls.check(&self.host, &*self.spawner, now);
+    pub fn check_stalls(&self, now: Time) {
+        self.host.snapshot_stalls.check(&self.host, &*self.spawner, now);
         if !self.spawner.is_stuck() {
-            self.admission.go_on();
+            self.save_permits.resume();
         }
     }
 
     /// Runs a job that calls the replica's state machine, under the stall watch.
-    fn spawn_watched(&self, shared: &Arc<GroupShared>, place: Place, job: impl Job) {
-        self.spawner.spawn(self.host.pool_calls.watch(shared, place, job));
+    fn spawn_watched(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) {
+        self.spawner.spawn(self.host.snapshot_stalls.watch(shared, place, job));
     }
 }
 

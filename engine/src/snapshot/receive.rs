@@ -9,11 +9,11 @@
 use crate::config::SNAPSHOT_WINDOW_BYTES;
 use crate::events::{Direction, TransferInfo};
 use crate::shared::group::GroupShared;
-use crate::shared::host::transfers::Underway;
+use crate::shared::host::transfers::TransferProgress;
 use crate::shared::mailbox::Command;
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
-use crate::util::rate_limit::Pace;
+use crate::util::rate_limit::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
@@ -60,7 +60,7 @@ pub struct Receives {
     streams: Mutex<AHashMap<GroupId, Arc<Receive>>>,
     /// Streams that were received whole: number and length.
     finished: Mutex<VecDeque<(u64, u64)>>,
-    pace: Pace,
+    rate_limit: RateLimit,
 }
 
 impl Receives {
@@ -70,7 +70,7 @@ impl Receives {
     }
 
     pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self { streams: Mutex::default(), finished: Mutex::default(), pace: Pace::new(bytes_per_s) }
+        Self { streams: Mutex::default(), finished: Mutex::default(), rate_limit: RateLimit::new(bytes_per_s) }
     }
 
     /// The length of a stream that was received whole.
@@ -162,7 +162,7 @@ impl SnapshotIo {
 
     /// Whether a snapshot of this size may be received. One that could not come to its end would fill the disk again and again, and have
     /// commands refused each time. Of those that are made as they are sent nobody knows the size.
-    fn has_room_for(&self, bytes: u64) -> bool {
+    fn has_space_for(&self, bytes: u64) -> bool {
         let left = || {
             self.store
                 .free_bytes()
@@ -211,7 +211,7 @@ impl SnapshotIo {
             }
             sometimes!("stream-replaced-by-a-newer");
             old.replaced.store(true, Ordering::Relaxed);
-        } else if streams.len() >= self.host.config.snapshot_receives_max || !self.has_room_for(chunk.total) {
+        } else if streams.len() >= self.host.config.snapshot_receives_max || !self.has_space_for(chunk.total) {
             return Err(ChunkOutcome::Busy);
         }
         let index = meta.pos.index;
@@ -233,7 +233,7 @@ impl SnapshotIo {
         let info = TransferInfo { group, direction, peer: chunk.from, host: from, index, bytes: 0, total };
         self.spawner.spawn(Box::new(ReceiveJob {
             io: Arc::clone(self),
-            underway: Underway::begin(&shared, info),
+            underway: TransferProgress::begin(&shared, info),
             shared,
             stream,
             key: *key,
@@ -282,7 +282,7 @@ struct ReceiveJob {
     from: HostId,
     total: u64,
     file: Option<IncomingSnapshot>,
-    underway: Underway,
+    underway: TransferProgress,
     moved: Time,
     finishing: bool,
     ended: bool,
@@ -330,7 +330,7 @@ impl ReceiveJob {
         let chunk = {
             let mut waiting = self.stream.chunks.lock();
             let Some(bytes) = waiting.chunks.front().map(|c| c.data.len()) else { return Ok(JobState::Blocked) };
-            if !self.io.receives.pace.let_through(self.key.stream_id, now, bytes) {
+            if !self.io.receives.rate_limit.try_acquire(self.key.stream_id, now, bytes) {
                 return Ok(JobState::Blocked);
             }
             waiting.bytes -= bytes as u64;

@@ -5,9 +5,9 @@
 //!
 //! Invariant: a state machine is used only when it stands where the replica says it does.
 
-use crate::log::fetch::PatientReader;
+use crate::log::fetch::RetryingReader;
 use crate::shared::group::GroupShared;
-use crate::shared::host::snapshot_stalls::Place;
+use crate::shared::host::snapshot_stalls::HeldPermit;
 use crate::shared::mailbox::{Command, MachineJob, Recovery};
 use crate::snapshot::SnapshotIo;
 use longboat_io::{Job, JobState, Progress};
@@ -57,18 +57,18 @@ impl SnapshotIo {
             stop: shared.new_recovery(),
             on_done: Box::new(on_done),
         });
-        self.spawn_watched(shared, Place::Nothing, job);
+        self.spawn_watched(shared, HeldPermit::Nothing, job);
     }
 
     /// An older snapshot was used: what the log has after it, through where the newest one stood, is applied.
     fn catch_up(self: &Arc<Self>, shared: Arc<GroupShared>, used: Index, index: Index) {
         sometimes!("older-snapshot-used");
         tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %used, "an older snapshot was used, the log brings its state up to date");
-        let reader = PatientReader::new(Arc::clone(&self.reader), Arc::clone(&self.host.clock));
+        let reader = RetryingReader::new(Arc::clone(&self.reader), Arc::clone(&self.host.clock));
         let next = used.next();
         let (io, progress) = (Arc::clone(self), Arc::default());
         let job = CatchUpJob { io, shared: Arc::clone(&shared), reader, used, next, index, progress };
-        self.spawn_watched(&shared, Place::Nothing, job);
+        self.spawn_watched(&shared, HeldPermit::Nothing, job);
     }
 }
 
@@ -90,7 +90,7 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
 struct CatchUpJob {
     io: Arc<SnapshotIo>,
     shared: Arc<GroupShared>,
-    reader: PatientReader,
+    reader: RetryingReader,
     used: Index,
     next: Index,
     index: Index,

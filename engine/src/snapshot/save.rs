@@ -2,7 +2,7 @@
 
 use crate::shared::group::GroupShared;
 use crate::shared::group::snapshot::{NotSaved, SaveTask};
-use crate::shared::host::snapshot_stalls::Place;
+use crate::shared::host::snapshot_stalls::HeldPermit;
 use crate::shared::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader};
@@ -28,7 +28,7 @@ impl SnapshotIo {
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
         let (stop, export_to) = (Arc::clone(task.request.stop()), task.request.export_to().map(Path::to_owned));
         let index = task.meta.pos.index;
-        let place = task.request.admitted.as_ref().map_or(Place::Nothing, |admitted| Place::Save(admitted.turn()));
+        let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
             // Storage that can't be synced is not to be trusted with more.
             if let Err(error @ (SnapshotError::Machine(_) | SnapshotError::Panicked(_))) = &result

@@ -3,17 +3,17 @@
 //! Invariants: what was sent is held until the receiver has it on its disk, so that a broken connection costs what was on the
 //! way and nothing else, also for a snapshot that can't be made a second time; that is at most [`SNAPSHOT_WINDOW_BYTES`]. A
 //! transfer without progress for [`STALL_NANOS`] is given up, and with it the state machine's view. A receiver without room is asked
-//! again by an empty chunk for [`ROOM_NANOS`]; then the place goes to the next follower in line. However it ends, the leader's core
+//! again by an empty chunk for [`BUSY_NANOS`]; then the place goes to the next follower in line. However it ends, the leader's core
 //! is told, once.
 
 use crate::config::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, TransferInfo};
 use crate::shared::host::send_permits::{Failed, SendTicket};
-use crate::shared::host::snapshot_stalls::Place;
-use crate::shared::host::transfers::Underway;
+use crate::shared::host::snapshot_stalls::HeldPermit;
+use crate::shared::host::transfers::TransferProgress;
 use crate::shared::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
-use crate::util::rate_limit::Pace;
+use crate::util::rate_limit::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState, Progress};
@@ -34,8 +34,8 @@ const RESEND_NANOS_MAX: u64 = STALL_NANOS / 3;
 /// That is this many times what the receiver took for its last step: one that is slow, or held up by its limit, has what it was sent.
 const STEPS_UNTIL_RESENT: u64 = 4;
 /// Nanoseconds for which a receiver without room is asked again, and between two questions.
-const ROOM_NANOS: u64 = 2_000_000_000;
-const ASK_FOR_ROOM_NANOS: u64 = 50_000_000;
+const BUSY_NANOS: u64 = 2_000_000_000;
+const BUSY_RETRY_NANOS: u64 = 50_000_000;
 
 const OPEN: u8 = 0;
 const TAKEN: u8 = 1;
@@ -50,9 +50,9 @@ struct Answers {
     host: HostId,
     acked: AtomicU64,
     /// How often it spoke.
-    words: AtomicU64,
+    responses: AtomicU64,
     /// It has no room, and drops what comes: what it says of that counts for nothing.
-    no_room: AtomicBool,
+    receiver_busy: AtomicBool,
     outcome: AtomicU8,
 }
 
@@ -61,12 +61,12 @@ struct Answers {
 pub(crate) struct Sends {
     next_id: AtomicU64,
     answers: Mutex<AHashMap<u64, Arc<Answers>>>,
-    pace: Pace,
+    rate_limit: RateLimit,
 }
 
 impl Sends {
     pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self { next_id: AtomicU64::new(0), answers: Mutex::default(), pace: Pace::new(bytes_per_s) }
+        Self { next_id: AtomicU64::new(0), answers: Mutex::default(), rate_limit: RateLimit::new(bytes_per_s) }
     }
 
     /// The receiver of a stream says how far it is.
@@ -76,14 +76,14 @@ impl Sends {
             return;
         }
         match status.outcome {
-            ChunkOutcome::Busy => return answers.no_room.store(true, Ordering::Release),
-            ChunkOutcome::Refused if answers.no_room.load(Ordering::Acquire) => {
+            ChunkOutcome::Busy => return answers.receiver_busy.store(true, Ordering::Release),
+            ChunkOutcome::Refused if answers.receiver_busy.load(Ordering::Acquire) => {
                 return;
             }
-            _ => answers.no_room.store(false, Ordering::Release),
+            _ => answers.receiver_busy.store(false, Ordering::Release),
         }
         answers.acked.fetch_max(status.offset, Ordering::AcqRel);
-        answers.words.fetch_add(1, Ordering::Relaxed);
+        answers.responses.fetch_add(1, Ordering::Relaxed);
         let outcome = match status.outcome {
             ChunkOutcome::Accepted | ChunkOutcome::Busy => return,
             ChunkOutcome::Done => TAKEN,
@@ -108,14 +108,14 @@ impl SnapshotIo {
 
     /// Starts to stream a view of the state machine. Setting `stop` aborts the transfer.
     pub(crate) fn send_live(self: &Arc<Self>, ticket: SendTicket, live: LiveSnapshot, stop: Arc<AtomicBool>) {
-        let (shared, place) = (Arc::clone(&ticket.shared), Place::Send(Arc::clone(&ticket.place)));
-        self.spawn_watched(&shared, place, SendJob::new(self, ticket, Source::Live(Box::new(live)), Some(stop)));
+        let (shared, permit) = (Arc::clone(&ticket.shared), HeldPermit::Send(Arc::clone(&ticket.permit)));
+        self.spawn_watched(&shared, permit, SendJob::new(self, ticket, Source::Live(Box::new(live)), Some(stop)));
     }
 }
 
 /// How long a receiver has had no room, and when it is asked again.
 #[derive(Clone, Copy, Debug)]
-struct NoRoom {
+struct ReceiverBusy {
     since: Time,
     ask_at: Time,
 }
@@ -129,7 +129,7 @@ enum Source {
 }
 
 /// A chunk on its way.
-struct Flying {
+struct InFlightChunk {
     end: u64,
     parts: Vec<Bytes>,
 }
@@ -142,7 +142,7 @@ struct SendJob {
     answers: Arc<Answers>,
     source: Source,
     stop: Option<Arc<AtomicBool>>,
-    flying: VecDeque<Flying>,
+    in_flight: VecDeque<InFlightChunk>,
     /// How many of these were given to the transport.
     given: usize,
     made: u64,
@@ -150,7 +150,7 @@ struct SendJob {
     total: u64,
     all_made: bool,
     acked: u64,
-    words: u64,
+    responses: u64,
     /// When the receiver last spoke.
     moved: Time,
     /// When the receiver was last known to have more than before.
@@ -158,8 +158,8 @@ struct SendJob {
     /// When what is on the way is sent again, and how long that is after the last progress.
     resend_at: Time,
     resend_after: u64,
-    no_room: Option<NoRoom>,
-    underway: Underway,
+    receiver_busy: Option<ReceiverBusy>,
+    underway: TransferProgress,
     /// Of the state machine whose view it sends.
     progress: Option<Arc<Progress>>,
 }
@@ -187,15 +187,15 @@ impl SendJob {
             to,
             host: ticket.host,
             acked: AtomicU64::new(0),
-            words: AtomicU64::new(0),
-            no_room: AtomicBool::new(false),
+            responses: AtomicU64::new(0),
+            receiver_busy: AtomicBool::new(false),
             outcome: AtomicU8::new(OPEN),
         });
         io.sends.answers.lock().insert(stream_id, Arc::clone(&answers));
         tracing::info!(%group, replica = %ticket.shared.replica, %to, %index, live = stop.is_some(), "snapshot transfer begins");
         let (direction, now) = (Direction::Sending, io.host.clock.now());
         let info = TransferInfo { group, direction, peer: to, host: ticket.host, index, bytes: 0, total: ticket.bytes };
-        let underway = Underway::begin(&ticket.shared, info);
+        let underway = TransferProgress::begin(&ticket.shared, info);
         let progress = match &source {
             Source::Live(live) => Some(Arc::clone(live.progress())),
             Source::File(_) => None,
@@ -207,18 +207,18 @@ impl SendJob {
             answers,
             source,
             stop,
-            flying: VecDeque::new(),
+            in_flight: VecDeque::new(),
             given: 0,
             made: 0,
             total: 0,
             all_made: false,
             acked: 0,
-            words: 0,
+            responses: 0,
             moved: now,
             advanced: now,
             resend_at: now.plus_nanos(RESEND_NANOS),
             resend_after: RESEND_NANOS,
-            no_room: None,
+            receiver_busy: None,
             underway,
             progress,
         }
@@ -245,18 +245,19 @@ impl SendJob {
     /// The receiver has no room: it is asked again now and then. Who has waited for long gives the place to somebody whose receiver
     /// may have some, and comes back by the next heartbeat's answer. It is given up only when a question has had time to be answered:
     /// else the receiver might keep room for nobody.
-    fn wait_for_room(&mut self, now: Time) -> JobState {
+    fn wait_for_receiver(&mut self, now: Time) -> JobState {
         sometimes!("receiver-without-room");
-        let at = *self.no_room.get_or_insert(NoRoom { since: now, ask_at: now.plus_nanos(ASK_FOR_ROOM_NANOS) });
+        let at =
+            *self.receiver_busy.get_or_insert(ReceiverBusy { since: now, ask_at: now.plus_nanos(BUSY_RETRY_NANOS) });
         // All of it goes again: nothing was taken.
         self.given = 0;
         if now < at.ask_at {
             return JobState::Blocked;
         }
-        if now.nanos_since(at.since) > ROOM_NANOS {
-            return self.end(Err(Failed::NoRoom));
+        if now.nanos_since(at.since) > BUSY_NANOS {
+            return self.end(Err(Failed::ReceiverBusy));
         }
-        self.no_room = Some(NoRoom { ask_at: now.plus_nanos(ASK_FOR_ROOM_NANOS), ..at });
+        self.receiver_busy = Some(ReceiverBusy { ask_at: now.plus_nanos(BUSY_RETRY_NANOS), ..at });
         let question = self.chunk(Piece { offset: 0, data: Bytes::new(), last: false }, self.total);
         self.io.transport.send(self.ticket.host, Lane::Snapshot, &question.encode());
         JobState::Blocked
@@ -269,9 +270,10 @@ impl SendJob {
 
     /// Lets go of what the receiver has.
     fn take_acks(&mut self, now: Time) {
-        let (acked, words) = (self.answers.acked.load(Ordering::Acquire), self.answers.words.load(Ordering::Relaxed));
-        if words != self.words {
-            self.words = words;
+        let (acked, responses) =
+            (self.answers.acked.load(Ordering::Acquire), self.answers.responses.load(Ordering::Relaxed));
+        if responses != self.responses {
+            self.responses = responses;
             self.moved = now;
         }
         // No more than was sent, whatever the receiver says.
@@ -280,8 +282,8 @@ impl SendJob {
             self.acked = acked;
             self.resend_within(now, STEPS_UNTIL_RESENT * now.nanos_since(self.advanced));
             self.advanced = now;
-            while self.flying.front().is_some_and(|f| f.end <= acked) {
-                self.flying.pop_front();
+            while self.in_flight.front().is_some_and(|f| f.end <= acked) {
+                self.in_flight.pop_front();
                 self.given = self.given.saturating_sub(1);
             }
             self.underway.moved(acked);
@@ -299,9 +301,9 @@ impl SendJob {
 
     /// Gives the next chunk to the transport.
     fn give(&mut self, now: Time) -> JobState {
-        let (io, next) = (&self.io, &self.flying[self.given]);
+        let (io, next) = (&self.io, &self.in_flight[self.given]);
         let bytes = next.parts.iter().map(Bytes::len).sum();
-        if !io.sends.pace.let_through(self.stream_id, now, bytes) {
+        if !io.sends.rate_limit.try_acquire(self.stream_id, now, bytes) {
             return JobState::Blocked;
         }
         match io.transport.send(self.ticket.host, Lane::Snapshot, &next.parts) {
@@ -347,7 +349,7 @@ impl SendJob {
         let end = piece.offset + piece.data.len() as u64;
         let parts = self.chunk(piece, total).encode().to_vec();
         self.made = end;
-        self.flying.push_back(Flying { end, parts });
+        self.in_flight.push_back(InFlightChunk { end, parts });
         Ok(())
     }
 
@@ -380,12 +382,12 @@ impl Job for SendJob {
         if let Some(why) = self.is_over(now) {
             return self.end(Err(why));
         }
-        if self.answers.no_room.load(Ordering::Acquire) {
-            return self.wait_for_room(now);
+        if self.answers.receiver_busy.load(Ordering::Acquire) {
+            return self.wait_for_receiver(now);
         }
-        self.no_room = None;
+        self.receiver_busy = None;
         self.take_acks(now);
-        if self.given < self.flying.len() {
+        if self.given < self.in_flight.len() {
             return self.give(now);
         }
         if self.all_made || self.made - self.acked >= SNAPSHOT_WINDOW_BYTES {

@@ -5,7 +5,7 @@
 
 use crate::replica::Replica;
 use crate::shared::host::budgets::Budgets;
-use crate::shared::host::disk_space::Room;
+use crate::shared::host::disk_space::DiskLevel;
 use crate::shared::host::memory::LogMemory;
 use crate::step::table::ReplicaTable;
 use crate::util::ready::SlotRef;
@@ -27,7 +27,7 @@ pub(super) struct Backpressure {
     /// The change in cached bytes that is not yet in the host's total.
     delta_bytes: i64,
     /// The disk level that the replicas know.
-    disk: Room,
+    disk: DiskLevel,
 }
 
 impl Backpressure {
@@ -56,17 +56,17 @@ impl Backpressure {
     }
 
     pub(super) fn is_disk_low(&self) -> bool {
-        self.disk != Room::Enough
+        self.disk != DiskLevel::Enough
     }
 
     /// Passes a change of the disk level on to every replica.
     pub(super) fn check_disk(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
-        let level = budgets.disk().room();
+        let level = budgets.disk().level();
         if std::mem::replace(&mut self.disk, level) == level {
             return;
         }
-        sometimes!(level == Room::Little, "disk-has-little-room");
-        sometimes!(level == Room::None, "disk-has-no-room-for-entries");
+        sometimes!(level == DiskLevel::Low, "disk-has-little-room");
+        sometimes!(level == DiskLevel::Full, "disk-has-no-room-for-entries");
         let full = self.is_disk_low() && !plant::is("commands-fill-the-disk");
         for slot in table.slots() {
             if table.get(slot).is_some() {
@@ -77,7 +77,7 @@ impl Backpressure {
     }
 
     fn is_storage_full(&self, budgets: &Budgets) -> bool {
-        self.disk == Room::None || budgets.is_journal_flooded()
+        self.disk == DiskLevel::Full || budgets.is_journal_flooded()
     }
 
     /// Charges the replica's cached entries, and decides whether it accepts appends.

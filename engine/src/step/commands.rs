@@ -19,8 +19,8 @@ impl StepWorker {
             }),
             Command::RemoveData(group, reply) => self.teardown.remove_data(&mut self.cx, group, reply),
             Command::Request(shared, request) => {
-                self.with_replica(&shared, |replica, cx| replica.rare_request(cx, now, request));
-                shared.rare_waiting.fetch_sub(1, Ordering::SeqCst);
+                self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));
+                shared.admin_waiting.fetch_sub(1, Ordering::SeqCst);
             }
             Command::SnapshotSaved(shared, outcome) => {
                 self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Saved(outcome)))
@@ -38,12 +38,12 @@ impl StepWorker {
             Command::Recovered(shared, index, how) => {
                 self.with_replica(&shared, |replica, cx| replica.recovery_ended(cx, index, how))
             }
-            Command::MachineGone(shared) => self.teardown.storage_closed(&mut self.cx, &shared),
+            Command::StorageClosed(shared) => self.teardown.storage_closed(&mut self.cx, &shared),
             Command::MachineHangs(group) => self.teardown.refuse_if_stalled(&self.host, group),
             Command::MachineStalled(shared, stalled) => {
                 self.with_replica(&shared, |replica, _| replica.core.set_machine_hangs(now, stalled))
             }
-            Command::Peer(news) => self.peer_news(now, news),
+            Command::Peer(news) => self.on_peer_event(now, news),
             Command::Fetched { shared, ticket, lo, runs } => {
                 self.with_slot(&shared, |w, slot| w.fetched(slot, ticket, lo, runs))
             }

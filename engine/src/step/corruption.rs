@@ -40,6 +40,6 @@ impl StepWorker {
         if !members.all_voters().any(|voter| voter != id && !members.is_witness(voter)) {
             return self.quarantine(slot, "a committed entry is damaged, and nobody else can lead and has the state");
         }
-        replica.shared.tell(|| ReplicaEvent::SnapshotNeeded);
+        replica.shared.emit(|| ReplicaEvent::SnapshotNeeded);
     }
 }

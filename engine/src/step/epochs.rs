@@ -18,14 +18,14 @@ impl StepWorker {
     ///
     /// A replica that joins can't know how often its group was imported, and nobody speaks to it but members that do: they tell it. Once a
     /// snapshot has brought it members, those are of the epoch that it had then. Its term and its vote it keeps: they forbid, and promise nothing.
-    pub(super) fn hear_other_epoch(&mut self, slot: u32, epoch: GroupEpoch, from: HostId, message: &Message) -> bool {
+    pub(super) fn on_epoch_mismatch(&mut self, slot: u32, epoch: GroupEpoch, from: HostId, message: &Message) -> bool {
         let replica = self.table.replica(slot);
         let core = &replica.core;
         let knows_nothing = core.membership().hosts.is_empty() && core.last().index.is_zero();
         // No import makes a later one: whoever says so is broken, and what it says would last.
         let joins = knows_nothing && epoch <= EPOCH_MAX;
         if epoch < replica.epoch || message.to != replica.config.replica || !joins {
-            self.answer_former_epoch(slot, epoch, from, message.from);
+            self.reject_stale_epoch(slot, epoch, from, message.from);
             return false;
         }
         sometimes!("joined-after-an-import");
@@ -35,7 +35,7 @@ impl StepWorker {
 
     /// A replica of a history that an import has ended spoke: it is told. One of a later epoch is not: it knows more than
     /// this one, and will say so.
-    pub(super) fn answer_former_epoch(&mut self, slot: u32, epoch: GroupEpoch, host: HostId, replica: ReplicaId) {
+    pub(super) fn reject_stale_epoch(&mut self, slot: u32, epoch: GroupEpoch, host: HostId, replica: ReplicaId) {
         let as_of = self.host.starts();
         let own = self.table.replica(slot);
         // Without members it has no history, and ends none: its import was cut short, or nobody has told it anything yet.
@@ -48,7 +48,7 @@ impl StepWorker {
 
     /// Another host says that this replica is gone, in a later epoch than its own: its group's history was ended by an import.
     /// Believed of hosts that its group had members on.
-    pub(super) fn hear_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
+    pub(super) fn on_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
         let replica = self.table.replica(slot);
         let known = replica.core.membership().hosts.values().any(|m| m.host == from);
         if !known || replica.shared.stopping.swap(true, std::sync::atomic::Ordering::SeqCst) {
@@ -57,6 +57,6 @@ impl StepWorker {
         let shared = Arc::clone(&replica.shared);
         tracing::info!(group = %shared.group, replica = %shared.replica, %by, "the group was imported from a snapshot, this replica of its former history stops");
         self.stop(now, slot, &RequestError::Superseded, &RequestError::Superseded);
-        shared.tell(|| ReplicaEvent::Superseded { by });
+        shared.emit(|| ReplicaEvent::Superseded { by });
     }
 }

@@ -14,21 +14,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Further visits of a replica that stops. Requests go on by one entry in each, and there are few; nothing new is taken meanwhile.
-const STOP_VISITS_MAX: usize = 64;
+const STOP_PASSES_MAX: usize = 64;
 
 impl StepWorker {
     /// The replica stops in order: what it has accepted is sealed first, and once that is durable it may be started again.
     pub(super) fn stop(&mut self, now: Time, slot: u32, queued: &RequestError, under_way: &RequestError) {
         // What was not proposed yet must not be proposed by the visit: nothing may come into the log after it.
         self.table.replica(slot).fail_queued(queued);
-        self.visit(now, slot);
+        self.handle_ready(now, slot);
         // A change of members whose turn has come with this visit is appended behind what the visit sealed. What the replica is
         // stopped as is what batches have: else it could not be started again, for want of entries that nobody ever wrote.
-        for _ in 0..STOP_VISITS_MAX {
+        for _ in 0..STOP_PASSES_MAX {
             if !self.table.replica(slot).core.has_unsealed() {
                 break;
             }
-            self.visit(now, slot);
+            self.handle_ready(now, slot);
         }
         let replica = self.table.replica(slot);
         let state = Box::new(replica.stored_state());
@@ -49,9 +49,9 @@ impl StepWorker {
         let members = Arc::clone(&shared.membership.lock());
         self.host.peers.replica_started(self.host.config.host, &members, timeout);
         self.host.stores.bind(shared.group, shared.epoch(), &members);
-        shared.moved_in(at);
+        shared.loaded(at);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica started");
-        shared.tell(|| ReplicaEvent::Started);
+        shared.emit(|| ReplicaEvent::Started);
         replica.core.set_full(now, self.backpressure.is_disk_low());
         replica.advance(now);
         self.table.activate(slot);
@@ -85,7 +85,7 @@ impl StepWorker {
         let (term, vote) = replica.core.sealed_vote();
         let members = Arc::clone(&replica.shared.membership.lock());
         tracing::error!(%group, replica = %id, why, "replica quarantined");
-        replica.shared.tell(|| ReplicaEvent::Quarantined { reason: why.to_owned() });
+        replica.shared.emit(|| ReplicaEvent::Quarantined { reason: why.to_owned() });
         self.host.counters.violations.fetch_add(1, Ordering::Relaxed);
         self.host.registry.quarantine(group, replica.epoch, members);
         self.cx.pipeline.after_durable(AfterDurable::Quarantined { group, term, vote });
@@ -127,6 +127,6 @@ impl StepWorker {
         tracing::info!(group = %shared.group, replica = %shared.replica, %change, "replica was removed from its group and stops");
         shared.stopping.store(true, Ordering::SeqCst);
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);
-        shared.tell(|| ReplicaEvent::Removed { change });
+        shared.emit(|| ReplicaEvent::Removed { change });
     }
 }

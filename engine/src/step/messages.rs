@@ -4,11 +4,11 @@
 //! and the sender's host are what this replica knows them to be; a frame counts against the worker's bound until it is stepped.
 
 use crate::config::ROUND_NANOS_MAX;
-use crate::replica::admin::leader_transfer::Asker;
+use crate::replica::admin::leader_transfer::TransferRequester;
 use crate::shared::mailbox::InFrame;
 use crate::shared::mailbox::step::WorkerInbox;
 use crate::step::StepWorker;
-use crate::step::table::WARM_AHEAD;
+use crate::step::table::PREFETCH_AHEAD;
 use crate::util::ready::SlotRef;
 use longboat_raft::{Body, GroupEpoch, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
@@ -100,7 +100,7 @@ impl StepWorker {
         ahead: &mut Vec<(SlotRef, wire::Incoming)>,
     ) -> bool {
         let dropped_unknown = self.host.workers.len() == 1;
-        while ahead.len() < WARM_AHEAD {
+        while ahead.len() < PREFETCH_AHEAD {
             let incoming = match messages.next() {
                 Some(Ok(incoming)) => incoming,
                 Some(Err(_)) => {
@@ -117,7 +117,7 @@ impl StepWorker {
                 Some(slot) => ahead.push((self.table.slot_ref(slot), incoming)),
                 None if dropped_unknown => {
                     self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
-                    self.hear_unknown(from, &incoming);
+                    self.on_unknown_group(from, &incoming);
                 }
                 None => {}
             }
@@ -137,7 +137,7 @@ impl StepWorker {
 
     fn deliver(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
         let replica = self.table.replica(slot);
-        if epoch != replica.epoch && !self.hear_other_epoch(slot, epoch, from, &message) {
+        if epoch != replica.epoch && !self.on_epoch_mismatch(slot, epoch, from, &message) {
             self.host.counters.dropped_epoch.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -156,11 +156,16 @@ impl StepWorker {
         match message.body {
             // Only members have a say in who leads.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {
-                replica.asked_to_transfer(now, Asker { replica: message.from, question, to });
+                replica.asked_to_transfer(now, TransferRequester { replica: message.from, question, to });
                 return self.table.activate(slot);
             }
             Body::TransferAnswer { to, question, answer } => {
-                replica.transfer_answered(now, message.from, Asker { replica: message.to, question, to }, answer);
+                replica.transfer_answered(
+                    now,
+                    message.from,
+                    TransferRequester { replica: message.to, question, to },
+                    answer,
+                );
                 return self.table.activate(slot);
             }
             Body::Check { index } => {
@@ -180,7 +185,7 @@ impl StepWorker {
         let stepped = replica.core.step(now, message);
         // What the majority lacks now may be what this host's own disk is busy with.
         let awaits_disk = may_pass && replica.core.awaits_disk();
-        let passes = may_pass && stepped.is_ok() && !replica.wants_visit();
+        let passes = may_pass && stepped.is_ok() && !replica.has_ready();
         self.cx.pipeline.wake_when_durable(awaits_disk);
         if passes {
             return;

@@ -25,8 +25,8 @@ use crate::shared::mailbox::step::WorkerInbox;
 use crate::snapshot::SnapshotIo;
 use crate::step::backpressure::Backpressure;
 use crate::step::messages::Inbound;
-use crate::step::quiesce::Waking;
-use crate::step::table::{ReplicaTable, WARM_AHEAD};
+use crate::step::quiesce::Wakeups;
+use crate::step::table::{PREFETCH_AHEAD, ReplicaTable};
 use crate::step::teardown::Teardown;
 use crate::util::NEVER;
 use crate::util::ready::SlotRef;
@@ -39,7 +39,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 /// Visits of one group in one round; what is still active then is visited in the next round.
-const VISITS_MAX: usize = 3;
+const READY_PASSES_MAX: usize = 3;
 
 /// Bytes to be made durable from which on the log writer is told before anything is sent: the kernel takes about as long to
 /// copy this to the sockets as the disk to write a block.
@@ -56,14 +56,14 @@ pub struct StepWorker {
     inbound: Inbound,
     cx: StepContext,
     backpressure: Backpressure,
-    waking: Waking,
+    wakeups: Wakeups,
     teardown: Teardown,
     // Buffers that are reused between rounds.
     out: Option<Box<Output>>,
     ready: Vec<SlotRef>,
     expired: Vec<u32>,
     failed: bool,
-    shed_heard: u64,
+    shrink_seen: u64,
 }
 
 impl Worker for StepWorker {
@@ -86,17 +86,17 @@ impl Worker for StepWorker {
         self.expire(now);
         self.wake_due(now);
         let busy = self.table.has_active();
-        self.visit_active(now);
+        self.handle_active(now);
         self.run_deferred();
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
         self.flush(now);
-        if self.host.shed.is_new(&mut self.shed_heard) {
+        if self.host.shed.is_new(&mut self.shrink_seen) {
             self.shed();
         }
         Work {
             did: busy,
             again: more || self.table.has_active() || self.cx.pipeline.missed_wake(&self.host),
-            next: [self.wheel.next(), self.waking.next(), self.cx.outbound.due()].into_iter().flatten().min(),
+            next: [self.wheel.next(), self.wakeups.next(), self.cx.outbound.due()].into_iter().flatten().min(),
         }
     }
 }
@@ -117,13 +117,13 @@ impl StepWorker {
             inbound: Inbound::default(),
             cx: StepContext::new(WritePipeline::new(index, writer), io),
             backpressure: Backpressure::default(),
-            waking: Waking::default(),
+            wakeups: Wakeups::default(),
             teardown: Teardown::default(),
             out: None,
             ready: Vec::new(),
             expired: Vec::new(),
             failed: false,
-            shed_heard: 0,
+            shrink_seen: 0,
         }
     }
 
@@ -184,7 +184,7 @@ impl StepWorker {
     fn expire(&mut self, now: Time) {
         let mut expired = std::mem::take(&mut self.expired);
         self.wheel.expire(now, &mut expired);
-        for slots in expired.chunks(WARM_AHEAD) {
+        for slots in expired.chunks(PREFETCH_AHEAD) {
             self.table.warm(slots.iter().copied());
             for &slot in slots {
                 if self.table.get(slot).is_some() {
@@ -202,7 +202,7 @@ impl StepWorker {
         let requests = replica.requests_deadline();
         if replica.core.deadline().min(requests) <= now {
             replica.advance(now);
-            if requests <= now || replica.wants_visit() {
+            if requests <= now || replica.has_ready() {
                 return self.table.activate(slot);
             }
         }
@@ -212,32 +212,32 @@ impl StepWorker {
 
     /// Collects the output of every active replica. A visit may make its replica active again (what waited for a leader
     /// was proposed to the one just seen): it is visited once more.
-    fn visit_active(&mut self, now: Time) {
-        let mut visiting = Vec::new();
-        for _ in 0..VISITS_MAX {
-            self.table.swap_active(&mut visiting);
-            for slots in visiting.chunks(WARM_AHEAD) {
+    fn handle_active(&mut self, now: Time) {
+        let mut active = Vec::new();
+        for _ in 0..READY_PASSES_MAX {
+            self.table.swap_active(&mut active);
+            for slots in active.chunks(PREFETCH_AHEAD) {
                 self.table.warm(slots.iter().copied());
                 for &slot in slots {
                     self.table.deactivate(slot);
                     if self.table.get(slot).is_some() {
                         self.guarded(slot, |w| {
-                            w.visit(now, slot);
+                            w.handle_ready(now, slot);
                             w.stop_if_removed(now, slot);
                         });
                     }
                 }
             }
-            visiting.clear();
+            active.clear();
             if !self.table.has_active() {
                 // Keeps the larger buffer for the next round.
-                self.table.swap_active(&mut visiting);
+                self.table.swap_active(&mut active);
                 return;
             }
         }
     }
 
-    fn visit(&mut self, now: Time, slot: u32) {
+    fn handle_ready(&mut self, now: Time, slot: u32) {
         // Taken, so that a panic drops the half-handled output instead of leaving it to the next replica.
         let mut out = self.out.take().unwrap_or_default();
         let replica = self.table.replica(slot);
@@ -248,7 +248,7 @@ impl StepWorker {
         if again {
             self.table.activate(slot);
         }
-        self.note_silence(now, slot);
+        self.update_quiesce_index(now, slot);
     }
 
     /// Runs the deferred work of the replicas that have no ready handling left. That of an unloaded replica is dropped.

@@ -4,7 +4,7 @@ use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::step::StepWorker;
-use crate::step::table::WARM_AHEAD;
+use crate::step::table::PREFETCH_AHEAD;
 use crate::util::ready::SlotRef;
 use longboat_raft::PersistToken;
 
@@ -21,10 +21,10 @@ impl StepWorker {
     fn complete_tokens(&mut self, tokens: Vec<(SlotRef, PersistToken)>) {
         let mut tokens = tokens.into_iter();
         while !tokens.as_slice().is_empty() {
-            let ahead = tokens.as_slice().iter().take(WARM_AHEAD).map(|(at, _)| at.slot);
+            let ahead = tokens.as_slice().iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot);
             let mix = ahead.filter_map(|slot| self.table.get(slot)).fold(0, |mix, r| mix ^ r.core.warm_durable());
             std::hint::black_box(mix);
-            for (at, token) in tokens.by_ref().take(WARM_AHEAD) {
+            for (at, token) in tokens.by_ref().take(PREFETCH_AHEAD) {
                 // A token of a replica that has moved out is dropped with it.
                 if self.table.replica_at(at).is_none() {
                     continue;
@@ -32,7 +32,7 @@ impl StepWorker {
                 self.guarded(at.slot, |w| {
                     let replica = w.table.replica(at.slot);
                     let stepped = replica.core.persisted(token);
-                    if stepped.is_err() || replica.wants_visit() {
+                    if stepped.is_err() || replica.has_ready() {
                         w.after_step(at.slot, stepped);
                     }
                 });

@@ -6,11 +6,11 @@
 
 use crate::net::failure_detector::gone_of;
 use crate::replica::Replica;
-use crate::replica::quiesce::{Silence, Tie};
+use crate::replica::quiesce::{PeerRole, Quiesced};
 use crate::shared::host::peers::hosts_of;
-use crate::shared::mailbox::PeerNews;
+use crate::shared::mailbox::PeerEvent;
 use crate::step::StepWorker;
-use crate::step::quiesce_index::SilentIndex;
+use crate::step::quiesce_index::QuiesceIndex;
 use crate::util::ready::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId, ReplicaId, Role, Time, plant, sometimes};
@@ -25,7 +25,7 @@ const MILLI: u64 = 1_000_000;
 
 /// Why a replica is woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Why {
+enum WakeReason {
     /// The host of its leader is suspected. When it is heard of again before this one's turn has come, that was a pause: the
     /// sums of the next beats find those that differ, and the others sleep on.
     Suspected(HostId),
@@ -37,9 +37,9 @@ enum Why {
     Gone(ReplicaId, Starts),
 }
 
-impl Why {
+impl WakeReason {
     /// Whether this one, noted before, stands for `other` too: it is the same, or made to be.
-    fn takes_in(&mut self, other: Self) -> bool {
+    fn absorbs(&mut self, other: Self) -> bool {
         match (self, other) {
             (Self::Gone(replica, as_of), Self::Gone(other, later)) if *replica == other => {
                 *as_of = later.max(*as_of);
@@ -55,7 +55,7 @@ impl Why {
 #[derive(Default)]
 struct Queue {
     turns: VecDeque<SlotRef>,
-    reasons: AHashMap<SlotRef, SmallVec<[Why; 1]>>,
+    reasons: AHashMap<SlotRef, SmallVec<[WakeReason; 1]>>,
 }
 
 impl Queue {
@@ -63,17 +63,17 @@ impl Queue {
         self.turns.is_empty()
     }
 
-    fn push(&mut self, at: SlotRef, why: Why) {
+    fn push(&mut self, at: SlotRef, why: WakeReason) {
         let reasons = self.reasons.entry(at).or_insert_with(|| {
             self.turns.push_back(at);
             SmallVec::new()
         });
-        if !reasons.iter_mut().any(|noted| noted.takes_in(why)) {
+        if !reasons.iter_mut().any(|noted| noted.absorbs(why)) {
             reasons.push(why);
         }
     }
 
-    fn pop(&mut self) -> Option<(SlotRef, SmallVec<[Why; 1]>)> {
+    fn pop(&mut self) -> Option<(SlotRef, SmallVec<[WakeReason; 1]>)> {
         let Some(at) = self.turns.pop_front() else {
             // Ten thousands may have been in it.
             *self = Self::default();
@@ -85,14 +85,14 @@ impl Queue {
 
 /// What a worker has to wake, and whom it has to tell.
 #[derive(Default)]
-pub(super) struct Waking {
-    index: SilentIndex,
+pub(super) struct Wakeups {
+    index: QuiesceIndex,
     queue: Queue,
     /// When the next ones may be woken.
     at: Time,
 }
 
-impl Waking {
+impl Wakeups {
     /// When the worker wants its next round for this.
     pub(super) fn next(&self) -> Option<Time> {
         (!self.queue.is_empty()).then_some(self.at)
@@ -100,65 +100,65 @@ impl Waking {
 }
 
 impl StepWorker {
-    pub(super) fn peer_news(&mut self, now: Time, news: PeerNews) {
+    pub(super) fn on_peer_event(&mut self, now: Time, news: PeerEvent) {
         match news {
-            PeerNews::Suspected(host) => self.wake_led_by(host, Why::Suspected(host)),
-            PeerNews::Restarted(host) => self.wake_led_by(host, Why::Restarted(host)),
-            PeerNews::Started(host) => {
-                let missing = self.waking.index.missing(host).collect();
-                self.wake_later(missing, Why::Differs);
+            PeerEvent::Suspected(host) => self.wake_led_by(host, WakeReason::Suspected(host)),
+            PeerEvent::Restarted(host) => self.wake_led_by(host, WakeReason::Restarted(host)),
+            PeerEvent::Started(host) => {
+                let missing = self.wakeups.index.missing(host).collect();
+                self.wake_later(missing, WakeReason::Differs);
             }
-            PeerNews::List { to, led, followed, turn } => {
+            PeerEvent::List { to, led, followed, turn } => {
                 self.list(to, Side::Led, led, turn);
                 self.list(to, Side::Followed, followed, turn);
             }
-            PeerNews::Check(from, side, list) => self.check(from, side, &list),
-            PeerNews::Differing(groups) => {
+            PeerEvent::Check(from, side, list) => self.check(from, side, &list),
+            PeerEvent::Differing(groups) => {
                 let slots: Vec<u32> = groups.iter().filter_map(|group| self.table.find(*group)).collect();
-                self.wake_later(slots, Why::Differs);
+                self.wake_later(slots, WakeReason::Differs);
             }
-            PeerNews::Gone(from, list) => {
+            PeerEvent::Gone(from, list) => {
                 for gone in &*list {
-                    self.hear_gone(now, from, gone);
+                    self.on_replica_stopped(now, from, gone);
                 }
             }
         }
     }
 
-    fn wake_led_by(&mut self, host: HostId, why: Why) {
-        let led_there = self.waking.index.slots(host, Side::Followed, u64::MAX).collect();
+    fn wake_led_by(&mut self, host: HostId, why: WakeReason) {
+        let led_there = self.wakeups.index.slots(host, Side::Followed, u64::MAX).collect();
         self.wake_later(led_there, why);
     }
 
-    fn wake_later(&mut self, slots: Vec<u32>, why: Why) {
+    fn wake_later(&mut self, slots: Vec<u32>, why: WakeReason) {
         for slot in slots {
-            self.waking.queue.push(self.table.slot_ref(slot), why);
+            self.wakeups.queue.push(self.table.slot_ref(slot), why);
         }
     }
 
-    fn hear_gone(&mut self, now: Time, from: HostId, gone: &GoneReplica) {
+    fn on_replica_stopped(&mut self, now: Time, from: HostId, gone: &GoneReplica) {
         let Some(slot) = self.table.find(gone.group) else { return };
         let replica = self.table.replica(slot);
         if replica.shared.epoch() < gone.epoch && replica.config.replica == gone.replica {
-            return self.hear_superseded(now, slot, from, gone.epoch);
+            return self.on_superseded(now, slot, from, gone.epoch);
         }
         let lives_there = replica.host_of(gone.replica) == Some(from);
         if replica.shared.epoch() == gone.epoch && lives_there {
-            self.wake_later(vec![slot], Why::Gone(gone.replica, gone.as_of));
+            self.wake_later(vec![slot], WakeReason::Gone(gone.replica, gone.as_of));
         }
     }
 
     /// Tells a host what is silent here in these buckets; of too many, a part that differs from turn to turn.
     fn list(&mut self, to: HostId, side: Side, mask: u64, turn: u64) {
-        let slots: Vec<u32> = self.waking.index.slots(to, side, mask).collect();
+        let slots: Vec<u32> = self.wakeups.index.slots(to, side, mask).collect();
         if slots.is_empty() {
             return;
         }
         let parts = slots.len().div_ceil(HOST_ITEMS_MAX);
         let from = (turn % parts as u64) as usize * HOST_ITEMS_MAX;
         let told = |slot: &u32| {
-            let silence = self.table.get(*slot)?.silence.as_deref()?;
-            silence.told_to(to).filter(|t| t.0 == side).map(|t| t.1)
+            let quiesced = self.table.get(*slot)?.quiesced.as_deref()?;
+            quiesced.summary_for(to).filter(|t| t.0 == side).map(|t| t.1)
         };
         let list: Vec<SilentGroup> = slots[from..].iter().take(HOST_ITEMS_MAX).filter_map(told).collect();
         self.cx.outbound.send_to_host(to, &HostMessage::Silent(side, list));
@@ -175,11 +175,11 @@ impl StepWorker {
                 && replica.core.is_falling_quiet()
                 && replica.core.role() == Role::Leader
                 && replica.core.term() == theirs.term;
-            let ours = replica.silence.as_deref().and_then(|s| s.told_to(from));
+            let ours = replica.quiesced.as_deref().and_then(|s| s.summary_for(from));
             let equal = ours.is_some_and(|(our_side, ours)| our_side != side && ours == *theirs);
             if !equal && !asking {
                 differing.push(theirs.group);
-                self.wake_later(vec![slot], Why::Differs);
+                self.wake_later(vec![slot], WakeReason::Differs);
             }
         }
         if !differing.is_empty() {
@@ -191,82 +191,82 @@ impl StepWorker {
 
     /// Wakes those whose turn it is.
     pub(super) fn wake_due(&mut self, now: Time) {
-        if self.waking.queue.is_empty() || now < self.waking.at {
+        if self.wakeups.queue.is_empty() || now < self.wakeups.at {
             return;
         }
-        self.waking.at = now.plus_nanos(MILLI);
+        self.wakeups.at = now.plus_nanos(MILLI);
         for _ in 0..WAKES_PER_MILLI {
-            let Some((at, reasons)) = self.waking.queue.pop() else { return };
+            let Some((at, reasons)) = self.wakeups.queue.pop() else { return };
             reasons.into_iter().for_each(|why| self.wake_for(now, at, why));
         }
     }
 
-    fn wake_for(&mut self, now: Time, at: SlotRef, why: Why) {
-        if let Why::Suspected(host) = why
+    fn wake_for(&mut self, now: Time, at: SlotRef, why: WakeReason) {
+        if let WakeReason::Suspected(host) = why
             && !self.host.peers.is_suspected(host)
         {
             return;
         }
         let Some(replica) = self.table.replica_at(at) else { return };
         match why {
-            Why::Suspected(host) | Why::Restarted(host) => {
+            WakeReason::Suspected(host) | WakeReason::Restarted(host) => {
                 // Meanwhile another may lead.
                 if replica.core.leader().and_then(|l| replica.host_of(l)) == Some(host) {
-                    sometimes!(matches!(why, Why::Restarted(_)), "leaders-host-started-anew");
+                    sometimes!(matches!(why, WakeReason::Restarted(_)), "leaders-host-started-anew");
                     replica.core.suspect_leader(now);
                 }
             }
-            Why::Differs => replica.core.wake(now),
-            Why::Gone(gone, as_of) => {
+            WakeReason::Differs => replica.core.wake(now),
+            WakeReason::Gone(gone, as_of) => {
                 sometimes!("told-that-a-replica-is-gone");
-                replica.hear_gone(now, gone, as_of);
+                replica.on_replica_stopped(now, gone, as_of);
             }
         }
         self.table.activate(at.slot);
     }
 
     /// After a visit: the index and the sums follow what the replica is now.
-    pub(super) fn note_silence(&mut self, now: Time, slot: u32) {
+    pub(super) fn update_quiesce_index(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
-        if replica.silence.is_none() && !replica.core.is_quiet() {
+        if replica.quiesced.is_none() && !replica.core.is_quiet() {
             return;
         }
-        let silence = if replica.core.is_quiet() { replica.current_silence(&self.host.peers) } else { None };
-        if replica.core.is_quiet() && silence.is_none() {
+        let quiesced = if replica.core.is_quiet() { replica.quiesced_state(&self.host.peers) } else { None };
+        if replica.core.is_quiet() && quiesced.is_none() {
             // Of a member whose host is not known nobody would ever tell that it differs.
             replica.core.wake(now);
             self.table.activate(slot);
         }
         let replica = self.table.replica(slot);
-        if replica.silence.as_deref() == silence.as_ref() {
+        if replica.quiesced.as_deref() == quiesced.as_ref() {
             return;
         }
-        let (fresh, stale) = (silence.map(Box::new), replica.silence.take());
-        replica.silence.clone_from(&fresh);
+        let (fresh, stale) = (quiesced.map(Box::new), replica.quiesced.take());
+        replica.quiesced.clone_from(&fresh);
         if let Some(stale) = stale {
-            self.waking.index.remove(&self.host.peers, slot, &stale);
+            self.wakeups.index.remove(&self.host.peers, slot, &stale);
         }
         if let Some(fresh) = fresh {
             replica.shed();
             self.backpressure.charge(now, &self.host.budgets, replica);
-            self.waking.index.insert(&self.host.peers, slot, &fresh);
-            self.heed_suspicion(slot, &fresh);
+            self.wakeups.index.insert(&self.host.peers, slot, &fresh);
+            self.wake_if_suspected(slot, &fresh);
         }
     }
 
     /// A suspicion is told once, to those that are silent by then. A follower that has agreed may wait for its disk meanwhile, and
     /// would follow a dead leader in silence for ever. A host is marked before workers are told: either the mark is seen here,
     /// or the news comes later and finds this one in the index.
-    fn heed_suspicion(&mut self, slot: u32, silence: &Silence) {
-        for (host, _) in silence.ties.iter().filter(|(_, tie)| *tie == Tie::Follows) {
+    fn wake_if_suspected(&mut self, slot: u32, quiesced: &Quiesced) {
+        for (host, _) in quiesced.roles.iter().filter(|(_, role)| *role == PeerRole::Follows) {
             if self.host.peers.is_suspected(*host) && !plant::is("suspicion-missed-while-agreeing") {
-                self.wake_later(vec![slot], Why::Suspected(*host));
+                self.wake_later(vec![slot], WakeReason::Suspected(*host));
             }
         }
     }
 
     /// A message for a group that does not run here.
-    pub(super) fn hear_unknown(&mut self, from: HostId, incoming: &Incoming) {
+    pub(super) fn on_unknown_group(&mut self, from: HostId, incoming: &Incoming) {
         if let Some(gone) = gone_of(&self.host, incoming) {
             self.cx.outbound.push_gone(from, gone);
         }
@@ -274,8 +274,8 @@ impl StepWorker {
 
     /// Removes an unloaded replica from the index.
     pub(super) fn unindex(&mut self, replica: &mut Replica) {
-        if let Some(silence) = replica.silence.take() {
-            self.waking.index.remove(&self.host.peers, replica.at().slot, &silence);
+        if let Some(quiesced) = replica.quiesced.take() {
+            self.wakeups.index.remove(&self.host.peers, replica.at().slot, &quiesced);
         }
     }
 
@@ -303,22 +303,22 @@ mod tests {
         let mut queue = Queue::default();
         for turn in 0..1000 {
             for slot in 0..3 {
-                queue.push(at(slot), Why::Differs);
-                queue.push(at(slot), Why::Suspected(HostId(2)));
-                queue.push(at(slot), Why::Gone(ReplicaId(7), as_of(turn)));
+                queue.push(at(slot), WakeReason::Differs);
+                queue.push(at(slot), WakeReason::Suspected(HostId(2)));
+                queue.push(at(slot), WakeReason::Gone(ReplicaId(7), as_of(turn)));
             }
         }
         assert_eq!((queue.turns.len(), queue.reasons.len()), (3, 3));
         for slot in 0..3 {
             let (turn, reasons) = queue.pop().expect("queued");
             assert_eq!(turn, at(slot), "in the order in which they came");
-            let newest = Why::Gone(ReplicaId(7), as_of(999));
-            assert_eq!(reasons[..], [Why::Differs, Why::Suspected(HostId(2)), newest]);
+            let newest = WakeReason::Gone(ReplicaId(7), as_of(999));
+            assert_eq!(reasons[..], [WakeReason::Differs, WakeReason::Suspected(HostId(2)), newest]);
         }
         assert!(queue.pop().is_none() && queue.is_empty());
         // Who had its turn may be queued again, and a slot that was given to another replica is another.
-        queue.push(at(1), Why::Differs);
-        queue.push(SlotRef { slot: 1, generation: 2 }, Why::Differs);
+        queue.push(at(1), WakeReason::Differs);
+        queue.push(SlotRef { slot: 1, generation: 2 }, WakeReason::Differs);
         assert_eq!(queue.turns.len(), 2);
     }
 }

@@ -1,10 +1,10 @@
 //! Which of a worker's replicas are silent, by the host at the other side: what is woken when that host is suspected, or differs.
 //!
-//! Invariant: a replica is in the index, and in the sums that its host's beats carry, exactly with what its [`Silence`] says, from the
+//! Invariant: a replica is in the index, and in the sums that its host's beats carry, exactly with what its [`Quiesced`] says, from the
 //! visit in which it fell silent to the visit in which it wakes. Costs four bytes per silent follower, and per member of a silent leader.
 //! Must not know: when anybody is woken.
 
-use crate::replica::quiesce::{Silence, Tie};
+use crate::replica::quiesce::{PeerRole, Quiesced};
 use crate::shared::host::peers::{Peer, PeerTable, bucket_of};
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId};
@@ -22,25 +22,25 @@ struct PeerSlots {
 }
 
 impl PeerSlots {
-    fn list(&mut self, group: GroupId, tie: Tie) -> &mut Vec<u32> {
-        match tie {
-            Tie::Leads { .. } => &mut self.led[bucket_of(group)],
-            Tie::Follows => &mut self.followed[bucket_of(group)],
-            Tie::Misses => &mut self.missing[bucket_of(group)],
+    fn list(&mut self, group: GroupId, role: PeerRole) -> &mut Vec<u32> {
+        match role {
+            PeerRole::Leads { .. } => &mut self.led[bucket_of(group)],
+            PeerRole::Follows => &mut self.followed[bucket_of(group)],
+            PeerRole::Misses => &mut self.missing[bucket_of(group)],
         }
     }
 }
 
 /// The index of one worker.
 #[derive(Default)]
-pub(super) struct SilentIndex {
+pub(super) struct QuiesceIndex {
     by_host: AHashMap<HostId, PeerSlots>,
 }
 
-impl SilentIndex {
-    pub(super) fn insert(&mut self, table: &PeerTable, slot: u32, silence: &Silence) {
-        table.silent.fetch_add(1, Ordering::Relaxed);
-        for (host, tie) in &silence.ties {
+impl QuiesceIndex {
+    pub(super) fn insert(&mut self, table: &PeerTable, slot: u32, quiesced: &Quiesced) {
+        table.quiesced.fetch_add(1, Ordering::Relaxed);
+        for (host, role) in &quiesced.roles {
             let make = || PeerSlots {
                 peer: table.peer(*host),
                 led: std::array::from_fn(|_| Vec::new()),
@@ -48,25 +48,25 @@ impl SilentIndex {
                 missing: std::array::from_fn(|_| Vec::new()),
             };
             let slots = self.by_host.entry(*host).or_insert_with(make);
-            slots.list(silence.group, *tie).push(slot);
-            if let Some((side, silent)) = silence.told(*tie) {
+            slots.list(quiesced.group, *role).push(slot);
+            if let Some((side, silent)) = quiesced.told(*role) {
                 slots.peer.sums(side).add(&silent);
             }
         }
     }
 
-    pub(super) fn remove(&mut self, table: &PeerTable, slot: u32, silence: &Silence) {
-        table.silent.fetch_sub(1, Ordering::Relaxed);
-        for (host, tie) in &silence.ties {
+    pub(super) fn remove(&mut self, table: &PeerTable, slot: u32, quiesced: &Quiesced) {
+        table.quiesced.fetch_sub(1, Ordering::Relaxed);
+        for (host, role) in &quiesced.roles {
             let slots = self.by_host.get_mut(host).expect("what was put in is there");
-            let list = slots.list(silence.group, *tie);
+            let list = slots.list(quiesced.group, *role);
             let at = list.iter().position(|s| *s == slot).expect("what was put in is there");
             list.swap_remove(at);
             // An idle host's index is as large as what is in it.
             if list.capacity() > 64 && list.len() < list.capacity() / 4 {
                 list.shrink_to_fit();
             }
-            if let Some((side, silent)) = silence.told(*tie) {
+            if let Some((side, silent)) = quiesced.told(*role) {
                 slots.peer.sums(side).remove(&silent);
             }
         }
@@ -93,25 +93,25 @@ mod tests {
     use super::*;
     use longboat_raft::{GroupEpoch, ReplicaId, Term};
 
-    fn silence(group: u64, ties: &[(u64, Tie)]) -> Silence {
-        Silence {
+    fn quiesced(group: u64, roles: &[(u64, PeerRole)]) -> Quiesced {
+        Quiesced {
             group: GroupId(group),
             epoch: GroupEpoch(1),
             replica: ReplicaId(1),
             term: Term(2),
             leader: ReplicaId(1),
-            ties: ties.iter().map(|(h, t)| (HostId(*h), *t)).collect(),
+            roles: roles.iter().map(|(h, t)| (HostId(*h), *t)).collect(),
         }
     }
 
     #[test]
     fn what_leads_here_and_what_follows_there_have_equal_sums() {
         let (here, there) = (PeerTable::default(), PeerTable::default());
-        let (mut led, mut followed) = (SilentIndex::default(), SilentIndex::default());
+        let (mut led, mut followed) = (QuiesceIndex::default(), QuiesceIndex::default());
         for group in 1..50 {
-            let tie = Tie::Leads { member: ReplicaId(7), lagging: false };
-            led.insert(&here, group as u32, &silence(group, &[(2, tie)]));
-            let follower = Silence { replica: ReplicaId(7), ..silence(group, &[(1, Tie::Follows)]) };
+            let role = PeerRole::Leads { member: ReplicaId(7), lagging: false };
+            led.insert(&here, group as u32, &quiesced(group, &[(2, role)]));
+            let follower = Quiesced { replica: ReplicaId(7), ..quiesced(group, &[(1, PeerRole::Follows)]) };
             followed.insert(&there, group as u32, &follower);
         }
         assert_eq!(here.peer(HostId(2)).led.total(), there.peer(HostId(1)).followed.total());
@@ -127,8 +127,9 @@ mod tests {
     #[test]
     fn a_lagging_member_makes_a_difference_and_a_stopped_one_does_not() {
         let table = PeerTable::default();
-        let mut index = SilentIndex::default();
-        let lagging = silence(1, &[(2, Tie::Leads { member: ReplicaId(7), lagging: true }), (3, Tie::Misses)]);
+        let mut index = QuiesceIndex::default();
+        let lagging =
+            quiesced(1, &[(2, PeerRole::Leads { member: ReplicaId(7), lagging: true }), (3, PeerRole::Misses)]);
         index.insert(&table, 4, &lagging);
         assert_eq!(table.peer(HostId(2)).led.total().count, 1);
         assert_eq!(table.peer(HostId(3)).led.total().count, 0);

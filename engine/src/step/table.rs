@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// Replicas that are warmed before the first of them is stepped or visited: enough to hide the way to memory, few enough
 /// that what is fetched is still there when its turn comes.
-pub(crate) const WARM_AHEAD: usize = 16;
+pub(crate) const PREFETCH_AHEAD: usize = 16;
 
 /// Replicas by slot and by group, and the list of those that need ready handling.
 #[derive(Default)]

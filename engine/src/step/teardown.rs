@@ -7,7 +7,7 @@
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::log::pipeline::AfterDurable;
-use crate::log::rewrite::ResealJob;
+use crate::log::rewrite::RewriteJob;
 use crate::replica::context::StepContext;
 use crate::shared::group::admin::Reply;
 use crate::shared::group::{GroupShared, reason};
@@ -58,7 +58,7 @@ impl Teardown {
                 cx.io.spawner.spawn(Box::new(DropJob(Some(shared))));
             }
         }
-        cx.io.host.events.tell(HostEvent::Replica { group, replica, what: ReplicaEvent::Stopped });
+        cx.io.host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::Stopped });
         self.run_removals(cx, group);
     }
 
@@ -79,7 +79,10 @@ impl Teardown {
 
     /// Fails the waiting removals if the state machine has stalled, since it may never close its storage.
     pub(super) fn refuse_if_stalled(&mut self, host: &HostShared, group: GroupId) {
-        if host.group(group).is_some_and(|shared| shared.machine.kind() == MachineKind::OnDisk && host.hangs(&shared)) {
+        if host
+            .group(group)
+            .is_some_and(|shared| shared.machine.kind() == MachineKind::OnDisk && host.is_stalled(&shared))
+        {
             for mut reply in self.removals.remove(&group).unwrap_or_default() {
                 reply.resolve(Err(RequestError::MachineHangs(group)));
             }
@@ -103,10 +106,10 @@ fn write_tombstone(cx: &mut StepContext, group: GroupId, reply: Reply<()>) {
 
 /// Serves a rewrite request that arrived after the replica left the table. The log store would not repeat it soon.
 fn rewrite_if_requested(cx: &StepContext, shared: &GroupShared) {
-    if shared.take_reasons() & reason::RESEAL != 0 {
+    if shared.take_reasons() & reason::REWRITE != 0 {
         let (host, writer) = (Arc::clone(&shared.host), Arc::clone(cx.pipeline.writer()));
         let (reader, group) = (Arc::clone(&cx.io.reader), shared.group);
-        cx.io.housekeeping.spawn(Box::new(ResealJob { host, writer, reader, group }));
+        cx.io.housekeeping.spawn(Box::new(RewriteJob { host, writer, reader, group }));
     }
 }
 

@@ -9,26 +9,26 @@ const FAILURES_MAX: u32 = 20;
 
 /// How often something has failed in a row, and until when it is not tried again.
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
+pub(crate) struct Backoff {
     failures: u32,
     until: Time,
 }
 
-impl Patience {
+impl Backoff {
     /// Whether it is too early for another try.
-    pub(crate) fn waits(&self, now: Time) -> bool {
+    pub(crate) fn is_waiting(&self, now: Time) -> bool {
         now < self.until
     }
 
     /// It has failed. Returns whether it is to be tried again.
-    pub(crate) fn fails(&mut self, now: Time) -> bool {
+    pub(crate) fn failed(&mut self, now: Time) -> bool {
         self.failures += 1;
         self.until = now.plus_nanos(PAUSE_NANOS);
         self.failures <= FAILURES_MAX
     }
 
     /// It went well.
-    pub(crate) fn ends(&mut self) {
+    pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 }
@@ -41,16 +41,16 @@ pub(crate) mod tests {
 
     /// A clock that is moved by hand.
     #[derive(Default)]
-    pub(crate) struct Hand(AtomicU64);
+    pub(crate) struct ManualClock(AtomicU64);
 
-    impl Hand {
+    impl ManualClock {
         /// Another try may be made.
         pub(crate) fn pause(&self) {
             self.0.fetch_add(PAUSE_NANOS, Ordering::Relaxed);
         }
     }
 
-    impl Clock for Hand {
+    impl Clock for ManualClock {
         fn now(&self) -> Time {
             Time(self.0.load(Ordering::Relaxed))
         }
@@ -58,15 +58,15 @@ pub(crate) mod tests {
 
     #[test]
     fn what_goes_on_failing_is_given_up() {
-        let (mut patience, clock, mut tries) = (Patience::default(), Hand::default(), 1);
-        while patience.fails(clock.now()) {
-            assert!(patience.waits(clock.now()));
+        let (mut backoff, clock, mut tries) = (Backoff::default(), ManualClock::default(), 1);
+        while backoff.failed(clock.now()) {
+            assert!(backoff.is_waiting(clock.now()));
             clock.pause();
-            assert!(!patience.waits(clock.now()));
+            assert!(!backoff.is_waiting(clock.now()));
             tries += 1;
         }
         assert_eq!(tries, FAILURES_MAX + 1);
-        patience.ends();
-        assert!(patience.fails(clock.now()), "it is counted from the last time that it went well");
+        backoff.reset();
+        assert!(backoff.failed(clock.now()), "it is counted from the last time that it went well");
     }
 }

@@ -15,13 +15,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Nanoseconds between looks: falling silent is a matter of seconds.
 const LOOK_NANOS: u64 = 1_000_000_000;
 /// Replicas that must have fallen silent since the last time: fewer leave too little behind to look for it.
-const SILENT_MIN: u64 = 1_000;
+const QUIESCED_MIN: u64 = 1_000;
 
 /// Asks every worker of a host to let go of the buffers that it does not use at the moment, each in a round of its own.
 #[derive(Debug, Default)]
-pub struct ShedCall(AtomicU64);
+pub struct ShrinkSignal(AtomicU64);
 
-impl ShedCall {
+impl ShrinkSignal {
     /// Whether there was a call since this was last asked with the same `heard`.
     pub(crate) fn is_new(&self, heard: &mut u64) -> bool {
         let calls = self.0.load(Ordering::Relaxed);
@@ -31,7 +31,7 @@ impl ShedCall {
 
 /// When to do it.
 #[derive(Debug, Default)]
-pub(crate) struct GiveBack {
+pub(crate) struct HeapTrim {
     next_look: Time,
     /// The workers were asked at the last look.
     called: bool,
@@ -41,13 +41,13 @@ pub(crate) struct GiveBack {
     done_for: u64,
 }
 
-impl GiveBack {
+impl HeapTrim {
     /// Looks, if it is time to, how many of the host's replicas are silent.
     pub(crate) fn look(
         &mut self,
         now: Time,
         counts: impl FnOnce() -> (u64, u64),
-        call: &ShedCall,
+        call: &ShrinkSignal,
         spawner: &dyn Spawner,
     ) {
         if now < self.next_look {
@@ -56,7 +56,7 @@ impl GiveBack {
         self.next_look = now.plus_nanos(LOOK_NANOS);
         if std::mem::take(&mut self.called) {
             // Workers run a round for each beat, which come more often than these looks.
-            spawner.spawn(Box::new(GiveBackJob));
+            spawner.spawn(Box::new(HeapTrimJob));
         }
         let (silent, all) = counts();
         if self.is_due(silent, all) {
@@ -70,7 +70,7 @@ impl GiveBack {
         let settled = std::mem::replace(&mut self.seen, silent) == silent;
         // Those that woke may fall silent again.
         self.done_for = self.done_for.min(silent);
-        let due = settled && silent - self.done_for >= SILENT_MIN && 2 * silent >= all;
+        let due = settled && silent - self.done_for >= QUIESCED_MIN && 2 * silent >= all;
         if due {
             self.done_for = silent;
         }
@@ -78,9 +78,9 @@ impl GiveBack {
     }
 }
 
-struct GiveBackJob;
+struct HeapTrimJob;
 
-impl Job for GiveBackJob {
+impl Job for HeapTrimJob {
     fn step(&mut self, _budget: usize) -> JobState {
         heap::give_back();
         JobState::Done
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn memory_goes_back_once_after_many_fell_silent() {
-        let mut give_back = GiveBack::default();
+        let mut give_back = HeapTrim::default();
         let due: Vec<bool> = [(400, 3_000), (2_900, 3_000), (3_000, 3_000), (3_000, 3_000), (3_000, 3_000)]
             .map(|(silent, all)| give_back.is_due(silent, all))
             .into();
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_busy_host_keeps_its_memory() {
-        let mut give_back = GiveBack::default();
+        let mut give_back = HeapTrim::default();
         assert!((0..5).all(|_| !give_back.is_due(4_000, 10_000)), "most of it is used again at once");
         assert!((0..5).all(|_| !give_back.is_due(900, 900)), "that is not worth it");
     }

@@ -14,12 +14,12 @@ const SWEEP_FIRST: usize = 64;
 
 /// What the replicas of one host share.
 #[derive(Debug, Default)]
-pub struct Pool {
+pub struct Interner {
     memberships: Table<Membership>,
     configs: Table<CoreConfig>,
 }
 
-impl Pool {
+impl Interner {
     /// The membership, as others hold it if others do.
     pub fn membership(&self, membership: Arc<Membership>) -> Arc<Membership> {
         self.memberships.share(membership)

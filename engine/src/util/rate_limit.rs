@@ -14,28 +14,28 @@ const GONE_NANOS: u64 = 20_000_000;
 /// A limit of bytes per second that all transfers of one direction share: who was refused has its turn before who asks later, so that
 /// none of them takes it all.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct RateLimit {
     /// Zero for none.
     bytes_per_s: u64,
-    state: Mutex<Paid>,
+    state: Mutex<Bucket>,
 }
 
 #[derive(Debug, Default)]
-struct Paid {
+struct Bucket {
     /// The moment through which what was let through is paid for.
     through: Time,
     /// Who was refused, in that order, and when it last asked.
     waiting: VecDeque<(u64, Time)>,
 }
 
-impl Pace {
+impl RateLimit {
     pub(crate) fn new(bytes_per_s: u64) -> Self {
         Self { bytes_per_s, state: Mutex::default() }
     }
 
     /// Whether so many bytes of the transfer with this number may go now; they are paid for then. A chunk may go beyond the limit, the
     /// next waits for it.
-    pub(crate) fn let_through(&self, number: u64, now: Time, bytes: usize) -> bool {
+    pub(crate) fn try_acquire(&self, number: u64, now: Time, bytes: usize) -> bool {
         if self.bytes_per_s == 0 {
             return true;
         }
@@ -64,27 +64,27 @@ mod tests {
 
     #[test]
     fn a_limit_holds_over_time_and_lets_no_more_through_after_a_pause() {
-        let pace = Pace::new(100 << 20);
-        let second = |pace: &Pace, from: u64| -> usize {
+        let rate_limit = RateLimit::new(100 << 20);
+        let second = |rate_limit: &RateLimit, from: u64| -> usize {
             let steps = (0..100_000u64).map(|i| Time(from + i * 10_000));
-            steps.filter(|now| pace.let_through(1, *now, 256 << 10)).count() * (256 << 10)
+            steps.filter(|now| rate_limit.try_acquire(1, *now, 256 << 10)).count() * (256 << 10)
         };
         for from in [1_000_000_000, 60_000_000_000] {
-            let bytes = second(&pace, from);
+            let bytes = second(&rate_limit, from);
             assert!((98 << 20..=103 << 20).contains(&bytes), "{bytes} bytes in a second");
         }
-        assert!((0..1000).all(|_| Pace::new(0).let_through(1, Time(1), usize::MAX)));
+        assert!((0..1000).all(|_| RateLimit::new(0).try_acquire(1, Time(1), usize::MAX)));
     }
 
     #[test]
     fn transfers_share_a_limit_alike_whoever_asks_first() {
-        let pace = Pace::new(100 << 20);
+        let rate_limit = RateLimit::new(100 << 20);
         let mut chunks = [0; 3];
         for now in (0..100_000).map(|i| Time(1_000_000_000 + i * 10_000)) {
             for (number, chunks) in chunks.iter_mut().enumerate() {
                 // The second one ends half way.
                 let asks = number != 1 || now.0 < 1_500_000_000;
-                *chunks += i32::from(asks && pace.let_through(number as u64, now, 256 << 10));
+                *chunks += i32::from(asks && rate_limit.try_acquire(number as u64, now, 256 << 10));
             }
         }
         let [first, ended, last] = chunks;

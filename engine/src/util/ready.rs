@@ -22,7 +22,7 @@ pub struct SlotRef {
 }
 
 /// Bit of a route that says that the replica has moved in.
-const MOVED_IN: u64 = 1 << 63;
+const LOADED: u64 = 1 << 63;
 /// A route is worker (15 bits), generation (24 bits) and slot (24 bits): sixteen million replicas a worker.
 const WORKER_SHIFT: u32 = 48;
 const GENERATION_SHIFT: u32 = 24;
@@ -44,7 +44,7 @@ impl ReadyFlags {
 
     /// The step worker that has the replica.
     pub fn worker(&self) -> usize {
-        ((self.route.load(Ordering::SeqCst) & !MOVED_IN) >> WORKER_SHIFT) as usize
+        ((self.route.load(Ordering::SeqCst) & !LOADED) >> WORKER_SHIFT) as usize
     }
 
     /// Sets a reason. Returns which worker's list the replica is to be put on, and as what, if it is to be.
@@ -66,11 +66,11 @@ impl ReadyFlags {
 
     /// The replica has moved into this slot of its worker. Returns as [`ReadyFlags::set`].
     #[must_use]
-    pub fn moved_in(&self, at: SlotRef) -> Option<(usize, SlotRef)> {
+    pub fn loaded(&self, at: SlotRef) -> Option<(usize, SlotRef)> {
         let worker = (self.worker() as u64) << WORKER_SHIFT;
         let generation = (u64::from(at.generation) & FIELD_MASK) << GENERATION_SHIFT;
         let early = plant::is("looked-before-it-moved-in").then(|| self.reasons.load(Ordering::SeqCst));
-        self.route.store(MOVED_IN | worker | generation | u64::from(at.slot), Ordering::SeqCst);
+        self.route.store(LOADED | worker | generation | u64::from(at.slot), Ordering::SeqCst);
         // After that: who sets the first reason later finds the route, and who has set it before is found here.
         let reasons = early.unwrap_or_else(|| self.reasons.load(Ordering::SeqCst));
         if reasons != 0 { self.place() } else { None }
@@ -80,7 +80,7 @@ impl ReadyFlags {
         let route = self.route.load(Ordering::SeqCst);
         let slot = (route & FIELD_MASK) as u32;
         let generation = (route >> GENERATION_SHIFT & FIELD_MASK) as u32;
-        let worker = ((route & !MOVED_IN) >> WORKER_SHIFT) as usize;
-        (route & MOVED_IN != 0).then_some((worker, SlotRef { slot, generation }))
+        let worker = ((route & !LOADED) >> WORKER_SHIFT) as usize;
+        (route & LOADED != 0).then_some((worker, SlotRef { slot, generation }))
     }
 }

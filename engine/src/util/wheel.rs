@@ -14,7 +14,7 @@ const TICK_NANOS: u64 = 1_000_000;
 const BUCKETS: usize = 4096;
 /// Entries for which an emptied bucket keeps room. With more the wheel of a host whose groups fell silent would stay as large as it
 /// was when all of them were awake.
-const ROOM_KEPT: usize = 4;
+const CAPACITY_KEPT: usize = 4;
 /// Likewise for the list of entries that are looked at in one go.
 const DUE_KEPT: usize = 1024;
 
@@ -88,7 +88,7 @@ impl TimingWheel {
             self.occupied[bucket / 64] &= !(1 << (bucket % 64));
             let emptied = &mut self.buckets[bucket];
             self.due.append(emptied);
-            if emptied.capacity() > ROOM_KEPT {
+            if emptied.capacity() > CAPACITY_KEPT {
                 *emptied = Vec::new();
             }
         }

@@ -62,12 +62,12 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
                 ApplyItem::Step(n) => machines.step(shared, n),
                 ApplyItem::View(n) => {
                     machines.step(shared, n);
-                    inbox.lane.saves(shared);
+                    inbox.queue.saves(shared);
                     machines.begin_view(shared);
                 }
                 alone @ ApplyItem::Alone(n) => {
                     items.push_front(alone);
-                    let Some(mut back) = inbox.lane.wait_for_views(shared, items) else { return };
+                    let Some(mut back) = inbox.queue.wait_for_views(shared, items) else { return };
                     back.pop_front();
                     items = back;
                     machines.has_no_view(shared);
@@ -75,7 +75,7 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
                 }
                 ApplyItem::Job(n) => {
                     machines.begin_job(shared, n);
-                    let Some(back) = inbox.lane.wait_for_job(shared, items) else { return };
+                    let Some(back) = inbox.queue.wait_for_job(shared, items) else { return };
                     items = back;
                 }
             }
@@ -94,7 +94,7 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
             Next::Nothing => return Round::Done,
             Next::Replaced => {
                 if let Some(shared) = before {
-                    while let Some(items) = inbox.lane.give_back(runner, &shared) {
+                    while let Some(items) = inbox.queue.give_back(runner, &shared) {
                         run(&shared, items);
                     }
                 }
@@ -106,7 +106,7 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
 
 /// Replaces the runner that is in this call, if it still is. Returns its successor.
 pub(crate) fn replace(inbox: &ApplyInbox, call: Call) -> Option<u64> {
-    inbox.lane.replace(call)
+    inbox.queue.replace(call)
 }
 
 /// A replaced runner leaves its group to a job, which ends, and is not heard of until its successor was replaced in the same group.
@@ -116,13 +116,13 @@ pub fn give_back_late(inbox: &ApplyInbox, shared: &Arc<GroupShared>) {
     assert_eq!(inbox.refill(0), Some(true));
     assert!(matches!(inbox.next(0), Next::Task(_)));
     let one = replace(inbox, inbox.current().unwrap()).unwrap();
-    assert!(inbox.lane.wait_for_job(shared, VecDeque::new()).is_none());
+    assert!(inbox.queue.wait_for_job(shared, VecDeque::new()).is_none());
     inbox.job_done(Arc::clone(shared), MachineJob::Alone);
     assert_eq!(inbox.refill(one), Some(true));
     assert!(matches!(inbox.next(one), Next::Task(_)));
     let two = replace(inbox, inbox.current().unwrap()).unwrap();
     assert!(matches!(inbox.next(two), Next::Nothing));
-    assert!(inbox.lane.give_back(0, shared).is_none(), "it has left the group to a job");
-    let back = inbox.lane.give_back(one, shared).map(|items| items.len());
-    assert_eq!((back, inbox.lane.give_back(one, shared).is_none()), (Some(1), true));
+    assert!(inbox.queue.give_back(0, shared).is_none(), "it has left the group to a job");
+    let back = inbox.queue.give_back(one, shared).map(|items| items.len());
+    assert_eq!((back, inbox.queue.give_back(one, shared).is_none()), (Some(1), true));
 }

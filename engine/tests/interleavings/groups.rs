@@ -97,7 +97,7 @@ impl World {
     /// As a step worker does it: the replica moves in, and is visited whenever it is listed; each visit takes one request.
     fn work(&self, until: impl Fn(u32, usize) -> bool) {
         self.inbox.notifier.attach(None);
-        self.enlist(self.flags.moved_in(AT));
+        self.enlist(self.flags.loaded(AT));
         let mut seen = 0;
         loop {
             self.inbox.notifier.take();
@@ -171,7 +171,7 @@ fn requests_beside_a_closing_are_resolved_once() {
     let fails = Arc::clone(&world);
     // A state machine that fails closes its replica from a thread of its own; the first reason counts.
     others.push(thread::spawn(move || fails.queue.close("failed")));
-    world.enlist(world.flags.moved_in(AT));
+    world.enlist(world.flags.loaded(AT));
     world.visit();
     world.queue.close("stopped");
     if let Some(requests) = world.queue.take() {
@@ -215,7 +215,7 @@ fn commands_of_a_worker_that_goes_are_let_go_of() {
     let (world, dropped) = (World::new(), Arc::default());
     let others = commanders(&world, 2, &dropped);
     drop(world.inbox.take_commands());
-    world.inbox.worker_is_gone();
+    world.inbox.close();
     join(others);
     assert_eq!(dropped.load(Ordering::SeqCst), 4, "whoever waits for a command is told");
 }

@@ -2,7 +2,7 @@
 
 use crate::wire::Wire;
 use longboat_engine::{
-    EngineConfig, GroupShared, Host, HostParts, Notifiers, Openings, PeerFile, PeerStores, ReplicaConfig, Start,
+    EngineConfig, GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, ReplicaConfig, Start,
     StartError, StartSpec, Worker,
 };
 use longboat_io::sim::SimDisk;
@@ -114,7 +114,7 @@ pub fn parts(
     Some(HostParts {
         config,
         clock: Arc::clone(clock) as Arc<dyn Clock>,
-        openings: Openings::begin(file.clone(), log.store, 1, log.place).ok()?,
+        openings: Incarnations::begin(file.clone(), log.store, 1, log.place).ok()?,
         log,
         stores: PeerStores::open(file).ok()?,
         snapshots: SnapshotStore::new(disk, dir.join("snapshots")),

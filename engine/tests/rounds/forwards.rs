@@ -3,7 +3,7 @@
 use crate::alone::MILLI;
 use crate::shelf::Shelf;
 use crate::trio::{Frame, Trio};
-use longboat_engine::{Changed, GroupShared, Rare};
+use longboat_engine::{AdminRequest, Changed, GroupShared};
 use longboat_io::Clock;
 use longboat_raft::{Body, ConfigChange, HostId, Member, ProposeOptions, ReplicaId, Term, Time};
 use longboat_rsm::{OnDisk, Pending, RequestError};
@@ -254,7 +254,7 @@ fn a_lost_change_ends_although_its_leader_stays() {
     let kept = led.keep(is_forward);
     let change = || ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), ..Member::default() });
     let (deadline, shared) = (led.deadline(), led.shared());
-    let ask = |change| -> Pending<Changed> { shared.request(deadline, |r| Rare::Change(change, r)).unwrap() };
+    let ask = |change| -> Pending<Changed> { shared.request(deadline, |r| AdminRequest::Change(change, r)).unwrap() };
     let pending = ask(change());
     led.trio.pass(3 * ELECTION_MS);
     assert_eq!(end(pending).expect("an election timeout has passed").unwrap_err(), RequestError::Dropped);

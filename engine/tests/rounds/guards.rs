@@ -5,7 +5,7 @@ use crate::list::List;
 use crate::shelf::Shelf;
 use crate::trio::{Trio, write};
 use longboat_engine::{
-    EntryLimits, GroupShared, LogHold, LogPin, LogRequest, Rare, ReplicaConfig, Reply, SnapshotOptions,
+    AdminRequest, EntryLimits, GroupShared, LogHold, LogPin, LogRequest, ReplicaConfig, Reply, SnapshotOptions,
     SnapshotOutcome, Start, Worker,
 };
 use longboat_io::{Clock, RealDisk, SharedDisk};
@@ -82,7 +82,7 @@ impl Led {
         make: impl FnOnce(Reply<T>) -> LogRequest,
     ) -> Result<T, RequestError> {
         let deadline = self.alone.clock.now().plus_nanos(10_000 * MILLI);
-        let pending = self.shared.request(deadline, |reply| Rare::Log(make(reply)))?;
+        let pending = self.shared.request(deadline, |reply| AdminRequest::Log(make(reply)))?;
         self.settle();
         outcome(pending)
     }
@@ -332,13 +332,13 @@ fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
         let list = |group| alone.host.snapshots.store().list(GroupId(group), ReplicaId(1)).unwrap();
         (1..=3).filter(|&group| !list(group).is_empty()).collect()
     };
-    assert_eq!(alone.host.snapshots.admission.running(), 1);
+    assert_eq!(alone.host.snapshots.save_permits.running(), 1);
     for expected in [&[1][..], &[1, 3], &[1, 2, 3]] {
         alone.run_jobs();
         assert_eq!(saved(&alone), expected);
         alone.pass(3);
     }
-    assert_eq!(alone.host.snapshots.admission.running(), 0);
+    assert_eq!(alone.host.snapshots.save_permits.running(), 0);
 }
 
 #[test]

@@ -7,8 +7,8 @@ use crate::alone::{Alone, MILLI, voters};
 use crate::anything::{Input, any_message};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::{
-    EngineConfig, GroupShared, HostEvent, Openings, PeerFile, PeerStores, ReplicaConfig, ReplicaEvent, SnapshotOptions,
-    Standing, Start,
+    EngineConfig, GroupShared, HostEvent, Incarnations, PeerFile, PeerStores, ReplicaConfig, ReplicaEvent,
+    SnapshotOptions, Start, StorePosition,
 };
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -103,8 +103,8 @@ fn start(alone: &Alone, group: u64, start: Start) -> Arc<GroupShared> {
 fn end(alone: Alone) {
     let shared = Arc::clone(&alone.host.shared);
     drop(alone);
-    shared.let_go();
-    shared.forget_commands();
+    shared.release_replicas();
+    shared.close_mailboxes();
     let host = Arc::downgrade(&shared);
     drop(shared);
     assert_eq!(host.strong_count(), 0, "something still holds it");
@@ -345,9 +345,9 @@ pub fn peers(data: &[u8]) {
 /// The list of openings is refused, or goes on: numbers grow, and what was so far is known.
 pub fn openings(data: &[u8]) {
     let disk = with_file("openings", b"LBOPENS1", data);
-    let begin = |place| Openings::begin(PeerFile::new(disk.process(), DIR), STORE, 5, place);
+    let begin = |place| Incarnations::begin(PeerFile::new(disk.process(), DIR), STORE, 5, place);
     let Ok(first) = begin(100) else { return };
-    let heard = Standing { store: STORE, incarnation: first.incarnation(), place: 100 };
+    let heard = StorePosition { store: STORE, incarnation: first.incarnation(), place: 100 };
     assert_eq!(first.follows(heard), Some(true));
     // There is none after the last number.
     if heard.incarnation == u64::MAX {
@@ -356,7 +356,11 @@ pub fn openings(data: &[u8]) {
     let next = begin(200).expect("a host can read what it wrote");
     assert!(next.incarnation() > heard.incarnation);
     assert_eq!(next.follows(heard), Some(true));
-    assert_eq!(next.follows(Standing { place: 201, ..heard }), Some(false), "more than it ever had in that opening");
+    assert_eq!(
+        next.follows(StorePosition { place: 201, ..heard }),
+        Some(false),
+        "more than it ever had in that opening"
+    );
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Which peers a host trusts, and how a replica is stopped and removed.
 
 use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
-use longboat_engine::{Changed, Rare, Replacement, ReplicaConfig, Start, StartError, Transferred, Worker};
+use longboat_engine::{AdminRequest, Changed, Replacement, ReplicaConfig, Start, StartError, Transferred, Worker};
 use longboat_io::Clock;
 use longboat_raft::{
     Body, ConfigChange, EntryKind, GroupEpoch, GroupId, HostId, Index, LogPos, Member, Membership, Origin, ReplicaId,
@@ -40,7 +40,7 @@ fn an_answer_to_an_earlier_question_ends_no_later_transfer() {
         assert_eq!(shared.leader(), Some((Term(5), ReplicaId(2))));
         let deadline = lone.clock.now().plus_nanos(5000 * MILLI);
         let ask = || -> Pending<Transferred> {
-            shared.request(deadline, |reply| Rare::Transfer(three, reply)).expect("taken")
+            shared.request(deadline, |reply| AdminRequest::Transfer(three, reply)).expect("taken")
         };
         let answer = |lone: &Alone, question, outcome| {
             let answer = TransferAnswer::Ended(outcome);
@@ -184,7 +184,7 @@ fn a_transfer_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
         let deadline = lone.clock.now().plus_nanos(60_000 * MILLI);
-        let ask = |reply| Rare::Transfer(ReplicaId(3), reply);
+        let ask = |reply| AdminRequest::Transfer(ReplicaId(3), reply);
         let asked: Pending<Transferred> = shared.request(deadline, ask).expect("taken");
         // Its leader is heard no more.
         lone.listen(5 * ELECTION_MS);
@@ -256,7 +256,8 @@ fn a_replica_that_stops_as_a_change_has_its_turn_starts_again() {
         let member = Member { host: HostId(2), store: StoreId::ZERO };
         let what = Replacement { old: ReplicaId(1), new: ReplicaId(2), member };
         // Both are heard of in one round: what is to be proposed is found out in the visit in which the replica stops.
-        let _asked: Pending<Changed> = shared.request(deadline, |reply| Rare::Replace(what, reply)).expect("taken");
+        let _asked: Pending<Changed> =
+            shared.request(deadline, |reply| AdminRequest::Replace(what, reply)).expect("taken");
         assert!(lone.host.starter.stop(GROUP));
         lone.listen(5);
         lone.start(1, Start::Restart).expect("all that it was stopped with is stored");
@@ -283,7 +284,7 @@ fn silent_follower(lone: &mut Alone) -> GroupEpoch {
     let last = LogPos::new(Term(5), Index(1));
     lone.hear(2, epoch, 2, 5, Body::Quiesce { round: 1, last, commit: Index(1) });
     lone.listen(5);
-    assert_eq!(lone.host.shared.peers.silent.load(Ordering::Relaxed), 1, "it was to fall silent");
+    assert_eq!(lone.host.shared.peers.quiesced.load(Ordering::Relaxed), 1, "it was to fall silent");
     epoch
 }
 
@@ -291,7 +292,7 @@ fn silent_follower(lone: &mut Alone) -> GroupEpoch {
 fn only_a_replicas_own_host_is_believed_that_it_has_stopped() {
     alone(|mut lone| {
         let epoch = silent_follower(&mut lone);
-        let silent = |lone: &Alone| lone.host.shared.peers.silent.load(Ordering::Relaxed) == 1;
+        let silent = |lone: &Alone| lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1;
         lone.arrive(3, gone(epoch, 2, 0));
         lone.arrive(2, gone(GroupEpoch(epoch.0 + 1), 2, 0));
         lone.listen(5);
@@ -327,7 +328,7 @@ fn leader_without_its_learner(lone: &mut Alone) -> GroupEpoch {
     let member = Member { host: HostId(2), store: StoreId::ZERO };
     let change = ConfigChange::add_learner(ReplicaId(7), member);
     let deadline = lone.clock.now().plus_nanos(5000 * MILLI);
-    let changed = shared.request(deadline, |reply| Rare::Change(change, reply)).expect("taken");
+    let changed = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
     beaten(lone, 5, 100);
     outcome(changed).expect("changed");
     assert!(!is_silent(lone), "the learner is waited for");
@@ -338,7 +339,7 @@ fn leader_without_its_learner(lone: &mut Alone) -> GroupEpoch {
 }
 
 fn is_silent(lone: &Alone) -> bool {
-    lone.host.shared.peers.silent.load(Ordering::Relaxed) == 1
+    lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1
 }
 
 /// Seed 1510 of the simulator: a leader was awake when it heard of its learner's start, so nobody was woken; it fell silent without the

@@ -115,8 +115,8 @@ impl Stage {
     fn look(&self, after_millis: u64) -> Vec<(u64, bool)> {
         let alone = self.alone.lock();
         alone.clock.0.fetch_add(after_millis * MILLI, Ordering::Relaxed);
-        alone.host.snapshots.look_for_stalls(alone.clock.now());
-        let stalled = alone.host.shared.pool_calls.list();
+        alone.host.snapshots.check_stalls(alone.clock.now());
+        let stalled = alone.host.shared.snapshot_stalls.list();
         assert!(stalled.iter().all(|s| s.in_snapshot));
         stalled.iter().map(|s: &StalledMachine| (s.group.0, s.others_go_on)).collect()
     }
@@ -131,7 +131,7 @@ impl Stage {
     }
 
     fn running(&self) -> usize {
-        self.alone.lock().host.snapshots.admission.running()
+        self.alone.lock().host.snapshots.save_permits.running()
     }
 
     /// What was told of machines that hang.

@@ -5,7 +5,7 @@ use crate::alone::{Alone, GROUP, Jobs, outcome};
 use crate::shelf::{Shelf, Storage};
 use crate::trio::{Trio, member};
 use longboat_engine::{
-    Changed, EngineConfig, GroupShared, HostEvent, Rare, ReplicaConfig, ReplicaEvent, SnapshotOptions, Start,
+    AdminRequest, Changed, EngineConfig, GroupShared, HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, Start,
     StartError, StartSpec,
 };
 use longboat_io::{Clock, Replaced};
@@ -85,8 +85,8 @@ impl Stage {
         let mut trio = self.trio.lock();
         let now = trio.clock.now();
         let host = &trio.one(1).host;
-        host.snapshots.look_for_stalls(now);
-        host.shared.pool_calls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
+        host.snapshots.check_stalls(now);
+        host.shared.snapshot_stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
     }
 
     /// Passes the time after which a state machine is said to hang.
@@ -119,7 +119,8 @@ impl Stage {
         }
         let saved = shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
         let change = ConfigChange::add_learner(ReplicaId(2), member(2));
-        let added: Pending<Changed> = shared.request(Time(u64::MAX), |reply| Rare::Change(change, reply)).unwrap();
+        let added: Pending<Changed> =
+            shared.request(Time(u64::MAX), |reply| AdminRequest::Change(change, reply)).unwrap();
         self.pass(50);
         outcome(saved).expect("saved");
         outcome(added).expect("added");

@@ -5,7 +5,7 @@ use crate::alone::MILLI;
 use crate::list::List;
 use crate::shelf::{Shelf, Storage};
 use crate::trio::{Trio, write};
-use longboat_engine::{Compacted, LogRequest, Rare, SnapshotOptions, SnapshotOutcome, Start, Worker};
+use longboat_engine::{AdminRequest, Compacted, LogRequest, SnapshotOptions, SnapshotOutcome, Start, Worker};
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_io::{Clock, SharedDisk};
 use longboat_raft::{HostId, Index, ProposeOptions, Rng, Time};
@@ -222,7 +222,8 @@ impl World {
 
     fn compact(&mut self, id: u64) {
         let deadline = self.trio.clock.now().plus_nanos(PATIENCE_NANOS);
-        let asked = self.trio.one(id).shared.request(deadline, |reply| Rare::Log(LogRequest::Compact(None, reply)));
+        let asked =
+            self.trio.one(id).shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(None, reply)));
         self.lives[id as usize - 1].compactions.push(asked.unwrap());
     }
 

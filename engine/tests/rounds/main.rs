@@ -39,7 +39,7 @@ mod wire;
 
 use alone::{Alone, GROUP, MILLI, outcome, voters};
 use longboat_engine::shared::mailbox::Command;
-use longboat_engine::{Changed, Rare};
+use longboat_engine::{AdminRequest, Changed};
 use longboat_io::Clock;
 use longboat_raft::{
     Body, ConfigChange, EntryKind, HostId, Index, LogPos, Member, Message, Origin, ReplicaId, RunBuilder, StoreId,
@@ -72,7 +72,8 @@ fn a_change_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
     alone.pass(300);
     let deadline = alone.clock.now().plus_nanos(500 * MILLI);
     let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
-    let pending: Pending<Changed> = shared.request(deadline, |reply| Rare::Change(change, reply)).expect("taken");
+    let pending: Pending<Changed> =
+        shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
     alone.pass(400);
     assert_eq!(alone.step(), 1);
     alone.pass(200);
@@ -87,7 +88,8 @@ fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
     let shared = alone.start(1, voters(1)).expect("starts");
     let deadline = alone.clock.now().plus_nanos(5000 * MILLI);
     let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
-    let pending: Pending<Changed> = shared.request(deadline, |reply| Rare::Change(change, reply)).expect("taken");
+    let pending: Pending<Changed> =
+        shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
     alone.pass(500);
     assert!(outcome(pending).expect("made").membership.learners.contains(&ReplicaId(4)));
 }

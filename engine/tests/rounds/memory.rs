@@ -146,7 +146,7 @@ fn a_journal_that_is_far_too_long_takes_no_entries() {
     alone.start_machine(Alone::config(1), voters(3), List::default());
     alone.pass(5);
     let says = |alone: &mut Alone, index: u64, flooded| {
-        alone.host.shared.log_flooded.store(flooded, Ordering::Relaxed);
+        alone.host.shared.budgets.set_journal_pressure(false, flooded);
         let mut entry = RunBuilder::new();
         entry.push(EntryKind::Command, 0, &[7; 8]);
         let runs = smallvec![entry.seal(Term(1), Index(index), Origin::default())];
@@ -164,7 +164,7 @@ fn a_journal_that_is_far_too_long_takes_no_entries() {
     // It is looked at once per visit, and told with the next append.
     assert!(says(&mut alone, 2, true).contains(&accepted(2)));
     assert!(says(&mut alone, 3, true).contains(&Body::AppendPaused { matched: Index(2) }));
-    alone.host.shared.log_flooded.store(false, Ordering::Relaxed);
+    alone.host.shared.budgets.set_journal_pressure(false, false);
     alone.pass(5);
     assert!(says(&mut alone, 3, false).contains(&accepted(3)), "it has room again");
 }

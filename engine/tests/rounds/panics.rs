@@ -4,7 +4,7 @@ use crate::alone::{Alone, Jobs, MILLI, TestClock, outcome, parts, voters};
 use crate::wire::Wire;
 use bytes::{BufMut, BytesMut};
 use longboat_engine::host::threads::{ThreadLayout, Threads};
-use longboat_engine::{Changed, Host, Rare, StartSpec};
+use longboat_engine::{AdminRequest, Changed, Host, StartSpec};
 use longboat_io::{Clock, RealDisk};
 use longboat_logdb::KeyValue;
 use longboat_raft::{ConfigChange, HostId, Index, Member, ProposeOptions, ReplicaId, StoreId, Time};
@@ -112,12 +112,12 @@ fn who_waits_for_a_worker_that_panics_is_told() {
     let spec = StartSpec { start: voters(3), config: Alone::config(1), machine, machine_type };
     let group = starter.start(vec![spec]).unwrap().remove(0);
     let change = ConfigChange::add_learner(ReplicaId(4), Member { host: HostId(4), store: StoreId::ZERO });
-    let waits: Pending<Changed> = group.request(Time(u64::MAX), |reply| Rare::Change(change, reply)).unwrap();
+    let waits: Pending<Changed> = group.request(Time(u64::MAX), |reply| AdminRequest::Change(change, reply)).unwrap();
     wire.panics.store(true, Ordering::Relaxed);
     notifiers.step[0].notify();
     let told = waits.wait_timeout(Duration::from_secs(10)).map_err(drop).expect("it is told");
     assert!(told.is_err(), "{told:?}");
     let _ = threads.close(Instant::now() + Duration::from_secs(10));
     jobs.clear();
-    shared.let_go();
+    shared.release_replicas();
 }

@@ -7,7 +7,7 @@ use crate::transfers::led;
 use crate::trio::Trio;
 use longboat_engine::config::UNSYNCED_BYTES_MAX;
 use longboat_engine::shared::mailbox::Command;
-use longboat_engine::{Changed, EngineConfig, Rare, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
+use longboat_engine::{AdminRequest, Changed, EngineConfig, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
 use longboat_io::Clock;
 use longboat_raft::{
     Body, Change, ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Index, LogPos, Member, Promotion,
@@ -124,8 +124,8 @@ fn a_host_that_ends_with_saves_under_way_is_let_go_of() {
     // As in a host that closes: its workers have gone, and so have its jobs.
     let shared = Arc::clone(&alone.host.shared);
     drop(alone);
-    shared.let_go();
-    shared.forget_commands();
+    shared.release_replicas();
+    shared.close_mailboxes();
     for asked in asked {
         assert_eq!(outcome(asked), Err(RequestError::Stopped));
     }
@@ -146,7 +146,7 @@ fn a_joint_configuration_comes_with_a_snapshot() {
     let ask = |trio: &mut Trio, change| -> Pending<Changed> {
         let deadline = trio.clock.now().plus_nanos(20_000 * MILLI);
         let shared = Arc::clone(&trio.one(1).shared);
-        shared.request(deadline, |reply| Rare::Change(change, reply)).unwrap()
+        shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap()
     };
     let joint = ask(&mut trio, enter);
     trio.until("a joint configuration", |trio| trio.one(1).shared.membership.lock().is_joint());

@@ -2,7 +2,7 @@
 
 use crate::alone::MILLI;
 use crate::trio::{Trio, member};
-use longboat_engine::{Changed, Rare, Replacement, Start};
+use longboat_engine::{AdminRequest, Changed, Replacement, Start};
 use longboat_io::Clock;
 use longboat_raft::{Membership, ReplicaId};
 use longboat_rsm::Pending;
@@ -25,7 +25,7 @@ fn a_group_stands_the_loss_of_a_host_from_the_moment_that_a_replacement_is_done(
     trio.start(4, Start::Join);
     let (shared, deadline) = (Arc::clone(&trio.one(leader).shared), trio.clock.now().plus_nanos(20_000 * MILLI));
     let what = Replacement { old: ReplicaId(old), new: ReplicaId(4), member: member(4) };
-    let mut asked: Pending<Changed> = shared.request(deadline, |reply| Rare::Replace(what, reply)).unwrap();
+    let mut asked: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Replace(what, reply)).unwrap();
     let done = loop {
         trio.pass(1);
         match asked.wait_timeout(Duration::ZERO) {

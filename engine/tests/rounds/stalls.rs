@@ -132,7 +132,7 @@ impl Stage {
     fn spare(&self) -> Option<ApplyWorker> {
         let stalled = self.watch.lock().look(self.now());
         let [(at, stalled)] = stalled[..] else { return None };
-        self.first().in_place_of(at, &stalled)
+        self.first().replacing(at, &stalled)
     }
 
     /// As [`Stage::spare`], when the call has lasted for long enough.

@@ -24,7 +24,7 @@ fn a_snapshot_that_is_received_again_outlives_the_removal_of_the_one_before() {
     // It moves in. One of this index came in vain, and the pool is not done with it.
     two.host.steps[0].run_round(now);
     two.pool_stands = true;
-    two.host.snapshots.discard(two.host.steps[0].replicas().next().unwrap(), index);
+    two.host.steps[0].replicas().next().unwrap().discard_snapshot(&two.host.snapshots, index);
     trio.pass(200);
     // Whatever the pool takes first, the removal comes last.
     let jobs = std::sync::Arc::clone(&trio.one(2).jobs);

@@ -9,7 +9,7 @@ use longboat_engine::events::{Direction, TransferInfo};
 use longboat_engine::shared::mailbox::Command;
 use longboat_engine::shared::mailbox::{ApplyItem, ApplyTask};
 use longboat_engine::{
-    Changed, Compacted, HostEvent, LogHold, LogInfo, LogRequest, Rare, ReplicaEvent, SnapshotOptions,
+    AdminRequest, Changed, Compacted, HostEvent, LogHold, LogInfo, LogRequest, ReplicaEvent, SnapshotOptions,
 };
 use longboat_io::Clock;
 use longboat_raft::{HostId, Index, LogPos, ProposeOptions, ReplicaId, SnapshotMeta, Term, Time};
@@ -287,7 +287,8 @@ fn the_log_behind_a_running_install_stays() {
     trio.save(1).unwrap();
     assert_eq!(trio.start_index(1), sent, "what comes after the snapshot is kept for its receiver");
     let shared = Arc::clone(&trio.one(1).shared);
-    let asked: Pending<LogInfo> = shared.request(Time(u64::MAX), |reply| Rare::Log(LogRequest::Info(reply))).unwrap();
+    let asked: Pending<LogInfo> =
+        shared.request(Time(u64::MAX), |reply| AdminRequest::Log(LogRequest::Info(reply))).unwrap();
     trio.pass(2);
     let info = outcome(asked).unwrap();
     assert_eq!(info.held_by, LogHold::Install { index: sent });
@@ -424,7 +425,7 @@ fn a_snapshot_that_came_in_vain_takes_no_recorded_one_with_it() {
     // One at the index of the recorded one was received, and raft had no use for it.
     let one = trio.one(1);
     let replica = one.host.steps[0].replicas().next().unwrap();
-    one.host.snapshots.discard(replica, index);
+    replica.discard_snapshot(&one.host.snapshots, index);
     trio.pass(50);
     assert!(trio.files(1).contains(&index), "a crash now would leave a record of what is gone");
     drop(asked);
@@ -444,7 +445,7 @@ fn requests_end_at_their_deadline_while_the_disk_hangs() {
     let saved = trio.one(2).shared.enqueue_snapshot(SnapshotOptions::default(), deadline).unwrap();
     let shared = Arc::clone(&trio.one(1).shared);
     let compacted: Pending<Compacted> =
-        shared.request(deadline, |reply| Rare::Log(LogRequest::Compact(None, reply))).unwrap();
+        shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(None, reply))).unwrap();
     trio.pass(110);
     let late = |stage| RequestError::Timeout { stage, may_have_applied: false };
     assert_eq!(outcome(saved), Err(late(Stage::Apply)));
@@ -617,7 +618,7 @@ fn a_learner_is_promoted_while_it_receives() {
     let member = longboat_raft::Member { host: HostId(2), store: longboat_raft::StoreId::ZERO };
     let change = longboat_raft::ConfigChange::add_voter(ReplicaId(2), member);
     let deadline = Time(u64::MAX);
-    let pending: Pending<Changed> = shared.request(deadline, |reply| Rare::Change(change, reply)).unwrap();
+    let pending: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap();
     trio.pass(20);
     trio.wires.open();
     trio.until("a voter", |trio| trio.one(2).shared.membership.lock().is_voter(ReplicaId(2)));

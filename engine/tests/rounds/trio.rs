@@ -5,8 +5,8 @@ use crate::list::List;
 use crate::shelf::{Shelf, Storage};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::{
-    Changed, Compacted, EngineConfig, GroupShared, Host, HostParts, LogRequest, Notifiers, Openings, PeerFile,
-    PeerStores, Rare, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start, StartSpec, Worker,
+    AdminRequest, Changed, Compacted, EngineConfig, GroupShared, Host, HostParts, Incarnations, LogRequest, Notifiers,
+    PeerFile, PeerStores, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start, StartSpec, Worker,
 };
 use longboat_io::sim::SimDisk;
 use longboat_io::{Clock, RealDisk, SharedDisk, Spawner};
@@ -274,7 +274,7 @@ impl Trio {
         let parts = HostParts {
             config,
             clock: Arc::clone(&self.clock) as Arc<dyn Clock>,
-            openings: Openings::begin(file.clone(), log.store, self.clock.now().0, log.place).expect("written"),
+            openings: Incarnations::begin(file.clone(), log.store, self.clock.now().0, log.place).expect("written"),
             log,
             stores: PeerStores::open(file).expect("readable"),
             snapshots: SnapshotStore::new(disk, path.join("snapshots")),
@@ -322,7 +322,7 @@ impl Trio {
         let change = ConfigChange::add_learner(ReplicaId(id), member(id));
         let deadline = self.clock.now().plus_nanos(5000 * MILLI);
         let shared = Arc::clone(&self.one(1).shared);
-        let pending: Pending<Changed> = shared.request(deadline, |reply| Rare::Change(change, reply)).unwrap();
+        let pending: Pending<Changed> = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).unwrap();
         self.pass(20);
         pending.wait_timeout(Duration::ZERO).expect("resolved").expect("added");
     }
@@ -425,7 +425,7 @@ impl Trio {
     /// Lets go of the log behind the newest snapshot of host `id`.
     pub fn compact(&mut self, id: u64) {
         let deadline = self.clock.now().plus_nanos(1000 * MILLI);
-        let compact = |reply| Rare::Log(LogRequest::Compact(None, reply));
+        let compact = |reply| AdminRequest::Log(LogRequest::Compact(None, reply));
         let _asked: Pending<Compacted> = self.one(id).shared.request(deadline, compact).unwrap();
         self.pass(50);
     }

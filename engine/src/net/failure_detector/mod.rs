@@ -17,11 +17,11 @@
 
 pub(crate) mod rollback_check;
 
-use crate::net::failure_detector::rollback_check::Doubt;
+use crate::net::failure_detector::rollback_check::RollbackCheck;
 use crate::shared::host::HostShared;
-use crate::shared::host::incarnations::Standing;
-use crate::shared::host::peers::{Peer, SilentSums};
-use crate::shared::mailbox::{Command, InFrame, PeerNews};
+use crate::shared::host::incarnations::StorePosition;
+use crate::shared::host::peers::{Peer, QuiesceSums};
+use crate::shared::mailbox::{Command, InFrame, PeerEvent};
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{Body, GroupId, HostId, StoreId, Time, plant};
@@ -34,15 +34,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Beats in the smallest election timeout.
-const BEATS_PER_TIMEOUT: u64 = 4;
+const HEARTBEATS_PER_TIMEOUT: u64 = 4;
 /// Beats in a row whose sums differ before that is looked into: what is falling silent, or waking, differs for a moment.
-const DIFFERING_BEATS: u32 = 2;
+const MISMATCHES_MAX: u32 = 2;
 /// Without replicas there is nothing to beat for: how often that is looked at, in nanoseconds.
 const UNUSED_NANOS: u64 = 100_000_000;
 /// How often what is known of other hosts' stores is made durable at most, in nanoseconds.
-const KEEP_NANOS: u64 = 10_000_000_000;
+const PERSIST_NANOS: u64 = 10_000_000_000;
 /// For each of these bytes that it takes, it waits as long again.
-const KEEP_BYTES: u64 = 1 << 20;
+const PERSIST_BYTES: u64 = 1 << 20;
 /// The longest interval that another host's beats may claim, in nanoseconds: a quarter of the longest election timeout.
 const INTERVAL_NANOS_MAX: u64 = 150_000_000_000;
 
@@ -53,8 +53,8 @@ pub(super) struct Watch {
     peer: Arc<Peer>,
     last_heard: Time,
     /// A part of the silence since then was not held against it, because this host did not listen either.
-    forgiven: bool,
-    last_beat: Option<Time>,
+    pause_discounted: bool,
+    last_heartbeat: Option<Time>,
     /// The store that it has shown, and which life of that it is.
     store: StoreId,
     incarnation: u64,
@@ -62,35 +62,44 @@ pub(super) struct Watch {
     starts: u64,
     differing: u32,
     turn: u64,
-    doubt: Option<Doubt>,
+    rollback_check: Option<RollbackCheck>,
 }
 
 /// Watches the other hosts, for the polling thread.
-pub(crate) struct Liveness {
+pub(crate) struct FailureDetector {
     host: Arc<HostShared>,
     transport: Arc<dyn Transport>,
     watches: BTreeMap<HostId, Watch>,
-    last_beat: Option<Time>,
+    last_heartbeat: Option<Time>,
     last_round: Time,
     /// Other stores have come farther since this was last made durable.
-    farther: bool,
-    kept_at: Time,
+    positions_dirty: bool,
+    persisted_at: Time,
     /// Held back from hosts that were doubted, and are believed now.
     released: Vec<InFrame>,
 }
 
-impl Liveness {
+impl FailureDetector {
     pub(crate) fn new(host: Arc<HostShared>, transport: Arc<dyn Transport>) -> Self {
         let last_round = host.clock.now();
-        let (watches, kept_at) = (BTreeMap::new(), last_round);
-        Self { host, transport, watches, last_beat: None, last_round, farther: false, kept_at, released: Vec::new() }
+        let (watches, persisted_at) = (BTreeMap::new(), last_round);
+        Self {
+            host,
+            transport,
+            watches,
+            last_heartbeat: None,
+            last_round,
+            positions_dirty: false,
+            persisted_at,
+            released: Vec::new(),
+        }
     }
 
     /// How long a host may be silent before it is suspected. A host whose groups are slower than ours beats slower.
-    fn patience(&self, shortest: u64, watch: &Watch) -> u64 {
+    fn timeout(&self, shortest: u64, watch: &Watch) -> u64 {
         let configured = self.host.config.suspect_after_nanos;
         let own = if configured > 0 { configured } else { shortest };
-        own.max(BEATS_PER_TIMEOUT * watch.interval_nanos)
+        own.max(HEARTBEATS_PER_TIMEOUT * watch.interval_nanos)
     }
 
     /// Beats, and looks whom it does not hear. Returns when it wants to be called next. What has arrived was handed over before.
@@ -99,18 +108,18 @@ impl Liveness {
         let Some(shortest) = self.host.peers.shortest_timeout() else {
             return now.plus_nanos(UNUSED_NANOS);
         };
-        let interval = (shortest / BEATS_PER_TIMEOUT).max(1);
-        let due = self.last_beat.map_or(now, |last| last.plus_nanos(interval));
+        let interval = (shortest / HEARTBEATS_PER_TIMEOUT).max(1);
+        let due = self.last_heartbeat.map_or(now, |last| last.plus_nanos(interval));
         let slept = now.nanos_since(self.last_round);
         self.last_round = now;
         if now < due {
             return due;
         }
-        self.last_beat = Some(now);
-        let beats = self.may_beat(now, shortest);
+        self.last_heartbeat = Some(now);
+        let beats = self.may_heartbeat(now, shortest);
         for peer in self.host.peers.all() {
             self.watch(now, &peer, slept, shortest);
-            if beats && self.is_beaten_to(now, &peer) {
+            if beats && self.expects_heartbeats(now, &peer) {
                 self.beat(now, &peer, interval);
             }
         }
@@ -118,15 +127,15 @@ impl Liveness {
     }
 
     /// A host whose store failed, or whose disk hangs for an election timeout, does not pretend to live.
-    fn may_beat(&self, now: Time, shortest: u64) -> bool {
+    fn may_heartbeat(&self, now: Time, shortest: u64) -> bool {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
         !self.host.health.has_failed() && (since == 0 || now.nanos_since(Time(since)) <= shortest)
     }
 
     /// Those that share a group, and those that think so: they beat.
-    fn is_beaten_to(&self, now: Time, peer: &Peer) -> bool {
-        let heard = self.watches.get(&peer.host).and_then(|w| Some((w.last_beat?, w.interval_nanos)));
-        let beats = heard.is_some_and(|(at, interval)| now.nanos_since(at) <= BEATS_PER_TIMEOUT * interval);
+    fn expects_heartbeats(&self, now: Time, peer: &Peer) -> bool {
+        let heard = self.watches.get(&peer.host).and_then(|w| Some((w.last_heartbeat?, w.interval_nanos)));
+        let beats = heard.is_some_and(|(at, interval)| now.nanos_since(at) <= HEARTBEATS_PER_TIMEOUT * interval);
         beats || peer.shares.load(Ordering::Relaxed) > 0
     }
 
@@ -145,45 +154,45 @@ impl Liveness {
     }
 
     fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
-        self.forgive(now, peer, slept, shortest);
+        self.discount_pause(now, peer, slept, shortest);
         if peer.shares.load(Ordering::Relaxed) == 0 {
             // Neither has a reason to speak. What they share from now on is no reason to suspect anybody for that.
             self.watches.get_mut(&peer.host).expect("it is watched").last_heard = now;
         }
         let watch = &self.watches[&peer.host];
-        let silent = now.nanos_since(watch.last_heard) > self.patience(shortest, watch);
+        let silent = now.nanos_since(watch.last_heard) > self.timeout(shortest, watch);
         if silent && peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst) {
             tracing::warn!(host = %peer.host, "host is suspected: nothing was heard of it for an election timeout");
             self.host.peers.suspect(peer, true);
-            self.tell_all(&PeerNews::Suspected(peer.host));
+            self.broadcast(&PeerEvent::Suspected(peer.host));
         }
     }
 
     /// Whoever slept itself did not listen: what was sent meanwhile may not be here yet, and that time is not held against
     /// anybody. But by the next round it is here, so it is done once for each silence: to a polling thread that is always late
     /// every round looks like that.
-    fn forgive(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
+    fn discount_pause(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         let watch = self.watches.entry(peer.host).or_insert_with(|| Watch::new(now, Arc::clone(peer)));
-        if slept > shortest / 2 && !watch.forgiven {
-            watch.forgiven = true;
+        if slept > shortest / 2 && !watch.pause_discounted {
+            watch.pause_discounted = true;
             watch.last_heard = watch.last_heard.plus_nanos(slept).min(now);
         }
     }
 
-    fn tell_all(&self, news: &PeerNews) {
+    fn broadcast(&self, news: &PeerEvent) {
         self.host.workers.iter().for_each(|w| w.command(Command::Peer(news.clone())));
     }
 
     /// A frame came from this host.
     pub(crate) fn heard(&mut self, now: Time, from: HostId) {
         let Some(watch) = self.watches.get_mut(&from) else { return };
-        (watch.last_heard, watch.forgiven) = (now, false);
+        (watch.last_heard, watch.pause_discounted) = (now, false);
         if !watch.peer.suspected.load(Ordering::SeqCst) {
             return;
         }
         tracing::info!(host = %from, "host is heard of again");
         // What it was left out of is found by the next beat's sums.
-        watch.differing = DIFFERING_BEATS;
+        watch.differing = MISMATCHES_MAX;
         self.host.peers.suspect(&watch.peer, false);
     }
 
@@ -195,13 +204,13 @@ impl Liveness {
         let is_another = !watch.store.is_zero() && watch.store != store;
         if is_another {
             watch.peer.forget_started();
-            let doubt = watch.doubt.take();
-            *watch = Watch { doubt, ..Watch::new(now, Arc::clone(&watch.peer)) };
+            let rollback_check = watch.rollback_check.take();
+            *watch = Watch { rollback_check, ..Watch::new(now, Arc::clone(&watch.peer)) };
         }
         watch.store = store;
         if is_another {
             self.heard(now, from);
-            self.tell_all(&PeerNews::Restarted(from));
+            self.broadcast(&PeerEvent::Restarted(from));
         }
     }
 
@@ -211,26 +220,26 @@ impl Liveness {
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
         if incarnation > watch.incarnation {
             let restarted = watch.incarnation != 0;
-            let doubt = watch.doubt.take().map(Doubt::of_next_life);
+            let rollback_check = watch.rollback_check.take().map(RollbackCheck::for_next_incarnation);
             watch.peer.note_started(Starts { incarnation, count: 0 });
             let store = watch.store;
-            *watch = Watch { store, incarnation, doubt, ..Watch::new(now, Arc::clone(&watch.peer)) };
+            *watch = Watch { store, incarnation, rollback_check, ..Watch::new(now, Arc::clone(&watch.peer)) };
             if restarted {
                 tracing::info!(host = %from, "host has started anew");
                 self.heard(now, from);
-                self.tell_all(&PeerNews::Restarted(from));
+                self.broadcast(&PeerEvent::Restarted(from));
             }
         }
     }
 
     /// Whether what is known of other hosts' stores is to be made durable: places seldom, since they are needed only if both this
     /// host starts anew and another one is put back to a copy of the opening that it was in.
-    pub(crate) fn is_to_keep(&mut self, now: Time) -> bool {
+    pub(crate) fn needs_persist(&mut self, now: Time) -> bool {
         // The whole table is written: seldom, if it is a large one.
-        let pause = KEEP_NANOS * (1 + self.host.stores.kept_bytes() / KEEP_BYTES);
-        let keep = self.farther && now.nanos_since(self.kept_at) >= pause;
+        let pause = PERSIST_NANOS * (1 + self.host.stores.kept_bytes() / PERSIST_BYTES);
+        let keep = self.positions_dirty && now.nanos_since(self.persisted_at) >= pause;
         if keep {
-            (self.farther, self.kept_at) = (false, now);
+            (self.positions_dirty, self.persisted_at) = (false, now);
         }
         keep
     }
@@ -248,19 +257,19 @@ impl Liveness {
             return;
         }
         match message {
-            HostMessage::Beat(beat) => self.on_beat(now, from, &beat),
+            HostMessage::Beat(beat) => self.on_heartbeat(now, from, &beat),
             HostMessage::Digest(digest) => self.on_digest(from, &digest),
             HostMessage::Silent(side, list) => self.on_silent(from, side, list),
             HostMessage::Differing(groups) => {
-                let news = |list| PeerNews::Differing(Arc::new(list));
+                let news = |list| PeerEvent::Differing(Arc::new(list));
                 self.give(groups, |group| *group, news);
             }
             HostMessage::Gone(list) => {
-                let news = |list| PeerNews::Gone(from, Arc::new(list));
+                let news = |list| PeerEvent::Gone(from, Arc::new(list));
                 self.give(list, |gone| gone.group, news);
             }
             HostMessage::Asked { store, incarnation, place } => {
-                self.on_asked(from, Standing { store, incarnation, place });
+                self.on_asked(from, StorePosition { store, incarnation, place });
             }
             HostMessage::Answered { asked, place, incarnation, follows } => {
                 self.on_answered(from, (asked, place), incarnation, follows);
@@ -268,7 +277,7 @@ impl Liveness {
         }
     }
 
-    fn on_beat(&mut self, now: Time, from: HostId, beat: &Beat) {
+    fn on_heartbeat(&mut self, now: Time, from: HostId, beat: &Beat) {
         if self.watches.get(&from).is_none_or(|w| w.incarnation < beat.incarnation) {
             self.shown(now, from, beat.incarnation);
         }
@@ -279,19 +288,20 @@ impl Liveness {
             // Of a former life, on its way since then.
             return;
         }
-        let (fell, doubted) = (self.host.stores.heard(from, beat.incarnation, beat.place), watch.doubt.is_some());
-        self.farther |= fell.is_none();
-        watch.last_beat = Some(now);
+        let (fell, unverified) =
+            (self.host.stores.heard(from, beat.incarnation, beat.place), watch.rollback_check.is_some());
+        self.positions_dirty |= fell.is_none();
+        watch.last_heartbeat = Some(now);
         watch.interval_nanos = beat.interval_nanos.min(INTERVAL_NANOS_MAX);
         if watch.starts < beat.starts {
             watch.starts = beat.starts;
             // Before workers are told: a leader that falls silent without a member there sees it, or is found by the news.
             peer.note_started(Starts { incarnation: beat.incarnation, count: beat.starts });
-            self.tell_all(&PeerNews::Started(from));
+            self.broadcast(&PeerEvent::Started(from));
         }
-        if let Some(known) = fell.filter(|_| !doubted) {
+        if let Some(known) = fell.filter(|_| !unverified) {
             // A process that was put back with its memory is the same incarnation; a late beat is no such thing.
-            self.doubt(now, from, known);
+            self.rollback_check(now, from, known);
         }
         let watch = self.watches.get_mut(&from).expect("it was just made");
         if equal(&peer, beat.led, beat.followed) || plant::is("beat-hash-ignored") {
@@ -299,7 +309,7 @@ impl Liveness {
             return;
         }
         watch.differing += 1;
-        if watch.differing >= DIFFERING_BEATS {
+        if watch.differing >= MISMATCHES_MAX {
             watch.differing = 0;
             tracing::debug!(host = %from, "hosts differ about who is silent");
             let (led, followed) = (peer.led.buckets(), peer.followed.buckets());
@@ -315,14 +325,14 @@ impl Liveness {
         if led | followed != 0 {
             watch.turn += 1;
             let turn = watch.turn;
-            self.tell_all(&PeerNews::List { to: from, led, followed, turn });
+            self.broadcast(&PeerEvent::List { to: from, led, followed, turn });
         }
     }
 
     /// What is silent there: workers check what they have of it, and what is not here at all has stopped.
     fn on_silent(&mut self, from: HostId, side: Side, list: Vec<SilentGroup>) {
         let as_of = self.host.starts();
-        let absent = self.give(list, |s| s.group, |list| PeerNews::Check(from, side, Arc::new(list)));
+        let absent = self.give(list, |s| s.group, |list| PeerEvent::Check(from, side, Arc::new(list)));
         let gone = absent.into_iter().map(|s| GoneReplica {
             group: s.group,
             epoch: s.epoch,
@@ -346,7 +356,7 @@ impl Liveness {
     }
 
     /// Gives each worker what is about its groups. Returns what is about groups that do not run here.
-    fn give<T>(&self, list: Vec<T>, group: impl Fn(&T) -> GroupId, news: impl Fn(Vec<T>) -> PeerNews) -> Vec<T> {
+    fn give<T>(&self, list: Vec<T>, group: impl Fn(&T) -> GroupId, news: impl Fn(Vec<T>) -> PeerEvent) -> Vec<T> {
         let mut parts: Vec<Vec<T>> = self.host.workers.iter().map(|_| Vec::new()).collect();
         let mut absent = Vec::new();
         let worker_of = self.host.registry.router();
@@ -370,15 +380,15 @@ impl Watch {
         Self {
             peer,
             last_heard: now,
-            forgiven: false,
-            last_beat: None,
+            pause_discounted: false,
+            last_heartbeat: None,
             store: StoreId::ZERO,
             incarnation: 0,
             interval_nanos: 0,
             starts: 0,
             differing: 0,
             turn: 0,
-            doubt: None,
+            rollback_check: None,
         }
     }
 }
@@ -389,7 +399,7 @@ fn equal(peer: &Peer, led: SilentSum, followed: SilentSum) -> bool {
 }
 
 /// The buckets that differ.
-fn mask(own: &SilentSums, other: &[u64]) -> u64 {
+fn mask(own: &QuiesceSums, other: &[u64]) -> u64 {
     let differs = own.buckets().into_iter().zip(other).enumerate().filter(|(_, (own, other))| own != *other);
     differs.fold(0, |mask, (at, _)| mask | 1 << at)
 }

@@ -8,8 +8,8 @@
 //! which they came; what is held of a host is bounded, and what comes on top of that is lost.
 
 use crate::events::HostEvent;
-use crate::net::failure_detector::{Liveness, SendToHost, Watch};
-use crate::shared::host::incarnations::Standing;
+use crate::net::failure_detector::{FailureDetector, SendToHost, Watch};
+use crate::shared::host::incarnations::StorePosition;
 use crate::shared::mailbox::InFrame;
 use longboat_raft::{HostId, Time, sometimes};
 use longboat_transport::Transport;
@@ -25,8 +25,8 @@ const HELD_FRAME_BYTES: usize = 128;
 
 /// A host that is not believed before it has shown that its store has all that it had when it was heard of last.
 #[derive(Debug)]
-pub(crate) struct Doubt {
-    known: Standing,
+pub(crate) struct RollbackCheck {
+    known: StorePosition,
     asked_at: Time,
     /// It was told that it has not.
     refuted: bool,
@@ -34,13 +34,13 @@ pub(crate) struct Doubt {
     held_bytes: usize,
 }
 
-impl Doubt {
-    fn new(known: Standing, now: Time) -> Self {
+impl RollbackCheck {
+    fn new(known: StorePosition, now: Time) -> Self {
         Self { known, asked_at: now, refuted: false, held: Vec::new(), held_bytes: 0 }
     }
 
     /// The same, of a host that has started anew since: what it said before is not covered by what it will show.
-    pub(crate) fn of_next_life(self) -> Self {
+    pub(crate) fn for_next_incarnation(self) -> Self {
         Self { held: Vec::new(), held_bytes: 0, refuted: false, ..self }
     }
 
@@ -56,31 +56,32 @@ impl Doubt {
     }
 }
 
-impl Liveness {
+impl FailureDetector {
     /// The handshake, or a beat, tells which opening of its store a host is. Another one than is known must follow from that.
     pub(crate) fn shown(&mut self, now: Time, from: HostId, incarnation: u64) {
         let known = self.host.stores.shown(from, incarnation);
         let store = self.host.stores.standing(from).map(|standing| standing.store);
         let peers = &self.host.peers;
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
-        let is_of = |doubt: &Doubt| Some(doubt.known.store) == store;
+        let is_of = |rollback_check: &RollbackCheck| Some(rollback_check.known.store) == store;
         match known {
             // Who fell behind itself within one opening is not believed because it connects again.
-            None if watch.doubt.as_ref().is_some_and(is_of) => {}
-            None => watch.doubt = None,
-            Some(known) if watch.doubt.as_ref().is_none_or(|doubt| doubt.known != known) => {
-                self.doubt(now, from, known)
+            None if watch.rollback_check.as_ref().is_some_and(is_of) => {}
+            None => watch.rollback_check = None,
+            Some(known) if watch.rollback_check.as_ref().is_none_or(|rollback_check| rollback_check.known != known) => {
+                self.rollback_check(now, from, known)
             }
             Some(_) => {}
         }
     }
 
     /// Whether what this host says for its replicas is believed. If not, the frame is held back until it is, or dropped.
-    pub(crate) fn believes(&mut self, frame: InFrame) -> Option<InFrame> {
-        let Some(doubt) = self.watches.get_mut(&frame.from).and_then(|watch| watch.doubt.as_mut()) else {
+    pub(crate) fn admit(&mut self, frame: InFrame) -> Option<InFrame> {
+        let Some(rollback_check) = self.watches.get_mut(&frame.from).and_then(|watch| watch.rollback_check.as_mut())
+        else {
             return Some(frame);
         };
-        if !doubt.hold(frame) {
+        if !rollback_check.hold(frame) {
             self.host.counters.dropped_doubted.fetch_add(1, Ordering::Relaxed);
         }
         None
@@ -91,10 +92,10 @@ impl Liveness {
         std::mem::take(&mut self.released)
     }
 
-    pub(crate) fn doubt(&mut self, now: Time, host: HostId, known: Standing) {
+    pub(crate) fn rollback_check(&mut self, now: Time, host: HostId, known: StorePosition) {
         sometimes!("restarted-host-is-asked-what-it-has");
         let watch = self.watches.get_mut(&host).expect("it is watched");
-        watch.doubt = Some(Doubt::new(known, now));
+        watch.rollback_check = Some(RollbackCheck::new(known, now));
         ask(&*self.transport, host, known);
     }
 
@@ -105,22 +106,22 @@ impl Liveness {
         }
         for (host, watch) in &mut self.watches {
             // Who has given the answer gives no other one in this life.
-            let is_due = |d: &&mut Doubt| !d.refuted && now.nanos_since(d.asked_at) >= ASK_AGAIN_NANOS;
-            if let Some(doubt) = watch.doubt.as_mut().filter(is_due) {
-                doubt.asked_at = now;
-                ask(&*self.transport, *host, doubt.known);
+            let is_due = |d: &&mut RollbackCheck| !d.refuted && now.nanos_since(d.asked_at) >= ASK_AGAIN_NANOS;
+            if let Some(rollback_check) = watch.rollback_check.as_mut().filter(is_due) {
+                rollback_check.asked_at = now;
+                ask(&*self.transport, *host, rollback_check.known);
             }
         }
     }
 
     /// Another host asks whether this store has all that it had when it was heard of there.
-    pub(crate) fn on_asked(&mut self, from: HostId, heard: Standing) {
+    pub(crate) fn on_asked(&mut self, from: HostId, heard: StorePosition) {
         let (openings, incarnation) = (&self.host.openings, self.host.openings.incarnation());
         let Some(follows) = openings.follows(heard) else { return };
-        let Standing { incarnation: asked, place, .. } = heard;
+        let StorePosition { incarnation: asked, place, .. } = heard;
         HostMessage::Answered { asked, place, incarnation, follows }.send(&*self.transport, from);
         if !follows && !self.host.health.has_failed() {
-            self.host.events.tell(HostEvent::RolledBack { told_by: from });
+            self.host.events.emit(HostEvent::RolledBack { told_by: from });
             self.host.fail("another host has seen more of this store than it has: the directory is an older copy");
             if let Err(error) = openings.mark() {
                 tracing::error!(%error, "the directory could not be marked, it will be found out again");
@@ -130,31 +131,32 @@ impl Liveness {
 
     pub(crate) fn on_answered(&mut self, from: HostId, about: (u64, u64), incarnation: u64, follows: bool) {
         let Some(watch) = self.watches.get_mut(&from) else { return };
-        let is_meant = |doubt: &Doubt| (doubt.known.incarnation, doubt.known.place) == about;
-        if incarnation < watch.incarnation || !watch.doubt.as_ref().is_some_and(is_meant) {
+        let is_meant =
+            |rollback_check: &RollbackCheck| (rollback_check.known.incarnation, rollback_check.known.place) == about;
+        if incarnation < watch.incarnation || !watch.rollback_check.as_ref().is_some_and(is_meant) {
             return;
         }
-        let Some(doubt) = watch.doubt.as_mut() else { return };
+        let Some(rollback_check) = watch.rollback_check.as_mut() else { return };
         if follows {
-            let held = std::mem::take(&mut doubt.held);
-            watch.doubt = None;
+            let held = std::mem::take(&mut rollback_check.held);
+            watch.rollback_check = None;
             self.host.stores.proven(from, incarnation);
             // This one at once: an opening that somebody has seen is what tells copies of the time before it.
-            (self.farther, self.kept_at) = (true, Time::ZERO);
+            (self.positions_dirty, self.persisted_at) = (true, Time::ZERO);
             self.released.extend(held);
             return;
         }
-        let held = std::mem::take(&mut doubt.held).len() as u64;
+        let held = std::mem::take(&mut rollback_check.held).len() as u64;
         self.host.counters.dropped_doubted.fetch_add(held, Ordering::Relaxed);
-        if !std::mem::replace(&mut doubt.refuted, true) {
+        if !std::mem::replace(&mut rollback_check.refuted, true) {
             tracing::error!(host = %from, "host has an older copy of its store: it is not believed");
-            self.host.events.tell(HostEvent::StoreRolledBack { host: from });
+            self.host.events.emit(HostEvent::StoreRolledBack { host: from });
         }
     }
 }
 
 /// Asks a host whether its store has all that is known of it.
-fn ask(transport: &dyn Transport, host: HostId, known: Standing) {
-    let Standing { store, incarnation, place } = known;
+fn ask(transport: &dyn Transport, host: HostId, known: StorePosition) {
+    let StorePosition { store, incarnation, place } = known;
     HostMessage::Asked { store, incarnation, place }.send(transport, host);
 }

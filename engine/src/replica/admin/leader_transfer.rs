@@ -1,14 +1,14 @@
 //! Leader transfer requests. A follower forwards the request to its leader, which reports the outcome.
 
 use crate::replica::Replica;
-use crate::replica::admin::RareState;
+use crate::replica::admin::AdminState;
 use crate::shared::group::admin::{Reply, Transferred};
 use crate::util::NEVER;
 use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
 use longboat_rsm::{RequestError, Stage};
 
 /// Followers that may wait for the end of a transfer at one leader: each may ask again.
-const ASKERS_MAX: usize = 256;
+const REQUESTERS_MAX: usize = 256;
 
 /// A leader transfer that somebody waits for here.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Transfer {
 
 /// A follower that asked its leader to hand over: under which number, and to whom.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asker {
+pub(crate) struct TransferRequester {
     pub(crate) replica: ReplicaId,
     pub(crate) question: u64,
     pub(crate) to: ReplicaId,
@@ -50,7 +50,7 @@ impl Transfer {
 }
 
 impl Replica {
-    pub(super) fn drive_transfer(&mut self, now: Time, state: &mut RareState, at: usize) {
+    pub(super) fn drive_transfer(&mut self, now: Time, state: &mut AdminState, at: usize) {
         let transfer = &mut state.transfers[at];
         let (leader, to) = (self.core.leader(), transfer.to);
         if leader == Some(to) {
@@ -60,7 +60,7 @@ impl Replica {
         if self.core.role() == Role::Leader {
             if !transfer.asked_here {
                 transfer.again = NEVER;
-                self.stirred = true;
+                self.has_new_input = true;
                 match self.core.transfer_leader(now, to) {
                     Ok(()) => transfer.asked_here = true,
                     Err(why) => transfer.reply.resolve(Err(RequestError::TransferFailed(why.into()))),
@@ -70,9 +70,9 @@ impl Replica {
             && !transfer.asked_here
             && transfer.again <= now
         {
-            transfer.again = self.patience_from(now);
+            transfer.again = self.retry_after(now);
             // Numbers that are unique over restarts, as those of questions for an index are.
-            let question = *transfer.question.get_or_insert_with(|| self.next_question());
+            let question = *transfer.question.get_or_insert_with(|| self.next_context());
             state.messages.push(self.message(leader, Body::Transfer { to, question }));
         } else if leader.is_none() {
             // Whoever leads next is asked as soon as it is known: until then there is nothing to look at.
@@ -88,11 +88,11 @@ impl Replica {
     }
 
     /// A transfer that this leader was asked for has ended.
-    pub(crate) fn rare_transfer_ended(&mut self, to: ReplicaId, outcome: TransferOutcome) {
+    pub(crate) fn admin_transfer_ended(&mut self, to: ReplicaId, outcome: TransferOutcome) {
         let term = self.core.term();
         let own = self.config.replica;
         let leads = self.core.leader() == Some(to);
-        let Some(state) = &mut self.rare else { return };
+        let Some(state) = &mut self.admin else { return };
         for t in state.transfers.iter_mut().filter(|t| t.to == to && t.asked_here) {
             t.reply.resolve(match outcome {
                 TransferOutcome::Done if leads => Ok(Transferred { leader: to, term }),
@@ -104,7 +104,9 @@ impl Replica {
                 failed => Err(RequestError::TransferFailed(failed.into())),
             });
         }
-        for Asker { replica, question, .. } in state.askers.extract_if(.., |asker| asker.to == to) {
+        for TransferRequester { replica, question, .. } in
+            state.requesters.extract_if(.., |requester| requester.to == to)
+        {
             let body = Body::TransferAnswer { to, question, answer: TransferAnswer::Ended(outcome) };
             state.messages.push(Message { from: own, to: replica, term: Term::ZERO, body });
         }
@@ -113,14 +115,14 @@ impl Replica {
     }
 
     /// A follower asks this replica to hand leadership over.
-    pub(crate) fn asked_to_transfer(&mut self, now: Time, asker: Asker) {
+    pub(crate) fn asked_to_transfer(&mut self, now: Time, requester: TransferRequester) {
         self.core.wake(now);
-        let mut state = self.rare.take().unwrap_or_default();
-        let Asker { replica, question, to } = asker;
+        let mut state = self.admin.take().unwrap_or_default();
+        let TransferRequester { replica, question, to } = requester;
         let answer = match self.core.transfer_leader(now, to) {
-            Ok(()) if state.askers.contains(&asker) || state.askers.len() >= ASKERS_MAX => None,
+            Ok(()) if state.requesters.contains(&requester) || state.requesters.len() >= REQUESTERS_MAX => None,
             Ok(()) => {
-                state.askers.push(asker);
+                state.requesters.push(requester);
                 None
             }
             Err(TransferRefused::AlreadyLeader) => Some(TransferAnswer::Ended(TransferOutcome::Done)),
@@ -129,17 +131,23 @@ impl Replica {
         if let Some(answer) = answer {
             state.messages.push(self.message(replica, Body::TransferAnswer { to, question, answer }));
         }
-        self.rare = Some(state);
+        self.admin = Some(state);
     }
 
     /// The leader that was asked to hand over answers.
-    pub(crate) fn transfer_answered(&mut self, now: Time, from: ReplicaId, asker: Asker, answer: TransferAnswer) {
-        let Asker { question, to, .. } = asker;
+    pub(crate) fn transfer_answered(
+        &mut self,
+        now: Time,
+        from: ReplicaId,
+        requester: TransferRequester,
+        answer: TransferAnswer,
+    ) {
+        let TransferRequester { question, to, .. } = requester;
         let term = self.core.term();
         let leader = self.core.leader();
         let still_leads = leader == Some(from);
-        let patience = self.patience_from(now);
-        let Some(state) = &mut self.rare else { return };
+        let timeout = self.retry_after(now);
+        let Some(state) = &mut self.admin else { return };
         let asked = |t: &&mut Transfer| t.question == Some(question);
         for t in state.transfers.iter_mut().filter(|t| t.to == to && !t.asked_here).filter(asked) {
             match answer {
@@ -147,7 +155,7 @@ impl Replica {
                     t.reply.resolve(Ok(Transferred { leader: to, term }));
                 }
                 // In which term it leads is known here only once this replica follows it.
-                TransferAnswer::Ended(TransferOutcome::Done) => t.again = patience,
+                TransferAnswer::Ended(TransferOutcome::Done) => t.again = timeout,
                 // Whoever leads now is asked as soon as it is known here.
                 TransferAnswer::Refused(TransferRefused::NotLeader) => {
                     t.again = if still_leads { t.again } else { now };
@@ -160,8 +168,8 @@ impl Replica {
     }
 
     /// Another leader is known, or none: whoever was asked may not answer any more.
-    pub(crate) fn rare_leader_changed(&mut self, now: Time) {
-        if let Some(state) = &mut self.rare {
+    pub(crate) fn admin_leader_changed(&mut self, now: Time) {
+        if let Some(state) = &mut self.admin {
             for t in state.transfers.iter_mut().filter(|t| !t.asked_here) {
                 (t.again, t.question) = (now, None);
             }

@@ -3,7 +3,7 @@
 //! Invariant: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
 
 use crate::replica::Replica;
-use crate::replica::admin::RareState;
+use crate::replica::admin::AdminState;
 use crate::replica::admin::replace::Replace;
 use crate::replica::proposals::{Refusal, forward_refusal_of, refusal_of};
 use crate::shared::group::admin::{Changed, Reply};
@@ -21,13 +21,13 @@ const CHANGE_SEQUENCES: u64 = 1 << 63;
 #[derive(Debug)]
 pub(super) struct Change {
     change: ConfigChange,
-    stance: Stance,
+    progress: ChangeState,
     reply: Reply<Changed>,
 }
 
 impl Change {
     pub(super) fn new(change: ConfigChange, now: Time, reply: Reply<Changed>) -> Self {
-        Self { change, stance: Stance::Waiting { again: now }, reply }
+        Self { change, progress: ChangeState::Waiting { again: now }, reply }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -35,28 +35,28 @@ impl Change {
     }
 
     pub(super) fn deadline(&self) -> Time {
-        match self.stance {
-            Stance::Waiting { again } | Stance::Forwarded(_, _, again) => again.min(self.reply.deadline),
+        match self.progress {
+            ChangeState::Waiting { again } | ChangeState::Forwarded(_, _, again) => again.min(self.reply.deadline),
             _ => self.reply.deadline,
         }
     }
 
     /// Makes a change that is not proposed yet due at once.
     pub(super) fn retry(&mut self) {
-        if let Stance::Waiting { again } = &mut self.stance {
+        if let ChangeState::Waiting { again } = &mut self.progress {
             *again = Time::ZERO;
         }
     }
 
     pub(super) fn fail(&mut self, queued: &RequestError, under_way: &RequestError) {
-        let is_queued = matches!(self.stance, Stance::Waiting { .. });
+        let is_queued = matches!(self.progress, ChangeState::Waiting { .. });
         self.reply.resolve(Err(if is_queued { queued } else { under_way }.clone()));
     }
 }
 
 /// How far a change has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stance {
+pub(crate) enum ChangeState {
     /// Waits for a leader, or for the end of a transfer.
     Waiting {
         /// When to try again, whatever happens.
@@ -71,38 +71,38 @@ pub(crate) enum Stance {
 }
 
 /// What a change's commit, or a later one, says of it.
-pub(crate) enum Fate {
+pub(crate) enum ChangeOutcome {
     Open,
     InEffect,
     Dropped,
     Unknown,
 }
 
-impl Stance {
+impl ChangeState {
     /// What the committed run says of a change in this stance that was proposed by `own`.
-    pub(crate) fn fate(self, run: &Run, own: longboat_raft::Origin) -> Fate {
+    pub(crate) fn outcome(self, run: &Run, own: longboat_raft::Origin) -> ChangeOutcome {
         match self {
             Self::Appended(term, index) if run.last() >= index => match run.first() <= index && run.term() == term {
-                true => Fate::InEffect,
+                true => ChangeOutcome::InEffect,
                 // Log matching: another term at its place, so it is in no log that counts.
-                false if run.first() <= index => Fate::Dropped,
+                false if run.first() <= index => ChangeOutcome::Dropped,
                 // Its place was passed without being handed out.
-                false => Fate::Unknown,
+                false => ChangeOutcome::Unknown,
             },
             // Terms never fall along the log: its own does not come after a later one.
-            Self::Appended(term, _) if run.term() > term => Fate::Dropped,
+            Self::Appended(term, _) if run.term() > term => ChangeOutcome::Dropped,
             Self::Forwarded(term, sequence, _) => {
                 let has = |run: &Run| run.entries().any(|e| e.kind == EntryKind::Config && e.sequence == sequence);
                 if run.has_config() && run.origin() == own && has(run) {
-                    Fate::InEffect
+                    ChangeOutcome::InEffect
                 } else if run.term() > term {
                     // Appended only by the leader of the term in which it was sent, before any entry of a later term.
-                    Fate::Dropped
+                    ChangeOutcome::Dropped
                 } else {
-                    Fate::Open
+                    ChangeOutcome::Open
                 }
             }
-            _ => Fate::Open,
+            _ => ChangeOutcome::Open,
         }
     }
 }
@@ -110,16 +110,16 @@ impl Stance {
 impl Replica {
     pub(super) fn drive_change(&mut self, now: Time, change: &mut Change, sequences: &mut u64) {
         // Not on every visit: a change that nobody can take yet would cost one visit after the other.
-        if let Stance::Waiting { again } = change.stance
+        if let ChangeState::Waiting { again } = change.progress
             && again <= now
         {
             match self.propose_change(now, &change.change, sequences) {
-                Ok(stance) => change.stance = stance,
-                Err(Refusal::Later) => change.stance = Stance::Waiting { again: self.patience_from(now) },
+                Ok(progress) => change.progress = progress,
+                Err(Refusal::Later) => change.progress = ChangeState::Waiting { again: self.retry_after(now) },
                 Err(Refusal::Final(error)) => change.reply.resolve(Err(error)),
             }
         }
-        let waits = matches!(change.stance, Stance::Waiting { .. });
+        let waits = matches!(change.progress, ChangeState::Waiting { .. });
         change.reply.expire(now, if waits { Stage::NoLeader } else { Stage::Quorum }, !waits);
     }
 
@@ -129,7 +129,7 @@ impl Replica {
         now: Time,
         change: &ConfigChange,
         sequences: &mut u64,
-    ) -> Result<Stance, Refusal> {
+    ) -> Result<ChangeState, Refusal> {
         *sequences += 1;
         let sequence = CHANGE_SEQUENCES | *sequences;
         let options = ProposeOptions::default();
@@ -137,12 +137,12 @@ impl Replica {
         self.shared.host.stores.fill_in(&mut change, self.core.membership());
         let proposed = self.core.propose_change(now, change, sequence, self.origin, options);
         // A core that refused has nothing new to put out.
-        self.stirred |= proposed.is_ok();
+        self.has_new_input |= proposed.is_ok();
         match proposed {
-            Ok(Proposed::Appended { term, first, .. }) => Ok(Stance::Appended(term, first)),
+            Ok(Proposed::Appended { term, first, .. }) => Ok(ChangeState::Appended(term, first)),
             Ok(Proposed::Forwarded { .. }) => {
-                let ask_at = now.plus_nanos(self.forward_patience_nanos());
-                Ok(Stance::Forwarded(self.core.term(), sequence, ask_at))
+                let ask_at = now.plus_nanos(self.forward_timeout_nanos());
+                Ok(ChangeState::Forwarded(self.core.term(), sequence, ask_at))
             }
             Err(refused) => Err(refusal_of(refused.reason, self.core.leader())),
         }
@@ -155,65 +155,66 @@ impl Replica {
     }
 
     /// A run is committed, and what it changes is in effect.
-    pub(crate) fn rare_committed(&mut self, run: &Run) {
-        let Some(mut state) = self.rare.take() else { return };
+    pub(crate) fn admin_committed(&mut self, run: &Run) {
+        let Some(mut state) = self.admin.take() else { return };
         for c in &mut state.changes {
-            match c.stance.fate(run, self.origin) {
-                Fate::Open => {}
-                Fate::InEffect => c.stance = Stance::Leaving,
-                Fate::Dropped => c.reply.resolve(Err(RequestError::Dropped)),
-                Fate::Unknown => c.reply.resolve(Err(RequestError::OutcomeUnknown)),
+            match c.progress.outcome(run, self.origin) {
+                ChangeOutcome::Open => {}
+                ChangeOutcome::InEffect => c.progress = ChangeState::Leaving,
+                ChangeOutcome::Dropped => c.reply.resolve(Err(RequestError::Dropped)),
+                ChangeOutcome::Unknown => c.reply.resolve(Err(RequestError::OutcomeUnknown)),
             }
         }
         self.resolve_in_effect(&mut state);
         state.replaces.iter_mut().for_each(|r| r.committed(run, self.origin));
         state.forget_resolved();
-        self.rare = Some(state);
+        self.admin = Some(state);
     }
 
     /// Tells of the changes that are in effect, but for those whose joint configuration is about to be left.
-    fn resolve_in_effect(&self, state: &mut RareState) {
+    fn resolve_in_effect(&self, state: &mut AdminState) {
         let m = self.core.membership();
         if m.is_joint() && m.auto_leave {
             return;
         }
-        for c in state.changes.iter_mut().filter(|c| c.stance == Stance::Leaving) {
+        for c in state.changes.iter_mut().filter(|c| c.progress == ChangeState::Leaving) {
             c.reply.resolve(Ok(self.changed()));
         }
     }
 
     /// The log was reset to a snapshot: what it covers may or may not have been applied.
-    pub(crate) fn rare_skipped(&mut self, through: LogPos) {
-        let Some(mut state) = self.rare.take() else { return };
+    pub(crate) fn admin_skipped(&mut self, through: LogPos) {
+        let Some(mut state) = self.admin.take() else { return };
         // The snapshot may cover the entry that leaves a joint configuration.
         self.resolve_in_effect(&mut state);
         for c in &mut state.changes {
-            let error = match c.stance {
-                Stance::Appended(_, index) if index <= through.index => RequestError::OutcomeUnknown,
+            let error = match c.progress {
+                ChangeState::Appended(_, index) if index <= through.index => RequestError::OutcomeUnknown,
                 // As for commands: nothing of an earlier term comes behind it.
-                Stance::Appended(term, _) if term < through.term => RequestError::Dropped,
-                Stance::Forwarded(..) => RequestError::OutcomeUnknown,
+                ChangeState::Appended(term, _) if term < through.term => RequestError::Dropped,
+                ChangeState::Forwarded(..) => RequestError::OutcomeUnknown,
                 _ => continue,
             };
             c.reply.resolve(Err(error));
         }
         state.replaces.iter_mut().for_each(Replace::ask_again);
         state.forget_resolved();
-        self.rare = Some(state);
+        self.admin = Some(state);
     }
 
     /// The leader refused something forwarded. Returns whether it was one of these.
-    pub(crate) fn rare_refused(&mut self, refused: &RefusedForward) -> bool {
+    pub(crate) fn admin_refused(&mut self, refused: &RefusedForward) -> bool {
         if refused.first_sequence & CHANGE_SEQUENCES == 0 {
             return false;
         }
-        let Some(state) = &mut self.rare else { return true };
-        let is_it = |stance: Stance| matches!(stance, Stance::Forwarded(_, s, _) if s == refused.first_sequence);
+        let Some(state) = &mut self.admin else { return true };
+        let is_it =
+            |progress: ChangeState| matches!(progress, ChangeState::Forwarded(_, s, _) if s == refused.first_sequence);
         let error = forward_refusal_of(refused.reason);
-        for c in state.changes.iter_mut().filter(|c| is_it(c.stance)) {
+        for c in state.changes.iter_mut().filter(|c| is_it(c.progress)) {
             c.reply.resolve(Err(error.clone()));
         }
-        for r in state.replaces.iter_mut().filter(|r| is_it(r.stance())) {
+        for r in state.replaces.iter_mut().filter(|r| is_it(r.progress())) {
             r.refused(&error);
         }
         state.forget_resolved();
@@ -221,12 +222,12 @@ impl Replica {
     }
 
     /// As [`crate::tracker::Tracker::due_forwards`], of changes.
-    pub(crate) fn rare_due_forwards(&mut self, now: Time, term: Term, again: Time) -> u64 {
-        let Some(state) = &mut self.rare else { return 0 };
-        let changes = state.changes.iter_mut().map(|c| &mut c.stance);
+    pub(crate) fn admin_due_forwards(&mut self, now: Time, term: Term, again: Time) -> u64 {
+        let Some(state) = &mut self.admin else { return 0 };
+        let changes = state.changes.iter_mut().map(|c| &mut c.progress);
         let mut before = 0;
-        for stance in changes.chain(state.replaces.iter_mut().filter_map(Replace::stance_mut)) {
-            if let Stance::Forwarded(of, sequence, ask_at) = stance
+        for progress in changes.chain(state.replaces.iter_mut().filter_map(Replace::progress_mut)) {
+            if let ChangeState::Forwarded(of, sequence, ask_at) = progress
                 && *ask_at <= now
             {
                 *ask_at = if *of == term { again } else { NEVER };
@@ -237,21 +238,22 @@ impl Replica {
     }
 
     /// As [`crate::tracker::Tracker::closed`], of changes.
-    pub(crate) fn rare_closed(&mut self, term: Term, before: u64) {
-        let Some(state) = &mut self.rare else { return };
-        let is_it = |stance: Stance| matches!(stance, Stance::Forwarded(t, s, _) if t == term && s < before);
-        for c in state.changes.iter_mut().filter(|c| is_it(c.stance)) {
+    pub(crate) fn admin_closed(&mut self, term: Term, before: u64) {
+        let Some(state) = &mut self.admin else { return };
+        let is_it =
+            |progress: ChangeState| matches!(progress, ChangeState::Forwarded(t, s, _) if t == term && s < before);
+        for c in state.changes.iter_mut().filter(|c| is_it(c.progress)) {
             c.reply.resolve(Err(RequestError::Dropped));
         }
-        for r in state.replaces.iter_mut().filter(|r| is_it(r.stance())) {
+        for r in state.replaces.iter_mut().filter(|r| is_it(r.progress())) {
             r.refused(&RequestError::Dropped);
         }
         state.forget_resolved();
     }
 
     /// The answer to a question for an index came. Returns whether it was asked for one of these.
-    pub(crate) fn rare_read_ready(&mut self, context: u64, index: Option<Index>) {
-        if let Some(state) = &mut self.rare {
+    pub(crate) fn admin_read_ready(&mut self, context: u64, index: Option<Index>) {
+        if let Some(state) = &mut self.admin {
             state.replaces.iter_mut().for_each(|r| r.read_ready(context, index));
         }
     }

@@ -11,33 +11,33 @@ pub(crate) mod membership;
 pub(crate) mod replace;
 
 use crate::replica::Replica;
-use crate::replica::admin::leader_transfer::{Asker, Transfer};
+use crate::replica::admin::leader_transfer::{Transfer, TransferRequester};
 use crate::replica::admin::membership::Change;
 use crate::replica::admin::replace::Replace;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::group::admin::Rare;
+use crate::shared::group::admin::AdminRequest;
 use crate::util::NEVER;
 use longboat_raft::{Message, Time};
 use longboat_rsm::RequestError;
 
 /// Requests of this kind that may be under way at one replica.
-const RARE_MAX: usize = 1024;
+const ADMIN_REQUESTS_MAX: usize = 1024;
 /// Heartbeats after which what may have been lost is said again.
-const PATIENCE: u64 = 4;
+const RETRY_HEARTBEATS: u64 = 4;
 
 /// All of these of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct RareState {
+pub(crate) struct AdminState {
     transfers: Vec<Transfer>,
     /// Followers that asked this leader to hand over.
-    askers: Vec<Asker>,
+    requesters: Vec<TransferRequester>,
     changes: Vec<Change>,
     replaces: Vec<Replace>,
     sequences: u64,
     messages: Vec<Message>,
 }
 
-impl RareState {
+impl AdminState {
     fn count(&self) -> usize {
         self.transfers.len() + self.changes.len() + self.replaces.len()
     }
@@ -62,50 +62,52 @@ impl RareState {
 
 impl Replica {
     /// A client's request arrives.
-    pub(crate) fn rare_request(&mut self, cx: &mut StepContext, now: Time, rare: Rare) {
-        self.takes_up();
-        if let Rare::Log(request) = rare {
+    pub(crate) fn admin_request(&mut self, cx: &mut StepContext, now: Time, admin: AdminRequest) {
+        self.mark_busy();
+        if let AdminRequest::Log(request) = admin {
             return cx.defer(self.at, Deferred::Log(Box::new(request)));
         }
         self.core.wake(now);
-        let mut state = self.rare.take().unwrap_or_default();
-        let full = state.count() >= RARE_MAX;
-        match rare {
-            Rare::Transfer(_, mut reply) if full => reply.resolve(Err(RequestError::Busy)),
-            Rare::Change(_, mut reply) | Rare::Replace(_, mut reply) if full => reply.resolve(Err(RequestError::Busy)),
-            Rare::Transfer(to, reply) => {
+        let mut state = self.admin.take().unwrap_or_default();
+        let full = state.count() >= ADMIN_REQUESTS_MAX;
+        match admin {
+            AdminRequest::Transfer(_, mut reply) if full => reply.resolve(Err(RequestError::Busy)),
+            AdminRequest::Change(_, mut reply) | AdminRequest::Replace(_, mut reply) if full => {
+                reply.resolve(Err(RequestError::Busy))
+            }
+            AdminRequest::Transfer(to, reply) => {
                 state.transfers.push(Transfer::new(to, now, reply));
             }
-            Rare::Change(change, reply) => {
+            AdminRequest::Change(change, reply) => {
                 state.changes.push(Change::new(change, now, reply));
             }
-            Rare::Replace(what, reply) => state.replaces.push(Replace::new(what, now, reply)),
-            Rare::Log(_) => unreachable!("deferred above"),
-            Rare::Prefer(replica, mut reply) => {
+            AdminRequest::Replace(what, reply) => state.replaces.push(Replace::new(what, now, reply)),
+            AdminRequest::Log(_) => unreachable!("deferred above"),
+            AdminRequest::Prefer(replica, mut reply) => {
                 self.core.set_preferred(replica);
                 reply.resolve(Ok(()));
             }
         }
-        self.rare = Some(state);
-        self.rare_drive(now);
+        self.admin = Some(state);
+        self.admin_drive(now);
     }
 
     /// When these requests want a visit.
-    pub(crate) fn rare_deadline(&self) -> Time {
-        self.rare.as_ref().map_or(NEVER, |state| state.deadline())
+    pub(crate) fn admin_deadline(&self) -> Time {
+        self.admin.as_ref().map_or(NEVER, |state| state.deadline())
     }
 
     /// How many are under way.
-    pub(crate) fn rare_count(&self) -> usize {
-        self.rare.as_ref().map_or(0, |state| state.count())
+    pub(crate) fn admin_count(&self) -> usize {
+        self.admin.as_ref().map_or(0, |state| state.count())
     }
 
     /// Moves every request on as far as it goes, and ends those that waited too long.
-    pub(crate) fn rare_drive(&mut self, now: Time) {
-        if self.rare_count() == 0 {
+    pub(crate) fn admin_drive(&mut self, now: Time) {
+        if self.admin_count() == 0 {
             return;
         }
-        let mut state = self.rare.take().expect("just counted");
+        let mut state = self.admin.take().expect("just counted");
         for at in 0..state.transfers.len() {
             self.drive_transfer(now, &mut state, at);
         }
@@ -116,21 +118,21 @@ impl Replica {
             replace.drive(self, now, &mut state.sequences);
         }
         state.forget_resolved();
-        self.rare = Some(state);
+        self.admin = Some(state);
     }
 
-    pub(crate) fn patience_from(&self, now: Time) -> Time {
-        now.plus_nanos(PATIENCE * self.heartbeat_nanos())
+    pub(crate) fn retry_after(&self, now: Time) -> Time {
+        now.plus_nanos(RETRY_HEARTBEATS * self.heartbeat_nanos())
     }
 
     /// Messages to send, made by these requests.
-    pub(crate) fn rare_messages(&mut self) -> Vec<Message> {
-        self.rare.as_mut().map(|state| std::mem::take(&mut state.messages)).unwrap_or_default()
+    pub(crate) fn admin_messages(&mut self) -> Vec<Message> {
+        self.admin.as_mut().map(|state| std::mem::take(&mut state.messages)).unwrap_or_default()
     }
 
     /// Ends all: the replica stops. What waits was not proposed; what is under way may have been carried out.
-    pub(crate) fn rare_fail(&mut self, queued: &RequestError, under_way: &RequestError) {
-        let Some(mut state) = self.rare.take() else { return };
+    pub(crate) fn admin_fail(&mut self, queued: &RequestError, under_way: &RequestError) {
+        let Some(mut state) = self.admin.take() else { return };
         state.transfers.iter_mut().for_each(|transfer| transfer.fail(under_way));
         state.changes.iter_mut().for_each(|change| change.fail(queued, under_way));
         state.replaces.iter_mut().for_each(|replace| replace.fail(under_way));

@@ -6,7 +6,7 @@
 //! membership it was decided by, so that deciding twice does nothing twice.
 
 use crate::replica::Replica;
-use crate::replica::admin::membership::{Fate, Stance};
+use crate::replica::admin::membership::{ChangeOutcome, ChangeState};
 use crate::replica::proposals::Refusal;
 use crate::shared::group::admin::{Changed, Replacement, Reply};
 use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
@@ -22,7 +22,7 @@ enum Step {
     /// The membership is looked at when this index has been handed out.
     Look(Index),
     /// Its change is proposed.
-    Proposed(Stance),
+    Proposed(ChangeState),
     /// The intent is in the membership: whoever leads carries it out.
     UnderWay,
     /// It is done, and those who stay are to know it for good. Until this moment at most, where that may never be heard of here.
@@ -39,7 +39,7 @@ pub(crate) struct Replace {
 
 /// What a membership says of a replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum Decision {
     Done,
     UnderWay,
     ToPropose,
@@ -47,40 +47,40 @@ enum Verdict {
 }
 
 /// Decides by the membership alone, so that whoever asks, wherever and whenever, comes to the same.
-fn judge(what: &Replacement, m: &Membership) -> Verdict {
+fn judge(what: &Replacement, m: &Membership) -> Decision {
     let (old, new) = (what.old, what.new);
     if old.is_zero() || new.is_zero() {
-        return Verdict::Refused(ChangeError::ZeroReplica);
+        return Decision::Refused(ChangeError::ZeroReplica);
     }
     if m.removed.contains(&new) {
-        return Verdict::Refused(ChangeError::Removed(new));
+        return Decision::Refused(ChangeError::Removed(new));
     }
     let elsewhere = m.hosts.get(&new).is_some_and(|member| member.host != what.member.host);
     if m.is_witness(old) || m.is_witness(new) {
-        return Verdict::Refused(ChangeError::Witness(if m.is_witness(old) { old } else { new }));
+        return Decision::Refused(ChangeError::Witness(if m.is_witness(old) { old } else { new }));
     }
     if elsewhere {
-        return Verdict::Refused(ChangeError::Exists(new));
+        return Decision::Refused(ChangeError::Exists(new));
     }
     if m.voters.contains(&new) {
         return match (m.contains(old), m.voters.contains(&old)) {
-            (false, _) if m.removed.contains(&old) => Verdict::Done,
+            (false, _) if m.removed.contains(&old) => Decision::Done,
             // The old one votes in the outgoing half only: the joint configuration is about to be left.
-            (true, false) if m.outgoing.contains(&old) => Verdict::UnderWay,
+            (true, false) if m.outgoing.contains(&old) => Decision::UnderWay,
             // Somebody has made it a non-voting member: nobody is about to remove it.
-            (true, false) => Verdict::Refused(ChangeError::NotAVoter(old)),
-            _ => Verdict::Refused(ChangeError::Exists(new)),
+            (true, false) => Decision::Refused(ChangeError::NotAVoter(old)),
+            _ => Decision::Refused(ChangeError::Exists(new)),
         };
     }
     match m.promotions.get(&new) {
-        Some(Some(replaced)) if *replaced == old => Verdict::UnderWay,
-        Some(_) => Verdict::Refused(ChangeError::Exists(new)),
-        None if !m.voters.contains(&old) => Verdict::Refused(ChangeError::NotAVoter(old)),
+        Some(Some(replaced)) if *replaced == old => Decision::UnderWay,
+        Some(_) => Decision::Refused(ChangeError::Exists(new)),
+        None if !m.voters.contains(&old) => Decision::Refused(ChangeError::NotAVoter(old)),
         // Somebody else is about to take its place.
         None if m.promotions.values().any(|replaced| *replaced == Some(old)) => {
-            Verdict::Refused(ChangeError::NotAVoter(old))
+            Decision::Refused(ChangeError::NotAVoter(old))
         }
-        None => Verdict::ToPropose,
+        None => Decision::ToPropose,
     }
 }
 
@@ -98,21 +98,21 @@ impl Replace {
             Step::Ask(again)
             | Step::Asked(_, again)
             | Step::Settling(again)
-            | Step::Proposed(Stance::Forwarded(_, _, again)) => again.min(self.reply.deadline),
+            | Step::Proposed(ChangeState::Forwarded(_, _, again)) => again.min(self.reply.deadline),
             _ => self.reply.deadline,
         }
     }
 
-    pub(crate) fn stance(&self) -> Stance {
+    pub(crate) fn progress(&self) -> ChangeState {
         match self.step {
-            Step::Proposed(stance) => stance,
-            _ => Stance::Leaving,
+            Step::Proposed(progress) => progress,
+            _ => ChangeState::Leaving,
         }
     }
 
-    pub(crate) fn stance_mut(&mut self) -> Option<&mut Stance> {
+    pub(crate) fn progress_mut(&mut self) -> Option<&mut ChangeState> {
         match &mut self.step {
-            Step::Proposed(stance) => Some(stance),
+            Step::Proposed(progress) => Some(progress),
             _ => None,
         }
     }
@@ -136,18 +136,18 @@ impl Replace {
     /// What was forwarded was refused. It may have been decided by a membership that was over: that is looked at anew.
     pub(crate) fn refused(&mut self, error: &RequestError) {
         match error {
-            RequestError::ConfigRefused(why) if !is_passing(*why) => self.reply.resolve(Err(error.clone())),
+            RequestError::ConfigRefused(why) if !is_transient(*why) => self.reply.resolve(Err(error.clone())),
             _ => self.ask_again(),
         }
     }
 
     /// A run is committed.
     pub(crate) fn committed(&mut self, run: &Run, own: Origin) {
-        if let Step::Proposed(stance) = self.step {
-            match stance.fate(run, own) {
-                Fate::Open => {}
-                Fate::InEffect => self.step = Step::UnderWay,
-                Fate::Dropped | Fate::Unknown => self.ask_again(),
+        if let Step::Proposed(progress) = self.step {
+            match progress.outcome(run, own) {
+                ChangeOutcome::Open => {}
+                ChangeOutcome::InEffect => self.step = Step::UnderWay,
+                ChangeOutcome::Dropped | ChangeOutcome::Unknown => self.ask_again(),
             }
         }
     }
@@ -159,16 +159,16 @@ impl Replace {
                 if let Step::Asked(before, _) = self.step {
                     replica.core.give_up_read(before);
                 }
-                replica.stirred = true;
+                replica.has_new_input = true;
                 let context = replica.ask_for_index(now);
-                self.step = Step::Asked(context, replica.patience_from(now));
+                self.step = Step::Asked(context, replica.retry_after(now));
             }
             Step::Look(index) if replica.core.handed() >= index => self.look(replica, now, sequences),
             Step::UnderWay => match judge(&self.what, replica.core.membership()) {
-                Verdict::Done => self.settle(replica, replica.patience_from(now), now),
-                Verdict::UnderWay => {}
-                Verdict::ToPropose => self.step = Step::Ask(now),
-                Verdict::Refused(why) => self.reply.resolve(Err(RequestError::ConfigRefused(why))),
+                Decision::Done => self.settle(replica, replica.retry_after(now), now),
+                Decision::UnderWay => {}
+                Decision::ToPropose => self.step = Step::Ask(now),
+                Decision::Refused(why) => self.reply.resolve(Err(RequestError::ConfigRefused(why))),
             },
             Step::Settling(until) => self.settle(replica, until, now),
             _ => {}
@@ -198,22 +198,22 @@ impl Replace {
             ..ConfigChange::replace(self.what.old, self.what.new, self.what.member)
         };
         match judge(&self.what, m) {
-            Verdict::Done => self.settle(replica, replica.patience_from(now), now),
-            Verdict::UnderWay => self.step = Step::UnderWay,
-            Verdict::Refused(why) => self.reply.resolve(Err(RequestError::ConfigRefused(why))),
-            Verdict::ToPropose => match replica.propose_change(now, &change, sequences) {
-                Ok(stance) => self.step = Step::Proposed(stance),
-                Err(Refusal::Final(RequestError::ConfigRefused(why))) if !is_passing(why) => {
+            Decision::Done => self.settle(replica, replica.retry_after(now), now),
+            Decision::UnderWay => self.step = Step::UnderWay,
+            Decision::Refused(why) => self.reply.resolve(Err(RequestError::ConfigRefused(why))),
+            Decision::ToPropose => match replica.propose_change(now, &change, sequences) {
+                Ok(progress) => self.step = Step::Proposed(progress),
+                Err(Refusal::Final(RequestError::ConfigRefused(why))) if !is_transient(why) => {
                     self.reply.resolve(Err(RequestError::ConfigRefused(why)));
                 }
-                Err(_) => self.step = Step::Ask(replica.patience_from(now)),
+                Err(_) => self.step = Step::Ask(replica.retry_after(now)),
             },
         }
     }
 }
 
 /// Whether a change that was refused for this may be taken a little later.
-fn is_passing(why: ChangeError) -> bool {
+fn is_transient(why: ChangeError) -> bool {
     matches!(why, ChangeError::InFlight | ChangeError::AlreadyJoint | ChangeError::ChangeId { .. })
 }
 
@@ -237,28 +237,28 @@ mod tests {
     #[test]
     fn the_same_request_goes_on_and_a_contradicting_one_is_refused() {
         let four = ReplicaId(4);
-        assert_eq!(judge(&what(3, 4, 4), &three()), Verdict::ToPropose);
-        assert_eq!(judge(&what(9, 4, 4), &three()), Verdict::Refused(ChangeError::NotAVoter(ReplicaId(9))));
+        assert_eq!(judge(&what(3, 4, 4), &three()), Decision::ToPropose);
+        assert_eq!(judge(&what(9, 4, 4), &three()), Decision::Refused(ChangeError::NotAVoter(ReplicaId(9))));
         let begun = three().after(&ConfigChange::replace(ReplicaId(3), four, member(4)), Index(5));
-        assert_eq!(judge(&what(3, 4, 4), &begun), Verdict::UnderWay);
-        assert_eq!(judge(&what(2, 4, 4), &begun), Verdict::Refused(ChangeError::Exists(four)));
-        assert_eq!(judge(&what(3, 4, 5), &begun), Verdict::Refused(ChangeError::Exists(four)), "another host");
-        assert_eq!(judge(&what(3, 6, 6), &begun), Verdict::Refused(ChangeError::NotAVoter(ReplicaId(3))));
+        assert_eq!(judge(&what(3, 4, 4), &begun), Decision::UnderWay);
+        assert_eq!(judge(&what(2, 4, 4), &begun), Decision::Refused(ChangeError::Exists(four)));
+        assert_eq!(judge(&what(3, 4, 5), &begun), Decision::Refused(ChangeError::Exists(four)), "another host");
+        assert_eq!(judge(&what(3, 6, 6), &begun), Decision::Refused(ChangeError::NotAVoter(ReplicaId(3))));
         let both = [ConfigChange::add_voter(four, member(4)).changes, ConfigChange::remove(ReplicaId(3)).changes];
         let joint = begun.after(&ConfigChange { changes: both.concat(), ..ConfigChange::default() }, Index(6));
-        assert_eq!(judge(&what(3, 4, 4), &joint), Verdict::UnderWay);
+        assert_eq!(judge(&what(3, 4, 4), &joint), Decision::UnderWay);
         let done = joint.after(&ConfigChange::leave_joint(), Index(7));
-        assert_eq!(judge(&what(3, 4, 4), &done), Verdict::Done);
-        assert_eq!(judge(&what(2, 4, 4), &done), Verdict::Refused(ChangeError::Exists(four)));
+        assert_eq!(judge(&what(3, 4, 4), &done), Decision::Done);
+        assert_eq!(judge(&what(2, 4, 4), &done), Decision::Refused(ChangeError::Exists(four)));
         // The old one was made a non-voting member instead of being removed: nothing is under way any more.
         let demoted = [ConfigChange::add_voter(four, member(4)), ConfigChange::add_learner(ReplicaId(3), member(3))];
         let changes = demoted.map(|change| change.changes).concat();
         let joint = begun.after(&ConfigChange { changes, ..ConfigChange::default() }, Index(6));
-        assert_eq!(judge(&what(3, 4, 4), &joint), Verdict::UnderWay);
+        assert_eq!(judge(&what(3, 4, 4), &joint), Decision::UnderWay);
         let kept = joint.after(&ConfigChange::leave_joint(), Index(7));
         assert!(kept.contains(ReplicaId(3)) && kept.voters.contains(&four));
-        assert_eq!(judge(&what(3, 4, 4), &kept), Verdict::Refused(ChangeError::NotAVoter(ReplicaId(3))));
+        assert_eq!(judge(&what(3, 4, 4), &kept), Decision::Refused(ChangeError::NotAVoter(ReplicaId(3))));
         let gone = done.after(&ConfigChange::remove(four), Index(8));
-        assert_eq!(judge(&what(3, 4, 4), &gone), Verdict::Refused(ChangeError::Removed(four)));
+        assert_eq!(judge(&what(3, 4, 4), &gone), Decision::Refused(ChangeError::Removed(four)));
     }
 }

@@ -63,7 +63,7 @@ impl Replica {
 
     /// Whether a postponed compaction was held for a follower that has caught up since.
     pub(crate) fn can_resume_compaction(&self) -> bool {
-        self.retention.has_postponed() && self.sending.has_gone_on(|to| self.core.progress(to).map(Progress::matched))
+        self.retention.has_postponed() && self.sending.has_caught_up(|to| self.core.progress(to).map(Progress::matched))
     }
 
     fn compact(&mut self, cx: &mut StepContext, wanted: Index, reply: Option<Reply<Compacted>>) {
@@ -115,7 +115,7 @@ impl Replica {
         let start = self.core.start().index;
         let pinned = self.retention.first_pinned(start);
         let pinned = pinned.map(|index| (index.prev(), LogHold::Pinned { index }));
-        let older = self.seldom.older.first().map(|&index| (index, LogHold::OlderSnapshot { index }));
+        let older = self.cold.older.first().map(|&index| (index, LogHold::OlderSnapshot { index }));
         let sent = self.sending.floor().map(|index| (index, LogHold::Install { index }));
         pinned.into_iter().chain(older).chain(sent).min_by_key(|(bound, _)| *bound)
     }

@@ -22,13 +22,13 @@ impl Replica {
             return false;
         }
         // Set before the sender is checked, so that the file of a rejected sender is deleted too.
-        self.seldom.delivered = Some(index);
+        self.cold.delivered = Some(index);
         true
     }
 
     /// Deletes a delivered snapshot that the core did not install.
     pub(crate) fn discard_uninstalled(&mut self, io: &SnapshotIo) {
-        if let Some(index) = self.seldom.get_mut().and_then(|s| s.delivered.take())
+        if let Some(index) = self.cold.get_mut().and_then(|s| s.delivered.take())
             && io.take_received(self.config.group, index).is_some()
         {
             self.discard_snapshot(io, index);
@@ -47,8 +47,8 @@ impl Replica {
     /// Finishes an install whose record is durable, and starts the recovery that waited for it.
     pub(crate) fn install_durable(&mut self, cx: &mut StepContext, meta: Box<SnapshotMeta>, resets_log: bool) {
         let (group, replica, index) = (self.config.group, self.config.replica, meta.pos.index);
-        if resets_log && self.seldom.installing == Some(index) {
-            self.seldom.installing = None;
+        if resets_log && self.cold.installing == Some(index) {
+            self.cold.installing = None;
             cx.apply(&self.shared, vec![ApplyItem::Recover(meta)]);
         }
         let shared = &self.shared;
@@ -59,7 +59,7 @@ impl Replica {
         }
         sometimes!("snapshot-installed");
         tracing::info!(%group, %replica, %index, "snapshot installed");
-        shared.tell(|| ReplicaEvent::SnapshotInstalled { index });
+        shared.emit(|| ReplicaEvent::SnapshotInstalled { index });
         let lost = self.snapshots.install_recorded(index);
         if lost > index {
             cx.io.remove_copy(group, replica, lost);
@@ -78,7 +78,7 @@ impl Replica {
         let Recovery::Done { used } = how else {
             self.core.lose_machine(cx.io.host.clock.now());
             self.forget_older(Index::ZERO);
-            return self.shared.tell(|| ReplicaEvent::StateLost { index });
+            return self.shared.emit(|| ReplicaEvent::StateLost { index });
         };
         self.core.applied(index);
         self.snapshots.recovered(index, used);
@@ -86,7 +86,7 @@ impl Replica {
         if used < index {
             // The recorded snapshot is corrupt: save a replacement.
             self.forget_older(used);
-            self.shared.tell(|| ReplicaEvent::SnapshotDamaged { index, used });
+            self.shared.emit(|| ReplicaEvent::SnapshotDamaged { index, used });
             cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
         }
     }

@@ -32,7 +32,7 @@ impl Replica {
                 request.complete(self.not_saved(index, why));
             }
         }
-        let Some(next) = self.seldom.get_mut().and_then(|s| s.next_save.take_if(|_| was_last)) else { return false };
+        let Some(next) = self.cold.get_mut().and_then(|s| s.next_save.take_if(|_| was_last)) else { return false };
         cx.defer(self.at, Deferred::Request(*next));
         true
     }
@@ -86,7 +86,7 @@ impl Replica {
         published.counters.saved.fetch_add(1, Ordering::Relaxed);
         published.snapshot.fetch_max(index.0, Ordering::Relaxed);
         tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, "snapshot saved");
-        self.shared.tell(|| ReplicaEvent::SnapshotSaved { index });
+        self.shared.emit(|| ReplicaEvent::SnapshotSaved { index });
         self.snapshots.save_recorded(index);
         self.remove_obsolete_snapshots(io);
         // Published first, so that the client sees the compacted log.
@@ -106,11 +106,11 @@ impl Replica {
     ) {
         self.snapshots = SnapshotState::restored(newest, recovered);
         if let Some(meta) = recover {
-            self.seldom.recover_first = Some(Box::new(meta));
+            self.cold.recover_first = Some(Box::new(meta));
         }
         let kept = &older[older.len().saturating_sub(self.older_kept())..];
         if !kept.is_empty() {
-            self.seldom.older = kept.to_vec();
+            self.cold.older = kept.to_vec();
         }
         // A power loss may have undone an earlier deletion.
         self.remove_obsolete_snapshots(io);
@@ -126,32 +126,32 @@ impl Replica {
         let kept = self.older_kept();
         let previous = self.snapshots.intact().map_or(Index::ZERO, |s| s.meta.pos.index);
         if kept > 0 && previous >= self.core.start().index && !previous.is_zero() {
-            self.seldom.older.push(previous);
+            self.cold.older.push(previous);
         }
-        if let Some(seldom) = self.seldom.get_mut() {
-            seldom.older.drain(..seldom.older.len().saturating_sub(kept));
+        if let Some(cold) = self.cold.get_mut() {
+            cold.older.drain(..cold.older.len().saturating_sub(kept));
         }
     }
 
     /// Forgets the fallback snapshots after `through`.
     pub(super) fn forget_older(&mut self, through: Index) {
-        if let Some(seldom) = self.seldom.get_mut() {
-            seldom.older.retain(|&older| older <= through);
+        if let Some(cold) = self.cold.get_mut() {
+            cold.older.retain(|&older| older <= through);
         }
     }
 
     /// Deletes the snapshots that neither a restart, a recovery nor a fallback needs.
     pub(super) fn remove_obsolete_snapshots(&self, io: &SnapshotIo) {
         let keep = self.snapshots.oldest_needed();
-        let keep = self.seldom.older.first().map_or(keep, |&oldest| keep.min(oldest));
+        let keep = self.cold.older.first().map_or(keep, |&oldest| keep.min(oldest));
         if !keep.is_zero() {
             io.remove_older(self.config.group, self.config.replica, keep);
         }
     }
 
     /// Deletes an unused snapshot, unless another one at the same index, and so with the same name and content, is in use.
-    pub(super) fn discard_snapshot(&self, io: &SnapshotIo, index: Index) {
-        if !self.snapshots.refers_to(index) && !self.seldom.older.contains(&index) {
+    pub fn discard_snapshot(&self, io: &SnapshotIo, index: Index) {
+        if !self.snapshots.refers_to(index) && !self.cold.older.contains(&index) {
             io.remove_one(self.config.group, self.config.replica, index);
         }
     }

@@ -11,7 +11,7 @@ impl Replica {
     /// Admits a snapshot request. Returns whether the replica needs ready handling, to schedule the request's deadline.
     pub(crate) fn request_snapshot(&mut self, cx: &mut StepContext, mut request: SnapshotRequest) -> bool {
         // The state machine is behind the log until the install is durable.
-        if self.seldom.installing.is_some() {
+        if self.cold.installing.is_some() {
             cx.defer(self.at, Deferred::Request(request));
             return false;
         }
@@ -20,24 +20,24 @@ impl Replica {
             return false;
         }
         let stuck = cx.io.spawner.is_stuck();
-        if stuck && request.is_users() {
+        if stuck && request.is_from_client() {
             request.refuse(&self.shared, RequestError::SnapshotRefused(SnapshotRefusal::PoolStalled));
             return false;
         }
         // Saves are ordered by the log bytes that they free. One that a follower waits for goes first, even if it frees none.
         let freed = if request.is_urgent { u64::MAX } else { self.snapshots.unsaved_bytes(self.sending.log_bytes()) };
-        request.admitted = match request.is_users() {
-            true => Some(cx.io.admission.begin()),
-            false => cx.io.admission.ask(&self.shared, freed, stuck),
+        request.permit = match request.is_from_client() {
+            true => Some(cx.io.save_permits.begin()),
+            false => cx.io.save_permits.ask(&self.shared, freed, stuck),
         };
-        if request.admitted.is_none() {
+        if request.permit.is_none() {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, freed, "snapshot waits for its turn");
             return false;
         }
         if !self.snapshots.must_wait(request.export_to().is_some()) {
             self.queue_save(cx, request);
-        } else if self.seldom.next_save.is_none() {
-            self.seldom.next_save = Some(Box::new(request));
+        } else if self.cold.next_save.is_none() {
+            self.cold.next_save = Some(Box::new(request));
         } else {
             request.refuse(&self.shared, RequestError::Busy);
             return false;

@@ -30,7 +30,7 @@ impl Replica {
             }
         }
         if turn.is_some() {
-            cx.io.send_permits.next_in_line();
+            cx.io.send_permits.wake_queued();
         }
         if missing {
             cx.defer(self.at, Deferred::Request(SnapshotRequest::for_member(&self.shared)));
@@ -58,7 +58,7 @@ impl Replica {
             self.core.membership().contains(to) && index >= self.core.snapshot_floor(to) && !index.is_zero();
         // A state machine has one streamed view at a time.
         let is_ready =
-            self.seldom.installing.is_none() && self.core.guard() == Guard::None && !self.sending.is_under_way();
+            self.cold.installing.is_none() && self.core.guard() == Guard::None && !self.sending.is_under_way();
         let target = self.host_of(to).zip(self.core.term_at(index)).filter(|_| is_useful && is_ready);
         let Some((host, term)) = target else { return self.core.snapshot_finished(to, false) };
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };
@@ -78,9 +78,9 @@ impl Replica {
             self.core.snapshot_sending(to, ticket.meta.pos);
             self.sending.begins(to, ticket.meta.pos.index, ticket.number, Arc::clone(&ticket.received));
         } else if self.sending.wait(to) {
-            io.send_permits.join_line(&self.shared);
+            io.send_permits.enqueue(&self.shared);
             // A permit may have been released just before the group was queued.
-            io.send_permits.next_in_line();
+            io.send_permits.wake_queued();
         }
         ticket
     }
@@ -90,14 +90,14 @@ impl Replica {
         if self.sending.ended(to, number, ok, self.core.last().index) {
             self.core.snapshot_finished(to, ok);
         }
-        self.shared.tell(|| ReplicaEvent::SnapshotSent { to, ok });
+        self.shared.emit(|| ReplicaEvent::SnapshotSent { to, ok });
     }
 
     /// Replaces the newest snapshot if a transfer found it corrupt. Otherwise the follower would ask for it forever.
     pub(crate) fn snapshot_corrupt(&mut self, cx: &mut StepContext, index: Index) {
         if self.snapshots.mark_corrupt(index) {
             tracing::error!(group = %self.config.group, replica = %self.config.replica, %index, "the newest snapshot is damaged, another takes its place");
-            self.shared.tell(|| ReplicaEvent::SnapshotLost { index });
+            self.shared.emit(|| ReplicaEvent::SnapshotLost { index });
             cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
         }
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) const KEPT_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug)]
-struct One {
+struct RetainedLog {
     to: ReplicaId,
     index: Index,
     /// Bytes that the log had taken in this life when the transfer began.
@@ -25,7 +25,7 @@ struct One {
     arrived: Option<Index>,
 }
 
-impl One {
+impl RetainedLog {
     /// Whether its receiver has gone on, and needs none of the log for that any more.
     fn is_over(&self, matched: Index) -> bool {
         self.arrived.is_some_and(|last| matched >= last.max(self.index.next()))
@@ -34,7 +34,7 @@ impl One {
 
 /// The snapshots on their way to a group's followers.
 #[derive(Debug, Default)]
-pub(crate) struct Sending {
+pub(crate) struct OutgoingSnapshots {
     /// Bytes that the log has taken in this life.
     log_bytes: u64,
     transfers: Spare<Transfers>,
@@ -43,40 +43,40 @@ pub(crate) struct Sending {
 /// What most groups have none of.
 #[derive(Debug, Default)]
 struct Transfers {
-    list: Vec<One>,
+    list: Vec<RetainedLog>,
     /// The newest transfer to each follower, until it has ended.
     under_way: Vec<(ReplicaId, u64)>,
     /// Followers that wait until the host has room for another transfer.
     waiting: Vec<ReplicaId>,
     /// The group is in the host's line.
-    in_line: bool,
+    queued: bool,
     has_turn: bool,
 }
 
 impl Emptied for Transfers {
     const EMPTY: &'static Self =
-        &Self { list: Vec::new(), under_way: Vec::new(), waiting: Vec::new(), in_line: false, has_turn: false };
+        &Self { list: Vec::new(), under_way: Vec::new(), waiting: Vec::new(), queued: false, has_turn: false };
 
     fn is_emptied(&self) -> bool {
         let unlisted = self.list.is_empty() && self.under_way.is_empty() && self.waiting.is_empty();
-        unlisted && !self.in_line && !self.has_turn
+        unlisted && !self.queued && !self.has_turn
     }
 }
 
-impl Sending {
+impl OutgoingSnapshots {
     /// The host has no room for another transfer. Returns whether the group is to join the host's line.
     pub(crate) fn wait(&mut self, to: ReplicaId) -> bool {
         let transfers = &mut *self.transfers;
         if !transfers.waiting.contains(&to) {
             transfers.waiting.push(to);
         }
-        !std::mem::replace(&mut transfers.in_line, true)
+        !std::mem::replace(&mut transfers.queued, true)
     }
 
     /// The group was the next in line.
     pub(crate) fn has_turn(&mut self) {
         let transfers = &mut *self.transfers;
-        (transfers.in_line, transfers.has_turn) = (false, true);
+        (transfers.queued, transfers.has_turn) = (false, true);
     }
 
     /// The followers that waited, if it is their turn.
@@ -108,7 +108,7 @@ impl Sending {
         transfers.under_way.retain(|one| one.0 != to);
         transfers.under_way.push((to, number));
         transfers.list.retain(|one| one.to != to);
-        transfers.list.push(One { to, index, log_bytes: self.log_bytes, received, arrived: None });
+        transfers.list.push(RetainedLog { to, index, log_bytes: self.log_bytes, received, arrived: None });
     }
 
     /// It arrived, or did not; the log goes through `last`. Returns false when another one to the same follower has taken its place: the
@@ -126,7 +126,7 @@ impl Sending {
     }
 
     /// Whether log was kept for a follower that needs it no more.
-    pub(crate) fn has_gone_on(&self, matched: impl Fn(ReplicaId) -> Option<Index>) -> bool {
+    pub(crate) fn has_caught_up(&self, matched: impl Fn(ReplicaId) -> Option<Index>) -> bool {
         self.transfers.list.iter().any(|one| matched(one.to).is_none_or(|matched| one.is_over(matched)))
     }
 
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn log_is_kept_for_who_is_sent_a_snapshot_until_it_goes_on_or_there_is_too_much() {
-        let mut sending = Sending::default();
+        let mut sending = OutgoingSnapshots::default();
         let has = |index| move |_: ReplicaId| Some(Index(index));
         sending.logged(5);
         let received = Arc::<AtomicU64>::default();
@@ -177,7 +177,7 @@ mod tests {
         assert!(sending.ended(TO, 1, true, Index(15)));
         assert_eq!((sending.settle(has(10)), sending.floor()), (vec![], Some(Index(10))));
         assert_eq!((sending.settle(has(14)), sending.floor()), (vec![], Some(Index(14))), "the rest is still to come");
-        assert!(!sending.has_gone_on(has(14)) && sending.has_gone_on(has(15)));
+        assert!(!sending.has_caught_up(has(14)) && sending.has_caught_up(has(15)));
         assert_eq!((sending.settle(has(15)), sending.floor()), (vec![], None));
         // One that is slower than the log grows is broken off, and a newer snapshot is sent in its place.
         sending.begins(TO, Index(20), 2, Arc::clone(&received));

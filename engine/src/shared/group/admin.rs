@@ -28,7 +28,7 @@ pub struct Changed {
 
 /// A request on its way to the replica's worker.
 #[derive(Debug)]
-pub enum Rare {
+pub enum AdminRequest {
     /// Hand leadership over.
     Transfer(ReplicaId, Reply<Transferred>),
     /// Change the membership.

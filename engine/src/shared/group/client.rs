@@ -5,7 +5,7 @@
 //! queue, or the client that finds the replica closed after it left something. Must not know: raft state.
 
 use crate::config::CHUNK_BYTES_MAX;
-use crate::shared::group::admin::{Rare, Reply};
+use crate::shared::group::admin::{AdminRequest, Reply};
 use crate::shared::group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
 use crate::shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 use crate::shared::group::{GroupShared, reason};
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// Chunks of a group's reads that may be under way when it takes more.
 const READS_UNDER_WAY_MAX: u64 = 4096;
 /// Rare requests of one group that may wait for its worker.
-const RARE_WAITING_MAX: u32 = 1024;
+const ADMIN_WAITING_MAX: u32 = 1024;
 
 /// Slots of one completion.
 pub type Part<T> = (Arc<Completion<T>>, Range<u32>);
@@ -96,7 +96,7 @@ impl GroupShared {
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
-            self.check_room(inbox, count)?;
+            self.check_capacity(inbox, count)?;
             let mark = self.mark(inbox);
             if count > 0 && inbox.chunks.back().is_some_and(|c| c.options != options) {
                 self.begin_chunk::<S>(inbox, options);
@@ -119,7 +119,7 @@ impl GroupShared {
             }
         }
         if !parts.is_empty() {
-            self.tell_worker();
+            self.notify_worker();
         }
         Ok(parts)
     }
@@ -132,7 +132,7 @@ impl GroupShared {
 
     /// Whether the host has the memory and the disk for more.
     pub(crate) fn check_takes_commands(&self) -> Result<(), RequestError> {
-        if self.host.has_no_memory() {
+        if self.host.is_out_of_memory() {
             return Err(RequestError::Busy);
         }
         self.host.budgets.disk().refuses_commands().map_or(Ok(()), Err)
@@ -148,7 +148,7 @@ impl GroupShared {
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
-            self.check_room(inbox, 1)?;
+            self.check_capacity(inbox, 1)?;
             let sequence = self.sequence.load(Ordering::Relaxed);
             let mut builder = RunBuilder::new();
             push(&mut builder, sequence);
@@ -165,12 +165,12 @@ impl GroupShared {
             inbox.entries += 1;
             self.sequence.store(sequence + 1, Ordering::Relaxed);
         }
-        self.tell_worker();
+        self.notify_worker();
         Ok(pending)
     }
 
     /// Whether so many more entries may wait.
-    pub(crate) fn check_room(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
+    pub(crate) fn check_capacity(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
         let config = &self.host.config;
         if entries > config.queue_entries_max {
             return Err(RequestError::TooMany { asked: entries, limit: config.queue_entries_max });
@@ -333,7 +333,7 @@ impl GroupShared {
             chunk.deadlines.note(first, deadline);
             (completion, first..first + count as u32)
         };
-        self.tell_worker();
+        self.notify_worker();
         Ok(part)
     }
 
@@ -363,7 +363,7 @@ impl GroupShared {
         }
         let index = self.published.applied.load(Ordering::Relaxed);
         tracing::debug!(group = %self.group, replica = %self.replica, index, "snapshot requested");
-        self.tell_worker();
+        self.notify_worker();
         Ok(pending)
     }
 
@@ -413,7 +413,7 @@ impl GroupShared {
             }
             add(extras)
         };
-        self.tell_worker();
+        self.notify_worker();
         Ok(pending)
     }
 
@@ -424,11 +424,11 @@ impl GroupShared {
     pub fn request<T: Send + 'static>(
         self: &Arc<Self>,
         deadline: Time,
-        make: impl FnOnce(Reply<T>) -> Rare,
+        make: impl FnOnce(Reply<T>) -> AdminRequest,
     ) -> Result<Pending<T>, RequestError> {
         self.check_open()?;
-        if self.rare_waiting.fetch_add(1, Ordering::Relaxed) >= RARE_WAITING_MAX {
-            self.rare_waiting.fetch_sub(1, Ordering::Relaxed);
+        if self.admin_waiting.fetch_add(1, Ordering::Relaxed) >= ADMIN_WAITING_MAX {
+            self.admin_waiting.fetch_sub(1, Ordering::Relaxed);
             return Err(RequestError::Busy);
         }
         let (pending, reply) = Reply::new(deadline);
@@ -436,7 +436,7 @@ impl GroupShared {
         Ok(pending)
     }
 
-    pub(crate) fn tell_worker(&self) {
+    pub(crate) fn notify_worker(&self) {
         self.ready(reason::QUEUE);
         // Whoever closed the replica meanwhile may have emptied the queue before this request was in it.
         if let Some((inbox, error)) = self.inbox.abandoned() {

@@ -1,7 +1,7 @@
 //! Requests about a group's log (queries, pins, compaction) and their results.
 
 use crate::shared::group::GroupShared;
-use crate::shared::group::admin::{Rare, Reply};
+use crate::shared::group::admin::{AdminRequest, Reply};
 use crate::shared::mailbox::Command;
 use bytes::Bytes;
 use longboat_raft::{EntryKind, Index, ReplicaId, Term, Time};
@@ -150,16 +150,16 @@ impl LogPin {
     pub fn renew(&self, lease: Duration, timeout: Duration) -> Result<Pending<()>, RequestError> {
         let until = self.shared.deadline_after(lease);
         let deadline = self.shared.deadline_after(timeout);
-        self.shared.request(deadline, |reply| Rare::Log(LogRequest::Renew(self.number, until, reply)))
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Renew(self.number, until, reply)))
     }
 }
 
 impl Drop for LogPin {
     fn drop(&mut self) {
         if !self.shared.is_closed() {
-            let request = Rare::Log(LogRequest::Release(self.number));
+            let request = AdminRequest::Log(LogRequest::Release(self.number));
             // Counted like all of them, and never refused.
-            self.shared.rare_waiting.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            self.shared.admin_waiting.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             self.shared.host.command(self.shared.worker(), Command::Request(Arc::clone(&self.shared), request));
         }
     }

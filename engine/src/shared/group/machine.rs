@@ -105,7 +105,7 @@ impl GroupShared {
         tracing::error!(group = %self.group, replica = %self.replica, reason, "state machine failed; stopping its replica");
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         self.close(RequestError::MachineFailed { replica: self.replica, reason: reason.clone() });
-        self.tell(|| ReplicaEvent::MachineFailed { reason });
+        self.emit(|| ReplicaEvent::MachineFailed { reason });
         self.ready(reason::MACHINE_FAILED);
     }
 

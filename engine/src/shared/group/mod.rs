@@ -32,11 +32,11 @@ pub mod reason {
     /// Enough was applied for a periodic snapshot.
     pub const SNAPSHOT_DUE: u32 = 2;
     /// The store wants its uncommitted tail written again.
-    pub const RESEAL: u32 = 4;
+    pub const REWRITE: u32 = 4;
     /// The state machine failed: the replica must stop.
     pub const MACHINE_FAILED: u32 = 8;
     /// Nobody holds log any more that was to go.
-    pub const TRUNCATE: u32 = 16;
+    pub const COMPACT: u32 = 16;
     /// The host has room for another transfer, and the group's followers are the next in line.
     pub const MAY_SEND: u32 = 32;
     /// A check was applied.
@@ -100,7 +100,7 @@ pub struct GroupShared {
     /// What clients left; closed when the replica takes no more requests.
     pub inbox: ClientQueue<Inbox, RequestError>,
     /// Rare requests that wait for the worker.
-    pub rare_waiting: AtomicU32,
+    pub admin_waiting: AtomicU32,
     /// The next proposal's sequence number.
     pub sequence: AtomicU64,
     /// Figures.
@@ -116,7 +116,7 @@ pub struct GroupShared {
     /// Client sessions that the group keeps, as a registration that is made here says.
     pub sessions_max: u32,
     /// What most replicas have nothing of.
-    seldom: Mutex<Option<Box<SeldomShared>>>,
+    cold: Mutex<Option<Box<ColdShared>>>,
     /// How its snapshots are compressed.
     pub compression: Compression,
     /// How the commands that are proposed here are compressed.
@@ -138,7 +138,7 @@ const fn spread(group: GroupId) -> usize {
 
 /// What of a replica only its snapshots and comparisons need, in memory only while they do.
 #[derive(Default)]
-struct SeldomShared {
+struct ColdShared {
     /// Older snapshots from which the log can bring the state machine up to date, newest first: for its first recovery.
     fallbacks: Vec<Index>,
     /// What stops each of the saves and recoveries that are asked for or under way; of those that have ended nothing is left to
@@ -210,7 +210,7 @@ impl GroupShared {
             apply_worker: spread % host.apply.len(),
             flags: ReadyFlags::new(spread % host.workers.len()),
             inbox: ClientQueue::default(),
-            rare_waiting: AtomicU32::new(0),
+            admin_waiting: AtomicU32::new(0),
             sequence: AtomicU64::new(parts.first_sequence),
             published: Published::default(),
             membership: Mutex::new(parts.membership),
@@ -218,7 +218,7 @@ impl GroupShared {
             machine: MachineHandle::new(parts.machine, parts.machine_type),
             stopping: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
-            seldom: Mutex::new(None),
+            cold: Mutex::new(None),
             compression: parts.compression,
             entry_compression: parts.entry_compression,
             snapshot_entries: parts.snapshot_entries,
@@ -250,8 +250,8 @@ impl GroupShared {
     }
 
     /// The replica has moved into this slot of its worker.
-    pub fn moved_in(&self, at: SlotRef) {
-        self.enlist(self.flags.moved_in(at));
+    pub fn loaded(&self, at: SlotRef) {
+        self.enlist(self.flags.loaded(at));
     }
 
     /// Takes no more requests from here on; they fail with `error`.
@@ -259,18 +259,18 @@ impl GroupShared {
         self.inbox.close(error);
         // A save that is asked for after this look is refused when its turn comes: the replica is closed by then.
         self.stop_saves();
-        let recoveries = self.seldom.lock().as_mut().map(|s| std::mem::take(&mut s.recoveries)).unwrap_or_default();
+        let recoveries = self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.recoveries)).unwrap_or_default();
         recoveries.iter().filter_map(Weak::upgrade).for_each(|stop| stop.store(true, Ordering::SeqCst));
     }
 
     /// What will stop the save that is about to be queued.
     pub(crate) fn new_save(&self) -> Arc<AtomicBool> {
-        new_stop(&mut self.seldom.lock().get_or_insert_default().saves)
+        new_stop(&mut self.cold.lock().get_or_insert_default().saves)
     }
 
     /// What will stop the recovery that is about to begin.
     pub(crate) fn new_recovery(&self) -> Arc<AtomicBool> {
-        let stop = new_stop(&mut self.seldom.lock().get_or_insert_default().recoveries);
+        let stop = new_stop(&mut self.cold.lock().get_or_insert_default().recoveries);
         // Noted before this look: whoever closes the replica after it finds it.
         if self.is_closed() {
             stop.store(true, Ordering::SeqCst);
@@ -280,30 +280,30 @@ impl GroupShared {
 
     /// The group has fallen silent: what is kept of its checks goes, and all of it if no snapshot needs the rest.
     pub(crate) fn shed(&self) {
-        let mut seldom = self.seldom.lock();
-        let Some(held) = seldom.as_mut() else { return };
+        let mut cold = self.cold.lock();
+        let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();
         let stops = held.saves.iter().chain(&held.recoveries);
         if held.fallbacks.is_empty() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
-            *seldom = None;
+            *cold = None;
         }
     }
 
     /// The snapshots to which the state machine's first recovery may fall back, newest first.
     pub(crate) fn set_fallbacks(&self, fallbacks: Vec<Index>) {
         if !fallbacks.is_empty() {
-            self.seldom.lock().get_or_insert_default().fallbacks = fallbacks;
+            self.cold.lock().get_or_insert_default().fallbacks = fallbacks;
         }
     }
 
     /// Takes what [`GroupShared::set_fallbacks`] left.
     pub(crate) fn take_fallbacks(&self) -> Vec<Index> {
-        self.seldom.lock().as_mut().map(|s| std::mem::take(&mut s.fallbacks)).unwrap_or_default()
+        self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.fallbacks)).unwrap_or_default()
     }
 
     /// Stops all saves at their next block. Returns whether there were any.
     pub(crate) fn stop_saves(&self) -> bool {
-        let saves = self.seldom.lock().as_mut().map(|s| std::mem::take(&mut s.saves)).unwrap_or_default();
+        let saves = self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.saves)).unwrap_or_default();
         let running = saves.iter().filter_map(Weak::upgrade);
         running.map(|stop| stop.store(true, Ordering::SeqCst)).count() > 0
     }
@@ -319,10 +319,10 @@ impl GroupShared {
     }
 
     /// Tells what happened to this replica, if anybody listens.
-    pub fn tell(&self, what: impl FnOnce() -> ReplicaEvent) {
-        if self.host.events.is_on() {
+    pub fn emit(&self, what: impl FnOnce() -> ReplicaEvent) {
+        if self.host.events.is_listening() {
             let (group, replica) = (self.group, self.replica);
-            self.host.events.tell(HostEvent::Replica { group, replica, what: what() });
+            self.host.events.emit(HostEvent::Replica { group, replica, what: what() });
         }
     }
 

@@ -45,7 +45,7 @@ impl GroupShared {
         {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
-            self.check_room(inbox, 1)?;
+            self.check_capacity(inbox, 1)?;
             let mark = self.mark(inbox);
             let options = ProposeOptions::default();
             if inbox.chunks.back().is_some_and(|c| c.options != options) {
@@ -65,7 +65,7 @@ impl GroupShared {
                 Err(panic) => self.take_back(inbox, &mark, panic),
             }
         }
-        self.tell_worker();
+        self.notify_worker();
         Ok(parts.pop().expect("one command, one part"))
     }
 

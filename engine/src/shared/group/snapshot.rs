@@ -5,7 +5,7 @@
 
 use crate::shared::group::GroupShared;
 use crate::shared::group::admin::Timeout;
-use crate::shared::host::save_permits::Admitted;
+use crate::shared::host::save_permits::SavePermit;
 use longboat_raft::{Index, SnapshotMeta, Time};
 use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{AnyCompletion, Completion, RequestError, SnapshotRefusal, Stage};
@@ -86,7 +86,7 @@ pub struct SnapshotRequest {
     /// Once set, what works on it ends at the next block.
     stop: Arc<AtomicBool>,
     /// It counts among the host's saves.
-    pub(crate) admitted: Option<Admitted>,
+    pub(crate) permit: Option<SavePermit>,
     /// A member waits for it.
     pub(crate) is_urgent: bool,
 }
@@ -99,13 +99,13 @@ impl SnapshotRequest {
         results: Arc<Completion<SnapshotOutcome>>,
         deadline: Time,
     ) -> Self {
-        Self { results: Some(results), deadline, options, stop: shared.new_save(), admitted: None, is_urgent: false }
+        Self { results: Some(results), deadline, options, stop: shared.new_save(), permit: None, is_urgent: false }
     }
 
     /// The engine's own, every so many applied entries.
     pub fn periodic(shared: &GroupShared) -> Self {
         let (results, options) = (None, SnapshotOptions::default());
-        Self { results, deadline: Time(u64::MAX), options, stop: shared.new_save(), admitted: None, is_urgent: false }
+        Self { results, deadline: Time(u64::MAX), options, stop: shared.new_save(), permit: None, is_urgent: false }
     }
 
     /// The engine's own, for a member that needs one which there is not.
@@ -126,7 +126,7 @@ impl SnapshotRequest {
     }
 
     /// Whether somebody waits for its outcome.
-    pub fn is_users(&self) -> bool {
+    pub fn is_from_client(&self) -> bool {
         self.results.is_some()
     }
 

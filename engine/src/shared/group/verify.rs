@@ -79,8 +79,8 @@ impl GroupShared {
             tracing::error!(group = %self.group, %index, reason = panic_text(&*panic), "hashing the state panicked");
             None
         });
-        let mut seldom = self.seldom.lock();
-        let checks = &mut seldom.get_or_insert_default().checks;
+        let mut cold = self.cold.lock();
+        let checks = &mut cold.get_or_insert_default().checks;
         if checks.len() >= CHECKS_MAX {
             checks.remove(0);
         }
@@ -94,8 +94,8 @@ impl GroupShared {
         if applied < index {
             return CheckAnswer::Behind(applied);
         }
-        let seldom = self.seldom.lock();
-        let noted = seldom.as_ref().and_then(|s| s.checks.iter().find(|check| check.0 == index));
+        let cold = self.cold.lock();
+        let noted = cold.as_ref().and_then(|s| s.checks.iter().find(|check| check.0 == index));
         noted.map_or(CheckAnswer::Skipped, |check| check.1.map_or(CheckAnswer::NoHash, CheckAnswer::Hash))
     }
 }

@@ -55,7 +55,7 @@ impl Budgets {
     }
 
     /// Records the pressure on the journal. Returns whether a restriction was lifted.
-    pub(crate) fn set_journal_pressure(&self, overfull: bool, flooded: bool) -> bool {
+    pub fn set_journal_pressure(&self, overfull: bool, flooded: bool) -> bool {
         let was_overfull = self.journal_overfull.swap(overfull, Ordering::Relaxed);
         let was_flooded = self.journal_flooded.swap(flooded, Ordering::Relaxed);
         was_overfull && !overfull || was_flooded && !flooded

@@ -19,14 +19,14 @@ const RELIEF_PERCENT: u64 = 125;
 
 /// How much room there is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum DiskLevel {
     /// Enough.
     #[default]
     Enough,
     /// Less than the reserve: no commands.
-    Little,
+    Low,
     /// Less than half of it: no entries of other leaders.
-    None,
+    Full,
 }
 
 /// What is known of the room on the disk.
@@ -34,9 +34,9 @@ pub(crate) enum Room {
 pub struct DiskSpace {
     reserve_bytes: u64,
     free_bytes: AtomicU64,
-    room: AtomicU8,
+    level: AtomicU8,
     /// There is none for snapshots.
-    pub(crate) none_for_snapshots: Arc<AtomicBool>,
+    pub(crate) blocks_snapshots: Arc<AtomicBool>,
 }
 
 impl DiskSpace {
@@ -45,16 +45,16 @@ impl DiskSpace {
         Self {
             reserve_bytes,
             free_bytes: AtomicU64::new(u64::MAX),
-            room: AtomicU8::new(0),
-            none_for_snapshots: Arc::default(),
+            level: AtomicU8::new(0),
+            blocks_snapshots: Arc::default(),
         }
     }
 
-    pub(crate) fn room(&self) -> Room {
-        match self.room.load(Ordering::Relaxed) {
-            0 => Room::Enough,
-            1 => Room::Little,
-            _ => Room::None,
+    pub(crate) fn level(&self) -> DiskLevel {
+        match self.level.load(Ordering::Relaxed) {
+            0 => DiskLevel::Enough,
+            1 => DiskLevel::Low,
+            _ => DiskLevel::Full,
         }
     }
 
@@ -65,34 +65,34 @@ impl DiskSpace {
 
     /// Whether the reception of a snapshot may begin.
     pub(crate) fn takes_snapshots(&self) -> bool {
-        !self.none_for_snapshots.load(Ordering::Relaxed)
+        !self.blocks_snapshots.load(Ordering::Relaxed)
     }
 
     /// Why a client's command is refused.
     pub(crate) fn refuses_commands(&self) -> Option<RequestError> {
-        let refuses = self.room() != Room::Enough && !plant::is("commands-fill-the-disk");
+        let refuses = self.level() != DiskLevel::Enough && !plant::is("commands-fill-the-disk");
         let free_bytes = self.free_bytes.load(Ordering::Relaxed);
         refuses.then_some(RequestError::DiskFull { free_bytes, reserve_bytes: self.reserve_bytes })
     }
 
     /// So much is left. Returns whether other things are refused from here on.
     pub(crate) fn note(&self, free_bytes: u64) -> bool {
-        let before = self.room();
+        let before = self.level();
         let bound = |bound: u64, refused: bool| if refused { bound / 100 * RELIEF_PERCENT } else { bound };
-        let room = if free_bytes < bound(self.reserve_bytes / 2, before == Room::None) {
-            Room::None
-        } else if free_bytes < bound(self.reserve_bytes, before != Room::Enough) {
-            Room::Little
+        let level = if free_bytes < bound(self.reserve_bytes / 2, before == DiskLevel::Full) {
+            DiskLevel::Full
+        } else if free_bytes < bound(self.reserve_bytes, before != DiskLevel::Enough) {
+            DiskLevel::Low
         } else {
-            Room::Enough
+            DiskLevel::Enough
         };
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
-        self.room.store(room as u8, Ordering::Relaxed);
-        self.none_for_snapshots.store(free_bytes < self.kept_bytes(), Ordering::Relaxed);
-        if room != before {
-            tracing::warn!(free_bytes, reserve_bytes = self.reserve_bytes, ?room, "room on the disk");
+        self.level.store(level as u8, Ordering::Relaxed);
+        self.blocks_snapshots.store(free_bytes < self.kept_bytes(), Ordering::Relaxed);
+        if level != before {
+            tracing::warn!(free_bytes, reserve_bytes = self.reserve_bytes, ?level, "room on the disk");
         }
-        room != before
+        level != before
     }
 }
 
@@ -113,15 +113,15 @@ mod tests {
     fn what_is_refused_below_a_bound_is_taken_again_well_above_it() {
         let space = DiskSpace::new(1000);
         assert!(!space.note(1000) && space.refuses_commands().is_none());
-        assert!(space.note(999) && space.room() == Room::Little);
+        assert!(space.note(999) && space.level() == DiskLevel::Low);
         let refused = RequestError::DiskFull { free_bytes: 999, reserve_bytes: 1000 };
         assert_eq!(space.refuses_commands(), Some(refused.clone()));
         assert!(!refused.may_have_applied());
-        assert!(space.note(499) && space.room() == Room::None);
+        assert!(space.note(499) && space.level() == DiskLevel::Full);
         assert!(!space.note(600));
-        assert!(space.note(625) && space.room() == Room::Little);
+        assert!(space.note(625) && space.level() == DiskLevel::Low);
         assert!(!space.note(1249));
-        assert!(space.note(1250) && space.room() == Room::Enough);
+        assert!(space.note(1250) && space.level() == DiskLevel::Enough);
     }
 
     #[test]

@@ -18,7 +18,7 @@
 
 use crate::events::HostEvent;
 use crate::shared::host::HostShared;
-use crate::shared::host::incarnations::Standing;
+use crate::shared::host::incarnations::StorePosition;
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_raft::{
     ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,
@@ -40,9 +40,9 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// What is remembered of one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Known {
+struct PeerRecord {
     /// The store that it has, and the farthest that this was heard to have come.
-    standing: Standing,
+    standing: StorePosition,
     /// In the history of their group that was then: after an import an id may be another replica.
     fenced: BTreeSet<Name>,
     /// Members of which no membership says with which store they are, and which were there when the host showed this one.
@@ -63,16 +63,16 @@ pub struct PeerFile {
 
 /// The table of other hosts' stores.
 pub struct PeerStores {
-    table: RwLock<BTreeMap<HostId, Known>>,
+    table: RwLock<BTreeMap<HostId, PeerRecord>>,
     /// Grows whenever somebody may be judged otherwise.
     version: AtomicU64,
     file: PeerFile,
     /// Held while the file is written: the newest table goes last.
     writing: Mutex<()>,
     /// Somebody was bound, and the table was not written since.
-    to_keep: AtomicBool,
+    dirty: AtomicBool,
     /// There is a job that will write it as it is then.
-    keeping: AtomicBool,
+    persist_scheduled: AtomicBool,
     /// Bytes of the file as it was written last.
     bytes: AtomicU64,
     /// The groups that have members which are bound as soon as their host shows its store. Changed with the table locked.
@@ -91,7 +91,7 @@ impl PeerFile {
         self.dir.join(name)
     }
 
-    fn read(&self) -> io::Result<BTreeMap<HostId, Known>> {
+    fn read(&self) -> io::Result<BTreeMap<HostId, PeerRecord>> {
         let Some(bytes) = self.read_bytes(FILE, FILE_BYTES_MAX)? else { return Ok(BTreeMap::new()) };
         decode(&bytes).ok_or_else(|| damaged(&self.path(FILE)))
     }
@@ -143,7 +143,7 @@ fn damaged(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-fn encode(table: &BTreeMap<HostId, Known>) -> Vec<u8> {
+fn encode(table: &BTreeMap<HostId, PeerRecord>) -> Vec<u8> {
     let mut body = Vec::new();
     for (host, known) in table {
         body.extend(host.0.to_le_bytes());
@@ -165,7 +165,7 @@ fn encode(table: &BTreeMap<HostId, Known>) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Option<BTreeMap<HostId, Known>> {
+fn decode(bytes: &[u8]) -> Option<BTreeMap<HostId, PeerRecord>> {
     let (sum, mut body) = bytes.strip_prefix(&MAGIC)?.split_first_chunk::<4>()?;
     if crc::crc32c(0, body) != u32::from_le_bytes(*sum) {
         return None;
@@ -185,9 +185,9 @@ fn decode(bytes: &[u8]) -> Option<BTreeMap<HostId, Known>> {
         let host = HostId(word(&mut body)?);
         let (low, high) = (word(&mut body)?, word(&mut body)?);
         let store = StoreId(u128::from(high) << 64 | u128::from(low));
-        let standing = Standing { store, incarnation: word(&mut body)?, place: word(&mut body)? };
+        let standing = StorePosition { store, incarnation: word(&mut body)?, place: word(&mut body)? };
         let (fenced, bound) = (names(&mut body)?, names(&mut body)?);
-        table.insert(host, Known { standing, fenced, bound, is_shown: false });
+        table.insert(host, PeerRecord { standing, fenced, bound, is_shown: false });
     }
     Some(table)
 }
@@ -205,8 +205,8 @@ impl PeerStores {
             version: AtomicU64::new(1),
             file,
             writing: Mutex::default(),
-            to_keep: AtomicBool::default(),
-            keeping: AtomicBool::default(),
+            dirty: AtomicBool::default(),
+            persist_scheduled: AtomicBool::default(),
             bytes: AtomicU64::default(),
             waiting: Mutex::default(),
             is_searched: AtomicBool::default(),
@@ -252,18 +252,18 @@ impl PeerStores {
                 for name in former {
                     known.bound.remove(&name);
                 }
-                self.to_keep.store(true, Ordering::Release);
+                self.dirty.store(true, Ordering::Release);
             }
         }
     }
 
     /// Whether the table is to be written, since somebody was bound. True once until that begins: thousands of groups start one by one.
-    pub(crate) fn is_to_keep(&self) -> bool {
-        self.to_keep.load(Ordering::Relaxed) && !self.keeping.swap(true, Ordering::AcqRel)
+    pub(crate) fn needs_persist(&self) -> bool {
+        self.dirty.load(Ordering::Relaxed) && !self.persist_scheduled.swap(true, Ordering::AcqRel)
     }
 
     /// The connections of a host broke: when it shows a store again, that may be another one, and nobody is bound before.
-    pub(crate) fn lost_sight(&self, host: HostId) {
+    pub(crate) fn disconnected(&self, host: HostId) {
         if let Some(known) = self.table.write().get_mut(&host) {
             known.is_shown = false;
         }
@@ -273,8 +273,8 @@ impl PeerStores {
     fn keep(&self) -> io::Result<()> {
         let _last = self.writing.lock();
         // Before the table is read: who is bound from here on has it written again.
-        self.keeping.store(false, Ordering::Release);
-        self.to_keep.store(false, Ordering::Release);
+        self.persist_scheduled.store(false, Ordering::Release);
+        self.dirty.store(false, Ordering::Release);
         let bytes = encode(&self.table.read());
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(io::Error::new(
@@ -313,13 +313,13 @@ impl PeerStores {
     }
 
     /// What is known of a host's store, if it ever was seen.
-    pub fn standing(&self, host: HostId) -> Option<Standing> {
+    pub fn standing(&self, host: HostId) -> Option<StorePosition> {
         self.table.read().get(&host).map(|known| known.standing)
     }
 
     /// A host shows which opening of its store it is. Returns what it must follow from before it is believed: nothing, if this is
     /// the first one that is seen, or the one that was seen last.
-    pub(crate) fn shown(&self, host: HostId, incarnation: u64) -> Option<Standing> {
+    pub(crate) fn shown(&self, host: HostId, incarnation: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
         if known.standing.incarnation == 0 {
@@ -330,7 +330,7 @@ impl PeerStores {
     }
 
     /// A host's store has come this far. Returns what is known, if that is more.
-    pub(crate) fn heard(&self, host: HostId, incarnation: u64, place: u64) -> Option<Standing> {
+    pub(crate) fn heard(&self, host: HostId, incarnation: u64, place: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
         if known.standing.incarnation != incarnation {
@@ -356,7 +356,7 @@ impl PeerStores {
         store: StoreId,
         members: impl FnOnce() -> Vec<(GroupId, GroupEpoch, Arc<Membership>)>,
     ) -> Seen {
-        let is_as_before = |known: &Known| known.standing.store == store && known.is_shown;
+        let is_as_before = |known: &PeerRecord| known.standing.store == store && known.is_shown;
         if store.is_zero() || self.table.read().get(&host).is_some_and(is_as_before) {
             return Seen::AsBefore;
         }
@@ -366,7 +366,7 @@ impl PeerStores {
         if known.standing.store == store {
             return Seen::Again;
         }
-        let before = std::mem::replace(&mut known.standing, Standing { store, ..Standing::default() }).store;
+        let before = std::mem::replace(&mut known.standing, StorePosition { store, ..StorePosition::default() }).store;
         if !before.is_zero() {
             sometimes!("host-with-another-store");
             for (group, epoch, members) in members() {
@@ -419,22 +419,22 @@ impl HostShared {
             Seen::First => {}
             Seen::Another { before } => {
                 tracing::error!(%host, %before, %store, "host has another store: its former replicas are not believed any more");
-                self.events.tell(HostEvent::StoreReplaced { host, before, now: store });
+                self.events.emit(HostEvent::StoreReplaced { host, before, now: store });
             }
         }
-        Some(self.keep_stores())
+        Some(self.persist_stores())
     }
 
     /// A job that makes the table durable.
-    pub(crate) fn keep_stores(self: &Arc<Self>) -> Box<dyn Job> {
-        Box::new(KeepJob(Arc::clone(self)))
+    pub(crate) fn persist_stores(self: &Arc<Self>) -> Box<dyn Job> {
+        Box::new(PersistJob(Arc::clone(self)))
     }
 }
 
 /// Writes the table.
-struct KeepJob(Arc<HostShared>);
+struct PersistJob(Arc<HostShared>);
 
-impl Job for KeepJob {
+impl Job for PersistJob {
     fn step(&mut self, _budget: usize) -> JobState {
         if let Err(error) = self.0.stores.keep() {
             // Written again when there is more to keep. After a restart each store is seen again, and judged by what the file had before.
@@ -533,8 +533,8 @@ mod tests {
         let mut table = BTreeMap::new();
         table.insert(
             HostId(3),
-            Known {
-                standing: Standing { store: B, incarnation: 5, place: 77 },
+            PeerRecord {
+                standing: StorePosition { store: B, incarnation: 5, place: 77 },
                 fenced: [(GroupId(1), FIRST, ReplicaId(2))].into(),
                 bound: [(GroupId(2), FIRST, ReplicaId(7)), (GroupId(3), FIRST, ReplicaId(7))].into(),
                 is_shown: false,
@@ -542,7 +542,10 @@ mod tests {
         );
         table.insert(
             HostId(4),
-            Known { standing: Standing { store: STORE_NOT_KNOWN, ..Standing::default() }, ..Known::default() },
+            PeerRecord {
+                standing: StorePosition { store: STORE_NOT_KNOWN, ..StorePosition::default() },
+                ..PeerRecord::default()
+            },
         );
         let bytes = encode(&table);
         stores(dir.path()).file.write(FILE, &bytes).expect("written");

@@ -7,7 +7,7 @@
 //!   `openings` with the journal's *place* at that moment, durably, before anybody hears of it.
 //! - A host's beats carry the place that is durable. Other hosts remember the incarnation and the greatest place that they heard
 //!   of, and ask when it comes in another incarnation: did your store have that opening, and was all of it there when the next one
-//!   began? Until the host says that it follows from what they know, they believe nothing that it says ([`crate::liveness`]).
+//!   began? Until the host says that it follows from what they know, they believe nothing that it says ([`crate::detector`]).
 //! - A host that can't say so marks its directory, for good, and serves no more: its replicas are replaced by new ones.
 //!
 //! Why that finds every copy that matters: what a host says for a replica rests on a record in its journal, and a place counts
@@ -30,13 +30,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const FILE: &str = "openings";
 const MAGIC: [u8; 8] = *b"LBOPENS1";
 /// Openings that are remembered: whoever knows only of an earlier one is answered by what the oldest of these began with.
-const OPENINGS_MAX: usize = 1024;
+const INCARNATIONS_MAX: usize = 1024;
 const FRONT_BYTES: usize = 16;
-const OPENING_BYTES: usize = 16;
+const INCARNATION_BYTES: usize = 16;
 
 /// One opening of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Opening {
+struct Incarnation {
     incarnation: u64,
     /// The last record that the journal had.
     began_at: u64,
@@ -44,7 +44,7 @@ struct Opening {
 
 /// What a host knows of another one's store, or of its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct StorePosition {
     /// The store.
     pub store: StoreId,
     /// The opening.
@@ -54,9 +54,9 @@ pub struct Standing {
 }
 
 /// The openings of this host's store.
-pub struct Openings {
+pub struct Incarnations {
     store: StoreId,
-    list: Vec<Opening>,
+    list: Vec<Incarnation>,
     /// Durable in this opening.
     place: AtomicU64,
     file: PeerFile,
@@ -64,14 +64,14 @@ pub struct Openings {
     marking: Mutex<()>,
 }
 
-impl Openings {
+impl Incarnations {
     /// Begins an opening of a store whose journal is at `place`. `incarnation` is taken if it is greater than all before.
     ///
     /// # Errors
     /// When the directory was found to be an older copy of itself, when the file can't be read or written, or is damaged.
     pub fn begin(file: PeerFile, store: StoreId, incarnation: u64, place: u64) -> Result<Self, OpenError> {
         let mut list = Vec::new();
-        if let Some(bytes) = file.read_bytes(FILE, (FRONT_BYTES + OPENINGS_MAX * OPENING_BYTES) as u64)? {
+        if let Some(bytes) = file.read_bytes(FILE, (FRONT_BYTES + INCARNATIONS_MAX * INCARNATION_BYTES) as u64)? {
             let damaged = || OpenError::Corrupt(format!("{} is damaged", file.path(FILE).display()));
             let (marked, known) = decode(&bytes).ok_or_else(damaged)?;
             if marked {
@@ -80,9 +80,9 @@ impl Openings {
             list = known;
         }
         // A clock that was set back must not make a new life look like an old one.
-        let after = list.last().map_or(1, |last: &Opening| last.incarnation + 1);
-        list.push(Opening { incarnation: incarnation.max(after), began_at: place });
-        list.drain(..list.len().saturating_sub(OPENINGS_MAX));
+        let after = list.last().map_or(1, |last: &Incarnation| last.incarnation + 1);
+        list.push(Incarnation { incarnation: incarnation.max(after), began_at: place });
+        list.drain(..list.len().saturating_sub(INCARNATIONS_MAX));
         file.write(FILE, &encode(false, &list))?;
         Ok(Self { store, list, place: AtomicU64::new(place), file, marking: Mutex::new(()) })
     }
@@ -104,11 +104,11 @@ impl Openings {
 
     /// Whether this store, as it is, has all that it had when somebody heard this of it. Nothing if that was another store: who
     /// asks that will hear of this one yet.
-    pub fn follows(&self, heard: Standing) -> Option<bool> {
+    pub fn follows(&self, heard: StorePosition) -> Option<bool> {
         (heard.store == self.store).then(|| self.has(heard))
     }
 
-    fn has(&self, heard: Standing) -> bool {
+    fn has(&self, heard: StorePosition) -> bool {
         let at = self.list.partition_point(|o| o.incarnation < heard.incarnation);
         match self.list.get(at) {
             // That opening, and what it had when it ended: what it has now, if it has not.
@@ -133,7 +133,7 @@ impl Openings {
     }
 }
 
-fn encode(marked: bool, list: &[Opening]) -> Vec<u8> {
+fn encode(marked: bool, list: &[Incarnation]) -> Vec<u8> {
     let mut body = u32::from(marked).to_le_bytes().to_vec();
     for opening in list {
         body.extend(opening.incarnation.to_le_bytes());
@@ -145,25 +145,25 @@ fn encode(marked: bool, list: &[Opening]) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Option<(bool, Vec<Opening>)> {
+fn decode(bytes: &[u8]) -> Option<(bool, Vec<Incarnation>)> {
     let (sum, body) = bytes.strip_prefix(&MAGIC)?.split_first_chunk::<4>()?;
     if crc::crc32c(0, body) != u32::from_le_bytes(*sum) {
         return None;
     }
     let (marked, items) = body.split_first_chunk::<4>()?;
     let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
-    let items = items.chunks_exact(OPENING_BYTES);
+    let items = items.chunks_exact(INCARNATION_BYTES);
     let whole = items.remainder().is_empty();
-    let list: Vec<_> = items.map(|i| Opening { incarnation: word(&i[..8]), began_at: word(&i[8..]) }).collect();
+    let list: Vec<_> = items.map(|i| Incarnation { incarnation: word(&i[..8]), began_at: word(&i[8..]) }).collect();
     // Each number is greater than the one before it, and there is one after the last.
     let grows = list.is_sorted_by(|a, b| a.incarnation < b.incarnation);
     let good = whole && grows && list.last().is_none_or(|last| last.incarnation < u64::MAX);
     good.then_some((u32::from_le_bytes(*marked) != 0, list))
 }
 
-impl std::fmt::Debug for Openings {
+impl std::fmt::Debug for Incarnations {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Openings").field("newest", &self.list.last()).finish_non_exhaustive()
+        f.debug_struct("Incarnations").field("newest", &self.list.last()).finish_non_exhaustive()
     }
 }
 
@@ -176,12 +176,12 @@ mod tests {
 
     const STORE: StoreId = StoreId(3);
 
-    fn begin(dir: &Path, incarnation: u64, place: u64) -> Result<Openings, OpenError> {
-        Openings::begin(PeerFile::new(Arc::new(RealDisk), dir), STORE, incarnation, place)
+    fn begin(dir: &Path, incarnation: u64, place: u64) -> Result<Incarnations, OpenError> {
+        Incarnations::begin(PeerFile::new(Arc::new(RealDisk), dir), STORE, incarnation, place)
     }
 
-    fn heard(incarnation: u64, place: u64) -> Standing {
-        Standing { store: STORE, incarnation, place }
+    fn heard(incarnation: u64, place: u64) -> StorePosition {
+        StorePosition { store: STORE, incarnation, place }
     }
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
         }
         assert!(line.has(heard(30, 250)) && !line.has(heard(30, 251)));
         assert!(line.has(heard(5, 0)) && !line.has(heard(5, 1)) && !line.has(heard(25, 0)));
-        assert_eq!(line.follows(Standing { store: StoreId(4), ..heard(30, 900) }), None, "that was another one");
+        assert_eq!(line.follows(StorePosition { store: StoreId(4), ..heard(30, 900) }), None, "that was another one");
         // A copy of the time before the third opening goes another way, however far it comes.
         std::fs::write(dir.path().join(FILE), copy).expect("written");
         let back = begin(dir.path(), 40, 180).expect("opens");
@@ -220,10 +220,11 @@ mod tests {
     #[test]
     fn the_oldest_openings_are_forgotten_and_a_marked_directory_is_not_opened() {
         let dir = tempfile::tempdir().expect("a directory");
-        let many: Vec<Opening> = (1..=OPENINGS_MAX as u64).map(|n| Opening { incarnation: n, began_at: n }).collect();
+        let many: Vec<Incarnation> =
+            (1..=INCARNATIONS_MAX as u64).map(|n| Incarnation { incarnation: n, began_at: n }).collect();
         std::fs::write(dir.path().join(FILE), encode(false, &many)).expect("written");
         let openings = begin(dir.path(), 5000, 5000).expect("opens");
-        assert_eq!((openings.list.len(), openings.list[0].incarnation), (OPENINGS_MAX, 2));
+        assert_eq!((openings.list.len(), openings.list[0].incarnation), (INCARNATIONS_MAX, 2));
         openings.mark().expect("marked");
         assert!(matches!(begin(dir.path(), 6000, 6000), Err(OpenError::RolledBack(_))));
     }
@@ -246,7 +247,7 @@ mod tests {
     fn a_list_whose_numbers_do_not_grow_is_damaged() {
         let dir = tempfile::tempdir().expect("a directory");
         for numbers in [&[5, 5][..], &[6, 5], &[u64::MAX]] {
-            let list: Vec<Opening> = numbers.iter().map(|n| Opening { incarnation: *n, began_at: 0 }).collect();
+            let list: Vec<Incarnation> = numbers.iter().map(|n| Incarnation { incarnation: *n, began_at: 0 }).collect();
             std::fs::write(dir.path().join(FILE), encode(false, &list)).expect("written");
             assert!(matches!(begin(dir.path(), 9, 0), Err(OpenError::Corrupt(_))), "{numbers:?}");
         }

@@ -64,7 +64,7 @@ impl LogMemory {
     }
 
     /// What a starting replica may read into memory: half of what is left.
-    pub(crate) fn room_for_a_start(&self) -> usize {
+    pub(crate) fn start_budget(&self) -> usize {
         (self.bytes_max.saturating_sub(self.bytes()) / 2) as usize
     }
 
@@ -88,7 +88,7 @@ impl LogMemory {
 
 impl HostShared {
     /// Whether clients' proposals are refused for want of memory. If so, the workers look whether more can be let go of by now.
-    pub(crate) fn has_no_memory(&self) -> bool {
+    pub(crate) fn is_out_of_memory(&self) -> bool {
         let refuses = self.budgets.memory().refuses_proposals();
         if refuses {
             self.wake_workers();

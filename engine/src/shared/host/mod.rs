@@ -20,17 +20,17 @@ use crate::shared::group::GroupShared;
 use crate::shared::host::budgets::Budgets;
 use crate::shared::host::fencing::PeerStores;
 use crate::shared::host::health::Health;
-use crate::shared::host::incarnations::Openings;
+use crate::shared::host::incarnations::Incarnations;
 use crate::shared::host::peers::PeerTable;
 use crate::shared::host::registry::ReplicaRegistry;
-use crate::shared::host::snapshot_stalls::PoolCalls;
+use crate::shared::host::snapshot_stalls::SnapshotStalls;
 use crate::shared::host::stalls::Stalls;
 use crate::shared::host::transfers::Transfers;
 use crate::shared::mailbox::Command;
 use crate::shared::mailbox::apply::ApplyInbox;
 use crate::shared::mailbox::step::WorkerInbox;
-use crate::util::heap_trim::ShedCall;
-use crate::util::intern::Pool;
+use crate::util::heap_trim::ShrinkSignal;
+use crate::util::intern::Interner;
 use crate::util::notify::Notifier;
 use longboat_io::Clock;
 use longboat_raft::GroupId;
@@ -50,7 +50,7 @@ pub struct HostShared {
     /// Inboxes of the apply workers.
     pub apply: Vec<ApplyInbox>,
     /// What replicas have in common.
-    pub pool: Pool,
+    pub interner: Interner,
     /// The replicas on this host, by lifecycle state.
     pub registry: ReplicaRegistry,
     /// The memory and disk budgets.
@@ -60,7 +60,7 @@ pub struct HostShared {
     /// The stores that other hosts have, and who is not to be believed.
     pub stores: PeerStores,
     /// The openings of the own store.
-    pub openings: Openings,
+    pub openings: Incarnations,
     /// Counters.
     pub counters: HostCounters,
     /// The other hosts, and what is silent between them and this one.
@@ -72,9 +72,9 @@ pub struct HostShared {
     /// State machines that hang.
     pub stalls: Stalls,
     /// What the snapshot pool does with state machines.
-    pub pool_calls: PoolCalls,
+    pub snapshot_stalls: SnapshotStalls,
     /// Asks the workers to let go of buffers.
-    pub shed: ShedCall,
+    pub shed: ShrinkSignal,
 }
 
 impl HostShared {
@@ -109,7 +109,7 @@ impl HostShared {
     /// The host's threads have ended, and so have the jobs of its pool: what is left of its replicas is let go of, their
     /// state machines with their storage above all, so that this process can open them again. Threads that end may leave
     /// things undone, and the replicas and the host hold each other.
-    pub fn let_go(&self) {
+    pub fn release_replicas(&self) {
         for shared in self.registry.take_running() {
             shared.close(RequestError::Stopped);
             if let Some(inbox) = shared.inbox.take() {
@@ -125,8 +125,8 @@ impl HostShared {
     }
 
     /// No worker runs a round any more.
-    pub fn forget_commands(&self) {
-        self.workers.iter().for_each(WorkerInbox::worker_is_gone);
+    pub fn close_mailboxes(&self) {
+        self.workers.iter().for_each(WorkerInbox::close);
     }
 
     /// The log store failed: no message that depends on it leaves, requests end, nothing is retried.
@@ -135,7 +135,7 @@ impl HostShared {
             return;
         }
         tracing::error!(reason, "log store failed, the host stops serving");
-        self.events.tell(HostEvent::LogFailed(reason.to_owned()));
+        self.events.emit(HostEvent::LogFailed(reason.to_owned()));
         self.wake_workers();
         self.registry.abandon_removals();
     }

@@ -15,18 +15,18 @@ pub type HostListener = Box<dyn Fn(HostId, bool) + Send + Sync>;
 
 /// Sums of hashes, by bucket. Additions commute, so each worker makes its own without a lock.
 #[derive(Debug)]
-pub struct SilentSums {
+pub struct QuiesceSums {
     count: AtomicU64,
     buckets: [AtomicU64; DIGEST_BUCKETS],
 }
 
-impl Default for SilentSums {
+impl Default for QuiesceSums {
     fn default() -> Self {
         Self { count: AtomicU64::new(0), buckets: std::array::from_fn(|_| AtomicU64::new(0)) }
     }
 }
 
-impl SilentSums {
+impl QuiesceSums {
     pub(crate) fn add(&self, silent: &SilentGroup) {
         self.buckets[bucket_of(silent.group)].fetch_add(hash_of(silent), Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Relaxed);
@@ -57,9 +57,9 @@ pub struct Peer {
     /// Replicas here whose group has a member there.
     pub shares: AtomicU64,
     /// Silent replicas here that lead, with a member there.
-    pub led: SilentSums,
+    pub led: QuiesceSums,
     /// Silent replicas here that follow a leader there.
-    pub followed: SilentSums,
+    pub followed: QuiesceSums,
     /// Nothing was heard of it for an election timeout.
     pub suspected: AtomicBool,
     /// The most that it is known to have started.
@@ -85,7 +85,7 @@ impl Peer {
     }
 
     /// The sums of one side.
-    pub fn sums(&self, side: Side) -> &SilentSums {
+    pub fn sums(&self, side: Side) -> &QuiesceSums {
         match side {
             Side::Led => &self.led,
             Side::Followed => &self.followed,
@@ -108,7 +108,7 @@ pub struct PeerTable {
     /// Since when the log writer has had a write outstanding, in nanoseconds of the host's clock; 0 without one.
     pub writing_since: AtomicU64,
     /// Silent replicas here.
-    pub silent: AtomicU64,
+    pub quiesced: AtomicU64,
     listener: OnceLock<HostListener>,
 }
 
@@ -122,8 +122,8 @@ impl PeerTable {
             Arc::new(Peer {
                 host,
                 shares: AtomicU64::new(0),
-                led: SilentSums::default(),
-                followed: SilentSums::default(),
+                led: QuiesceSums::default(),
+                followed: QuiesceSums::default(),
                 suspected: AtomicBool::new(false),
                 started: Mutex::default(),
             })
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn sums_depend_on_what_is_silent_and_not_on_the_way_there() {
-        let (one, other) = (SilentSums::default(), SilentSums::default());
+        let (one, other) = (QuiesceSums::default(), QuiesceSums::default());
         (1..100).for_each(|g| one.add(&silent(g)));
         (1..200).rev().for_each(|g| other.add(&silent(g)));
         assert_ne!(one.total(), other.total());

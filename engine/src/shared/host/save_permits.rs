@@ -23,45 +23,45 @@ struct State {
 
 /// The saves of one host.
 #[derive(Debug)]
-pub struct Admission {
+pub struct SavePermits {
     max: usize,
     state: Mutex<State>,
 }
 
 /// A save that counts.
 #[derive(Debug)]
-pub(crate) struct Admitted(Arc<Turn>);
+pub(crate) struct SavePermit(Arc<SaveSlot>);
 
 /// That a save counts: ended once, by its request, or before, when its state machine hangs.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    admission: Arc<Admission>,
+pub(crate) struct SaveSlot {
+    save_permits: Arc<SavePermits>,
     /// No user has asked for it.
     is_own: bool,
     ended: AtomicBool,
 }
 
-impl Turn {
+impl SaveSlot {
     /// It counts no longer.
     pub(crate) fn end(&self) {
         if !self.ended.swap(true, Ordering::SeqCst) {
-            self.admission.ended(self.is_own);
+            self.save_permits.ended(self.is_own);
         }
     }
 }
 
-impl Admitted {
-    fn new(admission: &Arc<Admission>, is_own: bool) -> Self {
-        Self(Arc::new(Turn { admission: Arc::clone(admission), is_own, ended: AtomicBool::new(false) }))
+impl SavePermit {
+    fn new(save_permits: &Arc<SavePermits>, is_own: bool) -> Self {
+        Self(Arc::new(SaveSlot { save_permits: Arc::clone(save_permits), is_own, ended: AtomicBool::new(false) }))
     }
 
     /// For who may end it early.
-    pub(crate) fn turn(&self) -> Arc<Turn> {
+    pub(crate) fn turn(&self) -> Arc<SaveSlot> {
         Arc::clone(&self.0)
     }
 }
 
-impl Admission {
+impl SavePermits {
     /// At most so many at once.
     pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, state: Mutex::default() })
@@ -78,14 +78,14 @@ impl Admission {
     }
 
     /// A user asks: that is not refused.
-    pub(crate) fn begin(self: &Arc<Self>) -> Admitted {
+    pub(crate) fn begin(self: &Arc<Self>) -> SavePermit {
         self.state.lock().running += 1;
-        Admitted::new(self, false)
+        SavePermit::new(self, false)
     }
 
     /// The engine's own save of this group, which would let go of so many bytes. `None` when there are enough, or none could begin
     /// because the pool is `stuck`: the group is told again that it is due when its turn comes.
-    pub(crate) fn ask(self: &Arc<Self>, shared: &Arc<GroupShared>, bytes: u64, stuck: bool) -> Option<Admitted> {
+    pub(crate) fn ask(self: &Arc<Self>, shared: &Arc<GroupShared>, bytes: u64, stuck: bool) -> Option<SavePermit> {
         let mut state = self.state.lock();
         state.waiting.retain(|(_, waiting)| !Arc::ptr_eq(waiting, shared));
         state.held |= stuck;
@@ -96,11 +96,11 @@ impl Admission {
         state.running += 1;
         state.own += 1;
         drop(state);
-        Some(Admitted::new(self, true))
+        Some(SavePermit::new(self, true))
     }
 
     /// The pool is not stuck: those that were held for that have their turns.
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume(&self) {
         let next = {
             let mut state = self.state.lock();
             if !std::mem::take(&mut state.held) {
@@ -135,7 +135,7 @@ impl State {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for SavePermit {
     fn drop(&mut self) {
         self.0.end();
     }

@@ -25,13 +25,13 @@ impl SendPermits {
     }
 
     /// Joins the line of those that wait until there is room.
-    pub(crate) fn join_line(&self, shared: &Arc<GroupShared>) {
+    pub(crate) fn enqueue(&self, shared: &Arc<GroupShared>) {
         self.queue.lock().push_back(Arc::clone(shared));
     }
 
     /// Gives as many groups a turn as there is room for. Called when room was made, and by whoever had a turn and may have made
     /// no use of it.
-    pub(crate) fn next_in_line(&self) {
+    pub(crate) fn wake_queued(&self) {
         let room = self.max.saturating_sub(self.running.load(Ordering::Relaxed));
         let mut queue = self.queue.lock();
         queue.retain(|shared| !shared.is_closed());
@@ -46,17 +46,17 @@ impl SendPermits {
 
 /// One of the host's places for transfers. Left once: when the transfer ends, or before, when the state machine hangs whose view it
 /// sends.
-pub(crate) struct SendPlace {
+pub(crate) struct SendPermit {
     permits: Arc<SendPermits>,
     left: AtomicBool,
 }
 
-impl SendPlace {
+impl SendPermit {
     /// The place is somebody else's.
     pub(crate) fn leave(&self) {
         if !self.left.swap(true, Ordering::SeqCst) {
             self.permits.running.fetch_sub(1, Ordering::Relaxed);
-            self.permits.next_in_line();
+            self.permits.wake_queued();
         }
     }
 }
@@ -74,7 +74,7 @@ pub struct SendTicket {
     pub(crate) bytes: Option<u64>,
     /// Bytes that the receiver has.
     pub(crate) received: Arc<AtomicU64>,
-    pub(crate) place: Arc<SendPlace>,
+    pub(crate) permit: Arc<SendPermit>,
     ended: bool,
 }
 
@@ -91,9 +91,9 @@ impl SendTicket {
         let free = |n: usize| (n < permits.max).then_some(n + 1);
         permits.running.fetch_update(Ordering::Relaxed, Ordering::Relaxed, free).ok()?;
         let number = permits.next_ticket.fetch_add(1, Ordering::Relaxed);
-        let place = Arc::new(SendPlace { permits: Arc::clone(permits), left: AtomicBool::new(false) });
+        let permit = Arc::new(SendPermit { permits: Arc::clone(permits), left: AtomicBool::new(false) });
         let received = Arc::default();
-        Some(Self { shared, number, to, host, term, meta, bytes, received, place, ended: false })
+        Some(Self { shared, number, to, host, term, meta, bytes, received, permit, ended: false })
     }
 
     /// The transfer ended, or why it failed.
@@ -101,13 +101,13 @@ impl SendTicket {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
-        self.place.leave();
+        self.permit.leave();
         let (group, replica, index) = (self.shared.group, self.shared.replica, self.meta.pos.index);
         let ok = outcome.is_ok();
         match outcome {
             Ok(()) => tracing::info!(%group, %replica, to = %self.to, %index, "snapshot transfer done"),
             // The follower has gone on, or another snapshot is on its way: nothing that anybody had to look into.
-            Err(why @ (Failed::Refused | Failed::NoRoom | Failed::Stopped)) => {
+            Err(why @ (Failed::Refused | Failed::ReceiverBusy | Failed::Stopped)) => {
                 tracing::info!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed");
             }
             Err(why) => tracing::warn!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed"),
@@ -135,7 +135,7 @@ pub(crate) enum Failed {
     /// The receiver has no use for it, or the leader has another one for it.
     Refused,
     /// The receiver had no room for so long that somebody else is to have the place.
-    NoRoom,
+    ReceiverBusy,
     /// The replica, the host or the job ends.
     Stopped,
     /// Without progress for too long.

@@ -13,23 +13,23 @@
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::shared::group::GroupShared;
 use crate::shared::host::HostShared;
-use crate::shared::host::save_permits::Turn;
-use crate::shared::host::send_permits::SendPlace;
+use crate::shared::host::save_permits::SaveSlot;
+use crate::shared::host::send_permits::SendPermit;
 use crate::shared::host::stalls::StalledMachine;
-use crate::shared::mailbox::apply_queue::Who;
+use crate::shared::mailbox::apply_queue::ReplicaKey;
 use longboat_io::{Job, JobState, Progress, Replaced, Spawner};
 use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// What a job holds that others could use.
-pub(crate) enum Place {
+pub(crate) enum HeldPermit {
     /// Nothing.
     Nothing,
     /// It counts among the host's saves.
-    Save(Arc<Turn>),
+    Save(Arc<SaveSlot>),
     /// It counts among what the host sends.
-    Send(Arc<SendPlace>),
+    Send(Arc<SendPermit>),
 }
 
 /// Where a call was seen, and what was told of it.
@@ -44,21 +44,21 @@ struct Seen {
 }
 
 /// A job that calls a state machine.
-struct PoolCall {
-    who: Who,
+struct WatchedCall {
+    who: ReplicaKey,
     progress: Arc<Progress>,
-    place: Place,
+    place: HeldPermit,
     seen: Mutex<Seen>,
 }
 
 /// The jobs of a host's snapshot pool that call state machines.
 #[derive(Default)]
-pub struct PoolCalls(Mutex<Vec<Arc<PoolCall>>>);
+pub struct SnapshotStalls(Mutex<Vec<Arc<WatchedCall>>>);
 
-impl PoolCall {
-    fn tell(&self, host: &HostShared, what: ReplicaEvent) {
+impl WatchedCall {
+    fn emit(&self, host: &HostShared, what: ReplicaEvent) {
         let (group, replica) = (self.who.group, self.who.replica);
-        host.events.tell(HostEvent::Replica { group, replica, what });
+        host.events.emit(HostEvent::Replica { group, replica, what });
     }
 
     /// It moves on, or has ended.
@@ -68,7 +68,7 @@ impl PoolCall {
         seen.ended = ended;
         if seen.told.take().is_some() {
             tracing::info!(group = %self.who.group, replica = %self.who.replica, "the state machine goes on with its snapshot");
-            self.tell(host, ReplicaEvent::SnapshotReturned);
+            self.emit(host, ReplicaEvent::SnapshotReturned);
         }
     }
 
@@ -100,28 +100,28 @@ impl PoolCall {
             return;
         }
         tracing::warn!(group = %self.who.group, replica = %self.who.replica, others_go_on, "the state machine hangs in its snapshot");
-        self.tell(host, ReplicaEvent::SnapshotStalled { others_go_on });
+        self.emit(host, ReplicaEvent::SnapshotStalled { others_go_on });
         drop(seen);
-        host.machine_hangs(self.who.group);
+        host.notify_stalled(self.who.group);
         match &self.place {
-            Place::Save(turn) => turn.end(),
-            Place::Send(place) => place.leave(),
-            Place::Nothing => {}
+            HeldPermit::Save(turn) => turn.end(),
+            HeldPermit::Send(place) => place.leave(),
+            HeldPermit::Nothing => {}
         }
     }
 }
 
-impl PoolCalls {
+impl SnapshotStalls {
     /// Whether one of this replica's was told to hang.
-    pub(crate) fn hangs(&self, who: Who) -> bool {
+    pub(crate) fn is_stalled(&self, who: ReplicaKey) -> bool {
         self.0.lock().iter().any(|call| call.who == who && call.seen.lock().told.is_some())
     }
 
     /// Those that hang now.
     pub fn list(&self) -> Vec<StalledMachine> {
-        let stalled = |call: &Arc<PoolCall>| {
+        let stalled = |call: &Arc<WatchedCall>| {
             let seen = call.seen.lock();
-            let (Who { group, replica, .. }, since, others_go_on) = (call.who, seen.at?.1, seen.told?);
+            let (ReplicaKey { group, replica, .. }, since, others_go_on) = (call.who, seen.at?.1, seen.told?);
             Some(StalledMachine { group, replica, since, others_go_on, in_snapshot: true })
         };
         self.0.lock().iter().filter_map(stalled).collect()
@@ -148,9 +148,9 @@ impl PoolCalls {
     }
 
     /// Wraps a job so that its calls of the replica's state machine are watched.
-    pub(crate) fn watch(&self, shared: &Arc<GroupShared>, place: Place, job: impl Job) -> Box<dyn Job> {
+    pub(crate) fn watch(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) -> Box<dyn Job> {
         let progress = Arc::clone(job.progress().expect("it calls a state machine"));
-        let call = Arc::new(PoolCall { who: Who::of(shared), progress, place, seen: Mutex::default() });
+        let call = Arc::new(WatchedCall { who: ReplicaKey::of(shared), progress, place, seen: Mutex::default() });
         self.0.lock().push(Arc::clone(&call));
         let registered = Registered { call, shared: Arc::clone(shared) };
         Box::new(Watched { job, _registered: registered })
@@ -175,20 +175,20 @@ impl<J: Job> Job for Watched<J> {
 }
 
 struct Registered {
-    call: Arc<PoolCall>,
+    call: Arc<WatchedCall>,
     shared: Arc<GroupShared>,
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
         let host = &self.shared.host;
-        host.pool_calls.0.lock().retain(|call| !Arc::ptr_eq(call, &self.call));
+        host.snapshot_stalls.0.lock().retain(|call| !Arc::ptr_eq(call, &self.call));
         self.call.returned(host, true);
     }
 }
 
-impl std::fmt::Debug for PoolCalls {
+impl std::fmt::Debug for SnapshotStalls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PoolCalls").field("stalled", &self.list()).finish_non_exhaustive()
+        f.debug_struct("SnapshotStalls").field("stalled", &self.list()).finish_non_exhaustive()
     }
 }

@@ -13,7 +13,7 @@ use crate::shared::group::GroupShared;
 use crate::shared::host::HostShared;
 use crate::shared::mailbox::Command;
 use crate::shared::mailbox::apply::ApplyInbox;
-use crate::shared::mailbox::apply_queue::{Call, Who};
+use crate::shared::mailbox::apply_queue::{Call, ReplicaKey};
 use longboat_raft::{GroupId, ReplicaId, Time};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub struct StalledMachine {
 /// The state machines of a host that hang, those that began first first. A replica that was stopped while its state machine hung,
 /// and started again, is another one: each has its own place here, and its own spare.
 #[derive(Debug, Default)]
-pub struct Stalls(Mutex<Vec<(Who, StalledMachine)>>);
+pub struct Stalls(Mutex<Vec<(ReplicaKey, StalledMachine)>>);
 
 impl Stalls {
     /// Those that hang now.
@@ -73,15 +73,15 @@ impl Stalls {
         }
         drop(all);
         tracing::warn!(%group, %replica, others_go_on, "a call of the state machine lasts too long");
-        host.events.tell(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineStalled { others_go_on } });
-        host.machine_hangs(group);
+        host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineStalled { others_go_on } });
+        host.notify_stalled(group);
         host.machine_stalled(who, true);
         others_go_on
     }
 
     /// The call has returned, and nothing more is to be done for the group at once.
-    pub(crate) fn returned(&self, host: &HostShared, who: Who) {
-        let Who { group, replica, .. } = who;
+    pub(crate) fn returned(&self, host: &HostShared, who: ReplicaKey) {
+        let ReplicaKey { group, replica, .. } = who;
         let before = {
             let mut all = self.0.lock();
             let before = all.len();
@@ -91,7 +91,7 @@ impl Stalls {
         if before {
             tracing::info!(%group, %replica, "the state machine goes on");
             host.machine_stalled(who, false);
-            host.events.tell(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineReturned });
+            host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineReturned });
         }
     }
 
@@ -101,27 +101,27 @@ impl Stalls {
     }
 
     /// Whether the call's worker waits for it, for lack of a spare.
-    fn is_waited_for(&self, who: Who) -> bool {
+    fn is_waited_for(&self, who: ReplicaKey) -> bool {
         self.0.lock().iter().any(|s| s.0 == who && !s.1.others_go_on)
     }
 }
 
 impl HostShared {
     /// Whether this replica's state machine is in a call that lasts too long.
-    pub(crate) fn hangs(&self, shared: &Arc<GroupShared>) -> bool {
-        let who = Who::of(shared);
-        self.stalls.0.lock().iter().any(|s| s.0 == who) || self.pool_calls.hangs(who)
+    pub(crate) fn is_stalled(&self, shared: &Arc<GroupShared>) -> bool {
+        let who = ReplicaKey::of(shared);
+        self.stalls.0.lock().iter().any(|s| s.0 == who) || self.snapshot_stalls.is_stalled(who)
     }
 
     /// A state machine of this group was told to hang: nobody waits for a replica that stops with one.
-    pub(crate) fn machine_hangs(&self, group: GroupId) {
+    pub(crate) fn notify_stalled(&self, group: GroupId) {
         self.command(GroupShared::worker_for(self, group), Command::MachineHangs(group));
     }
 
     /// Entries wait for this replica's state machine, or not any more: somebody else is to lead meanwhile.
-    fn machine_stalled(&self, who: Who, hangs: bool) {
-        if let Some(shared) = self.group(who.group).filter(|shared| Who::of(shared) == who) {
-            self.command(GroupShared::worker_for(self, who.group), Command::MachineStalled(shared, hangs));
+    fn machine_stalled(&self, who: ReplicaKey, is_stalled: bool) {
+        if let Some(shared) = self.group(who.group).filter(|shared| ReplicaKey::of(shared) == who) {
+            self.command(GroupShared::worker_for(self, who.group), Command::MachineStalled(shared, is_stalled));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes between two events of one transfer's progress.
-const TELL_BYTES: u64 = 16 << 20;
+const PROGRESS_EVENT_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
 struct Entry {
@@ -35,7 +35,7 @@ impl Transfers {
 
 /// A transfer's place in the table. Dropping it ends it.
 #[derive(Debug)]
-pub(crate) struct Underway {
+pub(crate) struct TransferProgress {
     shared: Arc<GroupShared>,
     number: u64,
     info: TransferInfo,
@@ -43,7 +43,7 @@ pub(crate) struct Underway {
     told: u64,
 }
 
-impl Underway {
+impl TransferProgress {
     pub(crate) fn begin(shared: &Arc<GroupShared>, info: TransferInfo) -> Self {
         let transfers = &shared.host.transfers;
         let number = transfers.next.fetch_add(1, Ordering::Relaxed);
@@ -55,15 +55,15 @@ impl Underway {
     /// So many bytes have arrived.
     pub(crate) fn moved(&mut self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
-        if bytes >= self.told + TELL_BYTES {
+        if bytes >= self.told + PROGRESS_EVENT_BYTES {
             self.told = bytes;
             let info = TransferInfo { bytes, ..self.info };
-            self.shared.tell(|| ReplicaEvent::SnapshotProgress(info));
+            self.shared.emit(|| ReplicaEvent::SnapshotProgress(info));
         }
     }
 }
 
-impl Drop for Underway {
+impl Drop for TransferProgress {
     fn drop(&mut self) {
         self.shared.host.transfers.table.lock().remove(&self.number);
     }

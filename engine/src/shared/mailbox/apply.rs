@@ -4,7 +4,7 @@
 //! that order; the worker is woken for what is left after that is there.
 
 use crate::shared::group::GroupShared;
-use crate::shared::mailbox::apply_queue::{Call, Lane, Next};
+use crate::shared::mailbox::apply_queue::{ApplyQueue, Call, Next};
 use crate::shared::mailbox::{ApplyTask, MachineJob};
 use crate::util::notify::Notifier;
 use crate::util::sync::Mutex;
@@ -15,21 +15,21 @@ use std::sync::Arc;
 pub struct ApplyInbox {
     tasks: Mutex<Vec<ApplyTask>>,
     done: Mutex<Vec<(Arc<GroupShared>, MachineJob)>>,
-    pub(crate) lane: Lane,
+    pub(crate) queue: ApplyQueue,
     /// Wakes the worker.
     pub notifier: Arc<Notifier>,
 }
 
 impl std::fmt::Debug for ApplyInbox {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ApplyInbox").field("call", &self.lane.call()).finish_non_exhaustive()
+        f.debug_struct("ApplyInbox").field("call", &self.queue.call()).finish_non_exhaustive()
     }
 }
 
 impl ApplyInbox {
     /// An empty inbox.
     pub fn new(notifier: Arc<Notifier>) -> Self {
-        Self { tasks: Mutex::new(Vec::new()), done: Mutex::new(Vec::new()), lane: Lane::default(), notifier }
+        Self { tasks: Mutex::new(Vec::new()), done: Mutex::new(Vec::new()), queue: ApplyQueue::default(), notifier }
     }
 
     /// Leaves tasks; `tasks` is empty after.
@@ -51,34 +51,34 @@ impl ApplyInbox {
 
     /// Takes what was left into the lane. Returns whether there was anything; `None` when `runner` was replaced.
     pub(crate) fn refill(&self, runner: u64) -> Option<bool> {
-        self.lane.refill(runner, &self.tasks, &self.done)
+        self.queue.refill(runner, &self.tasks, &self.done)
     }
 
-    /// See [`Lane::rest`].
+    /// See [`ApplyQueue::rest`].
     pub(crate) fn rest(&self, runner: u64) -> bool {
-        self.lane.rest(runner)
+        self.queue.rest(runner)
     }
 
     /// What the runner is to do next.
     pub(crate) fn next(&self, runner: u64) -> Next {
-        self.lane.next(runner)
+        self.queue.next(runner)
     }
 
     /// Nobody takes what is here any more.
     pub fn clear(&self) {
         let (tasks, done) = (std::mem::take(&mut *self.tasks.lock()), std::mem::take(&mut *self.done.lock()));
         drop((tasks, done));
-        self.lane.clear();
+        self.queue.clear();
     }
 
     /// The call that the worker is in, if it is in one.
     pub(crate) fn current(&self) -> Option<Call> {
-        self.lane.call()
+        self.queue.call()
     }
 
     /// The replicas whose state machines are in somebody's hands.
     pub fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
-        let mut in_use = self.lane.in_use();
+        let mut in_use = self.queue.in_use();
         // Jobs that have ended, without a round of the worker since then.
         let done = self.done.lock();
         in_use.retain(|&(group, replica)| !done.iter().any(|(s, _)| (s.group, s.replica) == (group, replica)));

@@ -25,13 +25,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A replica, by its name and by its place in memory: one that was stopped and started again is another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Who {
+pub(crate) struct ReplicaKey {
     place: usize,
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
 }
 
-impl Who {
+impl ReplicaKey {
     /// Good for as long as somebody holds the replica.
     pub(crate) fn of(shared: &Arc<GroupShared>) -> Self {
         Self { place: Arc::as_ptr(shared) as usize, group: shared.group, replica: shared.replica }
@@ -54,7 +54,7 @@ enum Holder {
 }
 
 struct Busy {
-    who: Who,
+    who: ReplicaKey,
     holder: Holder,
     waiting: VecDeque<ApplyItem>,
 }
@@ -66,7 +66,7 @@ struct State {
     /// Tasks begun.
     begun: u64,
     /// The replica that the task begun last is for, until that is done.
-    current: Option<Who>,
+    current: Option<ReplicaKey>,
     tasks: VecDeque<ApplyTask>,
     busy: Vec<Busy>,
     /// Replicas of which a view is being saved.
@@ -91,15 +91,15 @@ pub(crate) struct Call {
     /// The number of the task.
     pub(crate) begun: u64,
     /// The replica that it is for.
-    pub(crate) who: Who,
+    pub(crate) who: ReplicaKey,
 }
 
 /// What an apply worker has to do.
 #[derive(Default)]
-pub(crate) struct Lane(Mutex<State>);
+pub(crate) struct ApplyQueue(Mutex<State>);
 
 impl State {
-    fn busy_at(&self, who: Who) -> Option<usize> {
+    fn busy_at(&self, who: ReplicaKey) -> Option<usize> {
         self.busy.iter().position(|busy| busy.who == who)
     }
 
@@ -128,7 +128,7 @@ impl State {
             MachineJob::Streamed => self.streaming.retain(|streaming| !Arc::ptr_eq(&streaming.0, shared)),
             MachineJob::Alone => {}
         }
-        let Some(at) = self.busy_at(Who::of(shared)) else { return };
+        let Some(at) = self.busy_at(ReplicaKey::of(shared)) else { return };
         match &mut self.busy[at].holder {
             // Its runner looks whether it still has to wait.
             Holder::Runner { job_ended, .. } => *job_ended |= job == MachineJob::Alone,
@@ -138,7 +138,7 @@ impl State {
     }
 
     /// These wait until `holder` is done with the group's state machine.
-    fn wait(&mut self, who: Who, items: VecDeque<ApplyItem>, holder: Holder) {
+    fn wait(&mut self, who: ReplicaKey, items: VecDeque<ApplyItem>, holder: Holder) {
         match self.busy_at(who) {
             Some(at) => {
                 let busy = &mut self.busy[at];
@@ -151,7 +151,7 @@ impl State {
     }
 }
 
-impl Lane {
+impl ApplyQueue {
     /// Takes what came for the lane. Returns whether anything did; `None` when `runner` was replaced.
     pub(crate) fn refill(
         &self,
@@ -161,23 +161,23 @@ impl Lane {
     ) -> Option<bool> {
         let ended;
         let any = {
-            let mut lane = self.0.lock();
-            if lane.owner != runner {
+            let mut queue = self.0.lock();
+            if queue.owner != runner {
                 return None;
             }
             ended = std::mem::take(&mut *done.lock());
-            if lane.tasks.is_empty() {
+            if queue.tasks.is_empty() {
                 // The buffers go round between who leaves tasks and who takes them.
-                let mut buffer = Vec::from(std::mem::take(&mut lane.tasks));
+                let mut buffer = Vec::from(std::mem::take(&mut queue.tasks));
                 std::mem::swap(&mut *tasks.lock(), &mut buffer);
-                lane.tasks = VecDeque::from(buffer);
+                queue.tasks = VecDeque::from(buffer);
             } else {
-                lane.tasks.extend(tasks.lock().drain(..));
+                queue.tasks.extend(tasks.lock().drain(..));
             }
             for (shared, job) in &ended {
-                lane.job_done(shared, *job);
+                queue.job_done(shared, *job);
             }
-            !lane.tasks.is_empty() || !ended.is_empty()
+            !queue.tasks.is_empty() || !ended.is_empty()
         };
         // Outside of the lock: it may be the last handle on a replica.
         drop(ended);
@@ -186,85 +186,85 @@ impl Lane {
 
     /// The task before this one is done; the next one is begun.
     pub(crate) fn next(&self, runner: u64) -> Next {
-        let mut lane = self.0.lock();
-        if lane.owner != runner && !plant::is("replaced-runner-goes-on") {
+        let mut queue = self.0.lock();
+        if queue.owner != runner && !plant::is("replaced-runner-goes-on") {
             return Next::Replaced;
         }
-        while let Some(mut task) = lane.tasks.pop_front() {
-            let who = Who::of(&task.shared);
-            if let Some(at) = lane.busy_at(who)
+        while let Some(mut task) = queue.tasks.pop_front() {
+            let who = ReplicaKey::of(&task.shared);
+            if let Some(at) = queue.busy_at(who)
                 && !plant::is("task-during-recover")
             {
-                lane.busy[at].waiting.extend(task.items.drain(..));
+                queue.busy[at].waiting.extend(task.items.drain(..));
                 continue;
             }
-            lane.begun += 1;
-            lane.current = Some(who);
+            queue.begun += 1;
+            queue.current = Some(who);
             return Next::Task(task);
         }
-        lane.current = None;
+        queue.current = None;
         Next::Nothing
     }
 
     /// The task before is done, and the next one waits for another round. False when `runner` was replaced meanwhile: it goes on as if it
     /// had not asked.
     pub(crate) fn rest(&self, runner: u64) -> bool {
-        let mut lane = self.0.lock();
-        let is_its = lane.owner == runner;
+        let mut queue = self.0.lock();
+        let is_its = queue.owner == runner;
         if is_its {
-            lane.current = None;
+            queue.current = None;
         }
         is_its
     }
 
     /// The call that the owner is in.
     pub(crate) fn call(&self) -> Option<Call> {
-        let lane = self.0.lock();
-        lane.current.map(|who| Call { begun: lane.begun, who })
+        let queue = self.0.lock();
+        queue.current.map(|who| Call { begun: queue.begun, who })
     }
 
     /// Replaces the runner that is in this call, if it still is. Returns the number of its successor. A group that its runner has left
     /// to a job is in no call any more.
     pub(crate) fn replace(&self, call: Call) -> Option<u64> {
-        let mut lane = self.0.lock();
+        let mut queue = self.0.lock();
         // A group that waits for a job or for views is out of its runner's hands, which is about to take the next task: marked as
         // that runner's a second time, it would be given back once, and wait for ever.
-        if lane.busy_at(call.who).is_some() && !plant::is("waiting-group-held-twice") {
+        if queue.busy_at(call.who).is_some() && !plant::is("waiting-group-held-twice") {
             return None;
         }
-        if lane.begun != call.begun || lane.current.take_if(|who| *who == call.who).is_none() {
+        if queue.begun != call.begun || queue.current.take_if(|who| *who == call.who).is_none() {
             return None;
         }
         if !plant::is("hanging-group-not-busy") {
-            let holder = Holder::Runner { of: lane.owner, job_ended: false };
-            lane.busy.push(Busy { who: call.who, holder, waiting: VecDeque::new() });
+            let holder = Holder::Runner { of: queue.owner, job_ended: false };
+            queue.busy.push(Busy { who: call.who, holder, waiting: VecDeque::new() });
         }
-        lane.owner += 1;
-        Some(lane.owner)
+        queue.owner += 1;
+        Some(queue.owner)
     }
 
     /// Takes over a lane whose runner was replaced in another one, and so is not at work on this one.
     pub(crate) fn take_over(&self) -> u64 {
-        let mut lane = self.0.lock();
-        assert_eq!(lane.current, None, "a runner is in one lane at a time");
-        lane.owner += 1;
-        lane.owner
+        let mut queue = self.0.lock();
+        assert_eq!(queue.current, None, "a runner is in one lane at a time");
+        queue.owner += 1;
+        queue.owner
     }
 
     /// A replaced runner has done what it had taken for its group: what has come for that meanwhile. With nothing more, or if
     /// a job goes on with it, the group is the lane's owner's again. That one may have begun with it since, and may have been replaced
     /// in turn: then it is in that runner's hands, and not this one's to give.
     pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<Vec<ApplyItem>> {
-        let mut lane = self.0.lock();
-        let at = lane.busy_at(Who::of(shared))?;
+        let mut queue = self.0.lock();
+        let at = queue.busy_at(ReplicaKey::of(shared))?;
         let is_own = |of: u64| of == runner || plant::is("group-of-another-runner-given-back");
-        if !matches!(lane.busy[at].holder, Holder::Runner { of, .. } if is_own(of)) {
+        if !matches!(queue.busy[at].holder, Holder::Runner { of, .. } if is_own(of)) {
             return None;
         }
-        if !lane.busy[at].waiting.is_empty() {
-            return Some(std::mem::take(&mut lane.busy[at].waiting).into());
+        if !queue.busy[at].waiting.is_empty() {
+            return Some(std::mem::take(&mut queue.busy[at].waiting).into());
         }
-        lane.busy.swap_remove(at);
+        queue.busy.swap_remove(at);
         None
     }
 
@@ -275,15 +275,15 @@ impl Lane {
         shared: &Arc<GroupShared>,
         items: VecDeque<ApplyItem>,
     ) -> Option<VecDeque<ApplyItem>> {
-        let (mut lane, who) = (self.0.lock(), Who::of(shared));
-        if let Some(at) = lane.busy_at(who)
-            && let Holder::Runner { job_ended, .. } = &mut lane.busy[at].holder
+        let (mut queue, who) = (self.0.lock(), ReplicaKey::of(shared));
+        if let Some(at) = queue.busy_at(who)
+            && let Holder::Runner { job_ended, .. } = &mut queue.busy[at].holder
             && std::mem::take(job_ended)
             && !plant::is("wait-for-an-ended-job")
         {
             return Some(items);
         }
-        lane.wait(who, items, Holder::Job(Arc::clone(shared)));
+        queue.wait(who, items, Holder::Job(Arc::clone(shared)));
         None
     }
 
@@ -294,11 +294,11 @@ impl Lane {
         shared: &Arc<GroupShared>,
         items: VecDeque<ApplyItem>,
     ) -> Option<VecDeque<ApplyItem>> {
-        let mut lane = self.0.lock();
-        if !lane.has_views(shared) {
+        let mut queue = self.0.lock();
+        if !queue.has_views(shared) {
             return Some(items);
         }
-        lane.wait(Who::of(shared), items, Holder::Views(Arc::clone(shared)));
+        queue.wait(ReplicaKey::of(shared), items, Holder::Views(Arc::clone(shared)));
         None
     }
 
@@ -324,20 +324,20 @@ impl Lane {
 
     /// The replicas whose state machines are in somebody's hands: of a call, of a runner that was replaced, or of jobs.
     pub(crate) fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
-        let lane = self.0.lock();
-        let calls = lane.current.iter().copied();
-        let held = lane.busy.iter().filter(|busy| !matches!(busy.holder, Holder::Views(_))).map(|busy| busy.who);
-        let views = lane.saving.iter().chain(lane.streaming.iter().map(|s| &s.0)).map(Who::of);
+        let queue = self.0.lock();
+        let calls = queue.current.iter().copied();
+        let held = queue.busy.iter().filter(|busy| !matches!(busy.holder, Holder::Views(_))).map(|busy| busy.who);
+        let views = queue.saving.iter().chain(queue.streaming.iter().map(|s| &s.0)).map(ReplicaKey::of);
         calls.chain(held).chain(views).map(|who| (who.group, who.replica)).collect()
     }
 
     /// Nobody works on it any more, nor does a job: what is to be done is let go of, and so are the replicas that waited for a job.
     pub(crate) fn clear(&self) {
-        let mut lane = self.0.lock();
+        let mut queue = self.0.lock();
         // Who was replaced stays so.
-        let empty = State { owner: lane.owner, begun: lane.begun, ..State::default() };
-        let gone = std::mem::replace(&mut *lane, empty);
-        drop(lane);
+        let empty = State { owner: queue.owner, begun: queue.begun, ..State::default() };
+        let gone = std::mem::replace(&mut *queue, empty);
+        drop(queue);
         drop(gone);
     }
 }

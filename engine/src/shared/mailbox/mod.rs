@@ -5,7 +5,7 @@ pub(crate) mod apply_queue;
 pub mod step;
 
 use crate::shared::group::GroupShared;
-use crate::shared::group::admin::{Rare, Reply};
+use crate::shared::group::admin::{AdminRequest, Reply};
 use crate::shared::group::snapshot::{SaveOutcome, SaveTask};
 use crate::shared::host::send_permits::SendTicket;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub enum Command {
     /// All that the store has of a group goes, once it is unloaded.
     RemoveData(GroupId, Reply<()>),
     /// A client's request of the kind that is rare.
-    Request(Arc<GroupShared>, Rare),
+    Request(Arc<GroupShared>, AdminRequest),
     /// A snapshot of the group's own was saved, or was not.
     SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),
     /// The file of the snapshot at this index can't be sent: it is damaged, or gone.
@@ -55,13 +55,13 @@ pub enum Command {
     /// The state machine was to recover to this index.
     Recovered(Arc<GroupShared>, Index, Recovery),
     /// The storage of a stopped replica's state machine was let go of.
-    MachineGone(Arc<GroupShared>),
+    StorageClosed(Arc<GroupShared>),
     /// A state machine of this group hangs.
     MachineHangs(GroupId),
     /// An apply worker's call of this replica's state machine lasts too long, or has returned.
     MachineStalled(Arc<GroupShared>, bool),
     /// Something about another host.
-    Peer(PeerNews),
+    Peer(PeerEvent),
     /// A cold read is done.
     Fetched {
         /// The replica that asked.
@@ -88,7 +88,7 @@ pub struct InFrame {
 
 /// What the liveness of hosts has for a step worker.
 #[derive(Clone, Debug)]
-pub enum PeerNews {
+pub enum PeerEvent {
     /// Nothing was heard of this host for too long.
     Suspected(HostId),
     /// The host has started anew: what led there does not any more.

@@ -82,7 +82,7 @@ impl WorkerInbox {
     }
 
     /// The worker runs no round any more.
-    pub fn worker_is_gone(&self) {
+    pub fn close(&self) {
         self.gone.store(true, Ordering::SeqCst);
         drop(self.take_commands());
     }

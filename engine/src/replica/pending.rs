@@ -3,7 +3,7 @@
 //! Invariant: each request is in one of these places, and is resolved when it leaves the last of them. Must not know: where
 //! answers come from.
 
-use crate::replica::wait_applied::Waits;
+use crate::replica::wait_applied::AppliedWaiters;
 use crate::shared::group::admin::Timeout;
 use crate::shared::group::queue::{Chunk, ReadChunk};
 use longboat_raft::spare::Emptied;
@@ -21,7 +21,7 @@ pub(crate) struct Asked {
 
 /// Requests under way outside of the core.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingRequests {
     /// Chunks that wait for a leader.
     pub(crate) parked: VecDeque<Chunk>,
     /// Reads that wait for the leader's word, by context.
@@ -31,24 +31,24 @@ pub(crate) struct Waiting {
     /// Reads that must ask again.
     pub(crate) unasked: Vec<ReadChunk>,
     /// How often the time doubled after which reads ask again: answers took longer than that.
-    pub(crate) patience_doubled: u32,
+    pub(crate) read_backoff: u32,
     /// When that was last: who had asked before says nothing new by waiting in vain.
-    pub(crate) doubled_at: Time,
+    pub(crate) backed_off_at: Time,
     /// Who waits for an index to be applied.
-    pub(crate) waits: Waits,
+    pub(crate) waits: AppliedWaiters,
     /// Deadlines of requests that others carry out: snapshots, compactions.
     timeouts: Vec<Timeout>,
 }
 
-impl Emptied for Waiting {
+impl Emptied for PendingRequests {
     const EMPTY: &'static Self = &Self {
         parked: VecDeque::new(),
         asked: VecDeque::new(),
         confirmed: Vec::new(),
         unasked: Vec::new(),
-        patience_doubled: 0,
-        doubled_at: Time::ZERO,
-        waits: Waits::new(),
+        read_backoff: 0,
+        backed_off_at: Time::ZERO,
+        waits: AppliedWaiters::new(),
         timeouts: Vec::new(),
     };
 
@@ -57,7 +57,7 @@ impl Emptied for Waiting {
     }
 }
 
-impl Waiting {
+impl PendingRequests {
     /// Chunks of proposals and of reads.
     pub(crate) fn count(&self) -> usize {
         self.parked.len() + self.reads()
@@ -69,8 +69,8 @@ impl Waiting {
     }
 
     /// When the first of them gives up; reads that were asked for longer than `patience_nanos` ago ask again.
-    pub(crate) fn deadline(&self, patience_nanos: u64) -> Time {
-        let asked = self.asked.iter().map(|r| r.chunk.deadlines.earliest().min(r.since.plus_nanos(patience_nanos)));
+    pub(crate) fn deadline(&self, read_timeout_nanos: u64) -> Time {
+        let asked = self.asked.iter().map(|r| r.chunk.deadlines.earliest().min(r.since.plus_nanos(read_timeout_nanos)));
         let unasked = self.unasked.iter().map(|r| r.deadlines.earliest());
         let confirmed = self.confirmed.iter().map(|r| r.1.deadlines.earliest());
         let parked = self.parked.iter().map(|c| c.deadlines.earliest());
