@@ -5,7 +5,6 @@
 mod alone;
 #[path = "../../../raft/tests/scenarios/anything.rs"]
 mod anything;
-#[cfg(feature = "rocksdb")]
 mod crashes;
 mod damaged;
 mod drain;
