@@ -12,16 +12,16 @@ pub enum StartError {
     #[error("group {0} is already started on this host")]
     AlreadyStarted(GroupId),
     /// It has stopped, and a call of its state machine has not returned: its storage is in use until then.
-    #[error("group {0} has stopped on this host, but its state machine hangs and holds its storage")]
+    #[error("group {0} has stopped, but its stalled state machine still holds its storage; retry when it resumes")]
     MachineHangs(GroupId),
     /// The data of a replica of it that was here is being removed; it can be started under another id once that is done.
-    #[error("the data of group {0} is being removed from this host")]
+    #[error("the data of group {0} is being removed from this host; retry afterwards with a new replica ID")]
     BeingRemoved(GroupId),
     /// There is nothing to restart.
     #[error("group {0} has no replica in this data directory")]
     NotFound(GroupId),
     /// The directory holds another replica of the group.
-    #[error("group {group} is replica {found} in this data directory, not {asked}")]
+    #[error("replica ID mismatch: group {group} is replica {found} in this data directory, not {asked}")]
     OtherReplica {
         /// The group.
         group: GroupId,
@@ -31,7 +31,7 @@ pub enum StartError {
         found: ReplicaId,
     },
     /// It was removed from its group; its id is never used again.
-    #[error("replica {replica} of group {group} was removed and can't come back")]
+    #[error("replica {replica} of group {group} was removed and cannot restart; use a new replica ID")]
     Removed {
         /// The group.
         group: GroupId,
@@ -39,7 +39,7 @@ pub enum StartError {
         replica: ReplicaId,
     },
     /// It is a witness and was started with a state machine, or the other way round.
-    #[error("replica {replica} of group {group} is of kind {kind:?} in its group's membership")]
+    #[error("replica kind mismatch: replica {replica} of group {group} has kind {kind:?} in the membership")]
     OtherKind {
         /// The group.
         group: GroupId,
@@ -49,7 +49,7 @@ pub enum StartError {
         kind: ReplicaKind,
     },
     /// The first membership does not name the replica on this host.
-    #[error("group {group}: the first membership does not name replica {replica} on host {host}")]
+    #[error("the initial membership of group {group} does not include replica {replica} on host {host}")]
     NotAMember {
         /// This host.
         host: HostId,
@@ -60,7 +60,7 @@ pub enum StartError {
     },
     /// The storage of its state machine can't be opened. Started along with others, such a replica stops with an event, and
     /// the others start.
-    #[error("state machine of group {group}: {reason}")]
+    #[error("cannot open the state machine of group {group}: {reason}")]
     Machine {
         /// The group.
         group: GroupId,
@@ -68,10 +68,10 @@ pub enum StartError {
         reason: String,
     },
     /// It has a state machine, and none was given to start it with.
-    #[error("group {0} has a state machine here, and none was given to start it with")]
+    #[error("group {0} needs a state machine on this host, but none was provided")]
     NoMachine(GroupId),
     /// The snapshot that it was to begin from is damaged, holds no state, or can't be copied.
-    #[error("group {group} can't begin from the snapshot in {}: {source}", dir.display())]
+    #[error("cannot start group {group} from the snapshot in {}: {source}", dir.display())]
     Snapshot {
         /// The group.
         group: GroupId,
@@ -81,7 +81,7 @@ pub enum StartError {
         source: SnapshotError,
     },
     /// Its log can't be read.
-    #[error("log of group {group} can't be read: {source}")]
+    #[error("cannot read the log of group {group}: {source}")]
     Log {
         /// The group.
         group: GroupId,
@@ -89,7 +89,7 @@ pub enum StartError {
         source: ReadError,
     },
     /// Its stored state contradicts itself.
-    #[error("stored state of group {group} is contradictory: {source}")]
+    #[error("invariant violation in the stored state of group {group}: {source}")]
     Contradiction {
         /// The group.
         group: GroupId,
@@ -98,12 +98,12 @@ pub enum StartError {
     },
     /// It was stopped because of a contradiction, which the log of the host tells.
     #[error(
-        "group {0} was stopped because of a contradiction in its state; see the host's log, restart the host or replace the replica"
+        "group {0} is quarantined after an invariant violation; see the host's log, then restart the host or replace the replica"
     )]
     Quarantined(GroupId),
     /// A part of what it had made durable was damaged on the disk: it may have voted and acknowledged what nobody remembers.
     #[error(
-        "replica {replica} of group {group} is quarantined: record {record} of the journal is damaged; remove its data and put another in its place, under a new id"
+        "replica {replica} of group {group} is quarantined: journal record {record} is corrupt; remove its data and replace it under a new replica ID"
     )]
     Rotten {
         /// The group.
@@ -115,7 +115,7 @@ pub enum StartError {
     },
     /// As before, and the damage may have taken which replica it was: the group can't come back to this data directory.
     #[error(
-        "group {group} is quarantined: record {record} of the journal is damaged, and which replica was here is not known; put another in its place, on another host"
+        "group {group} is quarantined: journal record {record} is corrupt and the replica ID is unknown; replace the replica on another host"
     )]
     RottenUnknown {
         /// The group.
@@ -124,10 +124,10 @@ pub enum StartError {
         record: u64,
     },
     /// Its configuration is out of limits.
-    #[error("configuration: {0}")]
+    #[error("invalid configuration: {0}")]
     Config(String),
     /// The host is closing, or its log store failed.
-    #[error("the host takes no more replicas: {0}")]
+    #[error("cannot start replicas on this host: {0}")]
     Closed(String),
 }
 
@@ -136,16 +136,16 @@ pub enum StartError {
 #[non_exhaustive]
 pub enum CloseError {
     /// The log store failed, now or before.
-    #[error("the log was not sealed: {0}")]
+    #[error("cannot seal the log: {0}")]
     Log(#[from] LogError),
     /// A thread did not end in time; it is left behind.
-    #[error("thread {0} did not stop in time")]
+    #[error("close timed out: thread {0} did not stop")]
     Hung(String),
     /// A call of the host on another thread, one that starts replicas above all, did not return in time.
-    #[error("a call of the host did not return in time, and holds its directory until it does")]
+    #[error("close timed out: a NodeHost call is still running and holds the data directory lock")]
     InUse,
     /// A call of a state machine did not return in time; its thread is left behind.
-    #[error("the state machine of group {group} (replica {replica}) did not return in time")]
+    #[error("close timed out: the state machine of group {group} (replica {replica}) did not return")]
     Machine {
         /// The group.
         group: GroupId,

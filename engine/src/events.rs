@@ -256,17 +256,13 @@ mod tests {
         for n in 0..EVENTS_MAX as u64 + 3 {
             queue.emit(HostEvent::HostReturned(HostId(n)));
         }
-        assert_eq!(queue.dropped(), 3, "what nobody listened for is not dropped but never kept");
+        assert_eq!(queue.dropped(), 3, "events without a listener do not count as dropped");
         queue.emit(HostEvent::LogFailed("the disk".to_owned()));
         queue.close();
         for n in 0..EVENTS_MAX as u64 {
             assert_eq!(queue.next(), Some(HostEvent::HostReturned(HostId(n))));
         }
-        assert_eq!(
-            queue.next(),
-            Some(HostEvent::LogFailed("the disk".to_owned())),
-            "after it there is nothing to wait for"
-        );
+        assert_eq!(queue.next(), Some(HostEvent::LogFailed("the disk".to_owned())), "a fatal event is never dropped");
         assert_eq!(queue.next(), None);
     }
 }

@@ -79,7 +79,7 @@ impl ApplyWorker {
     /// Does what there is to do for one group; a panic there concerns that group alone.
     fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items))) {
-            shared.machine_failed(format!("what it was given to do contradicts itself: {}", panic_text(&*panic)));
+            shared.machine_failed(format!("invariant violation in an apply task: {}", panic_text(&*panic)));
         }
     }
 
@@ -93,33 +93,49 @@ impl ApplyWorker {
                 items.push_front(item);
                 let Some(back) = self.queue().wait_for_views(shared, items) else { return };
                 items = back;
-                item = items.pop_front().expect("it was given back");
+                item = items.pop_front().expect("the item was put back");
             }
             let starts_job = match item {
                 ApplyItem::Run(run, waiter) => {
                     match failed {
-                        None => self.apply(shared, &mut ***guard.as_mut().expect("held between jobs"), &run, waiter),
+                        None => self.apply(
+                            shared,
+                            &mut ***guard.as_mut().expect("the state machine is locked between jobs"),
+                            &run,
+                            waiter,
+                        ),
                         Some(error) => fail_waiter(waiter, run.count() as u32, &under_way(error)),
                     }
                     false
                 }
                 ApplyItem::Reads(reads) => {
                     match failed {
-                        None => shared.lookup(Some(&***guard.as_ref().expect("held between jobs")), reads),
+                        None => shared
+                            .lookup(Some(&***guard.as_ref().expect("the state machine is locked between jobs")), reads),
                         Some(error) => reads.fail(&error),
                     }
                     shared.published.reads_done.fetch_add(1, Ordering::Release);
                     false
                 }
                 ApplyItem::Save(task) => {
-                    let alone = self.save(shared, &mut ***guard.as_mut().expect("held between jobs"), *task, failed);
+                    let alone = self.save(
+                        shared,
+                        &mut ***guard.as_mut().expect("the state machine is locked between jobs"),
+                        *task,
+                        failed,
+                    );
                     if alone {
                         guard = None;
                     }
                     alone
                 }
                 ApplyItem::Stream(ticket) => {
-                    self.stream(shared, &mut ***guard.as_mut().expect("held between jobs"), *ticket, failed);
+                    self.stream(
+                        shared,
+                        &mut ***guard.as_mut().expect("the state machine is locked between jobs"),
+                        *ticket,
+                        failed,
+                    );
                     false
                 }
                 // Out of date: what the state machine has is not taken from it.
@@ -181,7 +197,7 @@ impl ApplyWorker {
             return;
         }
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
-        assert_eq!(applied, ticket.meta.pos.index, "a stream stands right behind the applies that precede it");
+        assert_eq!(applied, ticket.meta.pos.index, "a stream must start at the applied index");
         let stop = Arc::new(AtomicBool::new(false));
         let live = prepare(shared.machine.shared(), machine, Content::Full, applied).and_then(|prepared| {
             let mut header = SnapshotHeader {
@@ -193,7 +209,7 @@ impl ApplyWorker {
                 ..SnapshotHeader::default()
             };
             prepared.fill_in(&mut header);
-            let view = prepared.into_view().ok_or("the state machine has no views")?;
+            let view = prepared.into_view().ok_or("the state machine does not support views")?;
             LiveSnapshot::new(view, header, Arc::clone(&stop)).map_err(|e| e.to_string())
         });
         match live {
@@ -202,7 +218,7 @@ impl ApplyWorker {
                 self.snapshots.send_live(ticket, live, stop);
             }
             Err(reason) => {
-                tracing::warn!(group = %shared.group, replica = %shared.replica, reason, "state machine is not ready to be sent");
+                tracing::warn!(group = %shared.group, replica = %shared.replica, reason, "cannot prepare the state machine for streaming");
             }
         }
     }
@@ -221,7 +237,7 @@ impl ApplyWorker {
             return false;
         }
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
-        assert_eq!(applied, task.meta.pos.index, "a save task stands right behind the applies that precede it");
+        assert_eq!(applied, task.meta.pos.index, "a save must start at the applied index");
         if shared.witness {
             // The place alone is recorded, so that the log before it can go.
             let saved = SavedSnapshot { meta: task.meta.clone(), bytes: 0 };
@@ -234,7 +250,7 @@ impl ApplyWorker {
             return false;
         }
         if self.snapshots.is_removing(shared.group, applied) && task.request.export_to().is_none() {
-            let text = format!("one at {applied} that is of no use is still being removed, ask again");
+            let text = format!("an unused snapshot at index {applied} is still being deleted; retry");
             self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::Snapshot(text)));
             return false;
         }
@@ -261,7 +277,7 @@ impl ApplyWorker {
     fn apply(&self, shared: &Arc<GroupShared>, machine: &mut dyn DynMachine, run: &Run, waiter: Option<Waiter>) {
         let applied = shared.published.applied.load(Ordering::Relaxed);
         if run.first().0 != applied + 1 {
-            let text = format!("entry {} was given after {applied}", run.first());
+            let text = format!("entry {} does not follow the applied index {applied}", run.first());
             return self.apply_failed(shared, &text, waiter, run);
         }
         let results = waiter.as_ref().map(|w| (&*w.results, w.first_slot));
@@ -294,7 +310,7 @@ impl ApplyWorker {
     }
 
     fn apply_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<Waiter>, run: &Run) {
-        tracing::error!(group = %shared.group, replica = %shared.replica, reason = text, "state machine failed, its replica stops");
+        tracing::error!(group = %shared.group, replica = %shared.replica, reason = text, "state machine failed; stopping its replica");
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         let error = RequestError::MachineFailed { replica: shared.replica, reason: text.to_owned() };
         shared.close(error.clone());
@@ -344,7 +360,7 @@ fn prepare(
     let prepare = || {
         let ahead = machine.storage().map(|s| s.applied).filter(|&at| at > applied && content == Content::Full);
         match ahead {
-            Some(at) => Err(MachineError::user(format!("its storage is ahead at {at}, it can be saved from there on"))),
+            Some(at) => Err(MachineError::user(format!("storage is ahead at index {at}; retry once that is applied"))),
             None => Prepared::new(shared, machine, content),
         }
     };

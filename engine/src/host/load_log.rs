@@ -23,7 +23,7 @@ pub(crate) fn read_log(
         }
         Err(ReadError::Damaged(why)) => {
             sometimes!("entry-damaged-when-read");
-            tracing::error!(%group, replica = %state.bootstrap.replica, why, "an entry is damaged, the log goes as far as that");
+            tracing::error!(%group, replica = %state.bootstrap.replica, why, "corrupt log entry; the log can be replayed only up to it");
             entries(reader, group, applied.max(state.hard_state.commit).next(), last, usize::MAX)
         }
         read => read,
@@ -42,7 +42,7 @@ fn entries(
     let (mut runs, mut bytes) = (Vec::new(), 0);
     while lo <= hi {
         let mut read = reader.entries(group, lo, hi, READ_BYTES)?;
-        lo = read.last().expect("a read gives at least one entry").last().next();
+        lo = read.last().expect("a read returns at least one entry").last().next();
         bytes += read.iter().map(Run::encoded_len).sum::<usize>();
         if bytes > bytes_max {
             return Ok(None);

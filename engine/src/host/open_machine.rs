@@ -29,7 +29,7 @@ impl Opened {
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| machine.open(stop)));
         let (has, failed) = match opened {
             Ok(Ok(has)) => (has, None),
-            Ok(Err(error)) => (Index::ZERO, Some(format!("storage can't be opened: {error}"))),
+            Ok(Err(error)) => (Index::ZERO, Some(format!("cannot open the storage: {error}"))),
             Err(panic) => (Index::ZERO, Some(format!("opening the storage panicked: {}", panic_text(&*panic)))),
         };
         Self { machine, has, failed }
@@ -52,13 +52,13 @@ impl Opened {
         }
         if !from_elsewhere && !self.has.is_zero() {
             return Err(format!(
-                "its storage has commands through {} of another history, and its group is new",
+                "the group is new, but the storage holds commands through index {} from another history; use empty storage",
                 self.has
             ));
         }
         if !from_elsewhere && let Some(failed) = &self.failed {
             // It may have commands of another history, and a later start would take them for this group's.
-            return Err(format!("its group is new, and {failed}"));
+            return Err(format!("cannot verify that the new group's storage is empty: {failed}"));
         }
         // Storage that can't be opened now may have anything.
         let is_unknown = self.failed.is_some();
@@ -66,7 +66,7 @@ impl Opened {
             true => store.distrust_storage(group, replica, FIRST_EPOCH),
             false => store.trust_storage(group, replica),
         };
-        marked.map_err(|error| format!("nobody can say of which history the storage is: {error}"))
+        marked.map_err(|error| format!("cannot record the storage's history marker: {error}"))
     }
 
     /// Whether the storage has state of its own.
@@ -107,7 +107,7 @@ impl StartPoint {
         let former = match store.distrusts_storage(group, replica, epoch) {
             Ok(former) => former,
             Err(error) => {
-                opened.failed = Some(format!("nobody can tell of which history the storage is: {error}"));
+                opened.failed = Some(format!("cannot read the storage's history marker: {error}"));
                 return Self::default();
             }
         };
@@ -124,7 +124,7 @@ impl StartPoint {
             && machine < index
         {
             // An error of the moment, as when no more files can be opened, says nothing of what is there.
-            opened.failed = Some(format!("its snapshot can't be read at present: {error}"));
+            opened.failed = Some(format!("cannot read the snapshot: {error}"));
             return Self::default();
         }
         let (needed, is_full) = match &header {
@@ -139,7 +139,7 @@ impl StartPoint {
             return Self { recover: Some(meta), machine, former, ..Self::default() };
         }
         let why = header.err().map(|e| e.to_string()).unwrap_or_default();
-        tracing::warn!(%group, %replica, storage = %machine, snapshot = %index, why, "storage lacks what the log no longer has, the leader is asked for a snapshot");
+        tracing::warn!(%group, %replica, storage = %machine, snapshot = %index, why, "storage is behind the compacted log; requesting a snapshot from the leader");
         Self { guard: lost, machine, former, ..Self::default() }
     }
 
@@ -151,8 +151,8 @@ impl StartPoint {
             Ok(Err(MachineError::Behind { .. })) => {
                 return Self { guard: Guard::NeedsSnapshot { through: Index::ZERO }, machine, ..Self::default() };
             }
-            Ok(Err(error)) => opened.failed = Some(format!("storage can't go on at {index}: {error}")),
-            Err(panic) => opened.failed = Some(format!("going on at {index} panicked: {}", panic_text(&*panic))),
+            Ok(Err(error)) => opened.failed = Some(format!("cannot resume the storage at index {index}: {error}")),
+            Err(panic) => opened.failed = Some(format!("resuming at index {index} panicked: {}", panic_text(&*panic))),
         }
         Self::default()
     }

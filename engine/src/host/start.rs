@@ -135,7 +135,7 @@ impl Starter {
     /// The first replica that can't be started, and why.
     pub fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
         if self.host.health.is_closing() {
-            return Err(StartError::Closed("it is closing".to_owned()));
+            return Err(StartError::Closed("the host is closing".to_owned()));
         }
         if let Some(reason) = self.host.health.failure() {
             return Err(StartError::Closed(reason));
@@ -420,10 +420,11 @@ fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId)
                 return Err(StartError::NotAMember { group, replica, host });
             }
             if membership.hosts.iter().any(|(id, member)| id.is_zero() || member.host.is_zero()) {
-                return Err(StartError::Config("a member's replica and host must not be zero".to_owned()));
+                return Err(StartError::Config("a member's replica ID and host ID must not be zero".to_owned()));
             }
             if !membership.is_consistent() || membership.voters.is_subset(&membership.witnesses) {
-                let text = "each member must be either a voter or not, and some voter must not be a witness";
+                let text =
+                    "each member must be either voting or non-voting, and at least one voter must not be a witness";
                 return Err(StartError::Config(text.to_owned()));
             }
             (*membership).clone()

@@ -202,7 +202,7 @@ impl Watchdog {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.thread().unpark();
         if self.thread.join().is_err() {
-            tracing::error!("the watch over state machines panicked");
+            tracing::error!("the state machine watchdog panicked");
         }
     }
 }

@@ -32,7 +32,7 @@ impl RetryingReader {
         if let Err(ReadError::Failed(why)) = &entries
             && self.backoff.failed(now)
         {
-            tracing::debug!(%group, why, "entries can't be read at present");
+            tracing::debug!(%group, why, "cannot read log entries; retrying");
             return None;
         }
         self.backoff.reset();
@@ -76,7 +76,7 @@ impl Drop for FetchJob {
     /// Whoever waits for entries is told also when reading them has panicked.
     fn drop(&mut self) {
         if let Some(on_done) = self.on_done.take() {
-            on_done(Err(ReadError::Failed("reading broke off".to_owned())));
+            on_done(Err(ReadError::Failed("the read was interrupted".to_owned())));
         }
     }
 }
@@ -103,7 +103,7 @@ mod tests {
         let fetch = Fetch { ticket: 1, lo: Index(5), hi: Index(9), bytes_max: 1000 };
         let (sender, told) = mpsc::channel();
         let job = FetchJob::new(reader, GroupId(1), fetch, Arc::clone(&clock) as Arc<dyn Clock>, move |entries| {
-            sender.send(entries.is_ok()).expect("somebody listens");
+            sender.send(entries.is_ok()).expect("the receiver is alive");
         });
         (clock, told, job)
     }
@@ -112,7 +112,7 @@ mod tests {
     fn turns(clock: &ManualClock, job: &mut FetchJob) -> u32 {
         let mut turns = 1;
         while job.step(1) == JobState::Blocked {
-            assert_eq!(job.step(1), JobState::Blocked, "a read that fails is not repeated at once");
+            assert_eq!(job.step(1), JobState::Blocked, "a failed read is not retried immediately");
             clock.pause();
             turns += 1;
         }
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!((turns(&clock, &mut job), told.try_recv()), (4, Ok(true)));
         let (clock, told, mut job) = reading(u64::MAX);
         turns(&clock, &mut job);
-        assert_eq!(told.try_recv(), Ok(false), "it does not pass");
+        assert_eq!(told.try_recv(), Ok(false), "a persistent failure is reported");
     }
 
     #[test]

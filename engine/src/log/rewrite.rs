@@ -43,11 +43,11 @@ impl RewriteJob {
         while next <= last {
             match self.reader.entries(self.group, next, last, READ_BYTES) {
                 Ok(runs) => {
-                    next = runs.last().expect("a read gives at least one entry").last().next();
+                    next = runs.last().expect("a read returns at least one entry").last().next();
                     update.runs.extend(runs);
                 }
                 Err(error) => {
-                    tracing::warn!(group = %self.group, %error, "tail of a stopped group can't be read");
+                    tracing::warn!(group = %self.group, %error, "cannot read the log tail of a stopped group");
                     return None;
                 }
             }

@@ -147,7 +147,7 @@ impl<L: LogDb> LogWriter<L> {
     /// Lets go of all that is durable. Workers are woken once each.
     fn release(&mut self, through: Seq) {
         while self.waiting.front().is_some_and(|w| w.seq <= through) {
-            let mut batch = self.waiting.pop_front().expect("just seen");
+            let mut batch = self.waiting.pop_front().expect("the queue is not empty");
             Self::send(&*self.transport, &mut batch.held);
             if let Some(worker) = batch.worker {
                 let inbox = &self.host.workers[worker];
@@ -175,7 +175,7 @@ impl<L: LogDb> LogWriter<L> {
             self.spawner.spawn(job);
         }
         for group in self.log.pinned() {
-            tracing::debug!(%group, "newest words keep the oldest segment of the journal");
+            tracing::debug!(%group, "group's hard state or log tail pins the oldest journal segment");
             let unloads = self.host.registry.is_unloading(group);
             match self.host.group(group).filter(|_| !unloads) {
                 Some(group) => group.ready(reason::REWRITE),

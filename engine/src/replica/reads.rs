@@ -63,7 +63,7 @@ impl Replica {
     pub(crate) fn give_up_answers(&mut self, now: Time) {
         let timeout = self.read_timeout_nanos();
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(timeout) <= now) {
-            let asked = self.waiting.asked.pop_front().expect("just seen");
+            let asked = self.waiting.asked.pop_front().expect("the queue is not empty");
             self.core.give_up_read(asked.context);
             self.reads.retry_at = now;
             // One connection that was lost may have had many questions on it.
@@ -80,7 +80,7 @@ impl Replica {
         let Some(at) = self.waiting.asked.iter().position(|r| r.context == context) else {
             return self.admin_read_ready(context, index);
         };
-        let Asked { since, chunk: reads, .. } = self.waiting.asked.remove(at).expect("just found");
+        let Asked { since, chunk: reads, .. } = self.waiting.asked.remove(at).expect("the position is valid");
         if now.nanos_since(since) < self.read_timeout_nanos() / 4 {
             self.waiting.read_backoff = self.waiting.read_backoff.saturating_sub(1);
         }

@@ -254,7 +254,7 @@ impl Tracker {
             } else {
                 assert!(
                     front.first <= run.first() && run.last() <= front.last(),
-                    "a handed-out run is a piece of one chunk: {run:?} of {}..={}",
+                    "a committed run must lie within one chunk: {run:?} of {}..={}",
                     front.first,
                     front.last()
                 );
@@ -272,7 +272,7 @@ impl Tracker {
     }
 
     fn pop_local(&mut self, error: &RequestError) {
-        let local = self.local.pop_front().expect("the caller looked at the front");
+        let local = self.local.pop_front().expect("the caller checked that the queue is not empty");
         local.ticket.fail(local.next_slot, error);
     }
 
@@ -297,7 +297,7 @@ impl Tracker {
     fn drop_forwarded_before(&mut self, term: Term) {
         while self.forwarded.front().is_some_and(|f| f.term < term) {
             sometimes!("forwarded-chunk-outlived-by-a-term");
-            let f = self.forwarded.pop_front().expect("just seen");
+            let f = self.forwarded.pop_front().expect("the queue is not empty");
             f.ticket.fail(f.next_slot, &RequestError::Dropped);
         }
     }
@@ -415,8 +415,8 @@ mod tests {
         let (t, _) = ticket(1, 4, 1000);
         tracker.appended(t, Term(2), Index(10));
         let whole = run(2, 10, 1..5, OWN);
-        let first = tracker.handed(&whole.slice(Index(10)..=Index(11)), OWN).expect("waited for");
-        let second = tracker.handed(&whole.slice(Index(12)..=Index(13)), OWN).expect("waited for");
+        let first = tracker.handed(&whole.slice(Index(10)..=Index(11)), OWN).expect("has a waiter");
+        let second = tracker.handed(&whole.slice(Index(12)..=Index(13)), OWN).expect("has a waiter");
         assert_eq!((first.first_slot, second.first_slot), (0, 2));
         assert!(tracker.handed(&run(2, 14, 9..10, OWN), OWN).is_none());
     }
@@ -445,7 +445,7 @@ mod tests {
         assert_eq!(outcome(&results, 0), None);
         assert!(tracker.handed(&run(3, 8, 1..2, other), OWN).is_none());
         assert_eq!(outcome(&results, 0), Some(Err(RequestError::Dropped)));
-        assert_eq!(outcome(&n, 0), None, "it may come yet");
+        assert_eq!(outcome(&n, 0), None, "it may still commit");
     }
 
     #[test]
@@ -469,7 +469,7 @@ mod tests {
         tracker.appended(behind, Term(2), Index(20));
         tracker.forwarded(forwarded, Term(5), NEVER);
         tracker.skipped(LogPos::new(Term(3), Index(10)));
-        assert_eq!(outcome(&b, 0), Some(Err(RequestError::Dropped)), "its place is never its own");
+        assert_eq!(outcome(&b, 0), Some(Err(RequestError::Dropped)), "it can never commit at its index");
         assert_eq!(outcome(&l, 0), Some(Err(RequestError::OutcomeUnknown)));
         assert_eq!(outcome(&f, 0), Some(Err(RequestError::OutcomeUnknown)));
     }
@@ -481,10 +481,10 @@ mod tests {
         let (second, _) = ticket(3, 2, 1000);
         tracker.forwarded(first, Term(5), NEVER);
         tracker.forwarded(second, Term(5), NEVER);
-        let waiter = tracker.handed(&run(5, 20, 3..5, OWN), OWN).expect("waited for");
+        let waiter = tracker.handed(&run(5, 20, 3..5, OWN), OWN).expect("has a waiter");
         assert_eq!(waiter.first_slot, 0);
         assert_eq!(outcome(&f, 0), None, "an earlier chunk may still be applied");
-        assert!(tracker.handed(&run(5, 22, 1..3, Origin { start: 78, ..OWN }), OWN).is_none(), "another life's");
+        assert!(tracker.handed(&run(5, 22, 1..3, Origin { start: 78, ..OWN }), OWN).is_none(), "another incarnation");
         tracker.refused(1, &RequestError::Dropped);
         assert_eq!(outcome(&f, 1), Some(Err(RequestError::Dropped)));
     }
@@ -496,7 +496,7 @@ mod tests {
         let (new, n) = ticket(3, 1, 1000);
         tracker.forwarded(old, Term(5), NEVER);
         tracker.forwarded(new, Term(6), NEVER);
-        assert!(tracker.handed(&run(5, 20, 1..2, OWN), OWN).is_some(), "its first entry came");
+        assert!(tracker.handed(&run(5, 20, 1..2, OWN), OWN).is_some(), "its first entry is committed");
         let other = Origin { replica: ReplicaId(2), start: 5 };
         assert!(tracker.handed(&run(6, 21, 1..2, other), OWN).is_none());
         assert_eq!(outcome(&o, 0), None, "its result comes from the state machine");

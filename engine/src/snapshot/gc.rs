@@ -22,7 +22,7 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
     let found = match store.replicas() {
         Ok(found) => found,
         Err(error) => {
-            tracing::warn!(%error, "snapshot directories can't be listed");
+            tracing::warn!(%error, "cannot list the snapshot directories");
             return;
         }
     };
@@ -44,7 +44,7 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
             }
         };
         if let Err(error) = removed {
-            tracing::warn!(%group, %replica, %error, "orphaned snapshots were not removed");
+            tracing::warn!(%group, %replica, %error, "cannot delete orphaned snapshots");
         }
     }
 }
@@ -108,12 +108,14 @@ impl SnapshotIo {
         let group = shared.group;
         let was_received = self.take_received(group, index).is_some();
         self.host.registry.inspect(group, |stored, running| {
-        let named = stored.and_then(|s| s.snapshot.as_ref()).is_some_and(|s| s.meta.pos.index == index);
-        let starts = running.is_some_and(|now| !std::ptr::eq(now, shared));
-        let recorded = index.0 <= shared.published.snapshot.load(Ordering::Relaxed);
-        if was_received && !named && !recorded && !starts {
-            tracing::debug!(%group, replica = %shared.replica, %index, "snapshot came for a replica that has stopped");
-            self.remove_one(group, shared.replica, index); } });
+            let named = stored.and_then(|s| s.snapshot.as_ref()).is_some_and(|s| s.meta.pos.index == index);
+            let starts = running.is_some_and(|now| !std::ptr::eq(now, shared));
+            let recorded = index.0 <= shared.published.snapshot.load(Ordering::Relaxed);
+            if was_received && !named && !recorded && !starts {
+                tracing::debug!(%group, replica = %shared.replica, %index, "snapshot received for a stopped replica");
+                self.remove_one(group, shared.replica, index);
+            }
+        });
     }
 }
 
@@ -160,7 +162,7 @@ impl Job for RemoveJob {
                 return JobState::Blocked;
             }
             // Left for the next start, which removes what no record names.
-            tracing::warn!(group = %self.group, replica = %self.replica, %error, "older snapshots were not removed");
+            tracing::warn!(group = %self.group, replica = %self.replica, %error, "cannot delete older snapshots");
         }
         JobState::Done
     }
@@ -187,7 +189,7 @@ impl Job for DeleteJob {
                 return JobState::Blocked;
             }
             // Left for the next start, which removes what no record names.
-            tracing::warn!(%group, %replica, %error, "files of a removed replica were not deleted");
+            tracing::warn!(%group, %replica, %error, "cannot delete the files of a removed replica");
         }
         // Before the answer: whoever has it may start the group under another id.
         let waiting = self.host.registry.finish_removal(group);

@@ -188,7 +188,7 @@ impl SnapshotIo {
             return Err(ChunkOutcome::Refused);
         }
         if !is_of_use(&shared, &meta) {
-            tracing::debug!(group = %chunk.group, replica = %shared.replica, index = %meta.pos.index, "a snapshot of what is here already is refused");
+            tracing::debug!(group = %chunk.group, replica = %shared.replica, index = %meta.pos.index, "redundant snapshot refused");
             if !shared.witness {
                 // Raft takes nothing of it either, and tells the leader how far this replica is: else it would be sent again and again.
                 self.deliver(shared, from, key, chunk.term, meta);
@@ -215,7 +215,7 @@ impl SnapshotIo {
             return Err(ChunkOutcome::Busy);
         }
         let index = meta.pos.index;
-        tracing::debug!(group = %chunk.group, replica = %shared.replica, from = %chunk.from, %index, "snapshot reception begins");
+        tracing::debug!(group = %chunk.group, replica = %shared.replica, from = %chunk.from, %index, "receiving snapshot");
         let stream = Arc::new(Receive {
             from,
             stream_id: chunk.stream_id,
@@ -323,7 +323,7 @@ impl ReceiveJob {
             self.file = Some(IncomingSnapshot::begin(&self.io.store, self.shared.replica, key)?);
         }
         let now = self.io.host.clock.now();
-        let file = self.file.as_mut().expect("just begun");
+        let file = self.file.as_mut().expect("the file was created above");
         if self.finishing {
             return file.finish();
         }
@@ -334,7 +334,7 @@ impl ReceiveJob {
                 return Ok(JobState::Blocked);
             }
             waiting.bytes -= bytes as u64;
-            waiting.chunks.pop_front().expect("just seen")
+            waiting.chunks.pop_front().expect("the queue is not empty")
         };
         file.append(chunk.offset, &chunk.data)?;
         self.moved = now;
@@ -359,7 +359,7 @@ impl ReceiveJob {
     fn hand_over(&mut self) -> JobState {
         let meta = self.stream.meta.clone();
         if !self.is_as_announced() {
-            tracing::warn!(group = %self.key.group, replica = %self.shared.replica, index = %meta.pos.index, from = %self.from, "snapshot file is not what was announced");
+            tracing::warn!(group = %self.key.group, replica = %self.shared.replica, index = %meta.pos.index, from = %self.from, "snapshot file does not match the announced metadata");
             return self.end(ChunkOutcome::Refused);
         }
         let bytes = self.file.as_ref().map_or(0, IncomingSnapshot::received);

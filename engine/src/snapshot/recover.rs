@@ -27,7 +27,7 @@ impl SnapshotIo {
     pub fn recover(self: &Arc<Self>, shared: &Arc<GroupShared>, meta: SnapshotMeta) {
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
         let index = meta.pos.index;
-        tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery begins");
+        tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery started");
         let on_done = move |result: Result<SnapshotMeta, SnapshotError>| {
             let shared = group_shared;
             match result {
@@ -36,14 +36,14 @@ impl SnapshotIo {
                 }
                 Ok(used) => recovered(&shared, index, Recovery::Done { used: used.pos.index }),
                 Err(error) if error.is_unusable() => {
-                    tracing::error!(group = %shared.group, replica = %shared.replica, %index, %error, "no snapshot can be used, the leader is asked for one");
+                    tracing::error!(group = %shared.group, replica = %shared.replica, %index, %error, "no usable snapshot; requesting one from the leader");
                     recovered(&shared, index, Recovery::Lost);
                 }
                 // A replica that stops has its recovery stopped. Its state machine has not failed, and is not used any more.
                 Err(SnapshotError::Stopped) if shared.is_closed() => {
                     tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery stopped");
                 }
-                Err(error) => shared.machine_failed(format!("recovery at {index}: {error}")),
+                Err(error) => shared.machine_failed(format!("recovery at index {index} failed: {error}")),
             }
             io.host.apply[shared.apply_worker].job_done(shared, MachineJob::Alone);
         };
@@ -63,7 +63,7 @@ impl SnapshotIo {
     /// An older snapshot was used: what the log has after it, through where the newest one stood, is applied.
     fn catch_up(self: &Arc<Self>, shared: Arc<GroupShared>, used: Index, index: Index) {
         sometimes!("older-snapshot-used");
-        tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %used, "an older snapshot was used, the log brings its state up to date");
+        tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %used, "recovered from an older snapshot; replaying the log");
         let reader = RetryingReader::new(Arc::clone(&self.reader), Arc::clone(&self.host.clock));
         let next = used.next();
         let (io, progress) = (Arc::clone(self), Arc::default());
@@ -151,7 +151,7 @@ impl Job for CatchUpJob {
             Ok(true) => self.end(Recovery::Done { used: self.used }),
             Err(Stuck::Log(reason)) => {
                 let (group, replica, index) = (self.shared.group, self.shared.replica, self.next);
-                tracing::error!(%group, %replica, %index, reason, "the log can't bring an older snapshot's state up to date");
+                tracing::error!(%group, %replica, %index, reason, "cannot replay the log after an older snapshot");
                 self.end(Recovery::Lost)
             }
             Err(Stuck::Machine(reason)) => {

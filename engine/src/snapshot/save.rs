@@ -13,7 +13,7 @@ use std::sync::Arc;
 impl SnapshotIo {
     /// Step 4: the pool saves the state machine as it was prepared at the task's index.
     pub fn save(self: &Arc<Self>, shared: &Arc<GroupShared>, task: SaveTask, prepared: Prepared) {
-        tracing::debug!(group = %shared.group, replica = %shared.replica, index = %task.meta.pos.index, export = task.request.export_to().is_some(), "snapshot save begins");
+        tracing::debug!(group = %shared.group, replica = %shared.replica, index = %task.meta.pos.index, export = task.request.export_to().is_some(), "snapshot save started");
         let header = SnapshotHeader {
             group: shared.group,
             epoch: shared.epoch(),
@@ -34,7 +34,7 @@ impl SnapshotIo {
             if let Err(error @ (SnapshotError::Machine(_) | SnapshotError::Panicked(_))) = &result
                 && needs_sync
             {
-                group_shared.machine_failed(format!("sync at {index}: {error}"));
+                group_shared.machine_failed(format!("sync at index {index} failed: {error}"));
             }
             let outcome = task.ended(result.map_err(|error| NotSaved::Failed(failure_of(error))));
             io.host.apply[group_shared.apply_worker].job_done(Arc::clone(&group_shared), job);

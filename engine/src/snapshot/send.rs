@@ -192,7 +192,7 @@ impl SendJob {
             outcome: AtomicU8::new(OPEN),
         });
         io.sends.answers.lock().insert(stream_id, Arc::clone(&answers));
-        tracing::info!(%group, replica = %ticket.shared.replica, %to, %index, live = stop.is_some(), "snapshot transfer begins");
+        tracing::info!(%group, replica = %ticket.shared.replica, %to, %index, live = stop.is_some(), "snapshot transfer started");
         let (direction, now) = (Direction::Sending, io.host.clock.now());
         let info = TransferInfo { group, direction, peer: to, host: ticket.host, index, bytes: 0, total: ticket.bytes };
         let underway = TransferProgress::begin(&ticket.shared, info);
@@ -295,7 +295,7 @@ impl SendJob {
             self.resend_within(now, 2 * self.resend_after);
             let SendTicket { shared, to, meta, .. } = &self.ticket;
             let (group, replica, index) = (shared.group, shared.replica, meta.pos.index);
-            tracing::debug!(%group, %replica, %to, %index, from = acked, "snapshot transfer goes on");
+            tracing::debug!(%group, %replica, %to, %index, from = acked, "snapshot transfer resumed");
         }
     }
 
@@ -333,7 +333,7 @@ impl SendJob {
                     let opened = OutgoingSnapshot::open(&self.io.store, shared.group, shared.replica, meta.pos.index)?;
                     *file = Some(Box::new(opened));
                 }
-                let file = file.as_mut().expect("just opened");
+                let file = file.as_mut().expect("the file was opened above");
                 let total = file.key().total_bytes;
                 Ok((file.next_chunk(SNAPSHOT_CHUNK_BYTES)?, total))
             }
@@ -398,7 +398,7 @@ impl Job for SendJob {
             Err(SnapshotError::Stopped) => self.end(Err(Failed::Stopped)),
             Err(error) => {
                 let (io, shared, index) = (&self.io, &self.ticket.shared, self.ticket.meta.pos.index);
-                tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %error, "snapshot can't be read for sending");
+                tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %error, "cannot read the snapshot to send");
                 if error.is_unusable() && matches!(self.source, Source::File(_)) {
                     io.host.workers[shared.worker()].command(Command::SnapshotDamaged(Arc::clone(shared), index));
                 }

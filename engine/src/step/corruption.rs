@@ -24,7 +24,7 @@ impl StepWorker {
         let unread = |error: ReadError| match error {
             ReadError::Damaged(why) => {
                 sometimes!("entry-damaged-when-read");
-                tracing::error!(%group, replica = %id, index = %lo, why, "an entry is damaged, a snapshot takes its place");
+                tracing::error!(%group, replica = %id, index = %lo, why, "corrupt log entry; falling back to a snapshot");
                 Unread::Damaged
             }
             error => {
@@ -38,7 +38,8 @@ impl StepWorker {
         }
         let members = replica.core.membership();
         if !members.all_voters().any(|voter| voter != id && !members.is_witness(voter)) {
-            return self.quarantine(slot, "a committed entry is damaged, and nobody else can lead and has the state");
+            return self
+                .quarantine(slot, "a committed entry is corrupt, and no other member can lead and send a snapshot");
         }
         replica.shared.emit(|| ReplicaEvent::SnapshotNeeded);
     }

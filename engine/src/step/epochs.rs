@@ -55,7 +55,7 @@ impl StepWorker {
             return;
         }
         let shared = Arc::clone(&replica.shared);
-        tracing::info!(group = %shared.group, replica = %shared.replica, %by, "the group was imported from a snapshot, this replica of its former history stops");
+        tracing::info!(group = %shared.group, replica = %shared.replica, %by, "group was imported into a later epoch; stopping the superseded replica");
         self.stop(now, slot, &RequestError::Superseded, &RequestError::Superseded);
         shared.emit(|| ReplicaEvent::Superseded { by });
     }

@@ -124,7 +124,7 @@ impl StepWorker {
         let replica = self.table.replica(slot);
         let Some(change) = replica.removed_by() else { return };
         let shared = Arc::clone(&replica.shared);
-        tracing::info!(group = %shared.group, replica = %shared.replica, %change, "replica was removed from its group and stops");
+        tracing::info!(group = %shared.group, replica = %shared.replica, %change, "replica was removed from its group; stopping it");
         shared.stopping.store(true, Ordering::SeqCst);
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);
         shared.emit(|| ReplicaEvent::Removed { change });

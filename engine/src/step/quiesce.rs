@@ -79,7 +79,7 @@ impl Queue {
             *self = Self::default();
             return None;
         };
-        Some((at, self.reasons.remove(&at).expect("who has a turn has a reason")))
+        Some((at, self.reasons.remove(&at).expect("a queued replica has a wake reason")))
     }
 }
 
@@ -184,7 +184,7 @@ impl StepWorker {
         }
         if !differing.is_empty() {
             sometimes!("woken-by-a-digest");
-            tracing::debug!(host = %from, groups = differing.len(), "groups are silent differently at two hosts");
+            tracing::debug!(host = %from, groups = differing.len(), "quiesced groups differ from the peer's");
             self.cx.outbound.send_to_host(from, &HostMessage::Differing(differing));
         }
     }
@@ -311,7 +311,7 @@ mod tests {
         assert_eq!((queue.turns.len(), queue.reasons.len()), (3, 3));
         for slot in 0..3 {
             let (turn, reasons) = queue.pop().expect("queued");
-            assert_eq!(turn, at(slot), "in the order in which they came");
+            assert_eq!(turn, at(slot), "replicas wake in FIFO order");
             let newest = WakeReason::Gone(ReplicaId(7), as_of(999));
             assert_eq!(reasons[..], [WakeReason::Differs, WakeReason::Suspected(HostId(2)), newest]);
         }

@@ -58,9 +58,9 @@ impl QuiesceIndex {
     pub(super) fn remove(&mut self, table: &PeerTable, slot: u32, quiesced: &Quiesced) {
         table.quiesced.fetch_sub(1, Ordering::Relaxed);
         for (host, role) in &quiesced.roles {
-            let slots = self.by_host.get_mut(host).expect("what was put in is there");
+            let slots = self.by_host.get_mut(host).expect("the host is indexed");
             let list = slots.list(quiesced.group, *role);
-            let at = list.iter().position(|s| *s == slot).expect("what was put in is there");
+            let at = list.iter().position(|s| *s == slot).expect("the slot is indexed");
             list.swap_remove(at);
             // An idle host's index is as large as what is in it.
             if list.capacity() > 64 && list.len() < list.capacity() / 4 {

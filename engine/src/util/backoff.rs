@@ -67,6 +67,6 @@ pub(crate) mod tests {
         }
         assert_eq!(tries, FAILURES_MAX + 1);
         backoff.reset();
-        assert!(backoff.failed(clock.now()), "it is counted from the last time that it went well");
+        assert!(backoff.failed(clock.now()), "a success resets the failure count");
     }
 }

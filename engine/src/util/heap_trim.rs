@@ -60,7 +60,7 @@ impl HeapTrim {
         }
         let (silent, all) = counts();
         if self.is_due(silent, all) {
-            tracing::debug!(silent, all, "memory that was left behind is given back");
+            tracing::debug!(silent, all, "returning unused memory to the operating system");
             call.0.fetch_add(1, Ordering::Relaxed);
             self.called = true;
         }
@@ -97,16 +97,16 @@ mod tests {
         let due: Vec<bool> = [(400, 3_000), (2_900, 3_000), (3_000, 3_000), (3_000, 3_000), (3_000, 3_000)]
             .map(|(silent, all)| give_back.is_due(silent, all))
             .into();
-        assert_eq!(due, [false, false, false, true, false], "when no more of them do, and once");
+        assert_eq!(due, [false, false, false, true, false], "due once, when the count stops growing");
         assert!(!give_back.is_due(2_500, 3_000) && !give_back.is_due(3_000, 3_000) && !give_back.is_due(3_000, 3_000));
         assert!(!give_back.is_due(100, 3_000) && !give_back.is_due(3_000, 3_000), "they woke");
-        assert!(give_back.is_due(3_000, 3_000), "and have left something behind again");
+        assert!(give_back.is_due(3_000, 3_000), "due again after they quiesce again");
     }
 
     #[test]
     fn a_busy_host_keeps_its_memory() {
         let mut give_back = HeapTrim::default();
-        assert!((0..5).all(|_| !give_back.is_due(4_000, 10_000)), "most of it is used again at once");
-        assert!((0..5).all(|_| !give_back.is_due(900, 900)), "that is not worth it");
+        assert!((0..5).all(|_| !give_back.is_due(4_000, 10_000)), "most replicas are still active");
+        assert!((0..5).all(|_| !give_back.is_due(900, 900)), "too few replicas");
     }
 }

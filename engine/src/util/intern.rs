@@ -76,6 +76,6 @@ mod tests {
         for i in 0..1_000 {
             drop(table.share(Arc::new(i.to_string())));
         }
-        assert!(table.0.lock().0.len() <= SWEEP_FIRST, "what nobody holds is let go of");
+        assert!(table.0.lock().0.len() <= SWEEP_FIRST, "unused entries are dropped");
     }
 }

@@ -186,7 +186,7 @@ mod tests {
         wheel.schedule(1, ms(400));
         out.clear();
         wheel.expire(ms(450), &mut out);
-        assert_eq!(out, [1], "the entries that were overtaken do not count");
+        assert_eq!(out, [1], "superseded entries are ignored");
     }
 
     #[test]

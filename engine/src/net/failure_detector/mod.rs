@@ -157,12 +157,12 @@ impl FailureDetector {
         self.discount_pause(now, peer, slept, shortest);
         if peer.shares.load(Ordering::Relaxed) == 0 {
             // Neither has a reason to speak. What they share from now on is no reason to suspect anybody for that.
-            self.watches.get_mut(&peer.host).expect("it is watched").last_heard = now;
+            self.watches.get_mut(&peer.host).expect("the peer is watched").last_heard = now;
         }
         let watch = &self.watches[&peer.host];
         let silent = now.nanos_since(watch.last_heard) > self.timeout(shortest, watch);
         if silent && peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst) {
-            tracing::warn!(host = %peer.host, "host is suspected: nothing was heard of it for an election timeout");
+            tracing::warn!(host = %peer.host, "peer is suspected: nothing received for an election timeout");
             self.host.peers.suspect(peer, true);
             self.broadcast(&PeerEvent::Suspected(peer.host));
         }
@@ -190,7 +190,7 @@ impl FailureDetector {
         if !watch.peer.suspected.load(Ordering::SeqCst) {
             return;
         }
-        tracing::info!(host = %from, "host is heard of again");
+        tracing::info!(host = %from, "peer is reachable again");
         // What it was left out of is found by the next beat's sums.
         watch.differing = MISMATCHES_MAX;
         self.host.peers.suspect(&watch.peer, false);
@@ -225,7 +225,7 @@ impl FailureDetector {
             let store = watch.store;
             *watch = Watch { store, incarnation, rollback_check, ..Watch::new(now, Arc::clone(&watch.peer)) };
             if restarted {
-                tracing::info!(host = %from, "host has started anew");
+                tracing::info!(host = %from, "peer restarted");
                 self.heard(now, from);
                 self.broadcast(&PeerEvent::Restarted(from));
             }
@@ -283,7 +283,7 @@ impl FailureDetector {
         }
         self.incarnation(now, from, beat.incarnation);
         let peer = self.host.peers.peer(from);
-        let watch = self.watches.get_mut(&from).expect("it was just made");
+        let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
         if beat.incarnation < watch.incarnation {
             // Of a former life, on its way since then.
             return;
@@ -303,7 +303,7 @@ impl FailureDetector {
             // A process that was put back with its memory is the same incarnation; a late beat is no such thing.
             self.rollback_check(now, from, known);
         }
-        let watch = self.watches.get_mut(&from).expect("it was just made");
+        let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
         if equal(&peer, beat.led, beat.followed) || plant::is("beat-hash-ignored") {
             watch.differing = 0;
             return;
@@ -311,7 +311,7 @@ impl FailureDetector {
         watch.differing += 1;
         if watch.differing >= MISMATCHES_MAX {
             watch.differing = 0;
-            tracing::debug!(host = %from, "hosts differ about who is silent");
+            tracing::debug!(host = %from, "peer disagrees about which groups are quiesced");
             let (led, followed) = (peer.led.buckets(), peer.followed.buckets());
             HostMessage::Digest(Box::new(Digest { led, followed })).send(&*self.transport, from);
         }

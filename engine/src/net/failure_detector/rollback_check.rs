@@ -94,7 +94,7 @@ impl FailureDetector {
 
     pub(crate) fn rollback_check(&mut self, now: Time, host: HostId, known: StorePosition) {
         sometimes!("restarted-host-is-asked-what-it-has");
-        let watch = self.watches.get_mut(&host).expect("it is watched");
+        let watch = self.watches.get_mut(&host).expect("the peer is watched");
         watch.rollback_check = Some(RollbackCheck::new(known, now));
         ask(&*self.transport, host, known);
     }
@@ -122,9 +122,9 @@ impl FailureDetector {
         HostMessage::Answered { asked, place, incarnation, follows }.send(&*self.transport, from);
         if !follows && !self.host.health.has_failed() {
             self.host.events.emit(HostEvent::RolledBack { told_by: from });
-            self.host.fail("another host has seen more of this store than it has: the directory is an older copy");
+            self.host.fail("a peer has seen a later state of this store: the data directory is an older copy; remove it and replace its replicas");
             if let Err(error) = openings.mark() {
-                tracing::error!(%error, "the directory could not be marked, it will be found out again");
+                tracing::error!(%error, "cannot mark the data directory as rolled back; peers will detect it again");
             }
         }
     }
@@ -149,7 +149,7 @@ impl FailureDetector {
         let held = std::mem::take(&mut rollback_check.held).len() as u64;
         self.host.counters.dropped_doubted.fetch_add(held, Ordering::Relaxed);
         if !std::mem::replace(&mut rollback_check.refuted, true) {
-            tracing::error!(host = %from, "host has an older copy of its store: it is not believed");
+            tracing::error!(host = %from, "peer's store was rolled back to an older copy; the peer is fenced");
             self.host.events.emit(HostEvent::StoreRolledBack { host: from });
         }
     }

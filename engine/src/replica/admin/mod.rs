@@ -107,7 +107,7 @@ impl Replica {
         if self.admin_count() == 0 {
             return;
         }
-        let mut state = self.admin.take().expect("just counted");
+        let mut state = self.admin.take().expect("admin requests are pending");
         for at in 0..state.transfers.len() {
             self.drive_transfer(now, &mut state, at);
         }

@@ -71,7 +71,7 @@ impl Replica {
         // A recovering state machine has not reached its snapshot yet.
         let compact_to = self.begin_compaction(wanted.min(self.snapshots.recorded()).min(self.core.applied_index()));
         if let Some(to) = compact_to {
-            tracing::debug!(group = %self.config.group, replica = %self.config.replica, index = %to.index, "log truncation on its way");
+            tracing::debug!(group = %self.config.group, replica = %self.config.replica, index = %to.index, "log compaction submitted");
         } else if reply.is_none() {
             return;
         }
@@ -107,7 +107,7 @@ impl Replica {
         let index = self.core.start().index;
         let entries = index.0.saturating_sub(before.0);
         self.shared.published.counters.truncated.fetch_add(entries, Ordering::Relaxed);
-        tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, entries, "log truncated");
+        tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, entries, "log compacted");
     }
 
     /// What holds the log where, if anything does.

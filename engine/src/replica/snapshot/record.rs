@@ -40,7 +40,7 @@ impl Replica {
     fn not_saved(&self, index: Index, why: NotSaved) -> Result<SnapshotOutcome, RequestError> {
         let (group, replica) = (self.config.group, self.config.replica);
         let NotSaved::Failed(error) = why else {
-            tracing::debug!(%group, %replica, %index, "snapshot request ignored, another save is under way");
+            tracing::debug!(%group, %replica, %index, "snapshot request ignored: another save is in progress");
             return Ok(SnapshotOutcome::Ignored);
         };
         match error {
@@ -55,16 +55,17 @@ impl Replica {
         let (group, replica, index) = (self.config.group, self.config.replica, saved.meta.pos.index);
         if self.snapshots.is_overtaken(index) {
             sometimes!("save-overtaken-by-an-install");
-            tracing::debug!(%group, %replica, %index, "snapshot overtaken by an install");
+            tracing::debug!(%group, %replica, %index, "snapshot superseded by an install");
             self.discard_snapshot(&cx.io, index);
-            return request.complete(Err(RequestError::Snapshot("overtaken by an install".to_owned())));
+            return request
+                .complete(Err(RequestError::Snapshot("superseded by a snapshot from the leader".to_owned())));
         }
         self.abort_lagging_transfers(&cx.io);
         self.keep_previous();
         let compact_to = self.compaction_point(index, request.options());
         let record = SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: false };
         self.snapshots.saved(record.clone(), self.sending.log_bytes());
-        tracing::debug!(%group, %replica, %index, ?compact_to, "snapshot record on its way");
+        tracing::debug!(%group, %replica, %index, ?compact_to, "snapshot record submitted");
         cx.pipeline.push(Update {
             compact_to,
             record: Some(Box::new(Record::Snapshot(record))),

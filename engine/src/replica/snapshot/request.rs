@@ -31,7 +31,7 @@ impl Replica {
             false => cx.io.save_permits.ask(&self.shared, freed, stuck),
         };
         if request.permit.is_none() {
-            tracing::debug!(group = %self.config.group, replica = %self.config.replica, freed, "snapshot waits for its turn");
+            tracing::debug!(group = %self.config.group, replica = %self.config.replica, freed, "snapshot save waiting for a permit");
             return false;
         }
         if !self.snapshots.must_wait(request.export_to().is_some()) {

@@ -96,7 +96,7 @@ impl Replica {
     /// Replaces the newest snapshot if a transfer found it corrupt. Otherwise the follower would ask for it forever.
     pub(crate) fn snapshot_corrupt(&mut self, cx: &mut StepContext, index: Index) {
         if self.snapshots.mark_corrupt(index) {
-            tracing::error!(group = %self.config.group, replica = %self.config.replica, %index, "the newest snapshot is damaged, another takes its place");
+            tracing::error!(group = %self.config.group, replica = %self.config.replica, %index, "newest snapshot is corrupt; saving a replacement");
             self.shared.emit(|| ReplicaEvent::SnapshotLost { index });
             cx.defer(self.at, Deferred::Request(SnapshotRequest::periodic(&self.shared)));
         }

@@ -176,7 +176,11 @@ mod tests {
         // It has arrived, and its receiver has not gone on from it.
         assert!(sending.ended(TO, 1, true, Index(15)));
         assert_eq!((sending.settle(has(10)), sending.floor()), (vec![], Some(Index(10))));
-        assert_eq!((sending.settle(has(14)), sending.floor()), (vec![], Some(Index(14))), "the rest is still to come");
+        assert_eq!(
+            (sending.settle(has(14)), sending.floor()),
+            (vec![], Some(Index(14))),
+            "the remaining entries are retained"
+        );
         assert!(!sending.has_caught_up(has(14)) && sending.has_caught_up(has(15)));
         assert_eq!((sending.settle(has(15)), sending.floor()), (vec![], None));
         // One that is slower than the log grows is broken off, and a newer snapshot is sent in its place.

@@ -228,7 +228,7 @@ impl GroupShared {
         if inbox.chunks.back().is_none_or(full) {
             self.begin_chunk::<S>(inbox, options);
         }
-        let chunk = inbox.chunks.back_mut().expect("just made sure");
+        let chunk = inbox.chunks.back_mut().expect("an open chunk exists");
         let slot = chunk.builder.count() as u32;
         let limit = self.host.config.payload_bytes_max;
         let pushed = match (body, call) {
@@ -328,7 +328,8 @@ impl GroupShared {
             if chunk.reads.len() + count > limit {
                 return Err(RequestError::Busy);
             }
-            let reads: &mut Reads<S> = chunk.reads.as_any_mut().downcast_mut().expect("made by this type's clients");
+            let reads: &mut Reads<S> =
+                chunk.reads.as_any_mut().downcast_mut().expect("the reads match the state machine type");
             let (completion, first) = reads.add_many(queries);
             chunk.deadlines.note(first, deadline);
             (completion, first..first + count as u32)
@@ -450,7 +451,7 @@ fn index_chunk() -> ReadChunk {
 }
 
 fn add_index_read(chunk: &mut ReadChunk, deadline: Time) -> Pending<Index> {
-    let reads: &mut IndexReads = chunk.reads.as_any_mut().downcast_mut().expect("made right here");
+    let reads: &mut IndexReads = chunk.reads.as_any_mut().downcast_mut().expect("the chunk holds index reads");
     let (slot, pending) = reads.add();
     chunk.deadlines.note(slot, deadline);
     pending
@@ -458,5 +459,5 @@ fn add_index_read(chunk: &mut ReadChunk, deadline: Time) -> Pending<Index> {
 
 pub(crate) fn typed<T: Send + 'static>(completion: &Arc<dyn AnyCompletion>) -> Arc<Completion<T>> {
     let any: Arc<dyn Any + Send + Sync> = Arc::clone(completion).into_any();
-    any.downcast().expect("a group's completions are made by clients of its own type")
+    any.downcast().expect("the completion matches the state machine type")
 }

@@ -80,7 +80,7 @@ impl GroupShared {
     ) -> Result<Pending<SessionAnswer>, RequestError> {
         self.check_sessions::<S>()?;
         self.enqueue_alone(deadline, |builder, sequence| {
-            builder.push_session_with(call, sequence, 0, |_| ()).expect("a call to the table has no payload");
+            builder.push_session_with(call, sequence, 0, |_| ()).expect("a session call has no payload");
         })
     }
 

@@ -90,7 +90,12 @@ impl DiskSpace {
         self.level.store(level as u8, Ordering::Relaxed);
         self.blocks_snapshots.store(free_bytes < self.kept_bytes(), Ordering::Relaxed);
         if level != before {
-            tracing::warn!(free_bytes, reserve_bytes = self.reserve_bytes, ?level, "room on the disk");
+            let message = match level {
+                DiskLevel::Enough => "disk space recovered",
+                DiskLevel::Low => "disk space low",
+                DiskLevel::Full => "disk full",
+            };
+            tracing::warn!(free_bytes, reserve_bytes = self.reserve_bytes, ?level, "{message}");
         }
         level != before
     }

@@ -139,7 +139,7 @@ impl PeerFile {
 }
 
 fn damaged(path: &Path) -> io::Error {
-    let what = format!("{} is damaged: it says which stores other hosts had", path.display());
+    let what = format!("the table of peer store IDs in {} is corrupt", path.display());
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -279,7 +279,7 @@ impl PeerStores {
         if bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::FileTooLarge,
-                "more members are fenced or bound than can be read back",
+                "too many fenced or bound members for the table of peer store IDs",
             ));
         }
         self.bytes.store(bytes.len() as u64, Ordering::Relaxed);
@@ -418,7 +418,7 @@ impl HostShared {
             Seen::AsBefore | Seen::Again => return None,
             Seen::First => {}
             Seen::Another { before } => {
-                tracing::error!(%host, %before, %store, "host has another store: its former replicas are not believed any more");
+                tracing::error!(%host, %before, %store, "peer's store ID changed; its old replicas are fenced and must be replaced");
                 self.events.emit(HostEvent::StoreReplaced { host, before, now: store });
             }
         }
@@ -438,7 +438,7 @@ impl Job for PersistJob {
     fn step(&mut self, _budget: usize) -> JobState {
         if let Err(error) = self.0.stores.keep() {
             // Written again when there is more to keep. After a restart each store is seen again, and judged by what the file had before.
-            tracing::warn!(%error, "the table of other hosts' stores was not written");
+            tracing::warn!(%error, "cannot write the table of peer store IDs");
         }
         JobState::Done
     }
@@ -481,8 +481,8 @@ mod tests {
         assert!(stores.fenced(GroupId(7), FIRST, &first).is_empty());
         assert_eq!(stores.seen(HostId(2), B, here), Seen::Another { before: A });
         assert_eq!(stores.fenced(GroupId(7), FIRST, &first), [ReplicaId(2)]);
-        assert!(stores.fenced(GroupId(8), FIRST, &first).is_empty(), "a group that was made later");
-        assert!(stores.fenced(GroupId(7), GroupEpoch(2), &first).is_empty(), "what an import made of it");
+        assert!(stores.fenced(GroupId(8), FIRST, &first).is_empty(), "a group created later");
+        assert!(stores.fenced(GroupId(7), GroupEpoch(2), &first).is_empty(), "a later epoch");
         // Back with the store of before, but what was said meanwhile nobody knows.
         assert_eq!(stores.seen(HostId(2), A, Vec::new), Seen::Another { before: B });
         assert_eq!(stores.fenced(GroupId(7), FIRST, &first), [ReplicaId(2)]);

@@ -72,7 +72,7 @@ impl Incarnations {
     pub fn begin(file: PeerFile, store: StoreId, incarnation: u64, place: u64) -> Result<Self, OpenError> {
         let mut list = Vec::new();
         if let Some(bytes) = file.read_bytes(FILE, (FRONT_BYTES + INCARNATIONS_MAX * INCARNATION_BYTES) as u64)? {
-            let damaged = || OpenError::Corrupt(format!("{} is damaged", file.path(FILE).display()));
+            let damaged = || OpenError::Corrupt(format!("{} is corrupt", file.path(FILE).display()));
             let (marked, known) = decode(&bytes).ok_or_else(damaged)?;
             if marked {
                 return Err(OpenError::RolledBack(file.path("").clone()));
@@ -89,7 +89,7 @@ impl Incarnations {
 
     /// This opening.
     pub fn incarnation(&self) -> u64 {
-        self.list.last().expect("it has begun").incarnation
+        self.list.last().expect("the list includes the current incarnation").incarnation
     }
 
     /// The journal's records through this one are durable.
@@ -207,14 +207,14 @@ mod tests {
         }
         assert!(line.has(heard(30, 250)) && !line.has(heard(30, 251)));
         assert!(line.has(heard(5, 0)) && !line.has(heard(5, 1)) && !line.has(heard(25, 0)));
-        assert_eq!(line.follows(StorePosition { store: StoreId(4), ..heard(30, 900) }), None, "that was another one");
+        assert_eq!(line.follows(StorePosition { store: StoreId(4), ..heard(30, 900) }), None, "a different store");
         // A copy of the time before the third opening goes another way, however far it comes.
         std::fs::write(dir.path().join(FILE), copy).expect("written");
         let back = begin(dir.path(), 40, 180).expect("opens");
         back.reached(900);
-        assert!(!back.has(heard(30, 200)), "an opening that it never had");
-        assert!(!back.has(heard(20, 190)), "taken while the second one went on, and that came farther");
-        assert!(back.has(heard(20, 180)), "nobody knows more than the copy has");
+        assert!(!back.has(heard(30, 200)), "an unknown incarnation");
+        assert!(!back.has(heard(20, 190)), "copied before the second incarnation reached this position");
+        assert!(back.has(heard(20, 180)), "the copy has everything that the peer saw");
     }
 
     #[test]

@@ -80,7 +80,13 @@ impl LogMemory {
                 flag.store(full, Ordering::Relaxed);
                 sometimes!(full && percent < APPENDS_PERCENT, "clients-refused-for-memory");
                 sometimes!(full && percent == APPENDS_PERCENT, "appends-refused-for-memory");
-                tracing::info!(bytes = now, bound, full, "log in memory");
+                let message = match (full, percent) {
+                    (true, APPENDS_PERCENT) => "log memory limit exceeded; refusing appends",
+                    (true, _) => "log memory limit exceeded; refusing proposals",
+                    (false, APPENDS_PERCENT) => "log memory recovered; accepting appends",
+                    (false, _) => "log memory recovered; accepting proposals",
+                };
+                tracing::info!(bytes = now, bound, full, "{message}");
             }
         }
     }

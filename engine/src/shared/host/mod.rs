@@ -134,7 +134,7 @@ impl HostShared {
         if !self.health.fail(reason) {
             return;
         }
-        tracing::error!(reason, "log store failed, the host stops serving");
+        tracing::error!(reason, "log store failed; the host has stopped serving");
         self.events.emit(HostEvent::LogFailed(reason.to_owned()));
         self.wake_workers();
         self.registry.abandon_removals();

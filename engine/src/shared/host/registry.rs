@@ -166,7 +166,7 @@ impl ReplicaRegistry {
         let mut running = self.running.write();
         // Checked under the lock: a closing host sets the flag before it drains the map, and would never stop a later replica.
         if health.is_closing() {
-            return Err(StartError::Closed("it is closing".to_owned()));
+            return Err(StartError::Closed("the host is closing".to_owned()));
         }
         for shared in replicas {
             stopped.remove(&shared.group);

@@ -67,7 +67,7 @@ impl WatchedCall {
         let mut seen = self.seen.lock();
         seen.ended = ended;
         if seen.told.take().is_some() {
-            tracing::info!(group = %self.who.group, replica = %self.who.replica, "the state machine goes on with its snapshot");
+            tracing::info!(group = %self.who.group, replica = %self.who.replica, "state machine resumed its snapshot operation");
             self.emit(host, ReplicaEvent::SnapshotReturned);
         }
     }
@@ -99,7 +99,7 @@ impl WatchedCall {
         if seen.ended || seen.told.replace(others_go_on) == Some(others_go_on) {
             return;
         }
-        tracing::warn!(group = %self.who.group, replica = %self.who.replica, others_go_on, "the state machine hangs in its snapshot");
+        tracing::warn!(group = %self.who.group, replica = %self.who.replica, others_go_on, "state machine stalled in a snapshot operation");
         self.emit(host, ReplicaEvent::SnapshotStalled { others_go_on });
         drop(seen);
         host.notify_stalled(self.who.group);
@@ -149,7 +149,7 @@ impl SnapshotStalls {
 
     /// Wraps a job so that its calls of the replica's state machine are watched.
     pub(crate) fn watch(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) -> Box<dyn Job> {
-        let progress = Arc::clone(job.progress().expect("it calls a state machine"));
+        let progress = Arc::clone(job.progress().expect("a watched job reports progress"));
         let call = Arc::new(WatchedCall { who: ReplicaKey::of(shared), progress, place, seen: Mutex::default() });
         self.0.lock().push(Arc::clone(&call));
         let registered = Registered { call, shared: Arc::clone(shared) };

@@ -72,7 +72,7 @@ impl Stalls {
             None => all.push((who, StalledMachine { group, replica, since, others_go_on, in_snapshot: false })),
         }
         drop(all);
-        tracing::warn!(%group, %replica, others_go_on, "a call of the state machine lasts too long");
+        tracing::warn!(%group, %replica, others_go_on, "state machine stalled");
         host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineStalled { others_go_on } });
         host.notify_stalled(group);
         host.machine_stalled(who, true);
@@ -89,7 +89,7 @@ impl Stalls {
             before > all.len()
         };
         if before {
-            tracing::info!(%group, %replica, "the state machine goes on");
+            tracing::info!(%group, %replica, "state machine resumed");
             host.machine_stalled(who, false);
             host.events.emit(HostEvent::Replica { group, replica, what: ReplicaEvent::MachineReturned });
         }

@@ -246,7 +246,7 @@ impl ApplyQueue {
     /// Takes over a lane whose runner was replaced in another one, and so is not at work on this one.
     pub(crate) fn take_over(&self) -> u64 {
         let mut queue = self.0.lock();
-        assert_eq!(queue.current, None, "a runner is in one lane at a time");
+        assert_eq!(queue.current, None, "a runner works on one queue at a time");
         queue.owner += 1;
         queue.owner
     }
