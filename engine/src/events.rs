@@ -12,148 +12,150 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// Events that wait for the listener; further ones are dropped and counted.
 const EVENTS_MAX: usize = 64 * 1024;
 
-/// Something that happened.
+/// An event on a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HostEvent {
-    /// To a replica of this host.
+    /// An event of one of this host's replicas.
     Replica {
         /// The group.
         group: GroupId,
         /// The replica on this host.
         replica: ReplicaId,
-        /// What happened to it.
+        /// The event.
         what: ReplicaEvent,
     },
-    /// Nothing was heard from a host for long: replicas there are taken to be gone.
+    /// Nothing was received from a peer within the timeout. Its replicas are presumed to be down.
     HostSuspected(HostId),
-    /// A host that was suspected is heard again.
+    /// A suspected peer is reachable again.
     HostReturned(HostId),
-    /// A host shows another store than before: it was wiped, or another took its id. What its replicas say is not believed any
-    /// more; replace them by new ones.
+    /// A peer's store ID changed: it was wiped, or another host took its ID. Its old replicas are fenced and must be
+    /// replaced.
     StoreReplaced {
         /// The host.
         host: HostId,
-        /// The store that it had.
+        /// The previous store ID.
         before: StoreId,
-        /// The store that it has now.
+        /// The new store ID.
         now: StoreId,
     },
-    /// A host's store lacks what this host knows that it had: its directory is an older copy. Nothing that it says is believed.
+    /// A peer's store lacks data that it is known to have had: its directory is an older copy. The peer is fenced.
     StoreRolledBack {
         /// The host.
         host: HostId,
     },
-    /// Another host has seen more of this host's store than it has: the directory is an older copy. This host serves no more, and
-    /// its directory is not opened again: remove it, and replace its replicas by new ones.
+    /// A peer has seen a later state of this host's store: the data directory is an older copy. The host stops serving,
+    /// and the directory cannot be opened again. Remove it and replace its replicas.
     RolledBack {
-        /// Who knows better.
+        /// The peer that reported the rollback.
         told_by: HostId,
     },
-    /// The log store failed: this host serves no more.
+    /// The log store failed, and the host has stopped serving.
     LogFailed(String),
 }
 
-/// Something that happened to a replica of this host.
+/// An event of a replica on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaEvent {
-    /// It knows another leader, or none.
+    /// The known leader changed.
     LeaderChanged {
-        /// The leader.
+        /// The new leader, if known.
         leader: Option<ReplicaId>,
         /// The term.
         term: Term,
     },
-    /// A membership took effect here.
+    /// A membership took effect on this replica.
     MembershipChanged(Arc<Membership>),
-    /// It started.
+    /// The replica started.
     Started,
-    /// It stopped because it was asked to, and may be started again.
+    /// The replica was stopped on request, and can be restarted.
     Stopped,
-    /// It was removed from its group, and has stopped for good: its data may be removed.
+    /// The replica was removed from its group and has stopped permanently. Its data can be removed.
     Removed {
-        /// The membership change by which it is gone, or a later one.
+        /// The index of the membership change that removed it, or of a later one.
         change: Index,
     },
-    /// It has stopped because its group's history was ended by an import: the group goes on, on other replicas, in a later
-    /// epoch. Its data may be removed.
+    /// The replica stopped because an import moved the group to a later epoch on other replicas. Its data can be
+    /// removed.
     Superseded {
         /// The group's epoch.
         by: GroupEpoch,
     },
-    /// It was stopped because what it was told, or did, contradicts itself.
+    /// The replica was stopped by an invariant violation in its input or its own state.
     Quarantined {
-        /// The contradiction.
+        /// The violation.
         reason: String,
     },
-    /// The host has opened, and this replica is quarantined: a part of what it had made durable was damaged on the disk, so it
-    /// may have voted and acknowledged what nobody remembers. Put another in its place, under a new id. The id told is zero
-    /// when the damage may have taken which replica it was.
+    /// The replica was quarantined when the host opened: part of its durable state is corrupt, so it may have lost
+    /// votes or acknowledged entries. Replace it under a new ID. The event's replica ID is zero if that may be lost
+    /// too.
     Rotten {
-        /// The record of the journal that is damaged.
+        /// The corrupt journal record.
         record: u64,
     },
-    /// It was stopped because its state machine failed.
+    /// The replica was stopped because its state machine failed.
     MachineFailed {
-        /// What the state machine said.
+        /// The state machine's error.
         reason: String,
     },
-    /// A call of its state machine lasts too long. It keeps its thread.
+    /// A state machine call has stalled, and blocks its thread.
     MachineStalled {
-        /// Its worker's other groups go on, on a spare thread; else all spares are taken, and they wait.
+        /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If no spare is left,
+        /// they wait.
         others_go_on: bool,
     },
-    /// Its state machine, which was stalled, goes on.
+    /// The stalled state machine resumed.
     MachineReturned,
-    /// Its state machine hangs in a save, a recovery, or while it is sent to a follower. It keeps its thread.
+    /// The state machine has stalled while saving, recovering or streaming a snapshot, and blocks its thread.
     SnapshotStalled {
-        /// Others are saved and recovered on a spare thread; else all spares are taken, and there is one thread less for them.
+        /// Whether the stall is isolated: other snapshot jobs continue on a spare thread. If no spare is left, the pool
+        /// is one thread short.
         others_go_on: bool,
     },
-    /// Its state machine, which hung in a snapshot, goes on.
+    /// The state machine resumed its stalled snapshot operation.
     SnapshotReturned,
-    /// A snapshot was damaged and is set aside; an older one and the log were used in its place.
+    /// A corrupt snapshot was set aside. The state was recovered from an older snapshot and the log.
     SnapshotDamaged {
-        /// The index that it stood for.
+        /// The index of the corrupt snapshot.
         index: Index,
-        /// The index of the one that was used.
+        /// The index of the snapshot used instead.
         used: Index,
     },
-    /// Its newest snapshot is damaged, or gone, as was found when a follower was to be sent it. Another is saved in its place.
+    /// A transfer to a follower found the newest snapshot corrupt or missing. A replacement is being saved.
     SnapshotLost {
-        /// The index that it stood for.
+        /// The index of the lost snapshot.
         index: Index,
     },
-    /// No snapshot could be recovered: it waits for one of the leader's, and serves nothing before that has come.
+    /// No snapshot could be recovered. The replica serves no requests until it receives one from the leader.
     StateLost {
-        /// The index of the newest one that it had.
+        /// The index of the newest snapshot that it had.
         index: Index,
     },
-    /// A snapshot of its own is durable.
+    /// A snapshot saved by this replica is durable.
     SnapshotSaved {
-        /// The index that it stands for.
+        /// The snapshot's index.
         index: Index,
     },
-    /// A snapshot that a leader sent has replaced its log.
+    /// A snapshot from the leader has replaced the replica's log.
     SnapshotInstalled {
-        /// The index that it stands for.
+        /// The snapshot's index.
         index: Index,
     },
-    /// It can't go on but from a snapshot of its leader's, and asks for one.
+    /// The replica cannot continue without a snapshot, and is requesting one from the leader.
     SnapshotNeeded,
-    /// A snapshot on its way to or from it has moved on.
+    /// A snapshot transfer to or from the replica made progress.
     SnapshotProgress(TransferInfo),
-    /// It has sent a snapshot, or failed to.
+    /// An outgoing snapshot transfer ended.
     SnapshotSent {
-        /// To whom.
+        /// The recipient.
         to: ReplicaId,
-        /// Whether all of it arrived.
+        /// Whether the transfer succeeded.
         ok: bool,
     },
 }
 
-/// Which way a snapshot goes.
+/// The direction of a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// From this host.
@@ -162,22 +164,22 @@ pub enum Direction {
     Receiving,
 }
 
-/// A snapshot on its way between this host and another.
+/// A snapshot transfer in progress between this host and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransferInfo {
     /// The group.
     pub group: GroupId,
-    /// Which way.
+    /// Whether this host sends or receives.
     pub direction: Direction,
     /// The replica at the other end.
     pub peer: ReplicaId,
-    /// Its host.
+    /// The peer's host.
     pub host: HostId,
-    /// The index that the snapshot stands for.
+    /// The snapshot's index.
     pub index: Index,
-    /// Bytes that are on the receiver's disk, as far as is known here.
+    /// The bytes known to be on the receiver's disk.
     pub bytes: u64,
-    /// Bytes of all of it; `None` while it is made as it is sent.
+    /// The total size in bytes, or `None` while the snapshot is being generated as it is sent.
     pub total: Option<u64>,
 }
 

@@ -6,32 +6,32 @@ use crate::host::start::Starter;
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupId, Index, ReplicaId, ReplicaKind};
 
-/// A replica that is in the data directory and does not run.
+/// A replica that is stored in the data directory and is not running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredReplica {
     /// The group.
     pub group: GroupId,
     /// The replica.
     pub replica: ReplicaId,
-    /// What it is in its group, as far as what is stored of it says; nothing for one that was started to join and has not
-    /// heard of the group since.
+    /// The replica's kind according to its stored state. `None` if it was started to join and has not heard from the
+    /// group.
     pub kind: Option<ReplicaKind>,
     /// The index of its newest snapshot; zero if it has none.
     pub snapshot: Index,
-    /// The last entry of its log.
+    /// The last index of its log.
     pub last: Index,
 }
 
-/// A group that is in the data directory and never runs again as what it was: a part of what it had made durable was damaged.
-/// It neither votes nor acknowledges; put another replica in its place, under a new id.
+/// A stored replica that can never run again, because part of its durable state is corrupt. It neither votes nor
+/// acknowledges entries. Replace it under a new replica ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuarantinedReplica {
     /// The group.
     pub group: GroupId,
-    /// The replica that was here. `None` when the damage may have taken which one that was: then its data can't be removed, and
-    /// the group can't come back to this directory.
+    /// The replica, or `None` if the corruption may have destroyed its ID. In that case its data cannot be removed, and
+    /// the group cannot use this data directory again.
     pub replica: Option<ReplicaId>,
-    /// The record of the journal that is damaged.
+    /// The corrupt journal record.
     pub record: u64,
 }
 
@@ -41,7 +41,7 @@ impl QuarantinedReplica {
         Some(Self { group: state.group, replica, record: state.quarantined? })
     }
 
-    /// Why it is not started.
+    /// The error that starting this replica returns.
     pub fn refusal(self) -> StartError {
         let Self { group, replica, record } = self;
         match replica {

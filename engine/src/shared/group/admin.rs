@@ -8,21 +8,21 @@ use longboat_raft::{ConfigChange, Index, Member, Membership, ReplicaId, Term, Ti
 use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError, Stage};
 use std::sync::Arc;
 
-/// Leadership was handed over.
+/// The result of a successful leader transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transferred {
-    /// Who leads now.
+    /// The new leader.
     pub leader: ReplicaId,
-    /// In this term.
+    /// The new leader's term.
     pub term: Term,
 }
 
-/// A membership change is in effect.
+/// The result of a membership change that has taken effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
-    /// What the next change may say that it follows, to be refused if another one came between.
+    /// The ID of this change. A later change that is conditional on it is refused if another change intervenes.
     pub change_id: Index,
-    /// The membership.
+    /// The resulting membership.
     pub membership: Arc<Membership>,
 }
 

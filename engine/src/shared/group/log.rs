@@ -10,12 +10,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How much of a range one query returns.
+/// Limits on the result of one log query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryLimits {
-    /// Entries, at most 65,536.
+    /// The maximum number of entries, capped at 65,536.
     pub entries: usize,
-    /// Payload bytes, at most 64 MiB; one entry is returned whatever its size.
+    /// The maximum payload bytes, capped at 64 MiB. The first entry is returned regardless of its size.
     pub bytes: usize,
 }
 
@@ -29,13 +29,13 @@ impl Default for EntryLimits {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogEntry {
-    /// Its place.
+    /// The entry's index.
     pub index: Index,
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// What it means.
+    /// The entry's kind.
     pub kind: EntryKind,
-    /// Its payload: a command as it was encoded, or an encoded membership change. Witnesses keep none of commands.
+    /// The encoded command or membership change. Witnesses do not store command payloads.
     pub payload: Bytes,
 }
 
@@ -44,40 +44,40 @@ pub struct LogEntry {
 pub struct LogEntries {
     /// The entries, contiguous.
     pub entries: Vec<LogEntry>,
-    /// Where to go on: the index after the last of them.
+    /// The index after the last returned entry, at which the next query continues.
     pub next: Index,
 }
 
-/// Why a log is not truncated any further.
+/// The reason why a log is not compacted further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogHold {
-    /// There is no snapshot that could stand for what goes.
+    /// There is no snapshot to cover the entries.
     NoSnapshot,
-    /// All before the newest snapshot is gone.
+    /// The log is already compacted up to the newest snapshot.
     Snapshot,
     /// The configured number of entries is kept behind the newest snapshot.
     Overhead,
     /// A reader has pinned the log from this entry on.
     Pinned {
-        /// The entry.
+        /// The first pinned index.
         index: Index,
     },
-    /// An older snapshot that is kept needs what comes after it.
+    /// A retained older snapshot needs the entries after it.
     OlderSnapshot {
         /// The snapshot's index.
         index: Index,
     },
-    /// A follower is being sent a snapshot, and needs what comes after it.
+    /// A follower is receiving a snapshot, and needs the entries after it.
     Install {
         /// The snapshot's index.
         index: Index,
     },
-    /// Snapshots let no log go here: that is asked for.
+    /// Automatic compaction is disabled: the log is compacted only on request.
     NotAutomatic,
 }
 
-/// A group's log, and what keeps it.
+/// The extent and retention of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogInfo {
@@ -89,21 +89,21 @@ pub struct LogInfo {
     pub commit: Index,
     /// The newest snapshot; zero if there is none.
     pub snapshot: Index,
-    /// Pins that are held: from which entry on, and for how long yet.
+    /// The first index and remaining lease of each pin.
     pub pins: Vec<(Index, Duration)>,
-    /// On the leader, the member that has the least of the log, and through where it is known to have it.
+    /// On the leader, the member that is furthest behind, and its match index.
     pub slowest: Option<(ReplicaId, Index)>,
-    /// Why no more of it is truncated.
+    /// Why the log is not compacted further.
     pub held_by: LogHold,
 }
 
-/// What a compaction came to. The space of what went is free.
+/// The result of a compaction, after its space has been reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Compacted {
-    /// The entries through this one are gone.
+    /// The last compacted index.
     pub through: Index,
-    /// Why no more are.
+    /// Why the log was not compacted further.
     pub held_by: LogHold,
 }
 
@@ -124,8 +124,8 @@ pub enum LogRequest {
     Compact(Option<Index>, Reply<Compacted>),
 }
 
-/// Holds a group's log at an index: what is there and after it stays readable here, until the lease ends, this is dropped,
-/// the replica stops, or a leader's snapshot replaces the log.
+/// Keeps a replica's log readable from an index onwards, until the lease ends, the pin is dropped, the replica stops,
+/// or a leader's snapshot replaces the log.
 #[derive(Debug)]
 pub struct LogPin {
     shared: Arc<GroupShared>,
@@ -138,15 +138,15 @@ impl LogPin {
         Self { shared, number, index }
     }
 
-    /// The first entry that it holds.
+    /// The first pinned index.
     pub fn index(&self) -> Index {
         self.index
     }
 
-    /// Holds on for this long from now. [`RequestError::PinExpired`] when the lease has ended before.
+    /// Renews the pin for `lease` from now. Resolves to [`RequestError::PinExpired`] if the lease has already ended.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when too many requests wait, or that the replica takes no more requests.
+    /// [`RequestError::Busy`] if too many requests are queued, or the reason why the replica is closed.
     pub fn renew(&self, lease: Duration, timeout: Duration) -> Result<Pending<()>, RequestError> {
         let until = self.shared.deadline_after(lease);
         let deadline = self.shared.deadline_after(timeout);

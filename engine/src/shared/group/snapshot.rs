@@ -13,33 +13,33 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// How to take a snapshot, and what of the log goes behind it.
+/// Options for a snapshot and the compaction that follows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotOptions {
-    /// Export it: it comes to be in a directory of its own in this one, which must exist. Nothing of the replica's own
-    /// changes: no snapshot of its own is made, and no log goes.
+    /// Exports the snapshot to a new subdirectory of this existing directory. An export creates no local snapshot and
+    /// does not compact the log.
     pub export_to: Option<PathBuf>,
-    /// Entries that are kept behind this snapshot, in place of the group's configured number.
+    /// The number of entries to keep behind this snapshot. Overrides the group's setting.
     pub compaction_overhead: Option<u64>,
-    /// The log goes through this index, which the snapshot must have reached, in place of what the configured number of
-    /// entries gives.
+    /// Compacts the log through this index instead of using the configured overhead. Must not exceed the snapshot's
+    /// index.
     pub compaction_index: Option<Index>,
 }
 
 impl SnapshotOptions {
-    /// An export into a directory of its own in `dir`, which must exist.
+    /// Options for an export to a new subdirectory of `dir`, which must exist.
     pub fn export_to(dir: impl Into<PathBuf>) -> Self {
         Self { export_to: Some(dir.into()), ..Self::default() }
     }
 
-    /// Keeps this many entries behind the snapshot, whatever is configured.
+    /// Keeps this many entries behind the snapshot, overriding the group's setting.
     #[must_use]
     pub fn with_compaction_overhead(self, entries: u64) -> Self {
         Self { compaction_overhead: Some(entries), ..self }
     }
 
-    /// Lets the log go through this index, and no further.
+    /// Compacts the log through this index and no further.
     #[must_use]
     pub fn with_compaction_index(self, index: Index) -> Self {
         Self { compaction_index: Some(index), ..self }
@@ -56,7 +56,7 @@ impl SnapshotOptions {
     }
 }
 
-/// What a snapshot request came to.
+/// The result of a snapshot request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SnapshotOutcome {
@@ -65,7 +65,7 @@ pub enum SnapshotOutcome {
         /// The index.
         index: Index,
     },
-    /// Nothing was applied since the last request, or another save is under way: there is nothing new to save.
+    /// No snapshot was saved: nothing was applied since the last request, or another save is in progress.
     Ignored,
     /// A snapshot of the state at this index was exported, and is durable.
     Exported {

@@ -11,21 +11,22 @@ use std::sync::atomic::Ordering;
 /// Checks that a replica remembers, and comparisons that may be under way at one.
 pub(crate) const CHECKS_MAX: usize = 16;
 
-/// What comparing the replicas of a group came to.
+/// A consistency report: the result of comparing the state of a group's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// The index at which they were compared.
+    /// The index at which the replicas were compared.
     pub index: Index,
-    /// The hash of the state there, of each replica that was compared.
+    /// The state hash of each compared replica.
     pub hashes: BTreeMap<ReplicaId, u64>,
-    /// The other members, and why they were not.
+    /// The members that were not compared, with the reason.
     pub not_compared: BTreeMap<ReplicaId, NotCompared>,
 }
 
 impl Verdict {
-    /// Whether those that were compared have the same state. If they do not, a state machine is not deterministic, or its memory
-    /// or disk was damaged: replace the odd one out. Also true when fewer than two replicas were compared: `hashes` has one hash for
-    /// each that was, and `not_compared` says why the others were not.
+    /// Whether all compared replicas have the same state. If not, a state machine is nondeterministic or its memory or
+    /// disk is corrupt: replace the replica that differs.
+    ///
+    /// Also true if fewer than two replicas were compared; see `hashes` and `not_compared`.
     pub fn is_equal(&self) -> bool {
         let mut hashes = self.hashes.values();
         let first = hashes.next();
@@ -37,16 +38,16 @@ impl Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NotCompared {
-    /// It did not answer in time: it does not run, or can't be reached.
+    /// The member did not respond in time: it is stopped or unreachable.
     Silent,
-    /// It had applied only this far when it was last heard.
+    /// The member had applied only through this index when it last responded.
     Behind(Index),
-    /// Its state machine has no hash.
+    /// The member's state machine does not provide a hash.
     NoHash,
-    /// It passed the index without a look at its state: it was brought by a snapshot, or started anew with storage of its own that
-    /// was ahead, or was asked too late.
+    /// The member has no hash for the index: it skipped it by installing a snapshot, restarted with storage that was
+    /// already past it, or was asked too late.
     Skipped,
-    /// It is a witness, and has no state.
+    /// The member is a witness, and has no state.
     Witness,
 }
 
