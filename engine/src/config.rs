@@ -1,4 +1,4 @@
-//! Limits and timings of a host and of a replica, with their reasons.
+//! Settings and limits of a host and its replicas.
 
 use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::Compression;

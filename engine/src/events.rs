@@ -1,7 +1,7 @@
-//! What happens to a host and its replicas, told to whoever listens.
+//! Host and replica events, and the queue that carries them to a listener.
 //!
-//! Invariants: whoever tells an event never waits for who hears it; the queue is bounded, and what it has no room for is
-//! counted; without a listener nothing is kept. Must not know: who listens.
+//! Invariants: emitting never waits for the listener. The queue is bounded and counts dropped events. Without a
+//! listener, nothing is queued.
 
 use crossbeam_channel::{Receiver, Sender};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Membership, ReplicaId, StoreId, Term};

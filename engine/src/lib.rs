@@ -1,7 +1,22 @@
-//! The engine: replicas scheduled over fixed pools of workers, their requests, the log writer, snapshots.
+//! The engine: schedules replicas on fixed pools of workers, and handles their requests, logs and snapshots.
 //!
-//! Workers are plain structs with rounds ([`Worker`]); a thread is a thin shell around them ([`Threads`]), and the
-//! simulator calls the same rounds from one thread. Must not know: sockets' and files' real forms, users' types.
+//! Workers are plain structs that run in rounds ([`Worker`]). [`Threads`] drives them in production; the simulator runs
+//! the same rounds on one thread. The engine depends on no concrete socket, file or user type.
+//!
+//! # Layers
+//!
+//! Each layer imports only from those listed before it.
+//!
+//! - [`config`], [`error`], [`events`], [`plants`]: settings and plain data types.
+//! - [`util`]: scheduling primitives and small helpers.
+//! - [`shared`]: state shared between threads (host, group handles, mailboxes).
+//! - [`net`]: outgoing messages, host heartbeats and failure detection.
+//! - [`log`]: the write pipeline, the log writer and background reads.
+//! - [`snapshot`]: jobs that save, recover, send, receive and delete snapshots.
+//! - [`apply`]: the workers that call state machines.
+//! - [`replica`]: one replica's Raft core and pending requests.
+//! - [`step`]: the workers that own and advance replicas.
+//! - [`host`]: assembly, replica start-up and threads.
 #![forbid(unsafe_code)]
 
 pub mod apply;

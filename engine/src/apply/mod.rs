@@ -1,17 +1,15 @@
-//! Apply workers: user state machines, in order, one call at a time.
+//! Apply workers, which call user state machines in order, one call at a time.
 //!
 //! Invariants:
-//! - What a group is given is done in the order in which it was given; while its state machine is recovered, or saved
-//!   under its lock, the rest waits.
-//! - A call that does not return keeps its thread, and its group waits for it; the worker's other groups go on, on a spare
-//!   (`lane.rs` argues that, [`crate::stalls`] notices it).
-//! - A save off a view goes on beside the applies, and so does a stream of one to a follower. There is one of each at a time. A
-//!   recovery waits until both have ended, and breaks the stream off: what it shows is older than what comes.
-//! - The storage of an on-disk state machine is let go of when all that was to be done with it is done.
-//! - A state machine that returns an error or panics stops its own replica, and so does a broken assertion over what one
-//!   replica was given to do; the worker goes on with the others.
-//! - What is saved or sent whole is a state at the index that it is said to be of, and not a later one.
-//! - `published.applied` moves only after the state machine has returned.
+//! - A group's tasks run in order. They wait while its state machine recovers or is saved under its lock.
+//! - A stalled call blocks its thread and its group. The worker's other groups continue on a spare thread (see
+//!   `shared::mailbox::apply_queue` and `shared::host::stalls`).
+//! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
+//!   stream, whose state is obsolete.
+//! - An on-disk state machine's storage is closed after its last task.
+//! - A state machine error or panic, or a failed assertion about a replica's tasks, stops only that replica.
+//! - A full snapshot, saved or streamed, holds the state at exactly its index.
+//! - `published.applied` advances only after the state machine has returned.
 
 use crate::events::ReplicaEvent;
 use crate::shared::group::snapshot::{NotSaved, SaveTask};

@@ -1,4 +1,4 @@
-//! A host put together from its parts: the same for threads and for the simulator.
+//! Assembles a host from its parts, in the same way for real threads and for the simulator.
 
 pub(crate) mod load_log;
 pub(crate) mod open_machine;

@@ -1,7 +1,7 @@
-//! What a starting replica's state machine has already, and what it begins from.
+//! Opens a starting replica's state machine and chooses the state that it starts from.
 //!
-//! Invariants: storage is opened before the replica's core is made, never on a step worker, and by one life of the replica
-//! at a time; a state machine is begun from nothing that it does not have whole. Must not know: how entries come to it later.
+//! Invariants: storage is opened before the core is created, never on a step worker, and by one incarnation of the
+//! replica at a time. A state machine never starts from incomplete state.
 
 use crate::config::FIRST_EPOCH;
 use longboat_logdb::SnapshotRecord;

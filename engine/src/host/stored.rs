@@ -1,4 +1,4 @@
-//! What the store holds of replicas that are not running, for whoever lists or restarts them.
+//! Lists the stored replicas that are not running.
 
 use crate::error::StartError;
 use crate::events::{HostEvent, ReplicaEvent};

@@ -1,6 +1,6 @@
-//! Threads: thin shells that call a worker's rounds and park.
+//! Starts and joins a host's threads, which run worker rounds and park.
 //!
-//! Invariant: a shell has no logic of its own; whatever it does, the simulator can do from one thread.
+//! Invariant: the threads have no logic of their own, so the simulator can do the same work on one thread.
 
 use crate::apply::ApplyWorker;
 use crate::config::EngineConfig;

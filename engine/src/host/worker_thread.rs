@@ -1,9 +1,9 @@
-//! Posts: the workers that one thread runs in turn, and that thread's spares.
+//! A thread that runs several workers in turn, and the watchdog that replaces it when a state machine stalls.
 //!
 //! Invariants:
-//! - One thread is at a post's crew (poller and step workers) at a time, and none while it calls a state machine: so a thread
-//!   that hangs in one holds up neither. Crew and lanes are passed on together, by whoever replaces the hanging worker.
-//! - A thread whose apply worker was replaced touches nothing of its post any more: it ends when its group is done.
+//! - One thread at a time holds the poller and step workers, and never during a state machine call, so a stall does not
+//!   lock them. The replacement thread takes them over together with the apply queues.
+//! - A replaced thread only finishes the tasks of its stalled group, then exits.
 
 use crate::apply::ApplyWorker;
 use crate::shared::host::HostShared;

@@ -1,5 +1,4 @@
-//! Cold reads: entries that are not in memory any more, for a follower that lags behind or for the own state machine. Never on a step
-//! worker's time.
+//! Cold reads: fetches uncached entries for a lagging follower or the local state machine, off the step workers.
 
 use crate::util::backoff::Backoff;
 use longboat_io::{Clock, Job, JobState};

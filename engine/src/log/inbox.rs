@@ -1,7 +1,6 @@
-//! Where sealed batches are left for the log writer.
+//! The log writer's inbox of sealed batches.
 //!
-//! Invariants: no batch is lost or taken twice; batches of one worker are taken in the order in which it left them; the log
-//! writer is woken for a batch after that is there.
+//! Invariants: each batch is taken exactly once, in its worker's order. The log writer is woken after the push.
 
 use crate::log::writer::SealedBatch;
 use crate::util::notify::Notifier;

@@ -1,12 +1,13 @@
-//! Writes the newest words of a group again that does not run, so that it does not keep the oldest journal segment from being used
-//! anew.
+//! Rewrites a stopped group's hard state and log tail, so that the oldest journal segment can be recycled.
 //!
-//! A running group's words are written again by its step worker; of a group that does not run nobody else may write. One whose state
-//! machine hangs does not run either, though it can't be started again before that has let go of its storage.
-//! Invariants: the batch is left with the log writer while the table of stopped groups is locked and holds the very state that
-//! was read from; a group that starts is taken out of the table before its replica moves in, so whatever the replica writes
-//! comes after. One that was stopped because of a contradiction does not start again in this life of its host, and is looked at only
-//! once all that it had sealed is durable: what the store holds of it then, and not what it had in memory, is written again.
+//! This includes a stopped group whose stalled state machine still holds its storage. A running group is rewritten by
+//! its step worker.
+//!
+//! Invariants:
+//! - The batch is submitted while the registry is locked and still holds the state that was read. A starting group
+//!   leaves the stopped map before it is loaded, so its writes follow the rewrite.
+//! - A quarantined group cannot start until the host restarts. It is rewritten only once all its batches are durable,
+//!   and from the store instead of from memory.
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;

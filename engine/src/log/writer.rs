@@ -1,9 +1,9 @@
-//! The log writer: all workers' sealed batches become one journal write and one sync; then what waited for it leaves.
+//! The log writer: combines all workers' sealed batches into one journal write and sync, then sends their held
+//! messages.
 //!
 //! Invariants:
-//! - A batch's held messages are sent, and its number is told to its worker, only when the store has reported that batch,
-//!   and so all before it, durable.
-//! - After the first failure of the store nothing is released any more.
+//! - A batch's messages are sent, and its worker is notified, only once it and all earlier batches are durable.
+//! - Nothing is released after the store's first failure.
 
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
 use crate::log::inbox::WriterInbox;

@@ -1,10 +1,10 @@
-//! What one round of a worker sends: one frame per remote host and lane, however many groups it concerns.
+//! Batches a round's messages into one frame per remote host and lane.
 //!
-//! Where a commit index is all that a host would be told, it waits for [`COMMIT_HOLD_NANOS`]: mostly the next append, which carries
-//! it, is sent before that, and a lone write then wakes each follower's thread once and not twice. A follower answers no request of
-//! its own from what waits here: hosts that forward proposals, or ask for read indexes, are told at once.
+//! A frame with only commit indexes is delayed by up to `COMMIT_HOLD_NANOS`. The next append usually carries the index
+//! sooner, so a single write wakes each follower once instead of twice. Hosts that forward proposals or request read
+//! indexes are exempt, so the delay never holds up a follower's own requests.
 //!
-//! Invariant: what waits leaves with the next frame to its host, and after that time at the latest.
+//! Invariant: a delayed message is sent with the next frame to its host, or when the delay ends.
 
 use ahash::AHashMap;
 use longboat_raft::{Body, GroupEpoch, GroupId, HostId, Message, RefusedForward, RefusedReason, Time};

@@ -1,7 +1,6 @@
-//! What a replica has only at times that are rare in its life: after a change of members, around a snapshot, at its end.
+//! Replica state that is rarely needed: after a membership change, around a snapshot, or on removal.
 //!
-//! Invariant: it is let go of when the replica falls silent with nothing in it, so what is silent takes a pointer for all of it.
-//! Must not know: what is done with any of it.
+//! Invariant: empty cold state is freed when the replica quiesces, and then costs one pointer.
 
 use crate::replica::verify::Comparison;
 use crate::shared::group::snapshot::SnapshotRequest;

@@ -1,12 +1,12 @@
-//! Forwarded proposals that are open for long: asks their leader what became of them, and ends those that were lost.
+//! Detects and fails forwarded proposals that were lost.
 //!
-//! A forwarded proposal is sent once. If it is lost although its leader goes on leading, no entry of a later term tells so. What
-//! the transport did not take is known to be lost at once. For the rest this replica asks, an election timeout after it has
-//! forwarded the oldest of them and again after each further one, whether they are in the leader's log; why the answer is exact is said
-//! in `raft/src/forwards.rs`. While completions come in time nothing is sent.
+//! A proposal is forwarded once. If it is lost while the leader stays in office, no entry of a later term reveals that.
+//! One that the transport rejects fails immediately. For the others, the replica asks whether they are in the leader's
+//! log, once per election timeout after forwarding the oldest. The Raft crate's `forwards` module explains why the
+//! answer is exact. Nothing is sent while proposals complete in time.
 //!
-//! Invariants: what counts as lost here was not applied and never will be; an answer is used once the log through the end that it
-//! names was handed out, and not before. Must not know: what the leader does about a question.
+//! Invariants: a proposal reported as lost is never applied. An answer is used only after the log through its end index
+//! has been handed to apply.
 
 use crate::replica::Replica;
 use longboat_raft::{ClosedForwards, Forwards, RefusedForward, Role, Time, sometimes};

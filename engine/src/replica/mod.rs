@@ -1,7 +1,7 @@
-//! One replica, as its step worker owns it: the core, and who waits for what.
+//! A replica as its step worker owns it: the Raft core and the pending requests.
 //!
-//! Invariant: only the worker that owns a replica touches it; everything that others may see of it is in
-//! [`GroupShared`], published at the end of a visit.
+//! Invariant: only the owning worker accesses a replica. Other threads see [`GroupShared`], which is updated at the end
+//! of ready handling.
 
 pub(crate) mod admin;
 pub(crate) mod cold;

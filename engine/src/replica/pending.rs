@@ -1,7 +1,6 @@
-//! Requests of one replica that its core does not have, or has and answers later: what most replicas have none of at most times.
+//! A replica's requests that wait outside its core. Usually there are none.
 //!
-//! Invariant: each request is in one of these places, and is resolved when it leaves the last of them. Must not know: where
-//! answers come from.
+//! Invariant: each request is in one of these queues, and is resolved when it leaves the last one.
 
 use crate::replica::wait_applied::AppliedWaiters;
 use crate::shared::group::admin::Timeout;

@@ -1,14 +1,12 @@
-//! Members that have stopped although their host lives: whether a leader that falls silent may count on hearing of their return.
+//! A replica's quiesced state, and how a quiesced leader learns that a stopped member has returned.
 //!
-//! A silent leader asks nobody for a sign of life, and a replica that joins, or that never campaigns, can't make itself heard. So of a
-//! member that was left out its host has to speak: by its beats, which say how many replicas it has started. What was said of a
-//! member that does not run is kept with how many that host had started by then ([`Starts`]), and holds while the host has
-//! started no other.
+//! A quiesced leader sends no heartbeats, and a joining or non-campaigning replica cannot announce itself. Host
+//! heartbeats therefore count replica starts. A stop notice is stored with that count ([`Starts`]), and is valid until
+//! the member's host starts another replica.
 //!
-//! Invariant: a leader is silent without telling the host of a member that it left out only while that host is not known to have started
-//! anything since the word that the member is gone. Else the member is *lagging*, as one on a host that was suspected: beat after beat
-//! the sums differ, until the two hosts have compared what they have, and either the member speaks for itself or the
-//! word is given again. Both orders of the word and the beat come to that, and so does the loss of either. Must not know: what wakes a replica.
+//! Invariant: a quiesced leader omits a member from its sums only while the stop notice is valid. Otherwise the member
+//! is *lagging*, like one on a suspected host: the sums differ until the hosts compare their groups, and the member
+//! responds or the notice is repeated. This holds if the notice and the heartbeat are reordered or lost.
 
 use crate::replica::Replica;
 use crate::shared::host::peers::{Peer, PeerTable};

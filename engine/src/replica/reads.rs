@@ -1,4 +1,4 @@
-//! The reads of a replica: they ask for an index, together, ask again when no answer comes, and go to apply right behind it.
+//! Linearizable reads: they share a read index request, retry on timeout, and run once that index is applied.
 
 use crate::replica::Replica;
 use crate::replica::pending::Asked;

@@ -1,10 +1,11 @@
-//! Who waits for which entry: from the moment a chunk has left its queue until its results are there.
+//! Tracks proposals from the client queue to their results.
 //!
-//! Invariants: the replica where a proposal was made completes it, with the state machine's result. On the leader a
-//! chunk is known by its place (term, first index): when an entry of another term is committed at that place, the chunk
-//! was definitely not applied, nor when one of a later term is committed before that place. A forwarded chunk is known by its sequence numbers: an applied entry of own origin
-//! completes its own slot only; earlier open ones stay until applied, refused by the leader, found to be lost, or timed out. Nothing
-//! is proposed again here.
+//! Invariants:
+//! - The proposing replica completes a proposal, with its state machine's result. Nothing is proposed again.
+//! - A leader identifies a chunk by term and first index. The chunk was definitely not applied if another term commits
+//!   at that index, or a later term before it.
+//! - A forwarded chunk is identified by its sequence numbers. An applied entry completes only its own slot; earlier
+//!   slots stay open until they are applied, refused, found lost or timed out.
 
 use crate::shared::group::queue::Deadlines;
 use crate::shared::mailbox::Waiter;

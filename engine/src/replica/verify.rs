@@ -1,11 +1,11 @@
-//! Comparing the replicas of a group, on whatever hosts, at exactly one index.
+//! Consistency checks, which compare a group's replicas at one index.
 //!
-//! A *check* is an entry that changes nothing ([`EntryKind::Check`]). Every replica meets it at the same place between its applies,
-//! and its apply worker notes the hash of the state there. The replica where the comparison was asked for sees the check committed,
-//! asks the other members for what they noted, and again until each has said its last word or the client's time is up.
+//! A *check* is a no-op entry ([`EntryKind::Check`]) at which every replica's apply worker records the state hash. Once
+//! it commits, the requesting replica polls the other members until each has given a final answer or the deadline
+//! passes.
 //!
-//! Invariants: what is noted for a check is the hash of the state right behind it, or nothing is; a few notes are kept, and only
-//! while the group is awake; a comparison whose check was committed ends with a verdict, which names everybody who is not in it.
+//! Invariants: a recorded hash is of the state exactly at the check. Only a few are kept, until the group quiesces. A
+//! committed check always yields a report, which lists every member that was not compared.
 
 use crate::replica::Replica;
 use crate::shared::group::admin::Reply;

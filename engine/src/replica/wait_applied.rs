@@ -1,6 +1,6 @@
-//! Who waits until a replica has applied an index.
+//! Requests that wait for a replica to apply an index.
 //!
-//! Invariant: what waits for an index goes to the apply worker right behind the applies that reach it.
+//! Invariant: a request is queued for the apply worker directly after the entries that reach its index.
 
 use crate::shared::group::queue::ReadChunk;
 use crate::util::NEVER;

@@ -1,6 +1,7 @@
-//! What a crash, or a removal that failed, has left of snapshots goes when the host starts.
+//! Deletes snapshot files: obsolete ones, those of removed replicas and, at start-up, orphans of a crash or failed
+//! deletion.
 //!
-//! Invariant: what a record names stays, and so do older snapshots from which the log goes on. Must not know: who starts later.
+//! Invariant: orphan removal keeps the recorded snapshot, and older ones that the log still continues from.
 
 use crate::shared::group::GroupShared;
 use crate::shared::group::admin::Reply;

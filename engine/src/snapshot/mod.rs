@@ -1,10 +1,8 @@
-//! The life of a snapshot in the engine: requests, saves, recoveries, and what happens when their records are durable.
+//! Snapshot I/O: the pool jobs that save, recover, send, receive and delete snapshots.
 //!
-//! A request enters the group's pending slot; the step worker ignores it when nothing new was applied, else queues a save
-//! behind the applies; the apply worker hands the state machine to the pool; the record is made durable; only then the log
-//! is truncated and older files go. Transfers to and from other hosts are in [`crate::stream`].
+//! `replica::snapshot` decides when they run, and describes the steps of a request.
 //!
-//! Invariant: files that a durable record names are never removed before another record replaced it.
+//! Invariant: files that a durable record refers to are deleted only after another record has replaced it.
 
 pub(crate) mod gc;
 pub mod receive;

@@ -1,10 +1,12 @@
-//! The receiving side of snapshot transfers: chunks on a lane of their own, one job a transfer. What sends is in
-//! [`crate::send`].
+//! The receiving side of snapshot transfers: one job per transfer, fed from the snapshot lane.
 //!
-//! Invariants: the snapshot is handed to raft only when its files are durable; a group has one stream, and one of a later
-//! term, of a newer snapshot, or begun anew by the same sender, takes the place of an older; a chunk of any other stream is
-//! answered and dropped; a stream on which nothing comes for [`STALL_NANOS`] gives up its place. All streams share the host's
-//! limit alike: each step of a job takes one chunk, the pool's jobs take turns, and so do those that the limit holds up.
+//! Invariants:
+//! - Raft sees a snapshot only once its files are durable.
+//! - A group has one stream. One with a later term or newer snapshot, or restarted by the same sender, replaces it.
+//!   Chunks of other streams are answered and dropped.
+//! - A stream that is idle for `STALL_NANOS` is abandoned.
+//! - Streams share the rate limit fairly: each job step takes one chunk, and both running and throttled jobs take
+//!   turns.
 
 use crate::config::SNAPSHOT_WINDOW_BYTES;
 use crate::events::{Direction, TransferInfo};

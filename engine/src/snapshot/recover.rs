@@ -1,9 +1,9 @@
-//! Recovering a state machine, and what is done when the snapshot that it should begin from is damaged.
+//! Recovers a state machine from a snapshot, with a fallback if that is corrupt.
 //!
-//! The newest snapshot that is whole is used, if the log has all that comes after it: that is applied before anything else
-//! is. With none the leader is asked for one, and until it has come nothing is asked of the state machine.
+//! The newest intact snapshot is used if the log has all later entries, which are replayed first. If there is none, the
+//! replica requests one from the leader and does not use the state machine until it arrives.
 //!
-//! Invariant: a state machine is used only when it stands where the replica says it does.
+//! Invariant: a state machine is used only when it is at the index that the replica reports.
 
 use crate::log::fetch::RetryingReader;
 use crate::shared::group::GroupShared;

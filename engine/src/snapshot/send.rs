@@ -1,10 +1,11 @@
-//! The sending side of a snapshot transfer: one job, whose bytes come from a file or are made as they are sent.
+//! The sending side of snapshot transfers: one job per transfer, reading from a file or a state machine view.
 //!
-//! Invariants: what was sent is held until the receiver has it on its disk, so that a broken connection costs what was on the
-//! way and nothing else, also for a snapshot that can't be made a second time; that is at most [`SNAPSHOT_WINDOW_BYTES`]. A
-//! transfer without progress for [`STALL_NANOS`] is given up, and with it the state machine's view. A receiver without room is asked
-//! again by an empty chunk for [`BUSY_NANOS`]; then the place goes to the next follower in line. However it ends, the leader's core
-//! is told, once.
+//! Invariants:
+//! - Up to [`SNAPSHOT_WINDOW_BYTES`] of chunks are retained until they are on the receiver's disk. A broken connection
+//!   costs only those in flight, even if the snapshot cannot be regenerated.
+//! - A transfer without progress for `STALL_NANOS` is abandoned, which releases its view.
+//! - A busy receiver is probed with empty chunks for `BUSY_NANOS`; then the permit goes to the next follower.
+//! - However a transfer ends, the leader's core is notified once.
 
 use crate::config::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, TransferInfo};

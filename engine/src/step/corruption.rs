@@ -1,15 +1,15 @@
-//! Committed entries that turn out to be damaged on the disk when somebody reads them.
+//! Handles cold read results, including committed entries that turn out to be corrupt.
 //!
-//! The store checks all of its journal when it opens, and quarantines whose frames are damaged there. What was settled is
-//! read only when it is needed. It is committed, and the replica's term, its vote and which entries it has are known from elsewhere: so
-//! it has forgotten nothing that it promised, and goes on voting and acknowledging.
+//! The store verifies its journal on open and quarantines groups with corrupt frames, but reads checkpointed entries
+//! only on demand. Those are committed, and the term, vote and log extent are stored elsewhere, so the replica has
+//! broken no promise and keeps voting and acknowledging.
 //!
-//! - A follower needs such an entry: it is sent a snapshot that has it. Of a state machine in memory one is saved if there is none,
-//!   and so this replica does not need the entry itself any more when it starts anew.
-//! - The own state machine needs it: the replica neither campaigns nor serves, and asks the leader for a snapshot that has it. Where
-//!   nobody else could lead there is none to come, and the replica stops.
+//! - A follower that needs the entry is sent a snapshot covering it. An in-memory state machine saves one if necessary,
+//!   so its own restart no longer needs the entry either.
+//! - If the local state machine needs it, the replica stops campaigning and serving, and requests a snapshot from the
+//!   leader. If no other member can lead, it stops.
 //!
-//! Nothing more has to be made durable about it: the damage stays where it is until the log is truncated behind such a snapshot.
+//! Nothing is persisted about the corruption, which remains until the log is compacted past it.
 
 use crate::events::ReplicaEvent;
 use crate::step::StepWorker;

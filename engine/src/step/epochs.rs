@@ -1,9 +1,7 @@
-//! The histories of a group. Each import begins one, an *epoch*, and what one host tells another about a group names its epoch.
+//! Handles messages from another *epoch* of a group. Each import starts an epoch, and every group message carries one.
 //!
-//! Invariants: a message of another epoch reaches no core; a replica changes its epoch only while it knows no members, and so has no log, and
-//! its first record names the new one before anything that it writes or says of that.
-//!
-//! Must not know: how an import is made.
+//! Invariants: a message from another epoch reaches no core. A replica changes its epoch only while it has no members
+//! and hence no log, and records the new epoch before it writes or sends anything in it.
 
 use crate::config::EPOCH_MAX;
 use crate::events::ReplicaEvent;

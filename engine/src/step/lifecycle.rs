@@ -1,6 +1,6 @@
-//! Replicas move into a worker and out of it: started, stopped in order, quarantined, or given up with the host's store.
+//! Loads and unloads a worker's replicas: start, graceful stop, quarantine and log store failure.
 //!
-//! Invariant: a replica that has moved out resolved every request that it had; what it accepted before a stop in order is sealed.
+//! Invariants: an unloaded replica has resolved all its requests. A graceful stop seals everything that it accepted.
 
 use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;

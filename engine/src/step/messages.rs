@@ -1,7 +1,7 @@
-//! What a step worker does with received frames.
+//! Steps received frames into a worker's replicas.
 //!
-//! Invariants: a round steps control frames before bulk ones, and some of each; a message reaches a core only when its group, epoch, addressee
-//! and the sender's host are what this replica knows them to be; a frame counts against the worker's bound until it is stepped.
+//! Invariants: a round steps control frames before bulk frames, and some of each. A message reaches a core only if its
+//! group, epoch, recipient and sending host match. A frame counts against the mailbox bound until it is stepped.
 
 use crate::config::ROUND_NANOS_MAX;
 use crate::replica::admin::leader_transfer::TransferRequester;

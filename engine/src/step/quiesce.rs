@@ -1,8 +1,8 @@
-//! What a step worker has to do with silence: its index of silent replicas, and waking them, a bounded number at a time.
+//! Maintains a step worker's quiesce index, and wakes quiesced replicas at a bounded rate.
 //!
-//! Invariants: nobody is queued twice, so the queue is as long as there are replicas, whatever other hosts say and however often. What
-//! is told here is a hint: whom it wakes finds out by itself how things are. So it may be late, come twice or be
-//! about a former state, and none of it must be waited for.
+//! Invariants: a replica is queued at most once, so peers cannot grow the queue beyond the number of replicas. Peer
+//! events are hints that a woken replica verifies itself: they may be late, duplicated or stale, and nothing waits for
+//! them.
 
 use crate::net::failure_detector::gone_of;
 use crate::replica::Replica;

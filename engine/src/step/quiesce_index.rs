@@ -1,8 +1,7 @@
-//! Which of a worker's replicas are silent, by the host at the other side: what is woken when that host is suspected, or differs.
+//! Indexes a worker's quiesced replicas by peer, to wake them when that peer is suspected or disagrees.
 //!
-//! Invariant: a replica is in the index, and in the sums that its host's beats carry, exactly with what its [`Quiesced`] says, from the
-//! visit in which it fell silent to the visit in which it wakes. Costs four bytes per silent follower, and per member of a silent leader.
-//! Must not know: when anybody is woken.
+//! Invariant: from the ready handling in which a replica quiesces to the one in which it wakes, the index and the
+//! heartbeat sums match its [`Quiesced`]. It costs four bytes per follower, and per member of a leader.
 
 use crate::replica::quiesce::{PeerRole, Quiesced};
 use crate::shared::host::peers::{Peer, PeerTable, bucket_of};

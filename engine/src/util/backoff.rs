@@ -1,4 +1,4 @@
-//! Trying again what failed for a reason that may pass, such as too many open files: after a pause, and not for ever.
+//! Bounded retries, with a pause, for transient failures such as too many open files.
 
 use longboat_raft::Time;
 

@@ -1,10 +1,10 @@
-//! A queue that clients fill and one worker empties, until it closes.
+//! A closable queue that clients fill and one worker drains.
 //!
 //! Invariants:
-//! - Nothing that was left is lost or taken twice, and its order is kept, also where a worker puts some of it back.
-//! - What is left beside the closing is taken by whoever comes second: the worker, which empties the queue after it has
-//!   closed it, or the client, which looks for that after it has left something.
-//! - An empty queue costs a pointer.
+//! - Each item is taken exactly once and in order, even if the worker puts some back.
+//! - An item that races with the close is taken by whichever comes second: the worker, which drains after closing, or
+//!   the client, which checks after pushing.
+//! - An empty queue costs one pointer.
 
 use crate::util::sync::{AtomicBool, Mutex, MutexGuard, Ordering};
 use longboat_raft::plant;

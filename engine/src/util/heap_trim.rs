@@ -1,12 +1,11 @@
-//! Memory that a burst left behind goes back to the operating system when groups have fallen silent.
+//! Returns memory to the operating system after many groups have quiesced.
 //!
-//! Thousands of groups that start, elect and write at once take tens of megabytes for a moment. Workers keep their buffers as
-//! large as they were needed then, and the allocator what was freed, spread over the heap of each thread, while the groups that
-//! they were for are silent and may stay so for days. So the workers are asked to let go of theirs first, and when they have had
-//! time to, the allocator is asked for its pages.
+//! Thousands of groups that start, elect and write at once briefly use tens of megabytes. Worker buffers and per-thread
+//! heaps would retain that while the groups stay quiesced, possibly for days. So the workers first shrink their
+//! buffers, and the allocator is trimmed a little later.
 //!
-//! Invariant: it happens once after each time that many replicas fell silent and most of the host's are; what takes long of
-//! it happens on a thread of the pool. Must not know: which replicas they are, and what workers keep.
+//! Invariant: this runs once each time that many replicas have quiesced and most of the host's are. The slow part runs
+//! on the pool.
 
 use longboat_io::{Job, JobState, Spawner, heap};
 use longboat_raft::Time;

@@ -1,7 +1,6 @@
-//! Values that thousands of replicas of a host have in common, each in memory once.
+//! Interns values that many replicas of a host have in common.
 //!
-//! Invariant: what is given out equals what was given in. Nothing is kept that no replica holds any more, but for what the
-//! next look for such entries finds.
+//! Invariants: the returned value equals the given one. Unused entries last only until the next sweep.
 
 use ahash::{AHashMap, RandomState};
 use longboat_raft::{CoreConfig, Membership};

@@ -1,7 +1,7 @@
-//! Waking a worker's thread, once and only if it sleeps.
+//! Wakes a worker's thread, once and only if it sleeps.
 //!
-//! Invariant: a notification that is made before a worker's round begins is seen by that round; one made during a
-//! round makes the next `park` return at once.
+//! Invariant: a round sees any notification made before it began. One made during a round makes the next `park` return
+//! immediately.
 
 use crate::util::sync::{AtomicBool, AtomicU64, Mutex, Ordering, Thread, current, park_timeout};
 use longboat_raft::plant;

@@ -1,12 +1,11 @@
-//! Why a replica is to be visited, and where its worker finds it.
+//! A replica's ready flags: why it needs ready handling, and where its worker finds it.
 //!
 //! Invariants:
-//! - A reason that is set is taken by a visit that begins later. Whoever sets the first one since reasons were taken puts the
-//!   replica on its worker's list; if it has not moved in yet, whoever moves it in does so.
-//! - Reasons are taken in one step, before the queues that they speak of are drained: what is put there after the drain has
-//!   set its reason after it was taken.
-//! - A replica may be listed more often than it was set, and under a slot that it has left: slots, their generations and the
-//!   timing wheel belong to one worker, which no other thread reads, and which passes over what is not there any more.
+//! - Every flag that is set is taken by later ready handling. The thread that sets the first flag lists the replica
+//!   with its worker; if it is not loaded yet, loading does so.
+//! - Flags are taken atomically before their queues are drained, so an item that misses the drain sets its flag again.
+//! - A replica may be listed spuriously or under a stale slot. Slots, generations and the timing wheel are private to
+//!   the worker, which skips stale entries.
 
 use crate::util::sync::{AtomicU32, AtomicU64, Ordering};
 use longboat_raft::plant;

@@ -1,4 +1,4 @@
-//! What threads share and sleep on, in one place: `tests/interleavings` puts others there, and orders their every step.
+//! Synchronization primitives, in one place so that `tests/interleavings` can substitute instrumented ones.
 
 pub(crate) use parking_lot::{Mutex, MutexGuard};
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

@@ -1,9 +1,9 @@
-//! A timing wheel: the deadlines of awake groups, at most one a group that counts.
+//! A timing wheel with at most one effective deadline per active group.
 //!
-//! Deadlines move later far more often than they fire (every heartbeat moves one), so an entry is left where it is and
-//! checked against the real deadline when its time comes. Invariant: for every slot that was scheduled for a time,
-//! `expire` yields it at that time or earlier. A wheel belongs to one worker outright: no other thread reads or turns it, and
-//! what others would have the worker do at once reaches it through a ready flag (`ready.rs`).
+//! Deadlines are postponed far more often than they fire (by every heartbeat), so an entry stays in place and is
+//! checked against the real deadline when due. A wheel is private to its worker; other threads use ready flags.
+//!
+//! Invariant: `expire` yields every slot at or before its scheduled time.
 
 use crate::util::NEVER;
 use longboat_raft::Time;

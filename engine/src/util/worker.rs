@@ -1,4 +1,4 @@
-//! What a thread, or the simulator, drives: workers with rounds.
+//! The worker interface that threads and the simulator drive.
 
 use longboat_raft::Time;
 

@@ -1,19 +1,20 @@
-//! Hosts, not groups, prove liveness: beats between hosts that share groups, suspicion, and who is told what follows.
+//! Detects failures per host instead of per group.
 //!
-//! Every pair of hosts that share a group exchanges a beat every quarter of the smallest election timeout, on the control lane. Any
-//! frame counts as a sign of life. A host of which none came for an election timeout is *suspected*: the silent groups that it led
-//! wake, a bounded number per millisecond, and forget their leader; silent groups with a mere follower there sleep on.
+//! Hosts that share a group exchange host heartbeats on the control lane, four per shortest election timeout. Any frame
+//! proves liveness. A host that sends none for an election timeout is *suspected*: the quiesced groups that it led wake
+//! at a bounded rate and forget their leader. Groups with only a follower there stay quiesced.
 //!
-//! A live host does not prove a live replica, nor that both sides believe the same. So beats carry the count and the sum of the
-//! hashes of (group, epoch, member, term, leader) of the sender's silent replicas that lead with a member at the receiver, and of those
-//! that follow a leader there; the receiver compares them with its own, the other way round. What differs for two beats in a
-//! row is looked into: sums by bucket, then lists of the buckets that differ, then each group that differs wakes, on both
-//! sides. A leader that fell silent without a member on a suspected host has it in its sums as *lagging*, which nothing at
-//! the other side equals: so it is found, and wakes, when that host is back. A replica that stops tells its peers; if that is lost, the
-//! sums differ. Beats say how many replicas the host has started, since one that joins may know nobody (`missed.rs`).
+//! A live host does not imply that its replicas run or agree. So each heartbeat carries the count and hash sum of
+//! (group, epoch, member, term, leader) for the sender's quiesced leaders with a member on the receiver, and for its
+//! quiesced followers with a leader there. The receiver compares each with its own opposite side. After two consecutive
+//! mismatches the hosts exchange sums per bucket, then list the differing buckets, and both wake the differing groups.
 //!
-//! Invariants: this is the polling thread's, and costs per host and beat, never per group; nothing here touches a replica,
-//! workers are told by commands. Must not know: raft.
+//! A leader that quiesced without a member on a suspected host hashes that member as *lagging*. This never matches, so
+//! the leader wakes when the host returns. A stopping replica notifies its peers; if the notice is lost, the sums
+//! differ. Heartbeats also count replica starts, because a joining replica may know no peers (see `replica::quiesce`).
+//!
+//! Invariants: the detector runs on the polling thread, at a cost per host and heartbeat, never per group. It knows no
+//! Raft state, and reaches replicas only through worker commands.
 
 pub(crate) mod rollback_check;
 

@@ -1,11 +1,10 @@
-//! Hosts that started anew, and are not believed before they have shown that their store has all that it had ([`crate::openings`]).
+//! Fences a restarted peer until it confirms that its store was not rolled back (see `shared::host::incarnations`).
 //!
-//! What such a host says for its replicas meanwhile is held back, not thrown away: the answer is on its way already, and while a
-//! vote or an acknowledgement would be said again, a proposal that was forwarded would not, and its client would wait until it gives
-//! up. Held frames are late frames, which raft allows.
+//! Its frames are held meanwhile instead of dropped. The confirmation is imminent, and unlike a vote or an
+//! acknowledgement, a forwarded proposal is never resent, so its client would time out. Raft tolerates the delay.
 //!
-//! Invariants: a held frame reaches a worker only after the life of the host that sent it has shown its store, in the order in
-//! which they came; what is held of a host is bounded, and what comes on top of that is lost.
+//! Invariants: held frames are delivered in order, and only after the incarnation that sent them has passed the check.
+//! They are bounded per host; the excess is dropped.
 
 use crate::events::HostEvent;
 use crate::net::failure_detector::{FailureDetector, SendToHost, Watch};

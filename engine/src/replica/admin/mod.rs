@@ -1,10 +1,10 @@
-//! Leader transfers and membership changes under way at one replica.
+//! A replica's pending admin requests: leader transfers, membership changes and replacements.
 //!
-//! A request that needs a leader waits for one. At the leader it goes to the core; at a follower a change travels as a
-//! forwarded proposal and a transfer as a message, and the leader's refusal comes back with its reason.
+//! A request that needs a leader waits for one. A leader passes it to its core. A follower forwards a change as a
+//! proposal and a transfer as a message; the leader's refusal carries its reason.
 //!
-//! Invariants: a change is told to be in effect when this replica has put it into effect, and to be refused only when it
-//! never will be; nothing is proposed twice, but by a replacement, whose steps say what they follow.
+//! Invariants: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
+//! Nothing is proposed twice, except by a replacement, whose steps are conditional on the preceding change.
 
 pub(crate) mod leader_transfer;
 pub(crate) mod membership;

@@ -1,9 +1,10 @@
-//! Putting a new replica in the place of another: asked for here, carried out by whichever replica leads.
+//! Replica replacement, requested on any replica and carried out by the leader.
 //!
-//! The intent is part of the membership once its first change is in effect, and every leader goes on with it. A request
-//! looks at the membership as of a linearizable read, and decides anew: done, under way, refused, or still to be proposed.
-//! Asking again after the one who asked has died is therefore the same as going on. Invariant: what is proposed says which
-//! membership it was decided by, so that deciding twice does nothing twice.
+//! Once the first change takes effect, the membership records the intent and any leader continues it. A request
+//! inspects the membership after a linearizable read to decide whether it is done, in progress, refused or yet to be
+//! proposed. Repeating a request after a crash therefore resumes it.
+//!
+//! Invariant: each proposal is conditional on the membership that it was derived from, so it is idempotent.
 
 use crate::replica::Replica;
 use crate::replica::admin::membership::{ChangeOutcome, ChangeState};

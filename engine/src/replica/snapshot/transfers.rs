@@ -1,9 +1,8 @@
-//! What a leader keeps of its log for followers that are being sent snapshots.
+//! Tracks a leader's outgoing snapshot transfers and the log that it retains for them.
 //!
-//! Invariant: while a snapshot is on its way, and until its receiver has gone on from it, the entries after it stay in the
-//! log: else it would arrive to find that another one is needed. That ends when they are too much: the transfer is broken
-//! off then, and a newer snapshot is sent. It is never too much as long as the snapshot comes on faster than the log grows: a newer one would
-//! take as long.
+//! Invariant: the entries after a snapshot are retained until its receiver has caught up; otherwise it would need
+//! another snapshot. If they grow too large, the transfer is aborted and a newer snapshot is sent. A transfer that
+//! outpaces the log is never aborted, since a newer one would take as long.
 
 use longboat_raft::spare::{Emptied, Spare};
 use longboat_raft::{Index, ReplicaId};

@@ -1,7 +1,8 @@
-//! Requests that are made seldom: leader transfers, membership changes, replacements, preferences.
+//! Admin requests (leader transfers, membership changes, replacements, leader preferences) and their replies.
 //!
-//! They go to the replica's worker as commands and not through the group's queue, so that a proposal pays nothing for them.
-//! Invariant: a [`Reply`] is resolved once: by who carries the request out, or, when nobody can any more, by being dropped.
+//! They travel as worker commands instead of through the client queue, so they add no cost to proposals.
+//!
+//! Invariant: a [`Reply`] is resolved exactly once, explicitly or on drop.
 
 use crate::shared::group::log::LogRequest;
 use longboat_raft::{ConfigChange, Index, Member, Membership, ReplicaId, Term, Time};

@@ -1,8 +1,7 @@
-//! What a group's clients do, on their own threads: they leave requests in its queue and get what to wait on.
+//! The client side of a group: enqueues requests on the caller's thread, for both the public API and the simulator.
 //!
-//! One implementation for the public API and for the simulator's clients. Invariants: all of a call is taken or none; a
-//! request that is in the queue when the replica closes is resolved, by whoever comes second: the worker that empties the
-//! queue, or the client that finds the replica closed after it left something. Must not know: raft state.
+//! Invariants: a call is accepted entirely or not at all. A request that races with the replica's close is resolved by
+//! whichever comes second: the worker draining the queue, or the client finding it closed.
 
 use crate::config::CHUNK_BYTES_MAX;
 use crate::shared::group::admin::{AdminRequest, Reply};

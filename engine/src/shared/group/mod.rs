@@ -1,6 +1,6 @@
-//! What threads share: the host, its groups, the inboxes of its workers.
+//! The handle through which clients and other threads reach a replica.
 //!
-//! Raft state is in none of these: it belongs to one step worker outright.
+//! It holds no Raft state, which belongs to the replica's step worker.
 
 pub mod admin;
 pub mod client;

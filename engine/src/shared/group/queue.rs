@@ -1,7 +1,7 @@
-//! The queues in which a group's clients leave what they want: open chunks, reads, snapshot requests.
+//! The contents of a group's client queue: proposal chunks, reads and snapshot requests.
 //!
-//! Invariants: a queue costs one pointer while empty; its bounds are counted, never preallocated; whoever puts
-//! something in sets the group's ready flag afterwards, so that the worker that clears the flag and then drains sees it.
+//! Invariants: an empty queue costs one pointer, and capacity is never preallocated. A client sets the ready flag after
+//! enqueuing, so a worker that clears the flag and then drains misses nothing.
 
 use crate::shared::group::snapshot::SnapshotRequest;
 use crate::util::NEVER;

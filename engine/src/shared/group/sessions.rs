@@ -1,7 +1,6 @@
-//! Commands of client sessions, and calls to a group's table of sessions, as clients leave them in its queue.
+//! Enqueues session commands and calls to a group's session table.
 //!
-//! Invariant: a call to the table is alone in its chunk, which is closed: its answer is of another type than the results of
-//! commands. Must not know: what the table does with a call.
+//! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
 
 use crate::config::FIRST_EPOCH;
 use crate::shared::group::GroupShared;

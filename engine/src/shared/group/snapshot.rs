@@ -1,7 +1,7 @@
-//! Requests for snapshots: what they ask for, how they end, and what waits for that.
+//! Snapshot requests, their options and their outcomes.
 //!
-//! Invariants: a request ends once, also when its replica or host is gone; whoever ends a request early sets its stop flag,
-//! and what works on it looks at that flag at every block. Must not know: raft state, files.
+//! Invariants: a request completes exactly once, even if its replica or host is gone. Aborting it sets a stop flag,
+//! which its job checks at every block.
 
 use crate::shared::group::GroupShared;
 use crate::shared::group::admin::Timeout;

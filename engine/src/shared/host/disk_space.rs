@@ -1,12 +1,13 @@
-//! The room that is left on a host's disk, and what is refused while it is little.
+//! Throttles a host as its disk fills up.
 //!
-//! Below the reserve clients' commands are refused, wherever they come from; below half of it other leaders' entries, too, which
-//! is said to those leaders. What is left is for votes, membership changes, snapshots, which let the log be truncated, and
-//! whatever else helps. Below a quarter of it snapshots are broken off, too, made or received: one may be larger than all that is left,
-//! and a disk that is full after all fails the store, and with it the host.
+//! - Below the reserve, local and forwarded proposals are refused.
+//! - Below half of it, appends are refused too, and their leaders are notified. The rest is for votes, membership
+//!   changes, snapshots (which allow compaction) and other work that helps.
+//! - Below a quarter, saves and incoming snapshots are aborted: one could fill the disk, which fails the store and the
+//!   host.
 //!
-//! Invariants: what is refused is taken again well above the bound at which it was refused, without anybody's doing; a worker's
-//! replicas are told in the round in which it sees the change. Must not know: who filled the disk.
+//! Invariants: proposals and appends resume automatically, well above the threshold that stopped them. A worker updates
+//! its replicas in the round that sees the change.
 
 use crate::shared::host::HostShared;
 use longboat_raft::plant;

@@ -1,20 +1,18 @@
-//! The stores that other hosts have, and the replicas that went with a store that a host has no more.
+//! Tracks peers' store IDs, and fences the replicas whose store was lost.
 //!
-//! A host that comes back with another store than before has forgotten what its replicas voted for and acknowledged: their
-//! words would elect leaders that lack committed entries. So every store is noted, durably, when it is first seen. When a host
-//! shows another one, each member that this host knows to have been there is *fenced*: nothing that it says reaches a core any
-//! more. Fresh replicas under new ids take their places; a member that was added while its host's store was known carries that in
-//! the membership, and is judged by it. Where it was not known, as after an import, the first store that its host shows is its own from then on: the
-//! member is *bound* to it.
+//! A host that returns with a new store has forgotten its votes and acknowledgements, and could elect a leader that
+//! lacks committed entries. So each store ID is persisted when first seen. When it changes, all known members on that
+//! host are *fenced*: their messages reach no core, and they must be replaced under new IDs. The membership records a
+//! member's store if it was known when the member was added. Otherwise, as after an import, the member is *bound* to
+//! the first store that its host presents.
 //!
-//! Invariants: a store is judged before the first frame that comes with it; fenced ids stay fenced, as ids are never used again;
-//! what is fenced here is fenced after a restart, too, because the store before is remembered until the fence is durable.
-//! A store that is seen for the first time is trusted: what it replaced before that nobody here knows.
+//! The table also holds each store's last known position, for the rollback check (see [`super::incarnations`]).
 //!
-//! Also remembered is how far each store was heard to have come: it is asked about that when its host has started anew
-//! ([`crate::openings`]).
-//!
-//! Must not know: raft state, connections.
+//! Invariants:
+//! - A store is checked before its first frame is delivered.
+//! - Fencing is permanent, since replica IDs are never reused. It survives a restart, because the old store ID is kept
+//!   until the fence is durable.
+//! - A host's first store is trusted, since any predecessor is unknown.
 
 use crate::events::HostEvent;
 use crate::shared::host::HostShared;

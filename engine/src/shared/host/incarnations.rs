@@ -1,24 +1,21 @@
-//! The openings of this host's own store, and whether others have seen more of it than it has.
+//! The incarnations of this host's store, which reveal a data directory restored from an older copy.
 //!
-//! A directory that is put back from an earlier copy has the right store id, and has forgotten what its replicas voted for and
-//! acknowledged since. Whoever met the host meanwhile knows better. So:
+//! Such a copy has the right store ID but has lost votes and acknowledgements. Peers detect that as follows:
 //!
-//! - Each opening of the directory has a number greater than all before it, the *incarnation* of the host, and is listed in the file
-//!   `openings` with the journal's *place* at that moment, durably, before anybody hears of it.
-//! - A host's beats carry the place that is durable. Other hosts remember the incarnation and the greatest place that they heard
-//!   of, and ask when it comes in another incarnation: did your store have that opening, and was all of it there when the next one
-//!   began? Until the host says that it follows from what they know, they believe nothing that it says ([`crate::detector`]).
-//! - A host that can't say so marks its directory, for good, and serves no more: its replicas are replaced by new ones.
+//! - Each open of the directory gets an increasing number, the *incarnation*. Before any peer sees it, it is persisted
+//!   in the file `openings` with the journal's position (`place`).
+//! - Host heartbeats carry the durable position. Peers remember the incarnation and its highest position. On seeing
+//!   another incarnation they ask whether the store had the previous one, and that position when the next began. They
+//!   fence the host until it confirms (see `net::failure_detector`).
+//! - A host that cannot confirm marks its directory permanently and stops serving. Its replicas must be replaced.
 //!
-//! Why that finds every copy that matters: what a host says for a replica rests on a record in its journal, and a place counts
-//! the records of all groups. In one line of openings places never fall, because a record is lost only while nobody was told that
-//! it is durable. A copy that was taken before a place was reached either lacks the opening that reached it, or has it with a
-//! later one that began before that place. What a peer misses is at most what became durable since the last beat that it got; if
-//! it starts anew itself, what was added to that opening in the last ten seconds before. Openings it never misses.
+//! This suffices because every promise of a replica rests on a journal record, and the position counts the records of
+//! all groups. Without a rollback it never decreases, since only records not yet reported durable can be lost. A copy
+//! taken before some position either lacks the incarnation that reached it, or has a successor that began before it. A
+//! peer can miss only the records since the last heartbeat that it received or, if it restarts itself, those of the
+//! preceding ten seconds. It never misses an incarnation.
 //!
-//! Invariants: incarnations grow, whatever the machine's clock says; a directory that was marked is never served from again.
-//!
-//! Must not know: who asks, connections, raft.
+//! Invariants: incarnations increase regardless of the system clock. A marked directory never serves again.
 
 use crate::shared::host::fencing::PeerFile;
 use longboat_logdb::OpenError;

@@ -1,20 +1,19 @@
-//! The bytes of log that a host's replicas hold in memory, all together, and what is done when they are too many.
+//! The host-wide budget for log entries in memory.
 //!
-//! Replicas that hold something wait in a line. Over the bound the first of them let go of what is durable and applied,
-//! whatever followers may still need: that is read back from the store. What can't be let go is not applied yet: then this
-//! host's clients are told that it is busy, and, beyond [`APPENDS_PERCENT`] of the bound, leaders elsewhere stop sending it
-//! entries. The second bound is the larger one so that hosts whose memory is full of their own proposals still take each
-//! other's, without which none of these would ever be applied.
+//! Over the limit, replicas take turns to evict durable, applied entries; followers that need them are served from the
+//! store. Unapplied entries cannot be evicted, so proposals are refused as busy and, beyond `APPENDS_PERCENT` of the
+//! limit, so are appends. That threshold is higher so that hosts full of their own proposals still accept each other's,
+//! which could otherwise never be applied.
 //!
-//! Clients are refused for no longer than they have to be. What is refused beyond a bound is taken again well below it, so letting
-//! go does not end at the bound but there: replicas that each hold less than they may could else fill a host for ever, with
-//! nobody left whose proposal would bring it over the bound once more. While clients are refused every round of a worker asks
-//! the next ones in its line. One that could not let go then can when more is applied, which no worker is told of: so whoever is
-//! refused wakes them all, to ask again.
+//! Refusal ends well below the limit, so eviction continues in every round until then. Otherwise replicas that are each
+//! within their own cache limit could keep the host refusing forever. Applying makes more entries evictable without
+//! notifying a step worker, so each refused client wakes them all.
 //!
-//! Invariants: the host's sum is that of its workers' replicas as of each worker's last round; a replica that was told that
-//! its host is overloaded is told when it is not any more; each refusal is followed by a round of every worker that asks the next
-//! replicas, so clients who go on asking are refused no longer than most of what is held can't be let go of.
+//! Invariants:
+//! - The total matches the replicas as of each worker's last round.
+//! - A replica that was marked overloaded is unmarked when the pressure ends.
+//! - Each refusal triggers an eviction round on every worker, so retrying clients are refused only while most entries
+//!   cannot be evicted.
 
 use crate::shared::host::HostShared;
 use longboat_raft::sometimes;

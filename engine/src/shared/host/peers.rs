@@ -1,7 +1,8 @@
-//! The other hosts that this one shares groups with, and what is silent between them: shared by the poller and all workers.
+//! The peers that share groups with this host, and the hash sums of their quiesced groups. Used by the poller and all
+//! workers.
 //!
-//! Invariant: the sums of a peer are those of the silent replicas that the workers have in their indexes, at any moment at which no
-//! worker is in between; they are kept as replicas fall silent and wake, never counted anew. Must not know: beats, replicas.
+//! Invariant: except during an update, a peer's sums match the workers' quiesce indexes. They are maintained
+//! incrementally and never recomputed.
 
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
 use longboat_transport::wire::{DIGEST_BUCKETS, Side, SilentGroup, SilentSum, Starts};

@@ -1,7 +1,7 @@
-//! How many snapshots a host saves at once by itself, and whose turn is next: the group's whose snapshot frees most of the log.
+//! Limits a host's concurrent automatic saves. The group whose snapshot frees the most log goes next.
 //!
-//! Invariant: what was admitted counts until its request has ended, however it ends, or hangs in its state machine. Users' requests
-//! count and are never held.
+//! Invariant: a permit is held until its request ends in any way or its state machine stalls. User requests count
+//! towards the limit but never wait.
 
 use crate::shared::group::{GroupShared, reason};
 use longboat_raft::plant;

@@ -1,14 +1,11 @@
-//! State machines that hang in the snapshot pool: in a save, a recovery, or while a view of them is sent.
+//! Detects state machines that stall on the snapshot pool while saving, recovering or streaming.
 //!
-//! Each job there that calls a state machine is registered for as long as it lives. A watch looks at them now and then: one that
-//! shows the same place in the user's code for the length of `snapshot_stall` is *stalled*. Its thread is the state machine's; the
-//! pool goes on with a spare one, if there is one left, and what the job held of the host's places for saves and for transfers is
-//! given back. What is slow and moves, because it writes, reads, or returns between its parts, is not meant.
+//! Every job that calls a state machine is registered and checked periodically. It is *stalled* if user code makes no
+//! progress (a read, a write or a return) for `snapshot_stall`. It then keeps its thread but releases its save or send
+//! permit, and the pool continues with a spare thread if one is left.
 //!
-//! With all spares taken those that hang hold the pool's own threads, and with all of these no save could begin: users' requests
-//! are refused then, and the host's own wait, rather than leave a group behind a save that nobody does.
-//!
-//! Must not know: threads. The pool does what it is told.
+//! Without spares, stalled jobs occupy the pool's own threads. Once they occupy all, user requests are refused and
+//! automatic ones wait, so that no group blocks on a save that cannot run.
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::shared::group::GroupShared;

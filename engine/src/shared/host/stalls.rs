@@ -1,11 +1,11 @@
-//! State machines that hang: who is in a call that lasts too long, and when that is noticed.
+//! Detects state machines that stall on an apply worker. See [`super::snapshot_stalls`] for the snapshot pool.
 //!
-//! What hangs in the snapshot pool is in `snapshot/calls.rs`. A watch looks at the apply workers' lanes now and then. A call that it
-//! finds for the length of `apply_stall` is *stalled*: its worker is given a spare, if the host has one left, and the group keeps the
-//! thread (`apply/lane.rs`). Without a spare left the worker's other groups wait, too, until a call somewhere returns. Nobody waits for a
-//! replica that stops with a state machine that hangs: who would start it again, or remove its data, is told so.
+//! The apply queues are checked periodically. A call that lasts for `apply_stall` is *stalled*: its group keeps the
+//! thread, and the worker moves to a spare one (see `shared::mailbox::apply_queue`). Without a spare, the worker's
+//! other groups wait until some call returns. Restarting or removing a stopped replica whose state machine is stalled
+//! fails instead of waiting.
 //!
-//! Must not know: threads. Whoever drives the workers does what the watch says.
+//! This module only decides; the driver of the workers manages the threads.
 
 use crate::config::APPLY_SPARES_MAX;
 use crate::events::{HostEvent, ReplicaEvent};

@@ -1,6 +1,6 @@
-//! Snapshot transfers of a host as others see them, and how fast they may go.
+//! The progress of a host's snapshot transfers.
 //!
-//! Invariant: a transfer is in the table from its first chunk until it has ended, however it ends.
+//! Invariant: a transfer is listed from its first chunk until it ends in any way.
 
 use crate::events::{ReplicaEvent, TransferInfo};
 use crate::shared::group::GroupShared;

@@ -1,7 +1,6 @@
-//! Where tasks are left for an apply worker.
+//! An apply worker's mailbox.
 //!
-//! Invariants: nothing that was left is lost or taken twice; tasks of one group, which one step worker leaves, are taken in
-//! that order; the worker is woken for what is left after that is there.
+//! Invariants: each task is taken exactly once, in its group's order. The worker is woken after the push.
 
 use crate::shared::group::GroupShared;
 use crate::shared::mailbox::apply_queue::{ApplyQueue, Call, Next};

@@ -1,19 +1,16 @@
-//! What an apply worker has to do, apart from the thread that does it.
+//! An apply worker's task queue, kept separate from the thread that runs it.
 //!
-//! A state machine may hang, and the thread that called it hangs with it. So what an apply worker knows is in a lane, and who
-//! works on the lane, its *runner*, holds none of it while it calls a state machine. A runner whose call lasts too long is
-//! replaced by another, on a spare thread, which takes the next task in its place.
+//! A stalled state machine blocks its thread. So all of a worker's state is in the queue, and its *runner* holds none
+//! of it during a call. A stalled runner is replaced by one on a spare thread, which takes the next task.
 //!
 //! Invariants:
-//! - One runner owns a lane. It takes each task in the section of the lane's lock in which it is seen to own it: whoever was
-//!   replaced takes none.
-//! - A group is in one pair of hands. The section that replaces a runner also marks the group that it called as busy; what
-//!   comes for that group waits there, and only the replaced runner takes it, when its call has returned.
-//! - A group's order is kept: what waits for a busy group came after what its runner had taken, and what that hands
-//!   back (because a job of the pool is to end first) goes in front of it.
-//! - The lock is never held while a state machine is called, or dropped.
+//! - One runner owns the queue. It checks ownership and takes a task under one lock, so a replaced runner takes none.
+//! - A group has one holder. Replacing a runner atomically marks its group as busy; the group's new tasks wait for the
+//!   replaced runner, which takes them when its call returns.
+//! - A group's order is preserved: items that a runner puts back to wait for a pool job precede those queued meanwhile.
+//! - The lock is never held while a state machine is called or dropped.
 //!
-//! It costs the steady path one lock a task, which nobody else wants but a watch that looks twice a second: no clock is read.
+//! The normal path reads no clock and takes one lock per task, contended only by the watchdog twice a second.
 
 use crate::shared::group::GroupShared;
 use crate::shared::mailbox::{ApplyItem, ApplyTask, MachineJob};

@@ -1,11 +1,10 @@
-//! What others leave for a step worker.
+//! A step worker's mailbox.
 //!
 //! Invariants:
-//! - Nothing that was left is lost or taken twice, and what one thread leaves in one of the queues is taken in its order.
-//! - A worker that sleeps is woken for what is left, after that is there. Frames are the exception: whoever leaves them tells
-//!   the worker once for all of a poll.
-//! - Frames that wait are bounded by their bytes. The bound is looked at before it is counted: one thread polls.
-//! - What is left after the worker is gone is let go of, with whatever waits for it, by whoever comes second.
+//! - Each item is taken exactly once, in order per producer and queue.
+//! - A sleeping worker is woken after the push. For frames, the poller wakes it once per poll.
+//! - Queued frames are bounded in bytes. Checking before adding is safe because only one thread polls.
+//! - An item that races with the worker's exit is dropped, failing its request, by whichever side comes second.
 
 use crate::config::INBOX_BYTES_MAX;
 use crate::shared::mailbox::{Command, InFrame};
