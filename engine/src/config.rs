@@ -3,23 +3,23 @@
 use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::Compression;
 
-/// Bytes of one open chunk before the next is begun: what one append message carries, so that runs need no cutting on the way.
+/// The size at which a proposal chunk is closed. It fits one append message, so runs need not be split.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
-/// Bytes that a host has sealed and not yet synced, past which its workers take no proposals.
+/// The sealed but unsynced bytes above which a host's workers pause proposals.
 pub const UNSYNCED_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of received frames that one worker may have waiting. Past it frames are dropped and counted: raft resends.
+/// The bytes of received frames that a worker may queue. Further frames are counted and dropped; Raft resends.
 pub const INBOX_BYTES_MAX: usize = 64 << 20;
 /// Bytes of a snapshot chunk.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
-/// Bytes of a snapshot stream that may be on the way without the receiver's word that they are on its disk. Both ends hold
-/// them: times the number of transfers, it bounds what those take of memory. Four chunks keep both ends at work.
+/// The unacknowledged bytes of a snapshot stream. Both ends buffer them, so this bounds the memory per transfer. Four
+/// chunks keep both ends busy.
 pub const SNAPSHOT_WINDOW_BYTES: u64 = 1 << 20;
-/// Nanoseconds of work after which a round ends, so that what it has gathered goes out.
+/// The time after which a round ends and flushes its output.
 pub const ROUND_NANOS_MAX: u64 = 200_000;
-/// Nanoseconds between looks at the store's housekeeping while the host is busy.
+/// The interval between housekeeping checks of the store while the host is busy.
 pub const HOUSEKEEPING_NANOS: u64 = 10_000_000;
 
-/// Threads that a host has to spare for workers whose state machines hang: each of these keeps one until it returns.
+/// The spare threads of a host. Each stalled state machine occupies one until it returns.
 pub const APPLY_SPARES_MAX: usize = 4;
 
 /// Settings of the engine of one host.
@@ -33,7 +33,7 @@ pub struct EngineConfig {
     pub apply_workers: usize,
     /// The largest payload of a proposal, in bytes.
     pub payload_bytes_max: usize,
-    /// Entries of one chunk before the next is begun; at most [`longboat_raft::run::RUN_ENTRIES_MAX`].
+    /// The maximum entries per chunk; at most [`longboat_raft::run::RUN_ENTRIES_MAX`].
     pub chunk_entries_max: usize,
     /// Entries that may wait in the queue of one group.
     pub queue_entries_max: usize,
@@ -41,33 +41,31 @@ pub struct EngineConfig {
     pub queue_bytes_max: usize,
     /// Reads that may wait in the queue of one group.
     pub queue_reads_max: usize,
-    /// Snapshots that this host saves at once by itself.
+    /// The maximum number of concurrent automatic saves.
     pub snapshot_saves_max: usize,
     /// Snapshot streams that this host sends at once.
     pub snapshot_sends_max: usize,
     /// Snapshot streams that this host receives at once.
     pub snapshot_receives_max: usize,
-    /// Bytes of snapshots that this host sends a second; 0 for no limit.
+    /// The rate limit for outgoing snapshots; 0 for none.
     pub snapshot_send_bytes_per_s: u64,
-    /// Bytes of snapshots that this host receives a second; 0 for no limit.
+    /// The rate limit for incoming snapshots; 0 for none.
     pub snapshot_receive_bytes_per_s: u64,
     /// Bytes of log that each replica keeps in memory although they are durable and applied.
     pub log_cache_bytes_max: usize,
     /// Bytes of log that all replicas of the host may hold in memory; beyond it proposals are refused.
     pub log_memory_bytes_max: u64,
-    /// Bytes on the disk that clients' commands must leave free; 0 for none.
+    /// The free disk space below which proposals are refused; 0 for no reserve.
     pub disk_reserve_bytes: u64,
     /// The seed of election deadlines and random start numbers.
     pub seed: u64,
-    /// Greater with every start of this host.
+    /// Increases with every start of this host.
     pub incarnation: u64,
-    /// How long nothing may be heard of a host before it is suspected, in nanoseconds; 0 for the smallest election timeout of
-    /// the replicas here.
+    /// How long a peer may send nothing before it is suspected; 0 for the shortest election timeout on this host.
     pub suspect_after_nanos: u64,
-    /// How long a call of a state machine may last before its worker's other groups go on without it, in nanoseconds.
+    /// How long a state machine call may last before its worker moves to a spare thread.
     pub apply_stall_nanos: u64,
-    /// How long a state machine may be in one place while it is saved, recovered or sent, before others of the snapshot pool go on
-    /// without it, in nanoseconds.
+    /// How long a save, recovery or stream may make no progress before the snapshot pool uses a spare thread.
     pub snapshot_stall_nanos: u64,
 }
 
@@ -78,7 +76,7 @@ pub struct ReplicaConfig {
     pub group: GroupId,
     /// The replica on this host.
     pub replica: ReplicaId,
-    /// The smallest election timeout, in nanoseconds; each deadline is random in once to twice this.
+    /// The minimum election timeout. Each deadline is random between one and two times this.
     pub election_timeout_nanos: u64,
     /// Time between a leader's heartbeats, in nanoseconds.
     pub heartbeat_interval_nanos: u64,
@@ -92,7 +90,7 @@ pub struct ReplicaConfig {
     pub entry_compression: Compression,
     /// Entries that are kept behind a snapshot, so that slow followers need no install.
     pub compaction_overhead: u64,
-    /// The log goes behind each snapshot by itself; else only when that is asked for.
+    /// Whether the log is compacted after each snapshot, or only on request.
     pub auto_compaction: bool,
     /// Snapshots that are kept, at least one. The log reaches back to the oldest of them.
     pub snapshots_kept: u32,
@@ -100,17 +98,17 @@ pub struct ReplicaConfig {
     pub pre_vote: bool,
     /// A leader that hears from no quorum steps down.
     pub check_quorum: bool,
-    /// Without anything to do for this long a group falls silent; 0 for never. In nanoseconds.
+    /// The idle time after which the group quiesces; 0 for never.
     pub quiesce_after_nanos: u64,
-    /// The replica that is to lead when it can.
+    /// The preferred leader.
     pub preferred: Option<ReplicaId>,
     /// The replica is a witness: it has no state machine.
     pub witness: bool,
-    /// Client sessions that the group keeps, as its clients here say when they register one.
+    /// The session limit that registrations from this replica carry.
     pub sessions_max: u32,
 }
 
-/// What a running replica looks at of its settings. Timings are in those of its core, which replicas share.
+/// The settings that a running replica needs. Timings are in the core's configuration, which replicas share.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaSettings {
     /// The group.
@@ -121,7 +119,7 @@ pub struct ReplicaSettings {
     pub compaction_overhead: u64,
     /// Snapshots that are kept, at least one.
     pub snapshots_kept: u32,
-    /// The log goes behind each snapshot by itself.
+    /// Whether the log is compacted after each snapshot.
     pub auto_compaction: bool,
 }
 
@@ -140,5 +138,5 @@ impl From<&ReplicaConfig> for ReplicaSettings {
 /// The first epoch of a group's history; imports raise it.
 pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 
-/// The last history that a group can have: session ids name the epoch in 16 bits.
+/// The last possible epoch: session IDs encode it in 16 bits.
 pub const EPOCH_MAX: GroupEpoch = GroupEpoch(u16::MAX as u64);

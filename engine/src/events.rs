@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Events that wait for the listener; further ones are dropped and counted.
+/// The queue's capacity. Further events are counted and dropped.
 const EVENTS_MAX: usize = 64 * 1024;
 
 /// An event on a host.

@@ -30,15 +30,15 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Nanoseconds after which a round ends though there is more to apply.
+/// The time limit of a round, even if tasks remain.
 const ROUND_NANOS: u64 = 2_000_000;
 
-/// One apply worker: the runner of a lane, or a former one.
+/// The current runner of an apply queue, or a replaced one.
 pub struct ApplyWorker {
     index: usize,
     host: Arc<HostShared>,
     snapshots: Arc<SnapshotIo>,
-    /// Its number among the lane's runners.
+    /// Its number among the queue's runners.
     runner: u64,
     replaced: bool,
 }
@@ -49,23 +49,22 @@ impl ApplyWorker {
         Self { index, host, snapshots, runner: 0, replaced: false }
     }
 
-    /// Whether another has taken its place: this one has nothing more to do, ever.
+    /// Whether another runner has permanently replaced this one.
     pub fn is_replaced(&self) -> bool {
         self.replaced
     }
 
-    /// Takes the place of the worker with this index while that is in this call. `None` when the call has returned.
+    /// Replaces worker `index`, which is in the `stalled` call. Returns `None` if the call has returned.
     pub fn replacing(&self, index: usize, stalled: &Stalled) -> Option<Self> {
         let runner = self.host.apply[index].queue.replace(stalled.call)?;
         Some(Self { index, runner, ..self.another() })
     }
 
-    /// Takes the place of the worker with this index, which is run by the thread of one that was just replaced.
+    /// Replaces worker `index`, which shares a thread with a worker that was just replaced.
     pub fn beside(&self, index: usize) -> Self {
         Self { index, runner: self.host.apply[index].queue.take_over(), ..self.another() }
     }
 
-    /// As this one.
     pub(crate) fn another(&self) -> Self {
         Self { host: Arc::clone(&self.host), snapshots: Arc::clone(&self.snapshots), ..*self }
     }
@@ -74,7 +73,7 @@ impl ApplyWorker {
         &self.host.apply[self.index].queue
     }
 
-    /// Does what there is to do for one group; a panic there concerns that group alone.
+    /// Runs one group's items. A panic affects only that group.
     fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items))) {
             shared.machine_failed(format!("invariant violation in an apply task: {}", panic_text(&*panic)));
@@ -136,10 +135,10 @@ impl ApplyWorker {
                     );
                     false
                 }
-                // Out of date: what the state machine has is not taken from it.
+                // Obsolete: recovering would roll the state machine back.
                 ApplyItem::Recover(meta) if self.is_behind(shared, &meta) => false,
                 ApplyItem::Recover(meta) if shared.witness => {
-                    // The place is all that there is to recover.
+                    // Only the log position needs recovering.
                     let index = meta.pos.index;
                     shared.published.applied.store(index.0, Ordering::Release);
                     let command = Command::Recovered(Arc::clone(shared), index, Recovery::Done { used: index });
@@ -173,7 +172,7 @@ impl ApplyWorker {
         meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire)
     }
 
-    /// Nothing more is done with the state machine. One with storage is let go of, so that the storage can be opened again.
+    /// Ends the use of the state machine. An on-disk one is dropped, so that its storage can be reopened.
     fn close(&self, shared: &Arc<GroupShared>) {
         if shared.machine.kind() != MachineKind::OnDisk {
             return;
@@ -182,8 +181,8 @@ impl ApplyWorker {
         self.host.workers[shared.worker()].command(Command::StorageClosed(Arc::clone(shared)));
     }
 
-    /// A follower is sent a view of the state machine, if that is ready and nobody is being sent one. The ticket tells how it
-    /// ends, by being dropped if it does not begin.
+    /// Streams a view to a follower, if the state machine is ready and not already streaming. Otherwise the ticket is
+    /// dropped, which reports the failure.
     fn stream(
         &self,
         shared: &Arc<GroupShared>,
@@ -221,8 +220,8 @@ impl ApplyWorker {
         }
     }
 
-    /// Step 3 of the life of a snapshot. Returns whether the group waits until the save is over, because its machine can be
-    /// saved only while nothing is applied.
+    /// Starts a save. Returns whether the group must wait for it, because its state machine cannot apply while it is
+    /// saved.
     fn save(
         &self,
         shared: &Arc<GroupShared>,
@@ -237,7 +236,7 @@ impl ApplyWorker {
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
         assert_eq!(applied, task.meta.pos.index, "a save must start at the applied index");
         if shared.witness {
-            // The place alone is recorded, so that the log before it can go.
+            // Only the position is recorded, so that the log can be compacted.
             let saved = SavedSnapshot { meta: task.meta.clone(), bytes: 0 };
             let outcome = Box::new(task.ended(Ok(saved)));
             self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
@@ -318,7 +317,7 @@ impl ApplyWorker {
     }
 }
 
-/// Whether this is done only when no view of the state machine is left: it would be shown what it is not.
+/// Whether the item would invalidate views of the state machine, and so must wait until none is left.
 fn needs_no_views(shared: &GroupShared, item: &ApplyItem, sound: bool) -> bool {
     match item {
         ApplyItem::Recover(_) => sound,
@@ -327,13 +326,13 @@ fn needs_no_views(shared: &GroupShared, item: &ApplyItem, sound: bool) -> bool {
     }
 }
 
-/// Why nothing but a recovery may be done with the state machine, if it stands nowhere.
+/// The error for any item but a recovery while the state is lost.
 fn state_lost(shared: &GroupShared, item: &ApplyItem) -> Option<RequestError> {
     let recovers = matches!(item, ApplyItem::Recover(_) | ApplyItem::Close);
     (shared.machine.is_lost() && !recovers).then_some(RequestError::StateLost)
 }
 
-/// What was committed but not applied here may be applied elsewhere: nothing else may be said of it.
+/// A committed entry that was not applied here may be applied elsewhere, and the error must allow for that.
 fn under_way(error: RequestError) -> RequestError {
     if error.may_have_applied() { error } else { RequestError::OutcomeUnknown }
 }
@@ -344,11 +343,11 @@ fn fail_waiter(waiter: Option<Waiter>, count: u32, error: &RequestError) {
     }
 }
 
-/// The user's code may panic here: that fails the save and stops nothing.
+/// Prepares a snapshot. A panic in user code fails only the save.
 ///
-/// Storage may be ahead of `applied`: right after a start, until what it has was handed out again, and for longer when the
-/// log lost what it has. Its state is then one of a later index: taken for one of `applied`, it would be given the entries
-/// between a second time, or, after an import, be taken to have entries that another history has in their place.
+/// Storage can be ahead of `applied` after a start until the log is replayed, or for longer if the log lost those
+/// entries. Labelling that state as `applied` would apply the entries in between twice or, after an import, confuse
+/// them with those of another history.
 fn prepare(
     shared: &SharedMachine,
     machine: &mut dyn DynMachine,
@@ -369,8 +368,8 @@ fn prepare(
 }
 
 impl ApplyWorker {
-    /// This worker was replaced while it did something for a group. It goes on with that group, whose state machine may well
-    /// hang again, until there is nothing more; then the group is its successor's.
+    /// Runs the remaining tasks of the group in which this runner was replaced, since it may stall again, then returns
+    /// the group to the successor.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
         while let Some(items) = self.queue().give_back(self.runner, shared) {
             self.run(shared, items);
@@ -387,14 +386,14 @@ impl Worker for ApplyWorker {
             self.replaced = true;
             return Work::idle();
         };
-        // Held until the lane was told that it is done.
+        // Held until the queue knows that the task is done.
         let mut before: Option<Arc<GroupShared>> = None;
         loop {
             match inbox.next(self.runner) {
                 Next::Task(task) => {
                     self.run(&task.shared, task.items);
                     before = Some(task.shared);
-                    // The thread may have sockets to look at, too.
+                    // The thread may also have sockets to poll.
                     if self.host.clock.now() >= until && inbox.rest(self.runner) {
                         return Work { did: true, again: true, next: None };
                     }

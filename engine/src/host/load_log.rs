@@ -4,11 +4,11 @@ use crate::error::StartError;
 use longboat_logdb::{GroupState, LogReader, ReadError};
 use longboat_raft::{GroupId, Index, Run, sometimes};
 
-/// Bytes that a starting replica's log is read in at once.
+/// Bytes per read.
 const READ_BYTES: usize = 4 << 20;
 
-/// The log that a starting replica has in memory: all that its state machine may need. If that is more than `bytes_max`, or an entry of
-/// it is damaged, only what is not committed: the core reads the rest by tickets, a part at a time, and so comes to the entry itself.
+/// Reads all entries that the state machine may need. If they exceed `bytes_max` or one is corrupt, reads only the
+/// uncommitted ones: the core fetches the rest incrementally, and finds any corruption then.
 pub(crate) fn read_log(
     reader: &dyn LogReader,
     state: &GroupState,
@@ -31,7 +31,7 @@ pub(crate) fn read_log(
     read.map(Option::unwrap_or_default).map_err(|source| StartError::Log { group, source })
 }
 
-/// `None` when these are more than `bytes_max`.
+/// Returns `None` if the entries exceed `bytes_max`.
 fn entries(
     reader: &dyn LogReader,
     group: GroupId,

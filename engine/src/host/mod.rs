@@ -37,7 +37,7 @@ use longboat_rsm::snapshot::SnapshotStore;
 use longboat_transport::Transport;
 use std::sync::Arc;
 
-/// What a host is made of.
+/// The inputs of [`Host::new`].
 pub struct HostParts<L: LogDb> {
     /// Settings.
     pub config: EngineConfig,
@@ -45,28 +45,28 @@ pub struct HostParts<L: LogDb> {
     pub clock: Arc<dyn Clock>,
     /// The log store, just opened.
     pub log: Opened<L>,
-    /// The stores that other hosts were seen to have.
+    /// The peers' known store IDs.
     pub stores: PeerStores,
-    /// The openings of the own store.
+    /// The incarnations of this host's store.
     pub openings: Incarnations,
     /// The snapshots' files.
     pub snapshots: SnapshotStore,
     /// Runs snapshot work.
     pub spawner: Arc<dyn Spawner>,
-    /// Runs what the log store and cold reads need done, which must not wait until whole states are saved or recovered.
+    /// Runs log store jobs and cold reads, which must not queue behind saves and recoveries.
     pub housekeeping: Arc<dyn Spawner>,
     /// The transport.
     pub transport: Arc<dyn Transport>,
 }
 
-/// Who wakes whom: one notifier a thread, shared by the workers that it runs.
+/// One notifier per thread, shared by the workers that it runs.
 #[derive(Debug)]
 pub struct Notifiers {
-    /// Of each step worker's thread.
+    /// One per step worker.
     pub step: Vec<Arc<Notifier>>,
-    /// Of each apply worker's thread.
+    /// One per apply worker.
     pub apply: Vec<Arc<Notifier>>,
-    /// Of the log writer's thread.
+    /// The log writer's.
     pub writer: Arc<Notifier>,
 }
 
@@ -91,10 +91,10 @@ impl Notifiers {
     }
 }
 
-/// A host: what its threads share, and its workers, to be driven by threads or by a simulator.
+/// A host's shared state and workers, to be driven by threads or by a simulator.
 #[derive(Debug)]
 pub struct Host<L: LogDb> {
-    /// What all share.
+    /// The shared state.
     pub shared: Arc<HostShared>,
     /// Starts and stops replicas.
     pub starter: Arc<Starter>,
@@ -106,14 +106,14 @@ pub struct Host<L: LogDb> {
     pub applies: Vec<ApplyWorker>,
     /// The log writer.
     pub writer: LogWriter<L>,
-    /// Where batches are left for it.
+    /// The log writer's inbox.
     pub writer_inbox: Arc<WriterInbox>,
     /// Reads the sockets.
     pub poller: Poller,
 }
 
 impl<L: LogDb> Host<L> {
-    /// Puts a host together. Snapshot files that no record names are removed.
+    /// Assembles a host, and deletes orphaned snapshot files.
     pub fn new(parts: HostParts<L>, notifiers: &Notifiers) -> Self {
         let HostParts { config, clock, log, stores, openings, snapshots, spawner, housekeeping, transport } = parts;
         let config = EngineConfig { incarnation: openings.incarnation(), ..config };

@@ -10,18 +10,17 @@ use longboat_rsm::snapshot::{Content, SnapshotStore};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, StopSignal, panic_text};
 use std::panic::AssertUnwindSafe;
 
-/// A state machine whose storage was opened, or could not be.
+/// A state machine after the attempt to open its storage.
 pub(crate) struct Opened {
     pub(crate) machine: Box<dyn DynMachine>,
     /// The last command in its storage.
     pub(crate) has: Index,
-    /// What went wrong, if something did: nothing may be asked of it then.
+    /// The error, if any. A failed state machine must not be called.
     pub(crate) failed: Option<String>,
 }
 
 impl Opened {
-    /// Opens the machine's storage, if it is of the kind that has any. The user's code may fail or panic: that concerns this
-    /// replica alone.
+    /// Opens the storage, if there is any. An error or panic in user code affects only this replica.
     pub(crate) fn open(mut machine: Box<dyn DynMachine>, stop: &StopSignal) -> Self {
         if machine.kind() != MachineKind::OnDisk {
             return Self { machine, has: Index::ZERO, failed: None };
@@ -35,12 +34,12 @@ impl Opened {
         Self { machine, has, failed }
     }
 
-    /// The replica is new here, and no record of it is written before this has returned. Whose state its storage has nobody knows: where it
-    /// is to begin with that of others, theirs takes its place, and where its group begins, there must be none. Whatever an earlier
-    /// start that failed has said of that counts no more.
+    /// Checks a new replica's storage before its first record is written. Existing state is of unknown origin: it must
+    /// be replaced if the replica gets its state from elsewhere, and must be absent in a new group. Overrides any
+    /// marker left by an earlier failed start.
     ///
     /// # Errors
-    /// Why it must not be started.
+    /// The reason why the replica must not start.
     pub(crate) fn prepare_new(
         &self,
         store: &SnapshotStore,
@@ -57,10 +56,10 @@ impl Opened {
             ));
         }
         if !from_elsewhere && let Some(failed) = &self.failed {
-            // It may have commands of another history, and a later start would take them for this group's.
+            // It may hold commands of another history, which a later start would mistake for this group's.
             return Err(format!("cannot verify that the new group's storage is empty: {failed}"));
         }
-        // Storage that can't be opened now may have anything.
+        // Storage that cannot be opened may contain anything.
         let is_unknown = self.failed.is_some();
         let marked = match from_elsewhere && (is_unknown || !self.has.is_zero()) {
             true => store.distrust_storage(group, replica, FIRST_EPOCH),
@@ -75,25 +74,25 @@ impl Opened {
     }
 }
 
-/// What a replica begins from.
+/// The state that a replica starts from.
 #[derive(Debug, Default)]
 pub(crate) struct StartPoint {
     /// The snapshot that the state machine must recover from before it is given entries.
     pub(crate) recover: Option<SnapshotMeta>,
-    /// The state machine stands at the newest snapshot, or beyond it.
+    /// The state machine is at or past the newest snapshot.
     pub(crate) is_current: bool,
-    /// What the core must not do.
+    /// Restrictions on the core.
     pub(crate) guard: Guard,
-    /// What the state machine says it has: committed entries, maybe more than the log has.
+    /// The index that the state machine reports. It is committed, and may be past the end of the log.
     pub(crate) machine: Index,
-    /// Its storage is of another history of the group: nothing is read there before a snapshot has taken its place.
+    /// The storage belongs to another history of the group, and must not be read until a snapshot replaces it.
     pub(crate) former: bool,
 }
 
 impl StartPoint {
-    /// What there is to begin from. A state machine in memory begins from the newest snapshot. One with storage goes on from
-    /// what it has, when that is all that the snapshot stands for; from the snapshot, when that holds the whole state; and
-    /// else from one of the leader's: its storage was lost, and the log before the snapshot is gone.
+    /// An in-memory state machine starts from the newest snapshot. An on-disk one continues from its storage if that
+    /// covers the snapshot, or else from the snapshot if that holds the full state. Otherwise it needs a leader's
+    /// snapshot: its storage is lost and the log is compacted.
     pub(crate) fn find(
         opened: &mut Opened,
         store: &SnapshotStore,
@@ -123,13 +122,13 @@ impl StartPoint {
             && !error.is_unusable()
             && machine < index
         {
-            // An error of the moment, as when no more files can be opened, says nothing of what is there.
+            // A transient error, such as too many open files, says nothing about the snapshot.
             opened.failed = Some(format!("cannot read the snapshot: {error}"));
             return Self::default();
         }
         let (needed, is_full) = match &header {
             Ok(header) => (header.last_command, header.content == Content::Full),
-            // Storage that has a later entry has all that the snapshot stands for, whatever became of its file.
+            // Storage with a later entry covers the snapshot, whatever happened to its file.
             Err(_) => (index, false),
         };
         if machine >= needed && !former {

@@ -22,10 +22,9 @@ pub struct Poller {
 struct Sink {
     host: Arc<HostShared>,
     snapshots: Arc<SnapshotIo>,
-    /// Workers that were given something in this round, to be woken once each.
+    /// The workers that received frames in this round, to be woken once each.
     touched: Vec<bool>,
     detector: FailureDetector,
-    /// The round's moment.
     now: Time,
 }
 
@@ -122,7 +121,7 @@ impl Worker for Poller {
                 self.sink.host.workers[worker].notifier.notify();
             }
         }
-        // After what has arrived was handed over: whoever was heard just now is not suspected.
+        // After delivery, so that a peer whose frames just arrived is not suspected.
         let next = self.sink.detector.round(now);
         if self.sink.host.shed.is_new(&mut self.shrink_seen) {
             self.transport.shed();

@@ -29,26 +29,26 @@ use std::any::TypeId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Election timeouts for which a write may be under way before a leader takes its disk to hang. One would do for a disk that is as
-/// fast as the others'; where all are slow, a new leader would be no better.
+/// The election timeouts that a write may take before a leader considers its disk stalled. One would suffice for a
+/// single slow disk, but if all are slow a new leader would be no better.
 const DISK_STALL_TIMEOUTS: u64 = 2;
 
-/// How a replica comes to be on this host.
+/// How a replica is started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// With the group's first membership, the same on every host. Continues a replica that is here already.
+    /// With the initial membership, which must be the same on every host. Restarts the replica if it exists.
     Bootstrap(Arc<Membership>),
-    /// Joins a group that has added it: the leader will tell it everything.
+    /// Joins a group that has added it, and gets all state from the leader.
     Join,
-    /// Continues a replica that is here already.
+    /// Restarts an existing replica.
     Restart,
-    /// A group's history begins with this snapshot, whose file is durable here, on every host of its members.
+    /// Begins a group's history from this locally durable snapshot, as every member's host does.
     Snapshot(Box<SnapshotRecord>),
 }
 
 /// One replica to start.
 pub struct StartSpec {
-    /// How it comes to be.
+    /// The start mode.
     pub start: Start,
     /// Settings.
     pub config: ReplicaConfig,
@@ -58,9 +58,9 @@ pub struct StartSpec {
     pub machine_type: TypeId,
 }
 
-/// Bytes of appends to one follower that may be on the way unacknowledged.
+/// The maximum unacknowledged append bytes per follower.
 const INFLIGHT_BYTES_MAX: u64 = 64 << 20;
-/// Appends to one follower that may be on the way unacknowledged.
+/// The maximum unacknowledged appends per follower.
 const INFLIGHT_APPENDS_MAX: usize = 256;
 
 /// Starts and stops replicas of one host.
@@ -68,11 +68,11 @@ pub struct Starter {
     pub(crate) host: Arc<HostShared>,
     writer: Arc<WriterInbox>,
     pub(crate) reader: Arc<dyn LogReader>,
-    /// One start at a time: what is stored of a group is looked up, and only later replaced.
+    /// Serializes starts, which read a group's stored state and replace it later.
     starting: Mutex<()>,
-    /// Groups whose state machine is being opened: nobody else opens it meanwhile.
+    /// Groups whose state machine is being opened, to exclude concurrent opens.
     opening: Mutex<AHashSet<GroupId>>,
-    /// Lives of replicas that began here since the host started.
+    /// The number of replica starts since the host started.
     incarnations: AtomicU64,
     /// The arrival channel of each step worker.
     loaders: Vec<Sender<Box<Replica>>>,
@@ -129,10 +129,10 @@ impl Starter {
         found
     }
 
-    /// Starts replicas: all that is new of them is one journal batch. Either all start or none.
+    /// Starts all of the replicas or none, and writes their new records in one journal batch.
     ///
     /// # Errors
-    /// The first replica that can't be started, and why.
+    /// The error of the first replica that cannot start.
     pub fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
         if self.host.health.is_closing() {
             return Err(StartError::Closed("the host is closing".to_owned()));
@@ -157,7 +157,7 @@ impl Starter {
             if self.host.registry.is_removing(group) {
                 return Err(StartError::BeingRemoved(group));
             }
-            // Reading the log may take long: the table is not locked meanwhile.
+            // Reading the log may be slow, so the registry is not locked meanwhile.
             let state = self.host.registry.stored(group);
             let (replica, first) = self.build(spec, opened, state, room)?;
             room = room.saturating_sub(replica.core.cached_bytes());
@@ -172,7 +172,7 @@ impl Starter {
         }
         let started: Vec<_> = built.iter().map(|r| Arc::clone(&r.shared)).collect();
         self.host.registry.start(&started, &continued, &self.host.health)?;
-        // Made when all replicas are: between them in memory they would leave holes, of which thousands are much.
+        // Allocated after all replicas: interleaved with thousands of them, these would fragment the heap.
         let first = |record: fn(&Replica) -> Option<Record>| {
             let records =
                 new.iter().filter_map(|(at, hard_state)| Some((&built[*at], *hard_state, record(&built[*at])?)));
@@ -180,7 +180,7 @@ impl Starter {
         };
         let updates = first(|replica| Some(Record::Bootstrap(replica.stored_state().bootstrap)));
         let snapshots = first(|replica| replica.snapshots().newest().cloned().map(Record::Snapshot));
-        // Left before the replicas move in: whatever they persist comes after their bootstrap records.
+        // Submitted before the replicas are loaded, so that their writes follow their bootstrap records.
         for updates in [updates, snapshots].into_iter().filter(|u| !u.is_empty()) {
             self.writer.push(SealedBatch { updates, ..SealedBatch::default() });
         }
@@ -204,8 +204,8 @@ impl Starter {
         }
     }
 
-    /// Opens the storage of the state machines, with nothing locked: that is the users' code, and may take long. A replica that
-    /// runs, or is being started by somebody else, may use its storage: then nothing is opened.
+    /// Opens the state machines' storage with no lock held, since user code may be slow. Opens nothing if one of the
+    /// replicas is running or starting, and so may be using its storage.
     fn open_all(&self, specs: Vec<StartSpec>) -> Result<(Vec<(StartSpec, Opened)>, Claim<'_>), StartError> {
         let mut claim = Claim { starter: self, groups: Vec::with_capacity(specs.len()) };
         {
@@ -226,8 +226,7 @@ impl Starter {
         Ok((specs.into_iter().map(open).collect(), claim))
     }
 
-    /// The replica as it was left, or a new one, and of a new one what its records say of term, vote and commit. Of its log no more than
-    /// `room` bytes are read into memory.
+    /// Builds a stored or new replica, and returns a new one's initial hard state. Reads at most `room` bytes of log.
     fn build(
         &self,
         spec: StartSpec,
@@ -245,13 +244,13 @@ impl Starter {
         }
         let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(_));
         let (state, new) = match state {
-            // Of a start from a snapshot that a crash has cut short, nothing but its first record may be here.
+            // A crash during a start from a snapshot may have left only the first record.
             Some(state) if !(state.removed || matches!(start, Start::Snapshot(_)) && is_blank(&state)) => {
                 (state, false)
             }
             former => {
                 let mut first = initial_state(start, group, id, self.host.config.host)?;
-                // What was removed from here stays removed under whatever id the group comes back.
+                // Removed replica IDs stay removed when the group returns under a new one.
                 first.bootstrap.gone = former.map(|s| s.bootstrap.gone).unwrap_or_default();
                 (first, true)
             }
@@ -325,13 +324,12 @@ impl Starter {
             replica.shared.machine_failed(reason);
         }
         replica.restore_snapshots(&self.snapshots, state.snapshot, &older, start_point.recover, start_point.is_current);
-        // Whoever looks at the replica before its worker does sees what it starts from.
+        // Makes the initial state visible before the worker's first round.
         replica.publish();
         Ok((Box::new(replica), new.then_some(state.hard_state)))
     }
 
-    /// The snapshots before the recorded one from which the log can bring the state machine up to date, ascending. Those are
-    /// what its first recovery falls back to.
+    /// The older snapshots that the log continues from, in ascending order: the fallbacks for the first recovery.
     fn older_snapshots(&self, shared: &GroupShared, newest: Option<&SnapshotMeta>, start: LogPos) -> Vec<Index> {
         let Some(newest) = newest.filter(|_| !shared.witness) else { return Vec::new() };
         let found = self.snapshots.store().list(shared.group, shared.replica).unwrap_or_default();
@@ -341,11 +339,11 @@ impl Starter {
         older
     }
 
-    /// The number that a life of a replica is known by in what it proposes.
+    /// Returns the number that identifies this incarnation of a replica in its proposals.
     ///
-    /// Invariant: no two lives of a replica have the same one. Its host's seed is another in each life of the host, and within
-    /// one the lives are counted: a clock would not do, since two starts may fall into one moment of it. Two lives with one number
-    /// would name two proposals alike, and the log's entry of the former would complete the latter, which may be lost.
+    /// It must be unique, or an earlier incarnation's entry could complete a new proposal that was in fact lost. It
+    /// combines the host's seed, which changes on every host start, with a counter. A clock could give two starts the
+    /// same value.
     fn new_incarnation(&self, seed: u64) -> u64 {
         let count = self.incarnations.fetch_add(1, Ordering::Relaxed);
         mix(seed, count, 1) | 1
@@ -357,7 +355,7 @@ impl Starter {
             seed,
             election_timeout_nanos: config.election_timeout_nanos,
             heartbeat_interval_nanos: config.heartbeat_interval_nanos,
-            // A chunk is closed when it has passed its bound: it still goes out whole.
+            // A chunk is closed only after it exceeds its bound, and must still fit one append.
             append_bytes_max: 2 * CHUNK_BYTES_MAX,
             append_runs_max: longboat_transport::wire::APPEND_RUNS_MAX,
             inflight_appends_max: INFLIGHT_APPENDS_MAX,
@@ -374,11 +372,11 @@ impl Starter {
         }
     }
 
-    /// Removes all that the store has of a replica that is stopped, or is stopping.
+    /// Removes all stored data of a stopped or stopping replica.
     ///
     /// # Errors
-    /// [`RequestError::StillRunning`] when it runs, [`RequestError::NotHere`] when there is nothing of it,
-    /// [`RequestError::ReplicaNotKnown`] when it is quarantined and nobody knows under which id.
+    /// [`RequestError::StillRunning`] if it is running, [`RequestError::NotHere`] if it has no data, and
+    /// [`RequestError::ReplicaNotKnown`] if it is quarantined and its ID is unknown.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
         let (pending, reply) = Reply::new(NEVER);
         if let Some(reply) = self.host.registry.request_removal(group, reply, &self.host.health)? {
@@ -387,10 +385,9 @@ impl Starter {
         Ok(pending)
     }
 
-    /// Stops the group's replica. What the store holds of it stays; it can be started again once all that it had
-    /// written is durable.
+    /// Stops the group's replica and keeps its data. It can be restarted once its writes are durable.
     ///
-    /// Returns false when it does not run.
+    /// Returns false if it is not running.
     pub fn stop(&self, group: GroupId) -> bool {
         let Some(shared) = self.host.group(group) else { return false };
         shared.stopping.store(true, Ordering::SeqCst);
@@ -405,13 +402,13 @@ impl std::fmt::Debug for Starter {
     }
 }
 
-/// What is written of a replica that is new here. Before its bootstrap record nothing is known of it.
+/// A new replica's first write. The store knows nothing of it before its bootstrap record.
 fn first_update(replica: &Replica, hard_state: HardState, record: Record) -> Update {
     let hard_state = if matches!(record, Record::Bootstrap(_)) { HardState::default() } else { hard_state };
     Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() }
 }
 
-/// The state of a replica that was never here.
+/// The state of a new replica.
 fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId) -> Result<GroupState, StartError> {
     let membership = match start {
         Start::Bootstrap(membership) => {
@@ -437,8 +434,8 @@ fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId)
     Ok(GroupState { group, bootstrap, ..GroupState::default() })
 }
 
-/// The state of a replica whose history begins with a snapshot. Its members are the snapshot's alone: were this cut short,
-/// what is left would be a member that joins, and decides nothing.
+/// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
+/// leaves a joining replica, which decides nothing.
 fn state_of(record: SnapshotRecord, group: GroupId, replica: ReplicaId) -> GroupState {
     let pos = record.meta.pos;
     GroupState {
@@ -452,7 +449,7 @@ fn state_of(record: SnapshotRecord, group: GroupId, replica: ReplicaId) -> Group
     }
 }
 
-/// A witness is started as one, and nothing else is. A membership that does not name the replica says nothing: it joins.
+/// Checks that exactly the witnesses are started as such. A replica absent from the membership is joining, and passes.
 fn check_kind(config: &ReplicaConfig, membership: &Membership) -> Result<(), StartError> {
     let (group, replica) = (config.group, config.replica);
     match membership.kind(replica) {

@@ -52,14 +52,14 @@ impl QuarantinedReplica {
 }
 
 impl Starter {
-    /// The groups that are quarantined because of damage on the disk, sorted.
+    /// The groups quarantined because of disk corruption, sorted.
     pub fn quarantined(&self) -> Vec<QuarantinedReplica> {
         let mut found: Vec<_> = self.host.registry.filter_stored(QuarantinedReplica::of);
         found.sort_unstable_by_key(|q| q.group);
         found
     }
 
-    /// Tells the listener of those.
+    /// Emits an event for each of the quarantined groups.
     pub fn emit_quarantined(&self) {
         for quarantined in self.quarantined() {
             let QuarantinedReplica { group, replica, record } = quarantined;
@@ -68,8 +68,8 @@ impl Starter {
         }
     }
 
-    /// The replicas that the store holds and that are not running, sorted. Reads the logs of those that joined and have no
-    /// snapshot yet: what they are is said nowhere else.
+    /// The stored replicas that are not running, sorted. Reads the logs of those that joined and have no snapshot yet,
+    /// since their kind is recorded nowhere else.
     pub fn stored(&self) -> Vec<StoredReplica> {
         let states = self.host.registry.filter_stored(|s| (!s.removed && s.quarantined.is_none()).then(|| s.clone()));
         let mut stored: Vec<StoredReplica> = states.iter().map(|state| self.stored_replica(state)).collect();
@@ -83,7 +83,7 @@ impl Starter {
         self.host.registry.stored(group).as_ref().is_some_and(is_something)
     }
 
-    /// Whether this replica was removed from its group, or its data from here: its id is never used again.
+    /// Whether the replica was removed from its group or its data was removed, so that its ID cannot be reused.
     pub fn is_gone(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.host.registry.stored(group).as_ref().is_some_and(|s| s.bootstrap.gone.contains(&replica))
     }
@@ -101,7 +101,7 @@ impl Starter {
         }
     }
 
-    /// A member that joined was told of itself by its log alone. Only a witness's log lacks payloads.
+    /// Infers a joined member's kind from its log. Only a witness's log lacks payloads.
     fn kind_by_log(&self, state: &GroupState) -> Option<ReplicaKind> {
         let first = state.start.index.next();
         if first > state.last.index {
@@ -113,7 +113,7 @@ impl Starter {
     }
 }
 
-/// Whether nothing but the fact that it joins is known of a replica.
+/// Whether the replica is joining and has no other state.
 pub(crate) fn is_blank(state: &GroupState) -> bool {
     state.snapshot.is_none() && state.last.index.is_zero() && state.bootstrap.membership.voters.is_empty()
 }

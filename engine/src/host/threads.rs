@@ -39,7 +39,7 @@ impl ThreadLayout {
     }
 }
 
-/// How long threads that were started in vain have to end.
+/// How long a failed start waits for its threads to exit.
 const UNDO: Duration = Duration::from_secs(1);
 
 struct WriterThread {
@@ -88,10 +88,10 @@ fn spawn_writer<L: LogDb>(
 }
 
 impl Threads {
-    /// Starts the threads of `host`, which was put together with this layout's notifiers.
+    /// Starts the threads of `host`, which must have been built with this layout's notifiers.
     ///
     /// # Errors
-    /// When the operating system can't start a thread.
+    /// If the operating system cannot start a thread.
     pub fn start<L: LogDb>(
         host: Host<L>,
         notifiers: &Notifiers,
@@ -153,21 +153,21 @@ impl Threads {
             Ok(())
         });
         if let Err(error) = begun {
-            // Those that run would keep the port and the store.
+            // The threads already started would keep the port and the store open.
             let _ = threads.close(Instant::now() + UNDO);
             return Err(error);
         }
         Ok(threads)
     }
 
-    /// Stops and joins every thread: first those that make batches, then the log writer, which seals the log.
+    /// Stops and joins the worker threads, then the log writer, which seals the log.
     ///
     /// # Errors
-    /// When the log could not be sealed, or a thread (one inside a user's state machine, say) did not end by `deadline`.
+    /// If the log cannot be sealed, or a thread (for example, in a state machine call) does not exit by `deadline`.
     pub fn close(mut self, deadline: Instant) -> Result<(), CloseError> {
         self.stop.store(true, Ordering::SeqCst);
         let mut hung = None;
-        // Meanwhile those whose state machines hang are given spares, so that all others come to their end.
+        // The watchdog keeps replacing stalled threads meanwhile, so that the other groups can finish.
         while !self.worker_threads.iter().all(|worker_thread| worker_thread.has_ended()) {
             self.worker_threads.iter().for_each(|worker_thread| worker_thread.wake());
             if Instant::now() >= deadline {
@@ -201,7 +201,7 @@ impl Threads {
         closed.unwrap_or(Ok(())).map_err(CloseError::from)
     }
 
-    /// What is in the way: a state machine that does not return, if there is one.
+    /// The error for a state machine that blocks the close, if there is one.
     fn hung(&self) -> Option<CloseError> {
         let stalled = self.shared.stalls.list().into_iter().map(|s| (s.group, s.replica));
         let called = self.shared.apply.iter().filter_map(|inbox| Some(inbox.call()?.of()));
@@ -213,7 +213,7 @@ impl Threads {
     }
 }
 
-/// Joins a thread; its name if it did not end in time.
+/// Joins a thread. Returns its name on timeout.
 fn join(shell: WriterThread, deadline: Instant) -> Option<String> {
     let name = shell.handle.thread().name().unwrap_or("longboat").to_owned();
     while !shell.handle.is_finished() {

@@ -24,10 +24,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The longest that a thread sleeps: a bound, so that a lost wake would be a delay and not a hang.
+/// Bounds each sleep, so that a lost wakeup would cause only a delay.
 const PARK_MAX: Duration = Duration::from_millis(500);
 
-/// Rounds in which a worker comes to its end: some for all that was left for it.
+/// The most rounds in which a worker drains its work at shutdown.
 const LAST_ROUNDS_MAX: usize = 10_000;
 
 /// Workers that one thread runs in turn.
@@ -37,11 +37,11 @@ pub(crate) struct WorkerThread {
     notifier: Arc<Notifier>,
     transport: Option<Arc<dyn Transport>>,
     stop: Arc<AtomicBool>,
-    /// Poller and step workers, in the hands of the thread that runs their rounds, and of nobody while it runs other ones.
+    /// The poller and step workers, locked only during their own rounds.
     workers: Mutex<Vec<Box<dyn Worker>>>,
     /// Its apply workers, by index.
     applies: Range<usize>,
-    /// The thread that runs it, and those that hang.
+    /// The current thread and its stalled predecessors.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -60,7 +60,7 @@ impl WorkerThread {
         Arc::new(Self { name, shared, notifier, transport, stop, workers, applies, threads })
     }
 
-    /// Starts the post's first thread.
+    /// Starts the first thread.
     pub(crate) fn start(self: &Arc<Self>, applies: Vec<ApplyWorker>) -> std::io::Result<()> {
         let worker_thread = Arc::clone(self);
         self.spawn(move || worker_thread.run(applies))
@@ -74,7 +74,7 @@ impl WorkerThread {
         Ok(())
     }
 
-    /// Rounds, until the host stops or the thread was replaced.
+    /// Runs rounds until the host stops or the thread is replaced.
     fn run(&self, mut applies: Vec<ApplyWorker>) {
         self.notifier.attach(self.transport.clone());
         let clock = Arc::clone(&self.shared.clock);
@@ -109,8 +109,8 @@ impl WorkerThread {
         Some((again, next))
     }
 
-    /// Has another thread run this post in place of the one whose apply worker is in this call. Whether that was so is known
-    /// when this returns; a system that has no thread to give leaves all as it is.
+    /// Replaces the thread that is in the `stalled` call, and returns whether that succeeded. Changes nothing if no
+    /// thread can be spawned.
     fn replace(self: &Arc<Self>, template: &ApplyWorker, at: usize, stalled: Stalled) -> bool {
         let (worker_thread, template) = (Arc::clone(self), template.another());
         let (sender, told) = bounded(1);
@@ -128,8 +128,8 @@ impl WorkerThread {
         spawned.is_ok() && told.recv().unwrap_or(false)
     }
 
-    /// Brings poller and step workers to their end, in the place of a thread that hangs in a state machine and got no spare: who waits for
-    /// them would wait for ever. When the thread returns it finds none of them.
+    /// Shuts down the poller and step workers of a stalled thread that got no spare, so that their clients do not wait
+    /// forever. If the thread resumes, it finds them gone.
     pub(crate) fn finish_workers(&self) {
         let workers = self.workers.try_lock().map(|mut workers| std::mem::take(&mut *workers));
         for mut worker in workers.into_iter().flatten() {
@@ -138,12 +138,12 @@ impl WorkerThread {
         }
     }
 
-    /// The thread wakes and looks whether it is to stop.
+    /// Wakes the thread to check whether it should stop.
     pub(crate) fn wake(&self) {
         self.notifier.notify();
     }
 
-    /// Whether all of the post's threads have ended.
+    /// Whether all threads, including replaced ones, have exited.
     pub(crate) fn has_ended(&self) -> bool {
         self.threads.lock().iter().all(JoinHandle::is_finished)
     }
@@ -159,14 +159,14 @@ impl WorkerThread {
     }
 }
 
-/// The thread that gives posts their spares.
+/// The thread that replaces stalled worker threads.
 pub(crate) struct Watchdog {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 impl Watchdog {
-    /// Watches these posts. `template` is how apply workers of this host are made.
+    /// Starts watching. Replacement apply workers are derived from `template`.
     pub(crate) fn start(
         name: String,
         shared: &Arc<HostShared>,
@@ -177,7 +177,7 @@ impl Watchdog {
         let (mut watch, shared) = (StallWatch::new(shared), Arc::clone(shared));
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        // A call is noticed at most half as much later as it must last.
+        // A stall is detected within 1.5 times its threshold.
         let stall_nanos = shared.config.apply_stall_nanos.min(shared.config.snapshot_stall_nanos);
         let every = Duration::from_nanos(stall_nanos / 2).max(Duration::from_millis(1));
         let thread = spawn(name, move || {
@@ -197,7 +197,6 @@ impl Watchdog {
         Ok(Self { stop, thread })
     }
 
-    /// Ends the watch.
     pub(crate) fn stop(self) {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.thread().unpark();
@@ -211,7 +210,7 @@ pub(crate) fn spawn(name: String, work: impl FnOnce() + Send + 'static) -> std::
     std::thread::Builder::new().name(name).spawn(work)
 }
 
-/// One round. A panic that no group's boundary caught is the host's own failure: it serves no more, and says so.
+/// Runs one round. A panic that was not isolated to a group fails the host.
 pub(crate) fn round(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work> {
     match std::panic::catch_unwind(AssertUnwindSafe(|| worker.run_round(shared.clock.now()))) {
         Ok(work) => Some(work),
@@ -222,8 +221,8 @@ pub(crate) fn round(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work
     }
 }
 
-/// As [`round`], for workers that others wait for: after a panic it has another one, in which it finds that its host has failed, and
-/// tells them. `None` if that panics, too.
+/// Like [`round`], but after a panic runs another, in which the worker sees the host's failure and notifies its
+/// waiters. Returns `None` if that panics too.
 fn round_or_end(shared: &HostShared, worker: &mut dyn Worker) -> Option<Work> {
     round(shared, worker).or_else(|| round(shared, worker))
 }

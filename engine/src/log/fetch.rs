@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 type Entries = Result<Vec<Run>, ReadError>;
 
-/// Reads entries, and reads again what can't be read for the moment. Whoever needs them does without them otherwise: a follower is sent a
-/// whole snapshot.
+/// Retries transient read failures, which would otherwise cause a follower to be sent a whole snapshot.
 pub(crate) struct RetryingReader {
     reader: Arc<dyn LogReader>,
     clock: Arc<dyn Clock>,
@@ -21,7 +20,7 @@ impl RetryingReader {
         Self { reader, clock, backoff: Backoff::default() }
     }
 
-    /// As [`LogReader::entries`]; nothing if that is to be asked again later.
+    /// Like [`LogReader::entries`]. Returns `None` if the caller should retry later.
     pub(crate) fn entries(&mut self, group: GroupId, lo: Index, hi: Index, bytes_max: usize) -> Option<Entries> {
         let now = self.clock.now();
         if self.backoff.is_waiting(now) {
@@ -48,7 +47,7 @@ pub(crate) struct FetchJob {
 }
 
 impl FetchJob {
-    /// Reads what `fetch` names, and gives it to `on_done`.
+    /// Reads the range in `fetch` and passes it to `on_done`.
     pub(crate) fn new(
         reader: Arc<dyn LogReader>,
         group: GroupId,
@@ -72,7 +71,7 @@ impl Job for FetchJob {
 }
 
 impl Drop for FetchJob {
-    /// Whoever waits for entries is told also when reading them has panicked.
+    /// Reports a failure even if the read panicked.
     fn drop(&mut self) {
         if let Some(on_done) = self.on_done.take() {
             on_done(Err(ReadError::Failed("the read was interrupted".to_owned())));
@@ -87,7 +86,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::sync::mpsc;
 
-    /// Fails as often as it says, for want of file handles.
+    /// Fails the given number of times with "too many open files".
     struct Failing(AtomicU64);
 
     impl LogReader for Failing {
@@ -107,7 +106,7 @@ mod tests {
         (clock, told, job)
     }
 
-    /// Turns until it has something to say, each after another pause.
+    /// Steps the job, with a pause each time, until it has a result.
     fn turns(clock: &ManualClock, job: &mut FetchJob) -> u32 {
         let mut turns = 1;
         while job.step(1) == JobState::Blocked {

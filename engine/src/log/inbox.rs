@@ -8,10 +8,10 @@ use crate::util::sync::Mutex;
 use longboat_logdb::{LogStats, Update};
 use std::sync::Arc;
 
-/// Emptied vectors of updates that are kept while a host is busy.
+/// The most update buffers kept for reuse.
 const SPARES_MAX: usize = 4;
 
-/// What step workers leave for the log writer, and what it leaves for them.
+/// Carries batches to the log writer, and empty buffers back to the step workers.
 #[derive(Debug)]
 pub struct WriterInbox {
     left: Mutex<Left>,
@@ -20,11 +20,10 @@ pub struct WriterInbox {
     stats: Mutex<LogStats>,
 }
 
-/// What goes from hand to hand.
 #[derive(Debug, Default)]
 struct Left {
     batches: Vec<SealedBatch>,
-    /// Emptied vectors of updates, for who makes the next batches.
+    /// Empty buffers for the next batches.
     spares: Vec<Vec<Update>>,
 }
 
@@ -34,12 +33,12 @@ impl WriterInbox {
         Arc::new(Self { left: Mutex::new(Left::default()), notifier, stats: Mutex::new(LogStats::default()) })
     }
 
-    /// Leaves a batch. Batches are made durable in the order in which they are left.
+    /// Submits a batch. Batches become durable in submission order.
     pub fn push(&self, batch: SealedBatch) {
         self.notifier.after(|| self.left.lock().batches.push(batch));
     }
 
-    /// As [`WriterInbox::push`]. Returns an empty vector with room for as many updates as this batch has, about.
+    /// Like [`WriterInbox::push`], but returns an empty buffer of about the batch's size.
     pub fn exchange(&self, batch: SealedBatch) -> Vec<Update> {
         let updates = batch.updates.len();
         let spare = self.notifier.after(|| {
@@ -50,7 +49,7 @@ impl WriterInbox {
         spare.unwrap_or_else(|| Vec::with_capacity(updates))
     }
 
-    /// Swaps the batches into `out`, which is empty, and leaves what `spares` has while there is room for it.
+    /// Swaps the batches into the empty `out`, and refills the spare buffers from `spares`.
     pub(crate) fn take(&self, out: &mut Vec<SealedBatch>, spares: impl FnMut() -> Option<Vec<Update>>) {
         let mut left = self.left.lock();
         std::mem::swap(&mut left.batches, out);
@@ -58,19 +57,19 @@ impl WriterInbox {
         left.spares.extend(std::iter::from_fn(spares).take(room));
     }
 
-    /// Nothing is made durable any more.
+    /// Drops the batches, which will never be written.
     pub(crate) fn clear(&self) {
         let batches = std::mem::take(&mut self.left.lock().batches);
         drop(batches);
     }
 
-    /// Lets go of the emptied vectors.
+    /// Frees the spare buffers.
     pub(crate) fn shed(&self) {
         let spares = std::mem::take(&mut self.left.lock().spares);
         drop(spares);
     }
 
-    /// The store's figures, as of the log writer's last round.
+    /// The store's statistics as of the log writer's last round.
     pub fn stats(&self) -> LogStats {
         *self.stats.lock()
     }

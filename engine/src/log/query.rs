@@ -10,16 +10,15 @@ use longboat_rsm::{RequestError, Stage, packed};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// Entries of one answer.
+/// The maximum entries per result.
 const ENTRIES_MAX: usize = 64 * 1024;
 
-/// Payload bytes of one answer, as soon as they are more than one entry's.
+/// The maximum payload bytes of a result with more than one entry.
 const BYTES_MAX: usize = 64 << 20;
 
-/// Bytes that are read at once.
+/// Bytes per read.
 const READ_BYTES: usize = 1 << 20;
 
-/// Reads part of a log: never on a step worker's time.
 pub(crate) struct QueryJob {
     reader: Arc<dyn LogReader>,
     shared: Arc<GroupShared>,
@@ -43,7 +42,7 @@ impl QueryJob {
         Self { reader, shared, found: LogEntries { entries: Vec::new(), next }, hi, limits, bytes: 0, reply }
     }
 
-    /// Takes entries while there is room. Returns whether there is any left.
+    /// Adds entries up to the limits. Returns whether more would fit.
     fn take(&mut self, run: &Run) -> Result<bool, RequestError> {
         for entry in run.entries() {
             let shared = || run.shared_payload(entry.payload_offset..entry.payload_offset + entry.payload.len());
@@ -79,7 +78,7 @@ impl QueryJob {
 
     fn failed(&self, group: GroupId, error: &ReadError) -> RequestError {
         match error {
-            // Truncated meanwhile.
+            // Compacted meanwhile.
             ReadError::Compacted(first) => RequestError::LogRange { first: *first, last: self.hi },
             other => RequestError::LogUnreadable { group, reason: other.to_string() },
         }

@@ -17,10 +17,9 @@ use longboat_logdb::{GroupState, LogReader, Update};
 use longboat_raft::{GroupId, HardState, Index};
 use std::sync::Arc;
 
-/// Bytes that are read at once.
+/// Bytes per read.
 const READ_BYTES: usize = 1 << 20;
 
-/// Writes the words of one group again that does not run.
 pub(crate) struct RewriteJob {
     pub(crate) host: Arc<HostShared>,
     pub(crate) writer: Arc<WriterInbox>,
@@ -29,15 +28,15 @@ pub(crate) struct RewriteJob {
 }
 
 impl RewriteJob {
-    /// What the store holds of the group, if it was stopped because of a contradiction and nothing of it is under way any more:
-    /// term, vote and commit, the first entry that may not be committed, and the last one.
+    /// The stored hard state, first possibly uncommitted index and last index of a quarantined group with no writes in
+    /// flight.
     fn quarantined(&self) -> Option<(HardState, Index, Index)> {
         let (term, vote) = self.host.registry.quarantined_vote(self.group)?;
         let kept = self.reader.kept(self.group)?;
         Some((HardState { term, vote, commit: kept.commit }, kept.commit.max(kept.start).next(), kept.last))
     }
 
-    /// The group's last words, from the store. `None` when they can't be read.
+    /// Builds the update from the stored log tail. Returns `None` if that cannot be read.
     fn read_tail(&self, hard_state: HardState, first: Index, last: Index) -> Option<Update> {
         let mut update = Update { group: self.group, hard_state, ..Update::default() };
         let mut next = first;

@@ -21,34 +21,35 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Nanoseconds without a batch after which the store states what is durable.
+/// The idle time after which the store records its durable position.
 const IDLE_NANOS: u64 = 10_000_000;
 
 /// Interval between checks of the free disk space, in nanoseconds.
 const DISK_POLL_NANOS: u64 = 100_000_000;
 
-/// Percent of its bound beyond which the journal takes no proposals, until settling has caught up. The bound itself is a
-/// goal: a burst may pass it.
+/// The journal size, in percent of its bound, above which proposals pause until checkpointing catches up. The bound
+/// itself is soft: a burst may exceed it.
 const PRESSURE_PERCENT_MAX: u32 = 300;
-/// And beyond which it takes no entries of other hosts' leaders either: what hosts are full of by themselves they must be able to
-/// give each other, or it would never be committed.
+/// The size above which appends are refused too. It is higher so that hosts full of their own proposals can still
+/// replicate and commit them.
 const FLOOD_PERCENT: u32 = 2 * PRESSURE_PERCENT_MAX;
-/// It must hold so many times the log that memory may hold, too. What is not committed is in memory: so most of what such a journal holds
-/// can be settled whatever others do, and hosts that refuse each other's entries do not wait for each other for ever.
+/// To refuse appends, the journal must also be this many times the log memory limit. Uncommitted entries are in memory,
+/// so most of such a journal can be checkpointed without peers, and hosts that refuse each other's appends cannot
+/// deadlock.
 const FLOOD_TIMES_MEMORY: u64 = 8;
 
-/// What one round of one worker wants durable, and what may leave then.
+/// The writes of one worker's round, and the messages that wait for them.
 #[derive(Debug, Default)]
 pub struct SealedBatch {
     /// The step worker; `None` for a batch made by a caller that starts replicas.
     pub worker: Option<usize>,
-    /// The worker's number of this batch.
+    /// The worker's sequence number for this batch.
     pub seq: u64,
-    /// About how large it is.
+    /// The approximate size.
     pub bytes: u64,
-    /// What to make durable; empty when only messages wait for earlier batches.
+    /// The writes. Empty if the batch only holds messages that wait for earlier batches.
     pub updates: Vec<Update>,
-    /// What leaves when it is durable.
+    /// The frames to send once the batch is durable.
     pub held: Vec<OutFrame>,
 }
 
@@ -114,9 +115,9 @@ impl<L: LogDb> LogWriter<L> {
         self.inbox.take(&mut self.taken, || self.log.spare());
         let any = !self.taken.is_empty();
         for batch in self.taken.drain(..) {
-            // A batch without updates waits for what was submitted before it.
+            // A batch without updates waits for the preceding ones.
             if !batch.updates.is_empty() {
-                // Told before it begins: beginning it may block.
+                // Published first, because submitting the write may block.
                 let since = self.waiting.front().map_or(now, |w| w.since);
                 self.host.peers.writing_since.store(since.0.max(1), Ordering::Relaxed);
                 self.submitted = self.log.submit(batch.updates);
@@ -144,7 +145,7 @@ impl<L: LogDb> LogWriter<L> {
         }
     }
 
-    /// Lets go of all that is durable. Workers are woken once each.
+    /// Releases the durable batches, and wakes each worker at most once.
     fn release(&mut self, through: Seq) {
         while self.waiting.front().is_some_and(|w| w.seq <= through) {
             let mut batch = self.waiting.pop_front().expect("the queue is not empty");
@@ -152,7 +153,7 @@ impl<L: LogDb> LogWriter<L> {
             if let Some(worker) = batch.worker {
                 let inbox = &self.host.workers[worker];
                 let wanted = inbox.durable.reached(batch.worker_seq);
-                // Other workers wait for what this one still counts as unsynced, if that is much.
+                // Under pressure, other workers wait for this one to release its unsynced bytes.
                 let much = self.host.budgets.unsynced_bytes() > UNSYNCED_BYTES_MAX / 2;
                 self.touched[worker] |= wanted || much;
             }
@@ -193,7 +194,7 @@ impl<L: LogDb> LogWriter<L> {
         let memory = self.host.config.log_memory_bytes_max.saturating_mul(FLOOD_TIMES_MEMORY);
         let flooded = stats.pressure_percent >= FLOOD_PERCENT && stats.live_bytes > memory;
         if self.host.budgets.set_journal_pressure(overfull, flooded) {
-            // Workers have put proposals aside, or refuse entries: they may go on.
+            // Workers may resume proposals and appends.
             self.host.wake_workers();
         }
         if !self.stated && !in_flight && now.nanos_since(self.last_submit) >= IDLE_NANOS {
@@ -232,10 +233,10 @@ impl<L: LogDb> LogWriter<L> {
         Ok(Work { did: any, again: progress.in_flight, next: Some(next) })
     }
 
-    /// Makes durable what was left, seals the log and stops.
+    /// Writes the remaining batches and seals the log.
     ///
     /// # Errors
-    /// When the store failed, now or before.
+    /// If the store fails or has failed.
     pub fn close(mut self, now: Time) -> Result<(), LogError> {
         self.submit(now);
         self.log.close()?;
@@ -259,7 +260,7 @@ impl<L: LogDb> Worker for LogWriter<L> {
         match self.round(now) {
             Ok(work) => work,
             Err(error) => {
-                // Final: nothing that waits is released, here or later.
+                // Permanent: no waiting batch is ever released.
                 self.failed = true;
                 self.waiting.clear();
                 self.host.fail(&error.to_string());

@@ -11,18 +11,18 @@ use longboat_raft::{Body, GroupEpoch, GroupId, HostId, Message, RefusedForward, 
 use longboat_transport::wire::{FrameBuilder, Parts};
 use longboat_transport::{Lane, Sent, Transport};
 
-/// Bytes at which a frame is sent although the round goes on.
+/// The size at which a frame is finished before the round ends.
 const FRAME_FLUSH_BYTES: usize = 1 << 20;
 
-/// Nanoseconds for which a commit index waits for something to go with: a few round trips of a client that writes its next command
-/// when it has the answer to the last one, and far less than anybody notices at a follower.
+/// How long a commit index waits to be piggybacked: a few round trips of a sequential client, yet too short to notice
+/// on a follower.
 const COMMIT_HOLD_NANOS: u64 = 250_000;
-/// Groups whose commit indexes wait, of one host. A worker that has more to tell is busy, and its next round near anyway.
+/// The most delayed commit indexes per host. A worker with more is busy, and its next round is imminent anyway.
 const COMMITS_HELD_MAX: usize = 8;
-/// Nanoseconds for which a host is told at once after it asked for something that it waits for.
+/// How long a host is exempt from the delay after a request.
 const PROMPT_NANOS: u64 = 100_000_000;
 
-/// A finished frame and where it goes.
+/// A finished frame and its destination.
 #[derive(Debug)]
 pub struct OutFrame {
     /// The host.
@@ -31,7 +31,7 @@ pub struct OutFrame {
     pub lane: Lane,
     /// The frame, in parts.
     pub parts: Parts,
-    /// The forwarded runs in it: their groups, and how they would be refused.
+    /// The forwarded runs in the frame, as the refusals to report if it is not sent.
     forwards: Vec<(GroupId, RefusedForward)>,
 }
 
@@ -41,11 +41,11 @@ struct HostOut {
     bulk: FrameBuilder,
     /// Forwarded runs in `bulk`.
     forwards: Vec<(GroupId, RefusedForward)>,
-    /// Commit indexes that wait for something to go with, of at most [`COMMITS_HELD_MAX`] groups.
+    /// The delayed commit indexes of at most [`COMMITS_HELD_MAX`] groups.
     commits: Vec<(GroupId, GroupEpoch, Message)>,
-    /// When they leave even alone; set by the first round that kept some.
+    /// Their deadline, set by the first round that delayed one.
     commits_due: Option<Time>,
-    /// Until when nothing waits.
+    /// Nothing is delayed until this time.
     prompt_until: Time,
 }
 
@@ -62,7 +62,7 @@ impl HostOut {
         }
     }
 
-    /// Keeps a commit index back, where it may wait. What waited for the same member makes room for what says as much.
+    /// Delays a commit index if possible. It replaces one for the same member that it subsumes.
     fn keeps(&mut self, group: GroupId, epoch: GroupEpoch, message: &Message) -> bool {
         let is_commit = matches!(message.body, Body::Commit { .. });
         if is_commit || matches!(message.body, Body::Append { .. }) {
@@ -75,7 +75,7 @@ impl HostOut {
         keeps
     }
 
-    /// Whether only commit indexes are to be sent, and may wait. Notes until when.
+    /// Whether only commit indexes are queued and may still wait. Sets their deadline.
     fn waits(&mut self, now: Time) -> bool {
         if self.commits.is_empty() || now < self.prompt_until || !(self.control.is_empty() && self.bulk.is_empty()) {
             return false;
@@ -84,7 +84,7 @@ impl HostOut {
         now < due
     }
 
-    /// What waited is to leave.
+    /// Releases the delayed commit indexes for sending.
     fn release(&mut self) {
         self.commits_due = None;
         for (group, epoch, message) in self.commits.drain(..) {
@@ -93,7 +93,7 @@ impl HostOut {
     }
 }
 
-/// Gathers messages by host and lane. Hosts are flushed in the order in which they were first met.
+/// Batches messages by host and lane. Hosts are flushed in order of first use.
 #[derive(Default)]
 pub struct Outbox {
     hosts: Vec<HostOut>,
@@ -106,7 +106,7 @@ impl Outbox {
     fn lane(message: &Message) -> Lane {
         match &message.body {
             Body::Append { runs, .. } if !runs.is_empty() => Lane::Bulk,
-            // A question about forwarded runs comes after them.
+            // A query about forwarded runs must follow them.
             Body::Forward(_) | Body::CloseForwards { .. } => Lane::Bulk,
             _ => Lane::Control,
         }
@@ -138,18 +138,18 @@ impl Outbox {
         }
     }
 
-    /// The host waits for something that this one has to tell it: for a while, nothing is kept back.
+    /// Suspends the delay for a host that is waiting for a commit index.
     pub fn expedite(&mut self, now: Time, host: HostId) {
         self.host(host).prompt_until = now.plus_nanos(PROMPT_NANOS);
     }
 
-    /// Whether nothing waits.
+    /// Whether nothing is queued.
     pub fn is_empty(&self) -> bool {
         let is_idle = |h: &HostOut| h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
         self.full.is_empty() && self.hosts.iter().all(is_idle)
     }
 
-    /// When what waits is to be sent, if something does.
+    /// When the delayed messages must be sent, if there are any.
     pub fn due(&self) -> Option<Time> {
         self.hosts.iter().filter_map(|h| h.commits_due).min()
     }
@@ -159,7 +159,7 @@ impl Outbox {
         self.take_due(Time(u64::MAX))
     }
 
-    /// Takes all frames but those of commit indexes that may wait.
+    /// Takes all frames except delayed commit indexes.
     fn take_due(&mut self, now: Time) -> Vec<OutFrame> {
         let mut frames = std::mem::take(&mut self.full);
         for h in &mut self.hosts {
@@ -177,15 +177,14 @@ impl Outbox {
         frames
     }
 
-    /// Lets go of buffers, if nothing is in them.
+    /// Frees the buffers if they are empty.
     pub fn shed(&mut self) {
         if self.is_empty() {
             *self = Self::default();
         }
     }
 
-    /// Sends what there is at `now`, but for commit indexes that may wait. Returns the forwarded runs in frames that the transport
-    /// did not take.
+    /// Sends everything except delayed commit indexes. Returns the forwarded runs that the transport rejected.
     pub fn send(&mut self, now: Time, transport: &dyn Transport) -> Vec<(GroupId, RefusedForward)> {
         let mut unsent = Vec::new();
         for frame in self.take_due(now) {
@@ -197,7 +196,7 @@ impl Outbox {
     }
 }
 
-/// If the message forwards a run: as what it counts when it is not sent.
+/// The refusal to report if this message forwards a run and is not sent.
 pub(crate) fn unsent(message: &Message) -> Option<RefusedForward> {
     let Body::Forward(run) = &message.body else { return None };
     let first_sequence = run.entries().next()?.sequence;

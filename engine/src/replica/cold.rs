@@ -9,32 +9,31 @@ use longboat_raft::{HostId, Index, ReplicaId, SnapshotMeta};
 use longboat_transport::wire::Starts;
 use std::collections::BTreeSet;
 
-/// What most replicas have nothing of.
 #[derive(Debug, Default)]
 pub(crate) struct ColdState {
-    /// The membership change by which the replica is gone for good, once it was told so.
+    /// The membership change that removed the replica, once known.
     pub(crate) removed: Option<Index>,
     /// Replicas of the group that were removed from this host before.
     pub(crate) gone: BTreeSet<ReplicaId>,
-    /// A request for a snapshot that waits until the saves under way have ended.
+    /// A snapshot request that waits for the running saves.
     pub(crate) next_save: Option<Box<SnapshotRequest>>,
     /// Snapshots older than the newest one that are kept, ascending.
     pub(crate) older: Vec<Index>,
-    /// Where those live that the membership does not name: proved by a handshake, or named by an earlier membership. Members are
-    /// looked up in the membership, which groups with equal members share: for thousands of groups it is in the processor's caches.
+    /// The hosts of non-members, known from a handshake or an earlier membership. Members are looked up in the interned
+    /// membership, which stays in the CPU cache even with thousands of groups.
     pub(crate) routes: Vec<(ReplicaId, HostId)>,
-    /// A received snapshot that the core was just told of.
+    /// A received snapshot that was just delivered to the core.
     pub(crate) delivered: Option<Index>,
     /// Restored from a snapshot that the state machine must recover from first.
     pub(crate) recover_first: Option<Box<SnapshotMeta>>,
-    /// The snapshot that the log was just reset to, until its record is durable. Only then the state machine recovers from it:
-    /// a crash must not leave it ahead of a log that never heard of the snapshot. Until then nothing may be read, saved or applied.
+    /// The snapshot that reset the log, until its record is durable. Recovery, reads, saves and applies wait for that,
+    /// so that a crash cannot leave the state machine ahead of the log.
     pub(crate) installing: Option<Index>,
-    /// Members whose hosts lost the stores that they spoke from.
+    /// Members whose hosts have lost their stores.
     pub(crate) fenced: Vec<ReplicaId>,
-    /// Members that have stopped, and as of which of its starts their host said so.
+    /// Stopped members, with their host's start count at the time of the notice.
     pub(crate) missed: Vec<(ReplicaId, Starts)>,
-    /// Comparisons of the group's replicas that were asked for here.
+    /// Locally requested consistency checks.
     pub(crate) comparisons: Vec<Comparison>,
 }
 

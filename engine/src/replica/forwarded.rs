@@ -13,12 +13,12 @@ use longboat_raft::{ClosedForwards, Forwards, RefusedForward, Role, Time, someti
 use longboat_rsm::RequestError;
 
 impl Replica {
-    /// How long what was forwarded may be open before its leader is asked.
+    /// How long a forwarded proposal may be pending before the leader is queried.
     pub(crate) fn forward_timeout_nanos(&self) -> u64 {
         self.core.shared_config().election_timeout_nanos
     }
 
-    /// Asks about what has been open for long.
+    /// Queries the leader about overdue proposals.
     pub(crate) fn ask_about_forwards(&mut self, now: Time) {
         if self.tracker.deadline() > now && self.admin_deadline() > now {
             return;
@@ -26,7 +26,7 @@ impl Replica {
         let (term, again) = (self.core.term(), now.plus_nanos(self.forward_timeout_nanos()));
         let commands = self.tracker.get_mut().map_or(0, |tracker| tracker.due_forwards(now, term, again));
         let changes = self.admin_due_forwards(now, term, again);
-        // What this term's leader has said already needs only to be handed out.
+        // An existing answer from this term only waits for the log to be handed to apply.
         let answered = self.closed.as_ref().is_some_and(|closed| closed.term == term);
         let nothing = commands == 0 && changes == 0;
         if nothing || answered || self.core.role() == Role::Leader {
@@ -35,18 +35,18 @@ impl Replica {
         self.core.close_forwards(now, Forwards { start: self.origin.start, commands, changes });
     }
 
-    /// The leader has answered.
+    /// Handles the leader's answer.
     pub(crate) fn forwards_closed(&mut self, closed: ClosedForwards) {
         if closed.forwards.start != self.origin.start {
             return;
         }
-        // An earlier answer of this term ends at an earlier place, and what it does not cover is asked for again.
+        // An earlier answer from this term is usable sooner. Proposals that it does not cover are queried again.
         if self.closed.as_ref().is_none_or(|earlier| earlier.term < closed.term) {
             self.closed = Some(Box::new(closed));
         }
     }
 
-    /// Ends what was closed, once the log that could hold it was handed out.
+    /// Fails the lost proposals once the log that could contain them has been handed to apply.
     pub(crate) fn settle_closed(&mut self) {
         let handed = self.core.handed();
         let is_over = |c: &mut Box<ClosedForwards>| c.end <= handed;
@@ -57,7 +57,7 @@ impl Replica {
         }
     }
 
-    /// A forwarded run did not leave this host.
+    /// Handles a forwarded run that never left this host.
     pub(crate) fn forward_not_sent(&mut self, refused: &RefusedForward) {
         if self.admin_refused(refused) {
             return;

@@ -89,13 +89,13 @@ impl Replica {
         cx.pipeline.push(update);
     }
 
-    /// An update that says nothing new, to add a record to.
+    /// An update without changes, to which a record can be added.
     pub fn empty_update(&self) -> Update {
         Update { group: self.config.group, hard_state: self.core.hard_state(), ..Update::default() }
     }
 
-    /// What the store holds of this replica once all that it has sealed is durable: also without the entries whose truncation is
-    /// on its way, or its next life would take them to be there.
+    /// The stored state once all sealed batches are durable. It excludes entries being compacted, which the next
+    /// incarnation would otherwise expect to find.
     pub fn stored_state(&self) -> GroupState {
         let (start, terms) = self.core.log_without(self.retention.compacted());
         GroupState {

@@ -44,7 +44,7 @@ use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// What others were last told, so that telling them again costs no look at memory that all threads share.
+/// The last published values, cached to avoid touching shared memory when nothing changed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LastPublished {
     term: Term,
@@ -59,31 +59,28 @@ struct LastPublished {
 
 /// A replica in its worker's table.
 pub struct Replica {
-    /// What others see.
+    /// The state visible to other threads.
     pub shared: Arc<GroupShared>,
-    /// The incarnation of the group's history: what every message must carry.
+    /// The group's epoch, which every message must carry.
     pub epoch: GroupEpoch,
-    /// What others saw last.
     told: Option<LastPublished>,
-    /// The protocol.
+    /// The Raft core.
     pub core: Core,
     /// Settings.
     pub config: ReplicaSettings,
-    /// Requests under way.
+    /// Requests in flight.
     tracker: Spare<Tracker>,
-    /// This replica's name as a proposer.
+    /// This replica's identity as a proposer.
     origin: Origin,
     /// Requests outside of the core.
     waiting: Spare<PendingRequests>,
-    /// The earliest deadline of the chunks that were left in the queue; never when none were.
+    /// The earliest deadline of the chunks still in the client queue, or `NEVER`.
     queued_until: Time,
-    /// Leader transfers and membership changes under way.
     admin: Option<Box<AdminState>>,
-    /// The core was given something outside of a visit's beginning: it is visited once more.
+    /// The core received input after ready handling began, and needs another pass.
     has_new_input: bool,
-    /// What it has only at rare times.
     cold: Spare<ColdState>,
-    /// What the leader said of forwarded proposals, until it can be used.
+    /// The leader's answer about forwarded proposals, until it can be used.
     closed: Option<Box<ClosedForwards>>,
     reads: ReadState,
     snapshots: SnapshotState,
@@ -93,18 +90,17 @@ pub struct Replica {
     at: SlotRef,
     /// The membership that the replica began with on this host.
     initial_membership: Arc<Membership>,
-    /// Followers that are being sent a snapshot, and the log that they will go on with.
     sending: OutgoingSnapshots,
-    /// What it was noted with when it fell silent.
+    /// Its entry in the quiesce index.
     pub(crate) quiesced: Option<Box<Quiesced>>,
-    /// The version of the hosts' suspicions that its core was told.
+    /// The version of the peer suspicions that the core knows.
     suspicions: u64,
-    /// The version of what is known of stores that its list of fenced members is of.
+    /// The version of the peer store table from which the fenced members were computed.
     fences: u64,
 }
 
 impl Replica {
-    /// A replica about to move in with its worker.
+    /// Creates a replica for a worker to load.
     pub fn new(shared: Arc<GroupShared>, core: Core, config: &ReplicaConfig, bootstrap: Bootstrap, start: u64) -> Self {
         let origin = Origin { replica: config.replica, start };
         let initial_membership = match core.shared_membership() {
@@ -161,7 +157,7 @@ impl Replica {
         self.cold.removed
     }
 
-    /// Lets go of room that only requests under way need, and of log that was applied: the group has fallen silent.
+    /// Frees request buffers and applied entries after the group has quiesced.
     pub(crate) fn shed(&mut self) {
         self.take_applied();
         self.core.shed();
@@ -175,12 +171,12 @@ impl Replica {
         self.shared.shed();
     }
 
-    /// The moment at which this replica wants a visit.
+    /// When the replica next needs ready handling.
     pub fn deadline(&self) -> Time {
         self.core.deadline().min(self.requests_deadline())
     }
 
-    /// As [`Replica::deadline`], of all but the protocol.
+    /// Like [`Replica::deadline`], excluding the core.
     pub(crate) fn requests_deadline(&self) -> Time {
         let waiting =
             self.waiting.deadline(self.read_timeout_nanos()).min(self.queued_until).min(self.admin_deadline());
@@ -194,7 +190,7 @@ impl Replica {
         self.core.shared_config().heartbeat_interval_nanos
     }
 
-    /// Acts on the time: the core's deadlines, requests that waited too long, reads that ask again.
+    /// Fires the core's timers, request timeouts and read retries.
     pub fn advance(&mut self, now: Time) {
         self.core.advance(now);
         self.take_applied();
@@ -218,13 +214,12 @@ impl Replica {
         self.unpark(now);
     }
 
-    /// Whether a visit would find something to do after what was durable, or acknowledged, was told to the core: neither changes
-    /// anything else that a visit looks at.
+    /// Whether ready handling is needed after a durability notice or an acknowledgement, which affect only the core.
     pub fn has_ready(&self) -> bool {
         self.core.has_output() || self.core.is_quiet() || self.core.is_falling_quiet()
     }
 
-    /// Learns how far the apply worker is, if anything is with it.
+    /// Reads the apply worker's progress, if it has work of this replica.
     pub fn take_applied(&mut self) {
         if self.core.applied_index() == self.core.handed() && !self.tracker.awaits_apply() {
             return;
@@ -238,12 +233,12 @@ impl Replica {
         }
     }
 
-    /// Something is about to be taken up that waits elsewhere: who looks whether there is anything finds it in one of the two places.
+    /// Called before taking requests from the queue, so that an observer always finds them either queued or in flight.
     pub(crate) fn mark_busy(&mut self) {
         publish_busy(&mut self.told, &self.shared);
     }
 
-    /// Publishes what clients may see without asking.
+    /// Publishes the replica's status to clients.
     pub fn publish(&mut self) {
         let now = LastPublished {
             term: self.core.term(),
@@ -263,7 +258,7 @@ impl Replica {
         }
         let p = &self.shared.published;
         if p.term.load(Ordering::Relaxed) != now.term.0 {
-            // Whoever reads the leader between two looks at the term that are alike has the leader of that term.
+            // A reader that sees the same term before and after reading the leader has that term's leader.
             p.leader.store(0, Ordering::Release);
             p.term.store(now.term.0, Ordering::Release);
         }
@@ -276,19 +271,18 @@ impl Replica {
         p.needs_snapshot.store(now.guarded, Ordering::Relaxed);
     }
 
-    /// Reads a word of each place that a visit looks at and returns their mix, which means nothing. With thousands of groups
-    /// none of them is in a cache: looked at for several replicas in a row before the first is visited, they are fetched side
-    /// by side and not one after the other.
+    /// Prefetches the memory that ready handling uses, and returns a meaningless mix of it. With thousands of groups it
+    /// is not cached; touching several replicas first lets the cache misses overlap.
     pub fn warm(&self) -> u64 {
         self.core.warm() ^ self.told.map_or(0, |t| t.last.0) ^ self.queued_until.0 ^ self.origin.start
     }
 
-    /// As [`Replica::warm`], for what is a pointer further.
+    /// Like [`Replica::warm`], one pointer deeper.
     pub fn warm_deep(&self) -> u64 {
         self.core.warm_deep() ^ self.tracker.under_way() as u64
     }
 
-    /// Ends what was not given to the core yet: it was not applied and never will be.
+    /// Fails the requests not yet given to the core, which will never be applied.
     pub fn fail_queued(&mut self, error: &RequestError) {
         if let Some(waiting) = self.waiting.get_mut() {
             waiting.fail_parked(error);
@@ -298,7 +292,7 @@ impl Replica {
         }
     }
 
-    /// Ends all requests: the replica stops.
+    /// Fails all requests because the replica stops.
     pub fn fail_all(&mut self, queued: &RequestError, under_way: &RequestError) {
         self.fail_queued(queued);
         if let Some(tracker) = self.tracker.get_mut() {

@@ -18,24 +18,22 @@ pub(crate) struct Asked {
     pub(crate) chunk: ReadChunk,
 }
 
-/// Requests under way outside of the core.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     /// Chunks that wait for a leader.
     pub(crate) parked: VecDeque<Chunk>,
-    /// Reads that wait for the leader's word, by context.
+    /// Reads that wait for a read index, by context.
     pub(crate) asked: VecDeque<Asked>,
     /// Reads whose index is known and not yet handed to apply.
     pub(crate) confirmed: Vec<(Index, ReadChunk)>,
-    /// Reads that must ask again.
+    /// Reads that need a new read index request.
     pub(crate) unasked: Vec<ReadChunk>,
-    /// How often the time doubled after which reads ask again: answers took longer than that.
+    /// How many times the read timeout has doubled because responses were too slow.
     pub(crate) read_backoff: u32,
-    /// When that was last: who had asked before says nothing new by waiting in vain.
+    /// The time of the last doubling. Timeouts of earlier requests do not double it again.
     pub(crate) backed_off_at: Time,
-    /// Who waits for an index to be applied.
     pub(crate) waits: AppliedWaiters,
-    /// Deadlines of requests that others carry out: snapshots, compactions.
+    /// The deadlines of requests that run elsewhere: snapshots and compactions.
     timeouts: Vec<Timeout>,
 }
 
@@ -67,7 +65,7 @@ impl PendingRequests {
         self.asked.len() + self.confirmed.len() + self.unasked.len()
     }
 
-    /// When the first of them gives up; reads that were asked for longer than `patience_nanos` ago ask again.
+    /// The earliest request deadline or read retry.
     pub(crate) fn deadline(&self, read_timeout_nanos: u64) -> Time {
         let asked = self.asked.iter().map(|r| r.chunk.deadlines.earliest().min(r.since.plus_nanos(read_timeout_nanos)));
         let unasked = self.unasked.iter().map(|r| r.deadlines.earliest());
@@ -77,13 +75,13 @@ impl PendingRequests {
         asked.chain(unasked).chain(confirmed).chain(parked).chain(timeouts).fold(self.waits.deadline(), Time::min)
     }
 
-    /// Sees to it that a request that others carry out ends at its deadline. What has ended since is forgotten.
+    /// Enforces the deadline of a request that runs elsewhere, and forgets the completed ones.
     pub(crate) fn watch(&mut self, timeout: Timeout) {
         self.timeouts.retain(Timeout::is_open);
         self.timeouts.push(timeout);
     }
 
-    /// Fails those that have waited too long.
+    /// Fails the expired requests.
     pub(crate) fn expire(&mut self, now: Time, core: &mut Core) {
         let no_leader = RequestError::Timeout { stage: Stage::NoLeader, may_have_applied: false };
         self.parked.retain_mut(|c| c.expire(now, &no_leader));
@@ -103,14 +101,13 @@ impl PendingRequests {
         }
     }
 
-    /// Ends those that the core was not given: they were not applied and never will be.
+    /// Fails the parked proposals, which will never be applied.
     pub(crate) fn fail_parked(&mut self, error: &RequestError) {
         for chunk in self.parked.drain(..) {
             chunk.fail(error);
         }
     }
 
-    /// Ends all.
     pub(crate) fn fail(&mut self, error: &RequestError) {
         self.fail_parked(error);
         let reads = self.asked.drain(..).map(|r| r.chunk).chain(self.unasked.drain(..));

@@ -10,9 +10,9 @@ use crate::util::NEVER;
 use longboat_raft::{Proposed, RefusedReason, RefusedWhy, ReplicaId, Time};
 use longboat_rsm::RequestError;
 
-/// Bytes of proposals that one visit takes from a group: what one record of the journal holds. Each record costs a flush of the
-/// disk and, where its blocks are new, a commit of the file system: with 2 MiB under way, half a megabyte at a time was a
-/// fifth slower. A visit of this much takes a few milliseconds, for which the worker's other groups wait.
+/// The proposal bytes drained from a group per pass: one journal record. Each record costs a disk flush and, for new
+/// blocks, a file system commit; with 2 MiB in flight, 512 KiB per pass was 20% slower. A full pass delays the worker's
+/// other groups by a few milliseconds.
 const DRAIN_BYTES_MAX: usize = 4 << 20;
 
 impl Replica {
@@ -37,7 +37,7 @@ impl Replica {
         }
     }
 
-    /// Takes what the clients left and gives it to the core. `take_proposals` is false while the host has too much unsynced.
+    /// Passes the queued requests to the core. `take_proposals` is false while the host has too many unsynced bytes.
     fn drain_queue(&mut self, now: Time, take_proposals: bool) -> Option<SnapshotRequest> {
         let mut inbox = {
             let mut waiting = self.shared.inbox.lock();
@@ -68,7 +68,7 @@ impl Replica {
             bytes += chunk.builder.encoded_len();
             self.propose(now, chunk);
             if bytes >= DRAIN_BYTES_MAX && !inbox.chunks.is_empty() {
-                // What was taken goes to the disk and to the followers while the rest is summed and sealed.
+                // The drained part is written and replicated while the rest is checksummed and sealed.
                 self.put_back(inbox);
                 self.queued_until = NEVER;
                 self.shared.ready(reason::QUEUE);
@@ -78,7 +78,7 @@ impl Replica {
         snapshot
     }
 
-    /// Puts chunks back in front of what clients have left meanwhile.
+    /// Requeues chunks ahead of those that arrived meanwhile.
     fn put_back(&mut self, inbox: Box<Inbox>) {
         if inbox.chunks.is_empty() {
             return;
@@ -111,7 +111,7 @@ impl Replica {
             Err(refused) => {
                 let chunk = Chunk { builder: refused.chunk, completion, first_sequence, deadlines, options, closed };
                 match refusal_of(refused.reason, self.core.leader()) {
-                    // A leader comes, or the transfer ends: then it may be proposed.
+                    // Retried when a leader is known or the transfer ends.
                     Refusal::Later => self.waiting.parked.push_back(chunk),
                     Refusal::Final(error) => chunk.fail(&error),
                 }
@@ -119,8 +119,8 @@ impl Replica {
         }
     }
 
-    /// Proposes what waited for a leader, if there is one now. What was left in the queue behind it has its turn when
-    /// nothing waits any more, or when its own clients give up.
+    /// Proposes the parked chunks if there is a leader. Chunks still in the client queue are handled once none is
+    /// parked, or when they expire.
     pub(super) fn unpark(&mut self, now: Time) {
         if self.core.leader().is_some() && !self.waiting.parked.is_empty() {
             for chunk in std::mem::take(&mut self.waiting.parked) {
@@ -135,9 +135,9 @@ impl Replica {
     }
 }
 
-/// What a proposal's refusal means for a change.
+/// How to handle a refused proposal.
 pub(crate) enum Refusal {
-    /// Nothing was decided: to be tried again.
+    /// Retry later.
     Later,
     Final(RequestError),
 }
@@ -152,7 +152,7 @@ pub(crate) fn refusal_of(why: RefusedWhy, leader: Option<ReplicaId>) -> Refusal 
     }
 }
 
-/// What a leader's refusal means for a forwarded request.
+/// Maps a leader's refusal to the forwarded request's error.
 pub(crate) fn forward_refusal_of(reason: RefusedReason) -> RequestError {
     match reason {
         RefusedReason::Busy => RequestError::Busy,

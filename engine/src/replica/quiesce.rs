@@ -17,30 +17,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Replica {
-    /// A member's host says that it does not run there.
+    /// Handles a stop notice from a member's host.
     pub(crate) fn on_replica_stopped(&mut self, now: Time, member: ReplicaId, as_of: Starts) {
         self.forget_returned();
         self.core.replica_gone(now, member);
         if !self.core.is_gone(member) {
-            // It is no member, or this replica itself.
+            // Not a member, or this replica itself.
             return;
         }
         let missed = &mut self.cold.missed;
         match missed.iter_mut().find(|m| m.0 == member) {
-            // Of two words the one that was said later, whichever came later.
+            // Keep the newer notice, regardless of arrival order.
             Some((_, known)) => *known = as_of.max(*known),
             None => missed.push((member, as_of)),
         }
     }
 
-    /// Whether a member that was left out has stopped, and its host has started nothing since it said so.
+    /// Whether an omitted member has stopped, and its host has started no replica since the notice.
     pub(crate) fn misses(&self, member: ReplicaId, host: &Peer) -> bool {
         let said = || self.cold.missed.iter().find(|m| m.0 == member).map(|m| m.1);
         let holds = || said().is_some_and(|as_of| as_of >= host.started());
         self.core.is_gone(member) && holds()
     }
 
-    /// Lets go of words about members that were heard of since.
+    /// Drops the stop notices of members that have responded since.
     pub(crate) fn forget_returned(&mut self) {
         if let Some(cold) = self.cold.get_mut() {
             cold.missed.retain(|m| self.core.is_gone(m.0));
@@ -62,7 +62,7 @@ impl Replica {
         }
     }
 
-    /// What a silent replica believes; `None` when the host of somebody that it counts on is not known.
+    /// The state to index for a quiesced replica, or `None` if a relevant member's host is unknown.
     pub(crate) fn quiesced_state(&self, peers: &PeerTable) -> Option<Quiesced> {
         let core = &self.core;
         let (own, leader) = (self.shared.host.config.host, core.leader()?);
@@ -78,7 +78,7 @@ impl Replica {
             quiesced.roles.push((self.host_of(leader).filter(|h| *h != own)?, PeerRole::Follows));
             return Some(quiesced);
         }
-        // A host holds one replica of a group; of a wrong membership the first counts.
+        // A host has one replica per group. If a membership violates that, the first one wins.
         let mut roles: BTreeMap<HostId, PeerRole> = BTreeMap::new();
         for member in core.membership().replicas().filter(|r| *r != self.config.replica) {
             let host = self.host_of(member)?;
@@ -93,7 +93,7 @@ impl Replica {
     }
 }
 
-/// What a silent replica believes.
+/// A quiesced replica's view of its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Quiesced {
     pub(crate) group: GroupId,
@@ -104,10 +104,10 @@ pub(crate) struct Quiesced {
     pub(crate) roles: SmallVec<[(HostId, PeerRole); 2]>,
 }
 
-/// What a silent replica has to do with one other host.
+/// A quiesced replica's relation to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerRole {
-    /// It leads, and this member is there; or it was left out although its host was only suspected.
+    /// It leads this member, which is `lagging` if it was omitted without being known to have stopped.
     Leads { member: ReplicaId, lagging: bool },
     /// It leads, and the member there has stopped.
     Misses,
@@ -116,7 +116,7 @@ pub(crate) enum PeerRole {
 }
 
 impl Quiesced {
-    /// What its host's sums say of it to `host`.
+    /// Its contribution to the sums for `host`.
     pub(crate) fn summary_for(&self, host: HostId) -> Option<(Side, SilentGroup)> {
         self.roles.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
     }

@@ -6,9 +6,9 @@ use crate::shared::mailbox::ApplyItem;
 use crate::util::NEVER;
 use longboat_raft::{Guard, Index, Time};
 
-/// Heartbeats after which a read whose answer has not come asks again: the question or the answer was lost.
+/// The heartbeat intervals after which a read index request is presumed lost and retried.
 const READ_RETRY_HEARTBEATS: u64 = 2;
-/// How often that may double.
+/// The most times that this timeout doubles.
 const READ_BACKOFF_MAX: u32 = 5;
 
 /// The part of the read path that outlives individual reads.
@@ -30,21 +30,21 @@ impl ReadState {
 }
 
 impl Replica {
-    /// Asks for an index for somebody who is told by [`Replica::admin_read_ready`]. Returns the question's number.
+    /// Requests a read index for [`Replica::admin_read_ready`], and returns its context.
     pub(crate) fn ask_for_index(&mut self, now: Time) -> u64 {
         let context = self.next_context();
         self.core.read_index(now, context);
         context
     }
 
-    /// A number that no other question of this replica has, in this life or an earlier one.
+    /// A context that is unique across this replica's incarnations.
     pub(crate) fn next_context(&mut self) -> u64 {
         let number = self.reads.next_context;
         self.reads.next_context = self.reads.next_context.wrapping_add(1);
         number
     }
 
-    /// Asks the leader, or the own quorum, for an index for all reads that have none: one context for all.
+    /// Requests one read index for all reads that lack one.
     pub(crate) fn ask_reads(&mut self, now: Time) {
         for reads in std::mem::take(&mut self.waiting.unasked) {
             let context = self.ask_for_index(now);
@@ -53,20 +53,19 @@ impl Replica {
         self.reads.retry_at = NEVER;
     }
 
-    /// How long reads that have asked wait before they ask again. An answer that comes later counts no more, so this doubles until
-    /// they come in time.
+    /// The read index timeout. Late responses are ignored, so it doubles until they arrive in time.
     pub(crate) fn read_timeout_nanos(&self) -> u64 {
         (READ_RETRY_HEARTBEATS * self.heartbeat_nanos()) << self.waiting.read_backoff
     }
 
-    /// Reads whose answer has not come for long ask again, under a new context: an answer to the old one counts no more.
+    /// Retries the timed-out reads under a new context, which invalidates the old one.
     pub(crate) fn give_up_answers(&mut self, now: Time) {
         let timeout = self.read_timeout_nanos();
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(timeout) <= now) {
             let asked = self.waiting.asked.pop_front().expect("the queue is not empty");
             self.core.give_up_read(asked.context);
             self.reads.retry_at = now;
-            // One connection that was lost may have had many questions on it.
+            // One lost connection may time out many requests.
             let is_news = asked.since >= self.waiting.backed_off_at;
             if is_news {
                 self.waiting.read_backoff = (self.waiting.read_backoff + 1).min(READ_BACKOFF_MAX);
@@ -93,9 +92,9 @@ impl Replica {
         }
     }
 
-    /// Reads whose index has been handed to apply go right behind it.
+    /// Queues the reads whose index has been handed to apply.
     pub(crate) fn hand_reads(&mut self, items: &mut Vec<ApplyItem>) {
-        // Without state nothing has been applied, whatever was handed out before that was lost.
+        // With the state lost, entries handed to apply earlier do not count as applied.
         let lost = self.core.guard() != Guard::None;
         if self.cold.installing.is_some() || lost {
             return;

@@ -78,8 +78,8 @@ impl Replica {
         }
     }
 
-    /// Digests what the core put out besides messages and persistence; what goes to the apply worker goes to `items`, in order.
-    /// Returns whether the core was given something new and wants another visit.
+    /// Handles the core's output other than messages and writes, and appends apply work to `items` in order. Returns
+    /// whether the core got new input and needs another pass.
     fn digest(&mut self, now: Time, out: &mut Output, items: &mut Vec<ApplyItem>) -> bool {
         for refused in out.refused.drain(..) {
             if self.admin_refused(&refused) {
@@ -127,7 +127,7 @@ impl Replica {
                 }
                 Event::Removed { change } => self.cold.removed = Some(change),
                 Event::MembershipChanged { .. } => {
-                    // The hosts of the new members are not known to be suspected or not.
+                    // The new members' hosts have not been checked for suspicion.
                     self.suspicions = 0;
                     self.fences = 0;
                     let after = self.shared.host.interner.membership(Arc::clone(self.core.shared_membership()));
@@ -153,7 +153,7 @@ impl Replica {
                 self.ask_reads(now);
             }
         }
-        // What waited for a leader, or for the end of a transfer, has its turn.
+        // Retry the requests that waited for a leader or for the end of a transfer.
         if moved || ended {
             self.unpark(now);
         }
@@ -162,7 +162,7 @@ impl Replica {
         moved || ended || has_new_input
     }
 
-    /// The log was reset to a snapshot at `through`: what it covers may or may not have been applied.
+    /// Handles a log reset to a snapshot at `through`. The proposals that it covers have an unknown outcome.
     fn skipped(&mut self, through: LogPos) {
         if let Some(tracker) = self.tracker.get_mut() {
             tracker.skipped(through);

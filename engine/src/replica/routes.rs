@@ -7,7 +7,7 @@ use longboat_logdb::{Record, Update};
 use longboat_raft::{Event, GroupEpoch, HostId, Output, ReplicaId};
 use std::sync::Arc;
 
-/// Senders that the membership does not name yet, and members that it names no more, that one replica keeps routes to.
+/// The most routes kept to future and former members.
 const ROUTES_MAX: usize = 256;
 
 impl Replica {
@@ -17,8 +17,8 @@ impl Replica {
         self.core.membership().host_of(id).or_else(learnt)
     }
 
-    /// Whether a message of `from` may come from `host`: its known host, or, for a sender that the membership does not
-    /// know yet, any (a joining replica learns its leader's host this way; the handshake proved the host's id).
+    /// Whether `from` may send from `host`. A sender with no known host may use any: this is how a joining replica
+    /// learns its leader's host, whose ID the handshake has verified.
     pub fn accepts_from(&mut self, from: ReplicaId, host: HostId) -> bool {
         match self.host_of(from) {
             Some(known) => known == host,
@@ -29,7 +29,7 @@ impl Replica {
         }
     }
 
-    /// Whether this member's host lost the store that it spoke from: what it says now it may have said otherwise.
+    /// Whether the member's host has lost its store, so that the member may contradict its earlier promises.
     pub(crate) fn is_fenced(&mut self, from: ReplicaId) -> bool {
         let stores = &self.shared.host.stores;
         let version = stores.version();
@@ -43,12 +43,12 @@ impl Replica {
         self.cold.fenced.contains(&from)
     }
 
-    /// Right after output was taken, before anything of it is sent: who is a member no more is told so by what is in it.
+    /// Keeps routes to removed members. Must run before `out` is sent, since that notifies them of their removal.
     pub(crate) fn keep_routes(&mut self, out: &Output) {
         if !out.events.iter().any(|event| matches!(event, Event::MembershipChanged { .. })) {
             return;
         }
-        // Whoever is new is looked up among the stores, too.
+        // New members must be checked for fencing.
         self.fences = 0;
         let before = Arc::clone(&self.shared.membership.lock());
         let now = Arc::clone(self.core.shared_membership());
@@ -61,7 +61,7 @@ impl Replica {
         match routes.iter_mut().find(|r| r.0 == id) {
             Some(route) => route.1 = host,
             None => {
-                // The oldest goes: a replica may live through any number of members.
+                // Evict the oldest: the number of former members is unbounded.
                 if routes.len() >= ROUTES_MAX {
                     routes.remove(0);
                 }

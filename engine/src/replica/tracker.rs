@@ -25,7 +25,7 @@ pub struct Ticket {
     pub first_sequence: u64,
     /// The number of entries.
     pub count: u32,
-    /// When the clients give up.
+    /// The clients' deadlines.
     pub deadlines: Deadlines,
 }
 
@@ -44,7 +44,7 @@ impl Ticket {
 struct Local {
     term: Term,
     first: Index,
-    /// The slots before this one were handed to apply: what becomes of them is not known here any more.
+    /// Earlier slots were handed to apply, which resolves them.
     next_slot: u32,
     ticket: Ticket,
 }
@@ -63,7 +63,7 @@ struct Forwarded {
     /// The slots before this one were handed to apply.
     next_slot: u32,
     open: u32,
-    /// When its leader is to be asked what became of it.
+    /// When to query the leader about it.
     ask_at: Time,
 }
 
@@ -74,25 +74,25 @@ impl Forwarded {
     }
 }
 
-/// Something handed to the apply worker that may still time out there.
+/// A request handed to the apply worker, which may still time out.
 #[derive(Debug)]
 struct Handed {
     through: Index,
     results: Arc<dyn AnyCompletion>,
     slots: Range<u32>,
     deadlines: Deadlines,
-    /// For reads: how many chunks of reads were handed over up to this one.
+    /// For reads: the number of read chunks handed over, including this one.
     reads: Option<u64>,
 }
 
-/// Most groups of many have one chunk under way at a time: a first one takes room for itself alone.
+/// Reserves exactly one slot at first, since most groups have one chunk in flight.
 fn reserve_first<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() == 0 {
         queue.reserve_exact(1);
     }
 }
 
-/// The requests of one replica that are under way.
+/// A replica's requests in flight.
 #[derive(Debug, Default)]
 pub struct Tracker {
     local: VecDeque<Local>,
@@ -112,21 +112,21 @@ impl Emptied for Tracker {
         deadline: None,
     };
 
-    /// Chunks of reads are counted for the replica's life: the apply worker counts them too.
+    /// The count of read chunks must last for the incarnation, to match the apply worker's.
     fn is_emptied(&self) -> bool {
         self.under_way() == 0 && self.reads_handed == 0
     }
 }
 
 impl Tracker {
-    /// Lets go of room for requests that have ended.
+    /// Frees unused capacity.
     pub(crate) fn shed(&mut self) {
         self.local.shrink_to_fit();
         self.forwarded.shrink_to_fit();
         self.handed.shrink_to_fit();
     }
 
-    /// The moment at which [`Tracker::expire`] should be called.
+    /// When to call [`Tracker::expire`].
     pub fn deadline(&self) -> Time {
         self.deadline.unwrap_or(Time(u64::MAX))
     }
@@ -135,27 +135,27 @@ impl Tracker {
         self.deadline = Some(self.deadline().min(at));
     }
 
-    /// The leader appended the chunk at this place.
+    /// Tracks a chunk that this leader appended at `first`.
     pub fn appended(&mut self, ticket: Ticket, term: Term, first: Index) {
         self.note(ticket.deadlines.earliest());
         reserve_first(&mut self.local);
         self.local.push_back(Local { term, first, next_slot: 0, ticket });
     }
 
-    /// The chunk went to the leader of this term, which is to be asked at `ask_at` what became of it.
+    /// Tracks a chunk forwarded to the leader of `term`, to be queried at `ask_at`.
     pub fn forwarded(&mut self, ticket: Ticket, term: Term, ask_at: Time) {
         self.note(ticket.deadlines.earliest().min(ask_at));
         let open = ticket.count;
         self.forwarded.push_back(Forwarded { term, ticket, next_slot: 0, open, ask_at });
     }
 
-    /// The leader of `term`, the present one, is to be asked about the commands with numbers below the one returned; 0 if
-    /// it need not be asked. It is to be asked again at `again` about those that are still open then.
+    /// Returns the sequence number below which to query the leader of the current `term`, or 0 if nothing is overdue.
+    /// Schedules the next query for `again`.
     pub fn due_forwards(&mut self, now: Time, term: Term, again: Time) -> u64 {
         let Some(last) = self.forwarded.iter().rposition(|f| f.ask_at <= now) else { return 0 };
         let mut before = 0;
         for f in self.forwarded.range_mut(..=last) {
-            // What was forwarded in an earlier term ends when an entry of this one is handed out.
+            // Chunks from earlier terms are resolved when an entry of this term is handed to apply.
             f.ask_at = if f.term == term { again } else { Time(u64::MAX) };
             if f.term == term && f.open > 0 {
                 before = f.end();
@@ -164,7 +164,8 @@ impl Tracker {
         before
     }
 
-    /// What was forwarded in `term` with numbers below `before`, and is open, was lost. Returns whether there was any.
+    /// Fails as lost the pending chunks forwarded in `term` with numbers below `before`. Returns whether there were
+    /// any.
     pub fn closed(&mut self, term: Term, before: u64) -> bool {
         let mut any = false;
         for f in self.forwarded.iter_mut().filter(|f| f.open > 0 && f.term == term && f.end() <= before) {
@@ -175,7 +176,7 @@ impl Tracker {
         any
     }
 
-    /// The leader refused a forwarded chunk: it was not applied.
+    /// Fails a forwarded chunk that the leader refused, and that was therefore not applied.
     pub fn refused(&mut self, first_sequence: u64, error: &RequestError) {
         if let Ok(at) = self.find_forwarded(first_sequence) {
             sometimes!("forwarded-chunk-refused");
@@ -186,13 +187,13 @@ impl Tracker {
         }
     }
 
-    /// The log was reset to a snapshot at `through`: what it covers may or may not have been applied.
+    /// Handles a log reset to a snapshot at `through`. The chunks that it covers have an unknown outcome.
     pub fn skipped(&mut self, through: LogPos) {
-        // Chunks are in the order in which they were appended, and so are their terms. Their places are not: what a later leader cut off
-        // may have lain far behind what was appended next. So each is judged by its own place.
+        // Chunks are ordered by term but not by index: a truncated chunk may lie far beyond the next one appended. So
+        // each is checked against its own index.
         while let Some(front) = self.local.front() {
             let is_covered = front.first <= through.index;
-            // Terms never fall along the log: of what an earlier term's leader has proposed nothing comes behind it.
+            // Terms never decrease along the log, so no entry of an earlier term can follow the snapshot.
             let is_cut = front.term < through.term;
             sometimes!(is_covered, "chunk-covered-by-an-install");
             if !is_covered && !is_cut {
@@ -205,14 +206,13 @@ impl Tracker {
         }
     }
 
-    /// A run is committed: finds who waits for it, and until when. That is the caller's matter from here on. `own` is this
-    /// replica's origin.
+    /// Passes the waiter and deadlines of a committed run to the caller. `own` is this replica's origin.
     pub(crate) fn claim(&mut self, run: &Run, own: Origin) -> Option<(Waiter, Deadlines)> {
         self.drop_forwarded_before(run.term());
         self.match_local(run).or_else(|| self.match_forwarded(run, own))
     }
 
-    /// A committed run goes to the apply worker: finds who waits for it. `own` is this replica's origin.
+    /// Returns the waiter of a committed run that is handed to apply. `own` is this replica's origin.
     pub fn handed(&mut self, run: &Run, own: Origin) -> Option<Waiter> {
         let (waiter, deadlines) = self.claim(run, own)?;
         let slots = waiter.first_slot..waiter.first_slot + run.count() as u32;
@@ -227,7 +227,7 @@ impl Tracker {
         Some(waiter)
     }
 
-    /// Reads go to the apply worker, behind the applies through `through`.
+    /// Tracks reads that are handed to apply after index `through`.
     pub fn handed_reads(&mut self, results: Arc<dyn AnyCompletion>, count: u32, through: Index, deadlines: Deadlines) {
         self.note(deadlines.earliest());
         self.reads_handed += 1;
@@ -241,15 +241,15 @@ impl Tracker {
                 return None;
             }
             if front.first > run.last() {
-                // Terms never fall along the log: after an entry of a later term there is none of the chunk's. Nobody may propose
-                // anything for long, so its place is not waited for.
+                // Terms never decrease along the log, so the chunk cannot commit. Fail it now: an idle group might not
+                // reach its index for a long time.
                 sometimes!("chunk-cut-by-a-later-term");
                 self.pop_local(&RequestError::Dropped);
             } else if front.last() < run.first() {
-                // Its place was passed without being handed out: a snapshot covered it.
+                // A snapshot covered its index, so it was never handed to apply.
                 self.pop_local(&RequestError::OutcomeUnknown);
             } else if front.term != run.term() {
-                // Log matching: with another term at this place, no entry of the chunk from here on is ever committed.
+                // Log matching: with another term at this index, the rest of the chunk can never commit.
                 sometimes!("chunk-overwritten-by-another-term");
                 self.pop_local(&RequestError::Dropped);
             } else {
@@ -293,8 +293,8 @@ impl Tracker {
         Some((waiter, deadlines))
     }
 
-    /// An entry of `term` is committed. A forwarded chunk is appended only by the leader of the term in which it was sent,
-    /// before any entry of a later term: one of an earlier term that has not come by now never will.
+    /// Fails the chunks forwarded before `term`, once an entry of that term is committed. Only the leader of a chunk's
+    /// own term appends it, so it cannot appear later.
     fn drop_forwarded_before(&mut self, term: Term) {
         while self.forwarded.front().is_some_and(|f| f.term < term) {
             sometimes!("forwarded-chunk-outlived-by-a-term");
@@ -321,7 +321,7 @@ impl Tracker {
         }
     }
 
-    /// The state machine has applied through `applied`, and answered so many chunks of reads.
+    /// Records the applied index and the number of answered read chunks.
     pub fn applied(&mut self, applied: Index, reads_done: u64) {
         let over = |h: &Handed| match h.reads {
             None => h.through <= applied,
@@ -332,22 +332,22 @@ impl Tracker {
         }
     }
 
-    /// Whether requests were handed to the apply worker whose end is not known yet.
+    /// Whether the apply worker has requests that are not known to be complete.
     pub fn awaits_apply(&self) -> bool {
         !self.handed.is_empty()
     }
 
-    /// Chunks of reads that were handed to the apply worker, in the replica's life.
+    /// The read chunks handed to apply in this incarnation.
     pub(crate) fn reads_handed(&self) -> u64 {
         self.reads_handed
     }
 
-    /// Requests under way, in chunks.
+    /// The number of chunks in flight.
     pub fn under_way(&self) -> usize {
         self.local.len() + self.forwarded.len() + self.handed.len()
     }
 
-    /// Resolves what has waited too long.
+    /// Fails the expired requests.
     pub fn expire(&mut self, now: Time) {
         if now < self.deadline() {
             return;
@@ -359,7 +359,7 @@ impl Tracker {
         for f in &mut self.forwarded {
             f.ticket.expire(now, &quorum);
         }
-        // A forwarded chunk that all clients gave up on is forgotten; its entries may still be applied, unseen.
+        // A fully expired forwarded chunk is forgotten, though its entries may still be applied.
         self.forwarded.retain(|f| f.ticket.deadlines.earliest() != Time(u64::MAX));
         for h in &mut self.handed {
             let error = RequestError::Timeout { stage: Stage::Apply, may_have_applied: h.reads.is_none() };
@@ -370,7 +370,7 @@ impl Tracker {
         self.deadline = deadlines.chain(self.handed.iter().map(|h| h.deadlines.earliest())).min();
     }
 
-    /// Ends everything: the replica stops.
+    /// Fails all requests because the replica stops.
     pub fn fail_all(&mut self, error: &RequestError) {
         for local in self.local.drain(..) {
             local.ticket.fail(local.next_slot, error);

@@ -16,16 +16,16 @@ use longboat_raft::{Body, CheckAnswer, Index, Membership, Message, ReplicaId, Ru
 use longboat_rsm::RequestError;
 use std::collections::BTreeMap;
 
-/// Nanoseconds before the others are asked for the first time: they learn of the commit, and apply, while this replica does. Doubles
-/// with each question, up to the time between two heartbeats.
+/// The delay before the first poll, which lets the other members commit and apply. It doubles with each poll, up to the
+/// heartbeat interval.
 const FIRST_PAUSE_NANOS: u64 = 1_000_000;
 
-/// A comparison under way at the replica where it was asked for.
+/// A consistency check in progress on the requesting replica.
 #[derive(Debug)]
 pub(crate) struct Comparison {
     index: Index,
     answers: BTreeMap<ReplicaId, CheckAnswer>,
-    /// When to ask again, and how long after that.
+    /// The time of the next poll, and the delay after it.
     again: Time,
     pause: u64,
     reply: Reply<Verdict>,
@@ -58,14 +58,14 @@ impl Comparison {
 }
 
 impl Replica {
-    /// A check is committed: if it was asked for here, the comparison begins.
+    /// Starts the comparison if the committed check was requested here.
     pub(crate) fn check_committed(&mut self, now: Time, run: &Run) {
         let origin = self.origin;
         let claimed = self.tracker.get_mut().and_then(|tracker| tracker.claim(run, origin));
         let Some((waiter, deadlines)) = claimed else { return };
         let mut reply = Reply::to(typed(&waiter.results), deadlines.earliest());
         if reply.deadline == NEVER {
-            // Its client was told that it took too long.
+            // The request has timed out.
             return;
         }
         if self.cold.comparisons.len() >= CHECKS_MAX {
@@ -76,7 +76,7 @@ impl Replica {
         self.cold.comparisons.push(comparison);
     }
 
-    /// Another replica says what it noted.
+    /// Records a member's answer.
     pub(crate) fn check_answered(&mut self, from: ReplicaId, index: Index, answer: CheckAnswer) {
         let Some(cold) = self.cold.get_mut() else { return };
         for comparison in cold.comparisons.iter_mut().filter(|c| c.index == index && !c.is_settled(from)) {
@@ -84,7 +84,7 @@ impl Replica {
         }
     }
 
-    /// Ends the comparisons of which all is known, or whose time is up. Returns the questions that are due.
+    /// Completes the finished or expired comparisons. Returns the polls that are due.
     pub(crate) fn drive_comparisons(&mut self, now: Time) -> Vec<Message> {
         let mut questions = Vec::new();
         if self.cold.comparisons.is_empty() {
@@ -94,7 +94,7 @@ impl Replica {
         let members = self.core.membership();
         let Some(cold) = self.cold.get_mut() else { return questions };
         cold.comparisons.retain_mut(|c| {
-            // Once: its notes go if it falls silent before the others have answered.
+            // Read once and kept: the local hash is dropped if the group quiesces before the others answer.
             if !c.is_settled(own) {
                 c.answers.insert(own, self.shared.check_at(c.index));
             }
@@ -118,7 +118,7 @@ impl Replica {
         questions
     }
 
-    /// When comparisons want a visit.
+    /// When the comparisons next need ready handling.
     pub(crate) fn comparisons_deadline(&self) -> Time {
         self.cold.comparisons.iter().map(|c| c.again.min(c.reply.deadline)).min().unwrap_or(NEVER)
     }

@@ -27,12 +27,10 @@ impl Default for AppliedWaiters {
 }
 
 impl AppliedWaiters {
-    /// Nobody waits.
     pub(crate) const fn new() -> Self {
         Self { by_index: BTreeMap::new(), count: 0, earliest: NEVER }
     }
 
-    /// Whether nobody waits.
     pub(crate) fn is_empty(&self) -> bool {
         self.by_index.is_empty()
     }
@@ -50,12 +48,12 @@ impl AppliedWaiters {
         }
     }
 
-    /// When some give up.
+    /// The earliest deadline.
     pub(crate) fn deadline(&self) -> Time {
         self.earliest
     }
 
-    /// Takes those for `handed` and before.
+    /// Takes the requests for indexes through `handed`.
     pub(crate) fn reached(&mut self, handed: Index) -> Vec<ReadChunk> {
         let mut reached = Vec::new();
         while let Some(entry) = self.by_index.first_entry().filter(|e| *e.key() <= handed) {
@@ -65,7 +63,7 @@ impl AppliedWaiters {
         reached
     }
 
-    /// Fails those that waited too long.
+    /// Fails the expired requests.
     pub(crate) fn expire(&mut self, now: Time) {
         if now < self.earliest {
             return;
@@ -80,7 +78,6 @@ impl AppliedWaiters {
         self.earliest = deadlines.min().unwrap_or(NEVER);
     }
 
-    /// Ends all.
     pub(crate) fn fail(&mut self, error: &RequestError) {
         for chunk in std::mem::take(self).by_index.into_values().flatten() {
             chunk.reads.fail(error);

@@ -34,29 +34,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Beats in the smallest election timeout.
+/// Host heartbeats per shortest election timeout.
 const HEARTBEATS_PER_TIMEOUT: u64 = 4;
-/// Beats in a row whose sums differ before that is looked into: what is falling silent, or waking, differs for a moment.
+/// Consecutive mismatches that trigger a comparison. Sums differ briefly whenever a group quiesces or wakes.
 const MISMATCHES_MAX: u32 = 2;
-/// Without replicas there is nothing to beat for: how often that is looked at, in nanoseconds.
+/// The poll interval while the host has no replicas, and so sends no heartbeats.
 const UNUSED_NANOS: u64 = 100_000_000;
-/// How often what is known of other hosts' stores is made durable at most, in nanoseconds.
+/// The minimum interval between writes of the peers' store positions.
 const PERSIST_NANOS: u64 = 10_000_000_000;
-/// For each of these bytes that it takes, it waits as long again.
+/// Each multiple of this table size adds another `PERSIST_NANOS`.
 const PERSIST_BYTES: u64 = 1 << 20;
-/// The longest interval that another host's beats may claim, in nanoseconds: a quarter of the longest election timeout.
+/// The longest heartbeat interval accepted from a peer: a quarter of the longest election timeout.
 const INTERVAL_NANOS_MAX: u64 = 150_000_000_000;
 
-/// What is known of another host's life.
+/// The liveness state of one peer.
 #[derive(Debug)]
 pub(super) struct Watch {
-    /// What is shared with it, at hand for each of its frames without a look into the table.
+    /// Cached to avoid a table lookup per frame.
     peer: Arc<Peer>,
     last_heard: Time,
-    /// A part of the silence since then was not held against it, because this host did not listen either.
+    /// A pause of this host has already been discounted since `last_heard`.
     pause_discounted: bool,
     last_heartbeat: Option<Time>,
-    /// The store that it has shown, and which life of that it is.
+    /// The store that the peer presented, and its incarnation.
     store: StoreId,
     incarnation: u64,
     interval_nanos: u64,
@@ -73,10 +73,10 @@ pub(crate) struct FailureDetector {
     watches: BTreeMap<HostId, Watch>,
     last_heartbeat: Option<Time>,
     last_round: Time,
-    /// Other stores have come farther since this was last made durable.
+    /// Peers' store positions have advanced since they were last persisted.
     positions_dirty: bool,
     persisted_at: Time,
-    /// Held back from hosts that were doubted, and are believed now.
+    /// Held frames of peers that have now passed the rollback check.
     released: Vec<InFrame>,
 }
 
@@ -96,14 +96,14 @@ impl FailureDetector {
         }
     }
 
-    /// How long a host may be silent before it is suspected. A host whose groups are slower than ours beats slower.
+    /// How long a peer may send nothing before it is suspected. Peers with slower groups send heartbeats less often.
     fn timeout(&self, shortest: u64, watch: &Watch) -> u64 {
         let configured = self.host.config.suspect_after_nanos;
         let own = if configured > 0 { configured } else { shortest };
         own.max(HEARTBEATS_PER_TIMEOUT * watch.interval_nanos)
     }
 
-    /// Beats, and looks whom it does not hear. Returns when it wants to be called next. What has arrived was handed over before.
+    /// Sends heartbeats and checks timeouts, after received frames were delivered. Returns the next deadline.
     pub(crate) fn round(&mut self, now: Time) -> Time {
         self.ask_again(now);
         let Some(shortest) = self.host.peers.shortest_timeout() else {
@@ -127,13 +127,13 @@ impl FailureDetector {
         now.plus_nanos(interval)
     }
 
-    /// A host whose store failed, or whose disk hangs for an election timeout, does not pretend to live.
+    /// A host sends no heartbeats if its store has failed, or its disk has stalled for an election timeout.
     fn may_heartbeat(&self, now: Time, shortest: u64) -> bool {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
         !self.host.health.has_failed() && (since == 0 || now.nanos_since(Time(since)) <= shortest)
     }
 
-    /// Those that share a group, and those that think so: they beat.
+    /// True for peers that share a group, or that send heartbeats because they think so.
     fn expects_heartbeats(&self, now: Time, peer: &Peer) -> bool {
         let heard = self.watches.get(&peer.host).and_then(|w| Some((w.last_heartbeat?, w.interval_nanos)));
         let beats = heard.is_some_and(|(at, interval)| now.nanos_since(at) <= HEARTBEATS_PER_TIMEOUT * interval);
@@ -157,7 +157,7 @@ impl FailureDetector {
     fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         self.discount_pause(now, peer, slept, shortest);
         if peer.shares.load(Ordering::Relaxed) == 0 {
-            // Neither has a reason to speak. What they share from now on is no reason to suspect anybody for that.
+            // No traffic is expected, so this idle time must not count once the hosts share a group.
             self.watches.get_mut(&peer.host).expect("the peer is watched").last_heard = now;
         }
         let watch = &self.watches[&peer.host];
@@ -169,9 +169,9 @@ impl FailureDetector {
         }
     }
 
-    /// Whoever slept itself did not listen: what was sent meanwhile may not be here yet, and that time is not held against
-    /// anybody. But by the next round it is here, so it is done once for each silence: to a polling thread that is always late
-    /// every round looks like that.
+    /// Discounts the time that this host was paused, since frames sent meanwhile may not have arrived yet. They will
+    /// have by the next round, so this is done once per gap; otherwise a poller that is always late would never suspect
+    /// a peer.
     fn discount_pause(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
         let watch = self.watches.entry(peer.host).or_insert_with(|| Watch::new(now, Arc::clone(peer)));
         if slept > shortest / 2 && !watch.pause_discounted {
@@ -184,7 +184,7 @@ impl FailureDetector {
         self.host.workers.iter().for_each(|w| w.command(Command::Peer(news.clone())));
     }
 
-    /// A frame came from this host.
+    /// Records a frame from the peer.
     pub(crate) fn heard(&mut self, now: Time, from: HostId) {
         let Some(watch) = self.watches.get_mut(&from) else { return };
         (watch.last_heard, watch.pause_discounted) = (now, false);
@@ -192,13 +192,12 @@ impl FailureDetector {
             return;
         }
         tracing::info!(host = %from, "peer is reachable again");
-        // What it was left out of is found by the next beat's sums.
+        // The next heartbeat's sums reveal the groups that quiesced without it.
         watch.differing = MISMATCHES_MAX;
         self.host.peers.suspect(&watch.peer, false);
     }
 
-    /// The handshake shows the host's store. The lives of each are counted for themselves: of a host that has lost its directory nothing
-    /// that is known of the life before it counts.
+    /// Records the store ID from a handshake. Incarnations are per store, so a new store resets them.
     pub(crate) fn store(&mut self, now: Time, from: HostId, store: StoreId) {
         let peers = &self.host.peers;
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
@@ -215,7 +214,7 @@ impl FailureDetector {
         }
     }
 
-    /// The handshake, or a beat, tells which life of the host it is.
+    /// Records the incarnation from a handshake or heartbeat.
     pub(crate) fn incarnation(&mut self, now: Time, from: HostId, incarnation: u64) {
         let peers = &self.host.peers;
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
@@ -233,10 +232,10 @@ impl FailureDetector {
         }
     }
 
-    /// Whether what is known of other hosts' stores is to be made durable: places seldom, since they are needed only if both this
-    /// host starts anew and another one is put back to a copy of the opening that it was in.
+    /// Whether to persist the peer table now. Positions are written rarely: they matter only if this host restarts and
+    /// a peer is also rolled back within its last incarnation.
     pub(crate) fn needs_persist(&mut self, now: Time) -> bool {
-        // The whole table is written: seldom, if it is a large one.
+        // The whole table is rewritten, so a large one is written less often.
         let pause = PERSIST_NANOS * (1 + self.host.stores.kept_bytes() / PERSIST_BYTES);
         let keep = self.positions_dirty && now.nanos_since(self.persisted_at) >= pause;
         if keep {
@@ -245,14 +244,14 @@ impl FailureDetector {
         keep
     }
 
-    /// A host's message.
+    /// Handles a host message.
     pub(crate) fn message(&mut self, now: Time, from: HostId, frame: &[u8]) {
         let Ok(message) = HostMessage::decode(frame) else {
             self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        // A host whose store has failed does not pretend to live: whatever it says would count as a sign of life, and the silent groups that
-        // it led would wait for it. But who asks which store it has is told, or it would be believed in its next life.
+        // A failed host must not respond: any frame proves liveness, and the quiesced groups that it led would keep
+        // waiting for it. It does answer questions about its store, or its next incarnation would be trusted.
         let has_failed = self.host.health.has_failed();
         if has_failed && !matches!(message, HostMessage::Asked { .. }) {
             return;
@@ -286,7 +285,7 @@ impl FailureDetector {
         let peer = self.host.peers.peer(from);
         let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
         if beat.incarnation < watch.incarnation {
-            // Of a former life, on its way since then.
+            // A delayed message from an earlier incarnation.
             return;
         }
         let (fell, unverified) =
@@ -296,12 +295,13 @@ impl FailureDetector {
         watch.interval_nanos = beat.interval_nanos.min(INTERVAL_NANOS_MAX);
         if watch.starts < beat.starts {
             watch.starts = beat.starts;
-            // Before workers are told: a leader that falls silent without a member there sees it, or is found by the news.
+            // Before notifying workers: a leader that quiesces without a member there either sees this or gets the
+            // event.
             peer.note_started(Starts { incarnation: beat.incarnation, count: beat.starts });
             self.broadcast(&PeerEvent::Started(from));
         }
         if let Some(known) = fell.filter(|_| !unverified) {
-            // A process that was put back with its memory is the same incarnation; a late beat is no such thing.
+            // A process restored with its memory keeps its incarnation. The check tells that from a late heartbeat.
             self.rollback_check(now, from, known);
         }
         let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
@@ -318,7 +318,7 @@ impl FailureDetector {
         }
     }
 
-    /// The other host's sums by bucket: it is told what is silent here where they differ. It does the same.
+    /// Sends the peer the quiesced groups of the buckets whose sums differ. The peer does the same.
     fn on_digest(&mut self, from: HostId, digest: &Digest) {
         let Some(peer) = self.host.peers.known(from) else { return };
         let Some(watch) = self.watches.get_mut(&from) else { return };
@@ -330,7 +330,7 @@ impl FailureDetector {
         }
     }
 
-    /// What is silent there: workers check what they have of it, and what is not here at all has stopped.
+    /// Has the workers check the peer's quiesced groups, and reports those that do not run here as stopped.
     fn on_silent(&mut self, from: HostId, side: Side, list: Vec<SilentGroup>) {
         let as_of = self.host.starts();
         let absent = self.give(list, |s| s.group, |list| PeerEvent::Check(from, side, Arc::new(list)));
@@ -343,12 +343,12 @@ impl FailureDetector {
         send_gone(&*self.transport, from, gone.collect());
     }
 
-    /// Messages for groups that do not run here.
+    /// Handles messages for groups that do not run here.
     pub(crate) fn unknown(&self, from: HostId, frame: &Bytes, groups: &[GroupId]) {
         if self.host.health.has_failed() {
             return;
         }
-        // One frame may be about thousands.
+        // One frame may cover thousands of groups.
         let mut groups = groups.to_vec();
         groups.sort_unstable();
         let messages = wire::messages_for(frame.clone(), |group| groups.binary_search(&group).is_ok());
@@ -356,7 +356,7 @@ impl FailureDetector {
         send_gone(&*self.transport, from, gone.collect());
     }
 
-    /// Gives each worker what is about its groups. Returns what is about groups that do not run here.
+    /// Routes items to their groups' workers. Returns those whose group does not run here.
     fn give<T>(&self, list: Vec<T>, group: impl Fn(&T) -> GroupId, news: impl Fn(Vec<T>) -> PeerEvent) -> Vec<T> {
         let mut parts: Vec<Vec<T>> = self.host.workers.iter().map(|_| Vec::new()).collect();
         let mut absent = Vec::new();
@@ -376,7 +376,7 @@ impl FailureDetector {
 }
 
 impl Watch {
-    /// Whoever is watched from now on has the time that all have.
+    /// A new watch starts with a full timeout.
     fn new(now: Time, peer: Arc<Peer>) -> Self {
         Self {
             peer,
@@ -394,7 +394,7 @@ impl Watch {
     }
 }
 
-/// Whether what the other host says of its side is what is true here, the other way round.
+/// Whether the peer's sums match the opposite sides here.
 fn equal(peer: &Peer, led: SilentSum, followed: SilentSum) -> bool {
     peer.followed.total() == led && peer.led.total() == followed
 }
@@ -405,7 +405,7 @@ fn mask(own: &QuiesceSums, other: &[u64]) -> u64 {
     differs.fold(0, |mask, (at, _)| mask | 1 << at)
 }
 
-/// Tells a host which of its groups' replicas do not run here.
+/// Notifies a peer of replicas that do not run here.
 pub(crate) fn send_gone(transport: &dyn Transport, to: HostId, mut gone: Vec<GoneReplica>) {
     while !gone.is_empty() {
         let rest = gone.split_off(gone.len().min(HOST_ITEMS_MAX));
@@ -414,7 +414,7 @@ pub(crate) fn send_gone(transport: &dyn Transport, to: HostId, mut gone: Vec<Gon
     }
 }
 
-/// What to answer to a message for a group that does not run here: if its replica once did, whoever counts on it is told.
+/// The stop notice that answers a message for a group that once ran here.
 pub(crate) fn gone_of(host: &HostShared, incoming: &Incoming) -> Option<GoneReplica> {
     let Incoming { group, epoch, message } = incoming;
     let counts_on_it = matches!(message.body, Body::Heartbeat { .. } | Body::Quiesce { .. });
@@ -422,7 +422,7 @@ pub(crate) fn gone_of(host: &HostShared, incoming: &Incoming) -> Option<GoneRepl
     (counts_on_it && host.registry.was_here(*group)).then_some(gone)
 }
 
-/// By host, in the order of their ids.
+/// Sends the notices grouped by host, in ID order.
 pub(crate) fn send_gone_to_all(transport: &dyn Transport, gone: Vec<(HostId, GoneReplica)>) {
     let mut by_host: AHashMap<HostId, Vec<GoneReplica>> = AHashMap::new();
     gone.into_iter().for_each(|(host, gone)| by_host.entry(host).or_default().push(gone));
@@ -433,14 +433,14 @@ pub(crate) fn send_gone_to_all(transport: &dyn Transport, gone: Vec<(HostId, Gon
     by_host.into_iter().for_each(|(host, gone)| send_gone(transport, host, gone));
 }
 
-/// Host messages travel on the control lane, one a frame.
+/// Sends host messages on the control lane, one per frame.
 pub(crate) trait SendToHost {
     fn send(&self, transport: &dyn Transport, to: HostId);
 }
 
 impl SendToHost for HostMessage {
     fn send(&self, transport: &dyn Transport, to: HostId) {
-        // A lost one is followed by another: nothing waits for any of them.
+        // Loss is harmless: another message follows, and nothing waits for this one.
         transport.send(to, longboat_transport::Lane::Control, &[self.encode()]);
     }
 }

@@ -15,19 +15,19 @@ use longboat_transport::Transport;
 use longboat_transport::wire::HostMessage;
 use std::sync::atomic::Ordering;
 
-/// How long an answer is waited for before the question is put again, in nanoseconds.
+/// The retry interval of the check.
 const ASK_AGAIN_NANOS: u64 = 50_000_000;
-/// What is held of one host at most, in bytes.
+/// The maximum bytes held per peer.
 const HELD_BYTES_MAX: usize = 4 << 20;
-/// What a frame is taken for beside its bytes.
+/// The overhead charged per held frame.
 const HELD_FRAME_BYTES: usize = 128;
 
-/// A host that is not believed before it has shown that its store has all that it had when it was heard of last.
+/// A pending check that a peer's store has reached its last known position.
 #[derive(Debug)]
 pub(crate) struct RollbackCheck {
     known: StorePosition,
     asked_at: Time,
-    /// It was told that it has not.
+    /// The peer has failed the check.
     refuted: bool,
     held: Vec<InFrame>,
     held_bytes: usize,
@@ -38,12 +38,12 @@ impl RollbackCheck {
         Self { known, asked_at: now, refuted: false, held: Vec::new(), held_bytes: 0 }
     }
 
-    /// The same, of a host that has started anew since: what it said before is not covered by what it will show.
+    /// Restarts the check for a new incarnation, whose confirmation does not cover the frames held so far.
     pub(crate) fn for_next_incarnation(self) -> Self {
         Self { held: Vec::new(), held_bytes: 0, refuted: false, ..self }
     }
 
-    /// Keeps a frame, if there is room and hope.
+    /// Holds a frame, unless the buffer is full or the check has failed.
     fn hold(&mut self, frame: InFrame) -> bool {
         let bytes = self.held_bytes + frame.frame.len() + HELD_FRAME_BYTES;
         let holds = !self.refuted && bytes <= HELD_BYTES_MAX;
@@ -56,7 +56,7 @@ impl RollbackCheck {
 }
 
 impl FailureDetector {
-    /// The handshake, or a beat, tells which opening of its store a host is. Another one than is known must follow from that.
+    /// Handles the incarnation from a handshake or heartbeat. A new one must descend from the known one.
     pub(crate) fn shown(&mut self, now: Time, from: HostId, incarnation: u64) {
         let known = self.host.stores.shown(from, incarnation);
         let store = self.host.stores.standing(from).map(|standing| standing.store);
@@ -64,7 +64,7 @@ impl FailureDetector {
         let watch = self.watches.entry(from).or_insert_with(|| Watch::new(now, peers.peer(from)));
         let is_of = |rollback_check: &RollbackCheck| Some(rollback_check.known.store) == store;
         match known {
-            // Who fell behind itself within one opening is not believed because it connects again.
+            // Reconnecting does not clear a rollback within one incarnation.
             None if watch.rollback_check.as_ref().is_some_and(is_of) => {}
             None => watch.rollback_check = None,
             Some(known) if watch.rollback_check.as_ref().is_none_or(|rollback_check| rollback_check.known != known) => {
@@ -74,7 +74,7 @@ impl FailureDetector {
         }
     }
 
-    /// Whether what this host says for its replicas is believed. If not, the frame is held back until it is, or dropped.
+    /// Returns the frame if its sender is trusted. Otherwise holds or drops it.
     pub(crate) fn admit(&mut self, frame: InFrame) -> Option<InFrame> {
         let Some(rollback_check) = self.watches.get_mut(&frame.from).and_then(|watch| watch.rollback_check.as_mut())
         else {
@@ -86,7 +86,7 @@ impl FailureDetector {
         None
     }
 
-    /// What was held back and is believed now.
+    /// Takes the held frames of peers that have passed the check.
     pub(crate) fn released(&mut self) -> Vec<InFrame> {
         std::mem::take(&mut self.released)
     }
@@ -100,11 +100,11 @@ impl FailureDetector {
 
     pub(crate) fn ask_again(&mut self, now: Time) {
         if self.host.health.has_failed() {
-            // Whatever it says would count as a sign of life.
+            // Any frame would prove liveness.
             return;
         }
         for (host, watch) in &mut self.watches {
-            // Who has given the answer gives no other one in this life.
+            // An incarnation never changes its answer.
             let is_due = |d: &&mut RollbackCheck| !d.refuted && now.nanos_since(d.asked_at) >= ASK_AGAIN_NANOS;
             if let Some(rollback_check) = watch.rollback_check.as_mut().filter(is_due) {
                 rollback_check.asked_at = now;
@@ -113,7 +113,7 @@ impl FailureDetector {
         }
     }
 
-    /// Another host asks whether this store has all that it had when it was heard of there.
+    /// Answers a peer's rollback check of this store.
     pub(crate) fn on_asked(&mut self, from: HostId, heard: StorePosition) {
         let (openings, incarnation) = (&self.host.openings, self.host.openings.incarnation());
         let Some(follows) = openings.follows(heard) else { return };
@@ -140,7 +140,7 @@ impl FailureDetector {
             let held = std::mem::take(&mut rollback_check.held);
             watch.rollback_check = None;
             self.host.stores.proven(from, incarnation);
-            // This one at once: an opening that somebody has seen is what tells copies of the time before it.
+            // Persisted immediately: knowing an incarnation is what exposes copies taken before it.
             (self.positions_dirty, self.persisted_at) = (true, Time::ZERO);
             self.released.extend(held);
             return;
@@ -154,7 +154,7 @@ impl FailureDetector {
     }
 }
 
-/// Asks a host whether its store has all that is known of it.
+/// Asks a peer whether its store has reached the `known` position.
 fn ask(transport: &dyn Transport, host: HostId, known: StorePosition) {
     let StorePosition { store, incarnation, place } = known;
     HostMessage::Asked { store, incarnation, place }.send(transport, host);

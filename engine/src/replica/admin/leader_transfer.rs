@@ -7,23 +7,23 @@ use crate::util::NEVER;
 use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
 use longboat_rsm::{RequestError, Stage};
 
-/// Followers that may wait for the end of a transfer at one leader: each may ask again.
+/// The most follower requests, including retries, that may wait for a transfer on a leader.
 const REQUESTERS_MAX: usize = 256;
 
-/// A leader transfer that somebody waits for here.
+/// A locally requested leader transfer.
 #[derive(Debug)]
 pub(super) struct Transfer {
     to: ReplicaId,
     /// This replica's core was asked.
     asked_here: bool,
-    /// The number of the question that another replica was asked. An answer to an earlier one, to another leader or of
-    /// another request for the same target, says nothing of this.
+    /// The ID of the forwarded request. Responses to earlier ones, from another leader or for the same target, are
+    /// ignored.
     question: Option<u64>,
     again: Time,
     reply: Reply<Transferred>,
 }
 
-/// A follower that asked its leader to hand over: under which number, and to whom.
+/// A follower's transfer request, as the leader tracks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransferRequester {
     pub(crate) replica: ReplicaId,
@@ -71,11 +71,11 @@ impl Replica {
             && transfer.again <= now
         {
             transfer.again = self.retry_after(now);
-            // Numbers that are unique over restarts, as those of questions for an index are.
+            // Unique across restarts, like read index contexts.
             let question = *transfer.question.get_or_insert_with(|| self.next_context());
             state.messages.push(self.message(leader, Body::Transfer { to, question }));
         } else if leader.is_none() {
-            // Whoever leads next is asked as soon as it is known: until then there is nothing to look at.
+            // No timer is needed: the next leader is asked as soon as it is known.
             transfer.again = NEVER;
         }
         let transfer = &mut state.transfers[at];
@@ -87,7 +87,7 @@ impl Replica {
         Message { from: self.config.replica, to, term: Term::ZERO, body }
     }
 
-    /// A transfer that this leader was asked for has ended.
+    /// Handles the end of a transfer on the leader.
     pub(crate) fn admin_transfer_ended(&mut self, to: ReplicaId, outcome: TransferOutcome) {
         let term = self.core.term();
         let own = self.config.replica;
@@ -96,7 +96,7 @@ impl Replica {
         for t in state.transfers.iter_mut().filter(|t| t.to == to && t.asked_here) {
             t.reply.resolve(match outcome {
                 TransferOutcome::Done if leads => Ok(Transferred { leader: to, term }),
-                // Another term has begun meanwhile: the next leader is asked, if it is another one.
+                // A new term has begun. If its leader is not the target, it is asked in turn.
                 TransferOutcome::Done => {
                     t.asked_here = false;
                     continue;
@@ -114,7 +114,7 @@ impl Replica {
         state.forget_resolved();
     }
 
-    /// A follower asks this replica to hand leadership over.
+    /// Handles a follower's transfer request.
     pub(crate) fn asked_to_transfer(&mut self, now: Time, requester: TransferRequester) {
         self.core.wake(now);
         let mut state = self.admin.take().unwrap_or_default();
@@ -134,7 +134,7 @@ impl Replica {
         self.admin = Some(state);
     }
 
-    /// The leader that was asked to hand over answers.
+    /// Handles the leader's response to a transfer request.
     pub(crate) fn transfer_answered(
         &mut self,
         now: Time,
@@ -154,9 +154,9 @@ impl Replica {
                 TransferAnswer::Ended(TransferOutcome::Done) if leader == Some(to) => {
                     t.reply.resolve(Ok(Transferred { leader: to, term }));
                 }
-                // In which term it leads is known here only once this replica follows it.
+                // The new leader's term is known only once this replica follows it.
                 TransferAnswer::Ended(TransferOutcome::Done) => t.again = timeout,
-                // Whoever leads now is asked as soon as it is known here.
+                // The current leader is asked as soon as it is known.
                 TransferAnswer::Refused(TransferRefused::NotLeader) => {
                     t.again = if still_leads { t.again } else { now };
                 }
@@ -167,7 +167,7 @@ impl Replica {
         state.forget_resolved();
     }
 
-    /// Another leader is known, or none: whoever was asked may not answer any more.
+    /// Handles a leader change, after which the previous leader may never respond.
     pub(crate) fn admin_leader_changed(&mut self, now: Time) {
         if let Some(state) = &mut self.admin {
             for t in state.transfers.iter_mut().filter(|t| !t.asked_here) {

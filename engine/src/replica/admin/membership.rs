@@ -14,10 +14,10 @@ use longboat_raft::{
 use longboat_rsm::{RequestError, Stage};
 use std::sync::Arc;
 
-/// The sequence numbers of changes have this bit, so that they are never those of commands, whose chunks count on without a gap.
+/// Set in the sequence numbers of changes, to separate them from the contiguous ones of commands.
 const CHANGE_SEQUENCES: u64 = 1 << 63;
 
-/// A change that somebody waits for here.
+/// A locally requested membership change.
 #[derive(Debug)]
 pub(super) struct Change {
     change: ConfigChange,
@@ -54,23 +54,21 @@ impl Change {
     }
 }
 
-/// How far a change has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeState {
     /// Waits for a leader, or for the end of a transfer.
     Waiting {
-        /// When to try again, whatever happens.
+        /// When to retry at the latest.
         again: Time,
     },
     /// In this leader's log.
     Appended(Term, Index),
-    /// On its way to the leader of this term, under this number. When to ask what became of it.
+    /// Forwarded to this term's leader with this sequence number, and when to query its outcome.
     Forwarded(Term, u64, Time),
-    /// In effect, and the joint configuration that it went through is about to be left.
+    /// In effect, and waiting to leave the joint configuration.
     Leaving,
 }
 
-/// What a change's commit, or a later one, says of it.
 pub(crate) enum ChangeOutcome {
     Open,
     InEffect,
@@ -79,17 +77,17 @@ pub(crate) enum ChangeOutcome {
 }
 
 impl ChangeState {
-    /// What the committed run says of a change in this stance that was proposed by `own`.
+    /// The outcome that a committed run implies for this change, proposed by `own`.
     pub(crate) fn outcome(self, run: &Run, own: longboat_raft::Origin) -> ChangeOutcome {
         match self {
             Self::Appended(term, index) if run.last() >= index => match run.first() <= index && run.term() == term {
                 true => ChangeOutcome::InEffect,
-                // Log matching: another term at its place, so it is in no log that counts.
+                // Log matching: another term at its index means that it can never commit.
                 false if run.first() <= index => ChangeOutcome::Dropped,
-                // Its place was passed without being handed out.
+                // Its index was skipped without being handed to apply.
                 false => ChangeOutcome::Unknown,
             },
-            // Terms never fall along the log: its own does not come after a later one.
+            // Terms never decrease along the log, so it cannot follow a later term.
             Self::Appended(term, _) if run.term() > term => ChangeOutcome::Dropped,
             Self::Forwarded(term, sequence, _) => {
                 let has = |run: &Run| run.entries().any(|e| e.kind == EntryKind::Config && e.sequence == sequence);
@@ -109,7 +107,7 @@ impl ChangeState {
 
 impl Replica {
     pub(super) fn drive_change(&mut self, now: Time, change: &mut Change, sequences: &mut u64) {
-        // Not on every visit: a change that nobody can take yet would cost one visit after the other.
+        // Only when due: retrying a blocked change every time would keep the replica ready.
         if let ChangeState::Waiting { again } = change.progress
             && again <= now
         {
@@ -123,7 +121,6 @@ impl Replica {
         change.reply.expire(now, if waits { Stage::NoLeader } else { Stage::Quorum }, !waits);
     }
 
-    /// Gives a change to the core.
     pub(crate) fn propose_change(
         &mut self,
         now: Time,
@@ -136,7 +133,7 @@ impl Replica {
         let mut change = change.clone();
         self.shared.host.stores.fill_in(&mut change, self.core.membership());
         let proposed = self.core.propose_change(now, change, sequence, self.origin, options);
-        // A core that refused has nothing new to put out.
+        // A refusal produces no output.
         self.has_new_input |= proposed.is_ok();
         match proposed {
             Ok(Proposed::Appended { term, first, .. }) => Ok(ChangeState::Appended(term, first)),
@@ -148,13 +145,13 @@ impl Replica {
         }
     }
 
-    /// The membership in effect, as an answer.
+    /// The effective membership, as a result.
     pub(crate) fn changed(&self) -> Changed {
         let membership = Arc::new(self.core.membership().clone());
         Changed { change_id: membership.change_id, membership }
     }
 
-    /// A run is committed, and what it changes is in effect.
+    /// Handles a committed run whose changes have taken effect.
     pub(crate) fn admin_committed(&mut self, run: &Run) {
         let Some(mut state) = self.admin.take() else { return };
         for c in &mut state.changes {
@@ -171,7 +168,7 @@ impl Replica {
         self.admin = Some(state);
     }
 
-    /// Tells of the changes that are in effect, but for those whose joint configuration is about to be left.
+    /// Completes the effective changes, except those waiting to leave a joint configuration.
     fn resolve_in_effect(&self, state: &mut AdminState) {
         let m = self.core.membership();
         if m.is_joint() && m.auto_leave {
@@ -182,7 +179,7 @@ impl Replica {
         }
     }
 
-    /// The log was reset to a snapshot: what it covers may or may not have been applied.
+    /// Handles a log reset to a snapshot. The changes that it covers have an unknown outcome.
     pub(crate) fn admin_skipped(&mut self, through: LogPos) {
         let Some(mut state) = self.admin.take() else { return };
         // The snapshot may cover the entry that leaves a joint configuration.
@@ -190,7 +187,7 @@ impl Replica {
         for c in &mut state.changes {
             let error = match c.progress {
                 ChangeState::Appended(_, index) if index <= through.index => RequestError::OutcomeUnknown,
-                // As for commands: nothing of an earlier term comes behind it.
+                // As for commands: no entry of an earlier term can follow the snapshot.
                 ChangeState::Appended(term, _) if term < through.term => RequestError::Dropped,
                 ChangeState::Forwarded(..) => RequestError::OutcomeUnknown,
                 _ => continue,
@@ -202,7 +199,7 @@ impl Replica {
         self.admin = Some(state);
     }
 
-    /// The leader refused something forwarded. Returns whether it was one of these.
+    /// Handles a refused forward. Returns whether it belonged to an admin request.
     pub(crate) fn admin_refused(&mut self, refused: &RefusedForward) -> bool {
         if refused.first_sequence & CHANGE_SEQUENCES == 0 {
             return false;
@@ -221,7 +218,7 @@ impl Replica {
         true
     }
 
-    /// As [`crate::tracker::Tracker::due_forwards`], of changes.
+    /// Like `Tracker::due_forwards`, for changes.
     pub(crate) fn admin_due_forwards(&mut self, now: Time, term: Term, again: Time) -> u64 {
         let Some(state) = &mut self.admin else { return 0 };
         let changes = state.changes.iter_mut().map(|c| &mut c.progress);
@@ -237,7 +234,7 @@ impl Replica {
         before
     }
 
-    /// As [`crate::tracker::Tracker::closed`], of changes.
+    /// Like `Tracker::closed`, for changes.
     pub(crate) fn admin_closed(&mut self, term: Term, before: u64) {
         let Some(state) = &mut self.admin else { return };
         let is_it =
@@ -251,7 +248,7 @@ impl Replica {
         state.forget_resolved();
     }
 
-    /// The answer to a question for an index came. Returns whether it was asked for one of these.
+    /// Passes a read index response to the admin request that asked for it, if any.
     pub(crate) fn admin_read_ready(&mut self, context: u64, index: Option<Index>) {
         if let Some(state) = &mut self.admin {
             state.replaces.iter_mut().for_each(|r| r.read_ready(context, index));

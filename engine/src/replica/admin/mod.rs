@@ -20,16 +20,15 @@ use crate::util::NEVER;
 use longboat_raft::{Message, Time};
 use longboat_rsm::RequestError;
 
-/// Requests of this kind that may be under way at one replica.
+/// The most pending admin requests per replica.
 const ADMIN_REQUESTS_MAX: usize = 1024;
-/// Heartbeats after which what may have been lost is said again.
+/// The heartbeat intervals after which a possibly lost request is repeated.
 const RETRY_HEARTBEATS: u64 = 4;
 
-/// All of these of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct AdminState {
     transfers: Vec<Transfer>,
-    /// Followers that asked this leader to hand over.
+    /// Followers that requested a transfer from this leader.
     requesters: Vec<TransferRequester>,
     changes: Vec<Change>,
     replaces: Vec<Replace>,
@@ -42,7 +41,7 @@ impl AdminState {
         self.transfers.len() + self.changes.len() + self.replaces.len()
     }
 
-    /// What kept changes waiting may be over: they are tried again on the next drive.
+    /// Makes the waiting changes retry on the next drive.
     fn try_changes(&mut self) {
         self.changes.iter_mut().for_each(Change::retry);
     }
@@ -61,7 +60,7 @@ impl AdminState {
 }
 
 impl Replica {
-    /// A client's request arrives.
+    /// Accepts a client's request.
     pub(crate) fn admin_request(&mut self, cx: &mut StepContext, now: Time, admin: AdminRequest) {
         self.mark_busy();
         if let AdminRequest::Log(request) = admin {
@@ -92,17 +91,16 @@ impl Replica {
         self.admin_drive(now);
     }
 
-    /// When these requests want a visit.
+    /// When the admin requests next need ready handling.
     pub(crate) fn admin_deadline(&self) -> Time {
         self.admin.as_ref().map_or(NEVER, |state| state.deadline())
     }
 
-    /// How many are under way.
     pub(crate) fn admin_count(&self) -> usize {
         self.admin.as_ref().map_or(0, |state| state.count())
     }
 
-    /// Moves every request on as far as it goes, and ends those that waited too long.
+    /// Advances every request, and fails the expired ones.
     pub(crate) fn admin_drive(&mut self, now: Time) {
         if self.admin_count() == 0 {
             return;
@@ -125,12 +123,12 @@ impl Replica {
         now.plus_nanos(RETRY_HEARTBEATS * self.heartbeat_nanos())
     }
 
-    /// Messages to send, made by these requests.
+    /// Takes the requests' outgoing messages.
     pub(crate) fn admin_messages(&mut self) -> Vec<Message> {
         self.admin.as_mut().map(|state| std::mem::take(&mut state.messages)).unwrap_or_default()
     }
 
-    /// Ends all: the replica stops. What waits was not proposed; what is under way may have been carried out.
+    /// Fails all requests on stop. Queued ones were never proposed; those in flight may have taken effect.
     pub(crate) fn admin_fail(&mut self, queued: &RequestError, under_way: &RequestError) {
         let Some(mut state) = self.admin.take() else { return };
         state.transfers.iter_mut().for_each(|transfer| transfer.fail(under_way));

@@ -13,24 +13,25 @@ use crate::shared::group::admin::{Changed, Replacement, Reply};
 use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
 use longboat_rsm::{RequestError, Stage};
 
-/// How far a replacement has come.
+/// The progress of a replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// To be asked, from this moment on: at what index is the membership of now in effect?
+    /// Request a read index at this time.
     Ask(Time),
-    /// That was asked under this number; to be asked again if no answer comes.
+    /// Waiting for the read index with this context, until the retry time.
     Asked(u64, Time),
-    /// The membership is looked at when this index has been handed out.
+    /// Inspect the membership once this index is handed to apply.
     Look(Index),
     /// Its change is proposed.
     Proposed(ChangeState),
-    /// The intent is in the membership: whoever leads carries it out.
+    /// The membership records the intent, and the leader carries it out.
     UnderWay,
-    /// It is done, and those who stay are to know it for good. Until this moment at most, where that may never be heard of here.
+    /// Done, and waiting for the remaining members to know that durably. The time bounds the wait on a replica that may
+    /// never find out.
     Settling(Time),
 }
 
-/// A replacement that somebody waits for here.
+/// A locally requested replacement.
 #[derive(Debug)]
 pub(crate) struct Replace {
     what: Replacement,
@@ -38,7 +39,7 @@ pub(crate) struct Replace {
     reply: Reply<Changed>,
 }
 
-/// What a membership says of a replacement.
+/// The status of a replacement according to a membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
     Done,
@@ -47,7 +48,7 @@ enum Decision {
     Refused(ChangeError),
 }
 
-/// Decides by the membership alone, so that whoever asks, wherever and whenever, comes to the same.
+/// Depends only on the membership, so that every requester reaches the same decision.
 fn judge(what: &Replacement, m: &Membership) -> Decision {
     let (old, new) = (what.old, what.new);
     if old.is_zero() || new.is_zero() {
@@ -68,7 +69,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
             (false, _) if m.removed.contains(&old) => Decision::Done,
             // The old one votes in the outgoing half only: the joint configuration is about to be left.
             (true, false) if m.outgoing.contains(&old) => Decision::UnderWay,
-            // Somebody has made it a non-voting member: nobody is about to remove it.
+            // It was demoted to a non-voting member, and no removal is pending.
             (true, false) => Decision::Refused(ChangeError::NotAVoter(old)),
             _ => Decision::Refused(ChangeError::Exists(new)),
         };
@@ -77,7 +78,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
         Some(Some(replaced)) if *replaced == old => Decision::UnderWay,
         Some(_) => Decision::Refused(ChangeError::Exists(new)),
         None if !m.voters.contains(&old) => Decision::Refused(ChangeError::NotAVoter(old)),
-        // Somebody else is about to take its place.
+        // Another replica is about to replace it.
         None if m.promotions.values().any(|replaced| *replaced == Some(old)) => {
             Decision::Refused(ChangeError::NotAVoter(old))
         }
@@ -134,7 +135,7 @@ impl Replace {
         }
     }
 
-    /// What was forwarded was refused. It may have been decided by a membership that was over: that is looked at anew.
+    /// Handles a refused forward. It may have been based on a stale membership, so that is inspected again.
     pub(crate) fn refused(&mut self, error: &RequestError) {
         match error {
             RequestError::ConfigRefused(why) if !is_transient(*why) => self.reply.resolve(Err(error.clone())),
@@ -142,7 +143,6 @@ impl Replace {
         }
     }
 
-    /// A run is committed.
     pub(crate) fn committed(&mut self, run: &Run, own: Origin) {
         if let Step::Proposed(progress) = self.step {
             match progress.outcome(run, own) {
@@ -153,7 +153,7 @@ impl Replace {
         }
     }
 
-    /// Moves on as far as it goes.
+    /// Advances as far as possible.
     pub(crate) fn drive(&mut self, replica: &mut Replica, now: Time, sequences: &mut u64) {
         match self.step {
             Step::Ask(from) | Step::Asked(_, from) if from <= now => {
@@ -178,16 +178,16 @@ impl Replace {
         self.reply.expire(now, Stage::Quorum, may_have_applied);
     }
 
-    /// The place is taken, which is told once a majority of those who stay know it for good.
+    /// Completes the request once a majority of the remaining members durably know of the replacement.
     ///
-    /// Invariant: whoever is told may lose another host at once, up to a minority of the members. Earlier that could cost the group:
-    /// the leader alone knows that the change is committed; were it and another to fail, those with the change in their log would
-    /// wait for a majority of the former members, of whom the replaced one is gone for ever.
+    /// Invariant: after the reply, the group tolerates the loss of any minority. Before, only the leader may know that
+    /// the change is committed. If it and another member failed, the rest would wait for a majority of the old members,
+    /// one of which is gone permanently.
     fn settle(&mut self, replica: &Replica, until: Time, now: Time) {
         let waited = until <= now && !replica.core.will_hear_who_may_go();
         match replica.core.removed_may_go() || waited {
             true => self.reply.resolve(Ok(replica.changed())),
-            // From then on it is looked at whenever there is something new.
+            // After that time it is rechecked on every new input.
             false => self.step = Step::Settling(if until <= now { self.reply.deadline } else { until }),
         }
     }
@@ -213,7 +213,7 @@ impl Replace {
     }
 }
 
-/// Whether a change that was refused for this may be taken a little later.
+/// Whether a retry may succeed shortly.
 fn is_transient(why: ChangeError) -> bool {
     matches!(why, ChangeError::InFlight | ChangeError::AlreadyJoint | ChangeError::ChangeId { .. })
 }
@@ -251,7 +251,7 @@ mod tests {
         let done = joint.after(&ConfigChange::leave_joint(), Index(7));
         assert_eq!(judge(&what(3, 4, 4), &done), Decision::Done);
         assert_eq!(judge(&what(2, 4, 4), &done), Decision::Refused(ChangeError::Exists(four)));
-        // The old one was made a non-voting member instead of being removed: nothing is under way any more.
+        // The old replica was demoted instead of removed, so nothing is in progress.
         let demoted = [ConfigChange::add_voter(four, member(4)), ConfigChange::add_learner(ReplicaId(3), member(3))];
         let changes = demoted.map(|change| change.changes).concat();
         let joint = begun.after(&ConfigChange { changes, ..ConfigChange::default() }, Index(6));

@@ -110,7 +110,7 @@ impl Replica {
         tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, entries, "log compacted");
     }
 
-    /// What holds the log where, if anything does.
+    /// The index and reason of the hold on the log, if any.
     fn hold(&self) -> Option<(Index, LogHold)> {
         let start = self.core.start().index;
         let pinned = self.retention.first_pinned(start);
@@ -120,7 +120,7 @@ impl Replica {
         pinned.into_iter().chain(older).chain(sent).min_by_key(|(bound, _)| *bound)
     }
 
-    /// Through where the log goes behind the newest recorded snapshot, held or not.
+    /// The configured compaction index for the newest recorded snapshot, ignoring holds.
     fn configured_compaction(&self) -> Index {
         Index(self.snapshots.recorded().0.saturating_sub(self.config.compaction_overhead))
     }

@@ -66,9 +66,9 @@ impl Replica {
     }
 }
 
-/// Why a request can't become a save at this place, if so.
+/// Why the request cannot be saved at `index`, if so.
 fn refusal(request: &SnapshotRequest, index: Index) -> Option<SnapshotRefusal> {
-    // There is no place in the log that the snapshot could stand for.
+    // The snapshot would have no log position.
     if index.is_zero() {
         return Some(SnapshotRefusal::NothingApplied);
     }

@@ -9,45 +9,44 @@ use longboat_raft::{Index, ReplicaId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of log that may gather behind a snapshot that is on its way, or as many as its receiver has of it.
+/// The log bytes retained for a transfer. The limit rises to the bytes that the receiver already has.
 pub(crate) const KEPT_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Debug)]
 struct RetainedLog {
     to: ReplicaId,
     index: Index,
-    /// Bytes that the log had taken in this life when the transfer began.
+    /// The total bytes appended when the transfer began.
     log_bytes: u64,
     /// Bytes that the receiver has.
     received: Arc<AtomicU64>,
-    /// When it had arrived, the log went through here: with that the receiver has gone on from it.
+    /// The last index when the snapshot arrived. The receiver has caught up once it matches this.
     arrived: Option<Index>,
 }
 
 impl RetainedLog {
-    /// Whether its receiver has gone on, and needs none of the log for that any more.
+    /// Whether the receiver has caught up, and needs no retained log.
     fn is_over(&self, matched: Index) -> bool {
         self.arrived.is_some_and(|last| matched >= last.max(self.index.next()))
     }
 }
 
-/// The snapshots on their way to a group's followers.
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingSnapshots {
-    /// Bytes that the log has taken in this life.
+    /// The bytes appended to the log in this incarnation.
     log_bytes: u64,
     transfers: Spare<Transfers>,
 }
 
-/// What most groups have none of.
+/// Kept separate because most groups have no transfers.
 #[derive(Debug, Default)]
 struct Transfers {
     list: Vec<RetainedLog>,
     /// The newest transfer to each follower, until it has ended.
     under_way: Vec<(ReplicaId, u64)>,
-    /// Followers that wait until the host has room for another transfer.
+    /// Followers that wait for a send permit.
     waiting: Vec<ReplicaId>,
-    /// The group is in the host's line.
+    /// The group is queued for a permit.
     queued: bool,
     has_turn: bool,
 }
@@ -63,7 +62,7 @@ impl Emptied for Transfers {
 }
 
 impl OutgoingSnapshots {
-    /// The host has no room for another transfer. Returns whether the group is to join the host's line.
+    /// Records that a follower waits for a permit. Returns whether the group must be queued for one.
     pub(crate) fn wait(&mut self, to: ReplicaId) -> bool {
         let transfers = &mut *self.transfers;
         if !transfers.waiting.contains(&to) {
@@ -72,7 +71,7 @@ impl OutgoingSnapshots {
         !std::mem::replace(&mut transfers.queued, true)
     }
 
-    /// The group was the next in line.
+    /// Records that the group has reached the front of the permit queue.
     pub(crate) fn has_turn(&mut self) {
         let transfers = &mut *self.transfers;
         (transfers.queued, transfers.has_turn) = (false, true);
@@ -86,22 +85,21 @@ impl OutgoingSnapshots {
         waited
     }
 
-    /// The log has taken so many bytes.
     pub(crate) fn logged(&mut self, bytes: u64) {
         self.log_bytes += bytes;
     }
 
-    /// Bytes that the log has taken in this life.
+    /// The bytes appended to the log in this incarnation.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.log_bytes
     }
 
-    /// Whether a follower is being sent one.
+    /// Whether a transfer is in progress.
     pub(crate) fn is_under_way(&self) -> bool {
         !self.transfers.under_way.is_empty()
     }
 
-    /// A snapshot at `index` is on its way to a follower.
+    /// Records the start of a transfer of the snapshot at `index`.
     pub(crate) fn begins(&mut self, to: ReplicaId, index: Index, number: u64, received: Arc<AtomicU64>) {
         let transfers = &mut *self.transfers;
         transfers.under_way.retain(|one| one.0 != to);
@@ -110,8 +108,8 @@ impl OutgoingSnapshots {
         transfers.list.push(RetainedLog { to, index, log_bytes: self.log_bytes, received, arrived: None });
     }
 
-    /// It arrived, or did not; the log goes through `last`. Returns false when another one to the same follower has taken its place: the
-    /// end of one that began in an earlier leadership, and stood since, says nothing of that.
+    /// Records the end of a transfer while the log ends at `last`. Returns false if a newer transfer to the follower
+    /// has superseded it, as when it has been stalled since an earlier term.
     pub(crate) fn ended(&mut self, to: ReplicaId, number: u64, ok: bool, last: Index) -> bool {
         let transfers = &mut *self.transfers;
         let before = transfers.under_way.len();
@@ -124,13 +122,13 @@ impl OutgoingSnapshots {
         true
     }
 
-    /// Whether log was kept for a follower that needs it no more.
+    /// Whether log is retained for a follower that no longer needs it.
     pub(crate) fn has_caught_up(&self, matched: impl Fn(ReplicaId) -> Option<Index>) -> bool {
         self.transfers.list.iter().any(|one| matched(one.to).is_none_or(|matched| one.is_over(matched)))
     }
 
-    /// Forgets those that need the log no more, by how much of it each member is known to have. Returns the followers whose transfers are
-    /// to be broken off, because too much has gathered behind them.
+    /// Releases the log of followers that have caught up. Returns those whose transfers retain too much and must be
+    /// aborted.
     pub(crate) fn settle(&mut self, matched: impl Fn(ReplicaId) -> Option<Index>) -> Vec<ReplicaId> {
         let (now, mut late) = (self.log_bytes, Vec::new());
         let Some(transfers) = self.transfers.get_mut() else { return late };
@@ -142,7 +140,7 @@ impl OutgoingSnapshots {
             }
             let is_over = one.is_over(matched);
             if one.arrived.is_some() && !is_over {
-                // What it has of the log need not be kept for it.
+                // Entries that the follower has need not be retained.
                 one.index = one.index.max(matched);
             }
             !is_over && !too_much
@@ -151,7 +149,7 @@ impl OutgoingSnapshots {
         late
     }
 
-    /// The index that the log must not be truncated beyond, if any.
+    /// The highest index that may be compacted, if limited.
     pub(crate) fn floor(&self) -> Option<Index> {
         self.transfers.list.iter().map(|one| one.index).min()
     }
@@ -172,7 +170,7 @@ mod tests {
         sending.begins(TO, Index(10), 1, Arc::clone(&received));
         sending.logged(KEPT_BYTES_MAX);
         assert_eq!((sending.settle(has(0)), sending.floor()), (vec![], Some(Index(10))));
-        // It has arrived, and its receiver has not gone on from it.
+        // The snapshot has arrived, but its receiver has not caught up.
         assert!(sending.ended(TO, 1, true, Index(15)));
         assert_eq!((sending.settle(has(10)), sending.floor()), (vec![], Some(Index(10))));
         assert_eq!(
@@ -182,14 +180,14 @@ mod tests {
         );
         assert!(!sending.has_caught_up(has(14)) && sending.has_caught_up(has(15)));
         assert_eq!((sending.settle(has(15)), sending.floor()), (vec![], None));
-        // One that is slower than the log grows is broken off, and a newer snapshot is sent in its place.
+        // A transfer slower than the log's growth is aborted in favour of a newer snapshot.
         sending.begins(TO, Index(20), 2, Arc::clone(&received));
         received.store(2 * KEPT_BYTES_MAX, Ordering::Relaxed);
         sending.logged(2 * KEPT_BYTES_MAX);
         assert_eq!((sending.settle(has(11)), sending.floor()), (vec![], Some(Index(20))));
         sending.logged(1);
         assert_eq!((sending.settle(has(11)), sending.floor()), (vec![TO], None));
-        // Who is no member any more needs nothing.
+        // A removed member needs no log.
         sending.begins(TO, Index(30), 3, received);
         assert_eq!((sending.settle(|_| None), sending.floor()), (vec![], None));
     }

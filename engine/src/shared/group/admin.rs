@@ -27,93 +27,92 @@ pub struct Changed {
     pub membership: Arc<Membership>,
 }
 
-/// A request on its way to the replica's worker.
+/// An admin request for a replica's worker.
 #[derive(Debug)]
 pub enum AdminRequest {
-    /// Hand leadership over.
+    /// Transfer leadership.
     Transfer(ReplicaId, Reply<Transferred>),
     /// Change the membership.
     Change(ConfigChange, Reply<Changed>),
-    /// Put a new replica in the place of another, step by step.
+    /// Replace a replica, in several steps.
     Replace(Replacement, Reply<Changed>),
-    /// Who is to lead when it can.
+    /// Set the preferred leader.
     Prefer(Option<ReplicaId>, Reply<()>),
-    /// Something about the log.
+    /// A log request.
     Log(LogRequest),
 }
 
-/// Which replica takes the place of which.
+/// The parameters of a replica replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replacement {
-    /// The voter that goes.
+    /// The voter to remove.
     pub old: ReplicaId,
-    /// The replica that comes.
+    /// The replica to add.
     pub new: ReplicaId,
-    /// Where it lives.
+    /// The new replica's location.
     pub member: Member,
 }
 
-/// The deadline of a request that is in hands which do not look at it: the replica does. The first outcome wins.
+/// Lets the replica enforce the deadline of a request that runs elsewhere. The first outcome wins.
 #[derive(Debug)]
 pub(crate) struct Timeout {
     /// The request's outcome, in slot 0.
     pub(crate) results: Arc<dyn AnyCompletion>,
-    /// When its client gives up.
     pub(crate) deadline: Time,
-    /// What it waits for.
+    /// The stage to report on timeout.
     pub(crate) stage: Stage,
 }
 
 impl Timeout {
-    /// Whether anybody else still has to do with the request.
+    /// Whether the request still has another holder.
     pub(crate) fn is_open(&self) -> bool {
         Arc::strong_count(&self.results) > 1
     }
 
-    /// The client waits no longer; what it asked for goes on.
+    /// Times out the client. The operation continues.
     pub(crate) fn expire(self) {
         self.fail(&RequestError::Timeout { stage: self.stage, may_have_applied: false });
     }
 
-    /// The request ends with this error, if it has not ended yet.
+    /// Fails the request, unless it is already resolved.
     pub(crate) fn fail(&self, error: &RequestError) {
         self.results.fail(0, 1, error);
     }
 }
 
-/// Where the outcome of one request goes.
+/// The sending half of a request's result.
 #[derive(Debug)]
 pub struct Reply<T: Send + 'static> {
     results: Option<Arc<Completion<T>>>,
-    /// When its client gives up.
+    /// The client's deadline.
     pub deadline: Time,
 }
 
 impl<T: Send + 'static> Reply<T> {
-    /// A reply, and what its client waits on.
+    /// Creates a reply and the client's pending result.
     pub fn new(deadline: Time) -> (Pending<T>, Self) {
         let (pending, results) = Pending::single();
         (pending, Self { results: Some(results), deadline })
     }
 
-    /// A reply to who waits for the only result of `results`.
+    /// A reply that resolves the only slot of `results`.
     pub(crate) const fn to(results: Arc<Completion<T>>, deadline: Time) -> Self {
         Self { results: Some(results), deadline }
     }
 
-    /// Whether the outcome is open.
+    /// Whether the reply is unresolved.
     pub fn is_open(&self) -> bool {
         self.results.is_some()
     }
 
-    /// Tells the outcome. The first one counts.
+    /// Resolves the request. The first outcome wins.
     pub fn resolve(&mut self, outcome: Result<T, RequestError>) {
         if let Some(results) = self.results.take() {
             results.complete(0, std::iter::once(outcome));
         }
     }
 
-    /// What its deadline fails while it waits for `stage`.
+    /// A handle that times the request out at `stage`.
     pub(crate) fn timeout(&self, stage: Stage) -> Option<Timeout> {
         let results = Arc::clone(self.results.as_ref()?) as Arc<dyn AnyCompletion>;
         Some(Timeout { results, deadline: self.deadline, stage })
@@ -128,7 +127,7 @@ impl<T: Send + 'static> Reply<T> {
 }
 
 impl<T: Send + 'static> Drop for Reply<T> {
-    /// A request that nobody carried out, because its replica or host is gone, is resolved all the same.
+    /// Resolves a request that was abandoned because its replica or host is gone.
     fn drop(&mut self) {
         self.resolve(Err(RequestError::Stopped));
     }

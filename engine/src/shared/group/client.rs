@@ -24,15 +24,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Chunks of a group's reads that may be under way when it takes more.
+/// The most read chunks in flight per group.
 const READS_UNDER_WAY_MAX: u64 = 4096;
-/// Rare requests of one group that may wait for its worker.
+/// The most queued admin requests per group.
 const ADMIN_WAITING_MAX: u32 = 1024;
 
 /// Slots of one completion.
 pub type Part<T> = (Arc<Completion<T>>, Range<u32>);
 
-/// What a queue was like before a batch, to go back to when one of its commands is refused.
+/// The queue's state before a batch, restored if one of its commands is refused.
 pub(crate) struct Mark {
     chunks: usize,
     last: Option<(usize, usize)>,
@@ -41,19 +41,19 @@ pub(crate) struct Mark {
     sequence: u64,
 }
 
-/// What a command's entry will have.
+/// The source of a command's payload.
 pub(crate) enum CommandBody<'a, C> {
-    /// What its codec writes.
+    /// To be encoded by its codec.
     Plain(&'a C),
-    /// This, which was made before and is within the limit.
+    /// Already encoded, and within the size limit.
     Packed(PayloadCodec, &'a [u8]),
 }
 
 impl GroupShared {
-    /// Why a new request can't be taken, if so.
+    /// Checks that the replica accepts requests.
     ///
     /// # Errors
-    /// The replica is closed, or its host has failed or closes.
+    /// If the replica is closed, or its host has failed or is closing.
     pub fn check_open(&self) -> Result<(), RequestError> {
         if let Some(error) = self.refusal() {
             return Err(error);
@@ -65,18 +65,17 @@ impl GroupShared {
         if host.health.is_closing() { Err(RequestError::Stopped) } else { Ok(()) }
     }
 
-    /// The moment at which a request that is made now gives up: on the next full millisecond, so that requests that
-    /// arrive together share it.
+    /// The deadline for a new request, rounded up to a millisecond so that concurrent requests share it.
     pub fn deadline_after(&self, timeout: Duration) -> Time {
         const TICK: u64 = 1_000_000;
         let at = self.host.clock.now().plus_nanos(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX));
         Time(at.0.saturating_add(TICK - 1) / TICK * TICK)
     }
 
-    /// Leaves commands for a state machine of type `S`, which the replica must have. They keep their order.
+    /// Enqueues commands in order. The replica's state machine must have type `S`.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when the queue is full, a command that is too large, or that the replica takes no requests.
+    /// [`RequestError::Busy`] if the queue is full. Also fails if a command is too large or the replica is closed.
     pub fn enqueue<S: Machine>(
         &self,
         commands: impl ExactSizeIterator<Item = S::Command>,
@@ -88,8 +87,8 @@ impl GroupShared {
         let mut parts = Vec::with_capacity(1);
         let mut commands = commands;
         let count = commands.len();
-        // Without the lock: it takes longer than all the rest, and the group's worker may want the queue meanwhile. So may what the
-        // commands come from, which is the caller's code.
+        // Outside the lock: compression is the slowest part, and both the worker and the caller's iterator may need the
+        // queue.
         let packed = self.packed::<S>(&mut commands)?;
         let commands: SmallVec<[S::Command; 1]> = commands.collect();
         {
@@ -123,13 +122,13 @@ impl GroupShared {
         Ok(parts)
     }
 
-    /// The user's code panicked as it wrote a command. What was added before goes: nobody waits for it, and its client may well send it again.
+    /// Rolls the batch back after a codec panic: its earlier commands have no waiter, and the client may resend them.
     pub(crate) fn take_back(&self, inbox: &mut Inbox, mark: &Mark, panic: Box<dyn Any + Send>) -> ! {
         self.rollback(inbox, mark);
         std::panic::resume_unwind(panic)
     }
 
-    /// Whether the host has the memory and the disk for more.
+    /// Checks the host's memory and disk budgets.
     pub(crate) fn check_takes_commands(&self) -> Result<(), RequestError> {
         if self.host.is_out_of_memory() {
             return Err(RequestError::Busy);
@@ -137,7 +136,7 @@ impl GroupShared {
         self.host.budgets.disk().refuses_commands().map_or(Ok(()), Err)
     }
 
-    /// Leaves an entry that is alone in its chunk, since its result is of another type than those of commands.
+    /// Enqueues an entry in its own chunk, because its result type differs from that of commands.
     pub(crate) fn enqueue_alone<T: Send + 'static>(
         &self,
         deadline: Time,
@@ -168,7 +167,6 @@ impl GroupShared {
         Ok(pending)
     }
 
-    /// Whether so many more entries may wait.
     pub(crate) fn check_capacity(&self, inbox: &Inbox, entries: usize) -> Result<(), RequestError> {
         let config = &self.host.config;
         if entries > config.queue_entries_max {
@@ -178,7 +176,7 @@ impl GroupShared {
         if full { Err(RequestError::Busy) } else { Ok(()) }
     }
 
-    /// The commands compressed, in a group that wants that.
+    /// Compresses the commands, if the group is so configured.
     pub(crate) fn packed<S: Machine>(
         &self,
         commands: &mut dyn Iterator<Item = S::Command>,
@@ -193,7 +191,6 @@ impl GroupShared {
         Ok(Some(batch))
     }
 
-    /// Adds a command to those that are compressed.
     pub(crate) fn pack_one<C: Codec>(
         &self,
         batch: &mut PackedBatch,
@@ -210,7 +207,7 @@ impl GroupShared {
         Ok(())
     }
 
-    /// Adds a command, which belongs to a session if `call` says so.
+    /// Adds a command, in a session if `call` is set.
     pub(crate) fn add<S: Machine>(
         &self,
         inbox: &mut Inbox,
@@ -254,7 +251,7 @@ impl GroupShared {
         Ok(())
     }
 
-    /// The open chunk has room for what follows in the same call, as far as that goes into it.
+    /// Reserves space in the open chunk for the rest of the batch, up to the chunk's limit.
     fn expect_more(&self, inbox: &mut Inbox, commands: usize) {
         if commands > 0
             && let Some(chunk) = inbox.chunks.back_mut()
@@ -296,10 +293,10 @@ impl GroupShared {
         self.sequence.store(mark.sequence, Ordering::Relaxed);
     }
 
-    /// Leaves queries for a state machine of type `S`, which the replica must have.
+    /// Enqueues queries. The replica's state machine must have type `S`.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when too many wait, or that the replica takes no requests.
+    /// [`RequestError::Busy`] if too many are pending. Also fails if the replica is closed.
     pub fn enqueue_reads<S: Machine>(
         &self,
         queries: impl ExactSizeIterator<Item = S::Query>,
@@ -310,12 +307,12 @@ impl GroupShared {
         if count > limit {
             return Err(RequestError::TooMany { asked: count, limit });
         }
-        // Those that a state machine has not answered yet count too: one that hangs, or is saved, would gather them without end.
+        // Unanswered reads count too, or they would pile up while the state machine is stalled or being saved.
         let (done, taken) = (&self.published.reads_done, &self.published.reads_taken);
         if taken.load(Ordering::Relaxed).saturating_sub(done.load(Ordering::Relaxed)) > READS_UNDER_WAY_MAX {
             return Err(RequestError::Busy);
         }
-        // What they come from is the caller's code, and the group's worker may want the queue meanwhile.
+        // Collected outside the lock: the iterator is user code, and the worker may need the queue.
         let queries: SmallVec<[S::Query; 1]> = queries.collect();
         let part = {
             let mut slot = self.inbox.lock();
@@ -337,11 +334,11 @@ impl GroupShared {
         Ok(part)
     }
 
-    /// Asks for a snapshot of this replica.
+    /// Requests a snapshot.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when a request waits already, options that do not go together, or that the replica takes no
-    /// requests.
+    /// [`RequestError::Busy`] if a request is already queued. Also fails if the options conflict or the replica is
+    /// closed.
     pub fn enqueue_snapshot(
         &self,
         options: SnapshotOptions,
@@ -367,9 +364,8 @@ impl GroupShared {
         Ok(pending)
     }
 
-    /// Aborts the snapshots of this replica that are asked for or under way, exports and the engine's own too: they end at
-    /// the next block, and their requests with [`RequestError::SnapshotAborted`], unless they are done before. Returns
-    /// whether there was any.
+    /// Aborts all queued and running snapshots, including exports and automatic ones. Unless they finish first, they
+    /// stop at the next block with [`RequestError::SnapshotAborted`]. Returns whether there were any.
     pub fn abort_snapshots(&self) -> bool {
         let waiting = self.inbox.lock().as_mut().and_then(|inbox| inbox.snapshot.take());
         let waited = waiting.is_some();
@@ -379,7 +375,7 @@ impl GroupShared {
         self.stop_saves() || waited
     }
 
-    /// Asks for an index at which a linearizable read may be made; answered when this replica has applied it.
+    /// Requests a read index, which resolves once this replica has applied it.
     ///
     /// # Errors
     /// As [`GroupShared::enqueue_reads`].
@@ -390,7 +386,7 @@ impl GroupShared {
         })
     }
 
-    /// Waits until this replica has applied `index`; answered with how far it has.
+    /// Waits until this replica has applied `index`, and resolves to its applied index.
     ///
     /// # Errors
     /// As [`GroupShared::enqueue_reads`].
@@ -417,10 +413,10 @@ impl GroupShared {
         Ok(pending)
     }
 
-    /// Leaves a request that is made seldom with the replica's worker.
+    /// Sends an admin request to the replica's worker.
     ///
     /// # Errors
-    /// [`RequestError::Busy`] when too many wait, or that the replica takes no requests.
+    /// [`RequestError::Busy`] if too many are queued. Also fails if the replica is closed.
     pub fn request<T: Send + 'static>(
         self: &Arc<Self>,
         deadline: Time,
@@ -438,7 +434,7 @@ impl GroupShared {
 
     pub(crate) fn notify_worker(&self) {
         self.ready(reason::QUEUE);
-        // Whoever closed the replica meanwhile may have emptied the queue before this request was in it.
+        // A concurrent close may have drained the queue before this request was added.
         if let Some((inbox, error)) = self.inbox.abandoned() {
             inbox.fail(&error);
         }
