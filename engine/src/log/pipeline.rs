@@ -1,11 +1,12 @@
-//! A step worker's write pipeline: the batch that the current round fills, and the sealed batches that are not durable yet.
+//! A step worker's write pipeline: the batch that the current round fills, and the sealed batches that are not durable
+//! yet.
 //!
 //! Invariants:
 //! - Batches complete once each, in the order in which they were sealed.
 //! - Held messages travel in the batch; the log writer sends them when it and all earlier batches are durable.
 //! - Tokens never leave the worker. Only the number of the newest durable batch crosses threads.
-//! - The log writer wakes the worker only if a replica acts on the batch at once. A follower with nothing to apply does not: its
-//!   acknowledgement has been sent, and the worker sees the batch in its next round.
+//! - The log writer wakes the worker only if a replica acts on the batch at once. A follower with nothing to apply does
+//!   not: its acknowledgement has been sent, and the worker sees the batch in its next round.
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
@@ -129,7 +130,8 @@ impl WritePipeline {
         }
     }
 
-    /// Whether a batch became durable before the log writer could see the wake request, so that another round is needed.
+    /// Whether a batch became durable before the log writer could see the wake request, so that another round is
+    /// needed.
     pub(crate) fn missed_wake(&self, host: &HostShared) -> bool {
         let reached = host.workers[self.worker].durable.wanted_and_reached();
         self.sealed.front().is_some_and(|batch| batch.seq <= reached)

@@ -1,8 +1,8 @@
 //! The outputs of a round, which a step worker lends to each replica operation.
 //!
-//! Invariant: deferred work runs after the replica's ready handling, when its whole log is sealed and its committed entries are queued
-//! for apply. So a commit index written then never points past the journal, no entry is written twice, and a save follows the
-//! recovery and the applies that precede it.
+//! Invariant: deferred work runs after the replica's ready handling, when its whole log is sealed and its committed
+//! entries are queued for apply. So a commit index written then never points past the journal, no entry is written
+//! twice, and a save follows the recovery and the applies that precede it.
 
 use crate::log::pipeline::WritePipeline;
 use crate::net::outbound::Outbound;

@@ -55,8 +55,8 @@ impl Replica {
         changed
     }
 
-    /// Whether it can free memory by applying. Only then may it refuse appends for lack of memory: uncommitted entries are resolved
-    /// by further appends, so hosts full of them would deadlock.
+    /// Whether it can free memory by applying. Only then may it refuse appends for lack of memory: uncommitted entries
+    /// are resolved by further appends, so hosts full of them would deadlock.
     pub(crate) fn has_unapplied(&self) -> bool {
         self.core.applied_index() < self.core.commit()
     }

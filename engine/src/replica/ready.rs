@@ -1,7 +1,7 @@
 //! Ready handling: routes the output of a replica's core to the log, the network and the apply worker.
 //!
-//! Invariant: a message leaves before the round's batch is durable only if the core marked it as early, or if it is a leader transfer
-//! or consistency check message, which promises nothing.
+//! Invariant: a message leaves before the round's batch is durable only if the core marked it as early, or if it is a
+//! leader transfer or consistency check message, which promises nothing.
 
 use crate::events::ReplicaEvent;
 use crate::replica::Replica;
@@ -20,7 +20,8 @@ impl Replica {
         self.take_applied();
         self.core.take_output(now, out);
         self.keep_routes(out);
-        // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they depend on.
+        // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they
+        // depend on.
         self.persist(cx, now, out);
         let (group, epoch) = (self.config.group, self.epoch);
         for message in out.early.drain(..) {
@@ -64,7 +65,8 @@ impl Replica {
             cx.pipeline.push_token(self.at, token);
         }
         if let Some(meta) = out.recover.clone() {
-            // The log is kept, so recovery need not wait for the record: a crash only leaves the state machine further along that log.
+            // The log is kept, so recovery need not wait for the record: a crash only leaves the state machine further
+            // along that log.
             let record = Some(self.record_install(cx, meta, false));
             cx.pipeline.push(Update { record, ..self.empty_update() });
         }

@@ -1,7 +1,7 @@
 //! Log pins, and the progress of compaction.
 //!
-//! Invariants: pinned entries stay readable until the lease ends or a leader's snapshot replaces the log. A pin is never granted for
-//! an entry whose compaction has begun.
+//! Invariants: pinned entries stay readable until the lease ends or a leader's snapshot replaces the log. A pin is
+//! never granted for an entry whose compaction has begun.
 
 use crate::util::NEVER;
 use longboat_raft::{Core, Index, Time};

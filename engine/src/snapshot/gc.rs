@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Removes snapshot files that no record names: a crash left them, or a newer one has replaced them.
+/// Deletes snapshot files that no record refers to, left by a crash or superseded.
 pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, GroupState>) {
     let store = snapshots.store();
     let found = match store.replicas() {
@@ -32,11 +32,11 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
     }
     for (group, replica) in found {
         if states.get(&group).is_some_and(|s| s.quarantined.is_some()) {
-            // They go when its data is removed: until then they may be all that somebody has.
+            // Kept until the replica's data is removed, since they may be the only copy.
             continue;
         }
         let state = states.get(&group).filter(|s| s.bootstrap.replica == replica && !s.removed);
-        // Of who is not here any more the directory goes, too: a power loss may have brought it back.
+        // A removed replica's directory is deleted too: a power loss may have restored it.
         let removed = match state {
             None => store.remove_replica(group, replica),
             Some(state) => {
@@ -50,7 +50,7 @@ pub(crate) fn remove_orphans(snapshots: &SnapshotIo, states: &AHashMap<GroupId, 
     }
 }
 
-/// The snapshots that may be of use: the recorded one, and those before it from which the log goes on.
+/// The recorded snapshot, and the older ones that the log continues from.
 fn usable(
     store: &SnapshotStore,
     group: GroupId,
@@ -86,10 +86,10 @@ impl SnapshotIo {
         self.spawner.spawn(Box::new(DeleteJob { host, store, group, replica, reply, backoff }));
     }
 
-    /// Of a snapshot that was lost another copy may have come, from somebody who leads no more. One that comes right now is left to the
-    /// core, which will be told of it.
+    /// Deletes any copy of a lost snapshot that a former leader sent. One being received now is left to the core.
     pub(crate) fn remove_copy(&self, group: GroupId, replica: ReplicaId, lost: Index) {
-        // Noted first: a transfer that is not seen here sees this, and waits. One that ends is received before it is gone from the list.
+        // Marked first, so that a transfer not seen here sees the mark and waits. A finishing transfer is marked as
+        // received before it leaves the list.
         self.removing.lock().insert((group, lost));
         if self.receives.is_coming(group) || self.has_received(group, lost) {
             self.removing.lock().remove(&(group, lost));
@@ -98,13 +98,12 @@ impl SnapshotIo {
         }
     }
 
-    /// Whether one at this index is still being removed.
+    /// Whether the snapshot at `index` is still being deleted.
     pub(crate) fn is_removing(&self, group: GroupId, index: Index) -> bool {
         self.removing.lock().contains(&(group, index))
     }
 
-    /// A snapshot was received for a replica that has stopped since: raft never hears of it, and its files go. Not so if what the
-    /// replica left names them.
+    /// Deletes a snapshot received for a replica that has since stopped, unless its stored state refers to it.
     pub(crate) fn stray(&self, shared: &GroupShared, index: Index) {
         let group = shared.group;
         let was_received = self.take_received(group, index).is_some();
@@ -133,7 +132,7 @@ struct RemoveJob {
 }
 
 impl Drop for RemoveJob {
-    /// Also of a job that a closing pool drops.
+    /// Also runs when a closing pool drops the job.
     fn drop(&mut self) {
         if let Some(index) = self.only {
             self.removing.lock().remove(&(self.group, index));
@@ -162,7 +161,7 @@ impl Job for RemoveJob {
             if self.backoff.failed(now) {
                 return JobState::Blocked;
             }
-            // Left for the next start, which removes what no record names.
+            // The next start deletes them as orphans.
             tracing::warn!(group = %self.group, replica = %self.replica, %error, "cannot delete older snapshots");
         }
         JobState::Done
@@ -189,10 +188,10 @@ impl Job for DeleteJob {
             if self.backoff.failed(now) {
                 return JobState::Blocked;
             }
-            // Left for the next start, which removes what no record names.
+            // The next start deletes them as orphans.
             tracing::warn!(%group, %replica, %error, "cannot delete the files of a removed replica");
         }
-        // Before the answer: whoever has it may start the group under another id.
+        // Before replying, since the client may immediately start the group under a new ID.
         let waiting = self.host.registry.finish_removal(group);
         self.reply.resolve(Ok(()));
         waiting.into_iter().for_each(|mut reply| reply.resolve(Ok(())));

@@ -26,23 +26,23 @@ use longboat_transport::Transport;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// What snapshots need of the host: files, the pool, the network.
+/// The files, pools and transport that snapshot jobs use.
 pub struct SnapshotIo {
     pub(crate) host: Arc<HostShared>,
     store: SnapshotStore,
     pub(crate) spawner: Arc<dyn Spawner>,
-    /// For what is short, and waited for: reads of the log, and words that must be durable.
+    /// Runs short, latency-sensitive jobs: log reads and small durable writes.
     pub(crate) housekeeping: Arc<dyn Spawner>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) reader: Arc<dyn LogReader>,
     pub(crate) sends: Sends,
     pub(crate) send_permits: Arc<SendPermits>,
-    /// How many saves there are.
+    /// Limits concurrent saves.
     pub save_permits: Arc<SavePermits>,
     receives: Receives,
-    /// Sizes of received files whose record is not made yet.
+    /// The sizes of received files that are not recorded yet.
     received: Mutex<AHashMap<(GroupId, Index), u64>>,
-    /// Snapshots that are being removed one by one: nothing may come to be under their names before they are gone.
+    /// Individual snapshots being deleted, whose names must not be reused yet.
     removing: Arc<Mutex<AHashSet<(GroupId, Index)>>>,
 }
 
@@ -76,7 +76,7 @@ impl SnapshotIo {
         &self.store
     }
 
-    /// Whether the files of a snapshot that raft is told of were received.
+    /// Whether the files of a delivered snapshot were received.
     pub(crate) fn has_received(&self, group: GroupId, index: Index) -> bool {
         self.received.lock().contains_key(&(group, index))
     }

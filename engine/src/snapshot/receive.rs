@@ -28,13 +28,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Streams that were received of late, and are remembered in case that the word of it was lost.
+/// How many finished streams are remembered, in case the final acknowledgement is lost.
 const FINISHED_MAX: usize = 64;
 
 /// One stream that this host receives.
 #[derive(Debug)]
 struct Receive {
-    /// Who sends it: a chunk of anybody else's is none of it, whatever number it bears.
+    /// The sender. Chunks from other hosts do not belong to the stream, whatever their stream ID.
     from: HostId,
     stream_id: u64,
     term: Term,
@@ -42,12 +42,12 @@ struct Receive {
     chunks: Mutex<Waiting>,
     /// Bytes that are in the file.
     received: AtomicU64,
-    /// All of it was: it is being made durable.
+    /// The file is complete, and is being synced.
     is_whole: AtomicBool,
     replaced: AtomicBool,
 }
 
-/// Chunks that wait for a stream's job, without a gap between them.
+/// Contiguous chunks queued for a stream's job.
 #[derive(Debug, Default)]
 struct Waiting {
     chunks: VecDeque<Chunk>,
@@ -60,13 +60,13 @@ struct Waiting {
 #[derive(Debug)]
 pub struct Receives {
     streams: Mutex<AHashMap<GroupId, Arc<Receive>>>,
-    /// Streams that were received whole: number and length.
+    /// The ID and length of recently finished streams.
     finished: Mutex<VecDeque<(u64, u64)>>,
     rate_limit: RateLimit,
 }
 
 impl Receives {
-    /// Whether a snapshot of this group is on its way here.
+    /// Whether a snapshot of this group is being received.
     pub(crate) fn is_coming(&self, group: GroupId) -> bool {
         self.streams.lock().contains_key(&group)
     }
@@ -75,7 +75,7 @@ impl Receives {
         Self { streams: Mutex::default(), finished: Mutex::default(), rate_limit: RateLimit::new(bytes_per_s) }
     }
 
-    /// The length of a stream that was received whole.
+    /// The length of a finished stream.
     fn finished(&self, stream_id: u64) -> Option<u64> {
         self.finished.lock().iter().find(|f| f.0 == stream_id).map(|f| f.1)
     }
@@ -88,7 +88,7 @@ impl Receives {
 }
 
 impl SnapshotIo {
-    /// A frame arrived on the snapshot lane.
+    /// Handles a frame from the snapshot lane.
     pub fn frame(self: &Arc<Self>, from: HostId, frame: Bytes) {
         match SnapshotFrame::decode(frame) {
             Ok(SnapshotFrame::Chunk(chunk)) => self.chunk(from, chunk),
@@ -122,7 +122,7 @@ impl SnapshotIo {
             return;
         };
         if let Some(bytes) = self.receives.finished(chunk.stream_id) {
-            // It is here already, and the word of it was lost.
+            // Already complete; the acknowledgement was lost.
             return self.answer(from, &key, bytes, ChunkOutcome::Done);
         }
         if let Some(meta) = chunk.meta.take()
@@ -138,13 +138,13 @@ impl SnapshotIo {
         };
         let mut waiting = stream.chunks.lock();
         let (bytes, end) = (chunk.data.len() as u64, chunk.offset + chunk.data.len() as u64);
-        // Sent again, or behind one that was lost: the sender is told how far this is, and goes on from there.
+        // A duplicate or a gap: report the current offset, from which the sender resumes.
         if end <= waiting.end || chunk.offset > waiting.end {
             drop(waiting);
             let received = stream.received.load(Ordering::Relaxed);
             return self.answer(from, &key, received, ChunkOutcome::Accepted);
         }
-        // A sender keeps to its window; one that does not is not listened to any further.
+        // Stop accepting from a sender that exceeds its window.
         if waiting.bytes + bytes > 2 * SNAPSHOT_WINDOW_BYTES {
             stream.replaced.store(true, Ordering::Relaxed);
             return;
@@ -154,7 +154,7 @@ impl SnapshotIo {
         waiting.chunks.push_back(chunk);
     }
 
-    /// Raft is told of a snapshot.
+    /// Delivers a snapshot message to the replica.
     fn deliver(&self, shared: Arc<GroupShared>, from: HostId, key: &ChunkKey, term: Term, meta: SnapshotMeta) {
         let body = Body::Snapshot(Box::new(meta));
         let message = Box::new(Message { from: key.from, to: key.to, term, body });
@@ -162,8 +162,8 @@ impl SnapshotIo {
         self.host.workers[worker].command(Command::Deliver { shared, epoch: key.epoch, from, message });
     }
 
-    /// Whether a snapshot of this size may be received. One that could not come to its end would fill the disk again and again, and have
-    /// commands refused each time. Of those that are made as they are sent nobody knows the size.
+    /// Whether a snapshot of this size fits. One that does not would fill the disk on every attempt, and block
+    /// proposals each time. The size of a streamed view is unknown.
     fn has_space_for(&self, bytes: u64) -> bool {
         let left = || {
             self.store
@@ -173,8 +173,8 @@ impl SnapshotIo {
         self.host.budgets.disk().takes_snapshots() && left()
     }
 
-    /// The first chunk of a stream: a receive job takes it from here, unless it is of no use, a newer one is on its way, or there is
-    /// no room.
+    /// Starts a receive job for a stream's first chunk, unless the snapshot is redundant, superseded, or exceeds the
+    /// host's capacity.
     fn begin(
         self: &Arc<Self>,
         from: HostId,
@@ -183,7 +183,7 @@ impl SnapshotIo {
         meta: SnapshotMeta,
         chunk: &Chunk,
     ) -> Result<(), ChunkOutcome> {
-        // Raft would not believe it, and it would have had a place and room on the disk until then.
+        // Raft would reject it, but only after it had used a receive slot and disk space.
         let lives_on = shared.membership.lock().host_of(key.from);
         if lives_on.is_some_and(|host| host != from) {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
@@ -192,7 +192,7 @@ impl SnapshotIo {
         if !is_of_use(&shared, &meta) {
             tracing::debug!(group = %chunk.group, replica = %shared.replica, index = %meta.pos.index, "redundant snapshot refused");
             if !shared.witness {
-                // Raft takes nothing of it either, and tells the leader how far this replica is: else it would be sent again and again.
+                // Raft ignores it too, but reports this replica's progress, which stops the leader from resending it.
                 self.deliver(shared, from, key, chunk.term, meta);
             }
             return Err(ChunkOutcome::Refused);
@@ -204,8 +204,8 @@ impl SnapshotIo {
             }
             let place = |term: Term, meta: &SnapshotMeta| (term, meta.pos.index);
             let newer = place(chunk.term, &meta).cmp(&place(old.term, &old.meta));
-            // Its sender numbers its streams, and has one for a follower: with another one of the same the old one has ended. Not so
-            // one that is whole: a slow disk would never come to an end.
+            // A sender has one stream per follower, so a higher stream ID ends the old one. A complete stream is kept,
+            // or a slow disk would never finish.
             let again = old.from == from && chunk.stream_id.wrapping_sub(old.stream_id) < u64::MAX / 2;
             let newer = newer.is_gt() || (newer.is_eq() && again && !old.is_whole.load(Ordering::Relaxed));
             if !newer {
@@ -250,8 +250,8 @@ impl SnapshotIo {
     }
 }
 
-/// Whether the replica could do anything with this snapshot: a witness has no state, and what is committed here needs none,
-/// but for a replica that has lost what it would go on from.
+/// Whether the replica needs this snapshot. A witness has no state, and an already committed index is needed only after
+/// state was lost.
 fn is_of_use(shared: &GroupShared, meta: &SnapshotMeta) -> bool {
     let published = &shared.published;
     let is_new = meta.pos.index.0 > published.commit.load(Ordering::Relaxed);
@@ -259,7 +259,7 @@ fn is_of_use(shared: &GroupShared, meta: &SnapshotMeta) -> bool {
     wanted && !shared.witness
 }
 
-/// What names a stream in its answers.
+/// Identifies a stream in its responses.
 #[derive(Clone, Copy, Debug)]
 struct ChunkKey {
     group: GroupId,
@@ -317,7 +317,7 @@ impl ReceiveJob {
 
     fn take(&mut self) -> Result<JobState, SnapshotError> {
         if self.file.is_none() {
-            // What is being removed has the name that this one will have.
+            // The snapshot being deleted has the same name as this one.
             if self.io.is_removing(self.key.group, self.stream.meta.pos.index) {
                 return Ok(JobState::Blocked);
             }
@@ -349,7 +349,7 @@ impl ReceiveJob {
         Ok(JobState::Again)
     }
 
-    /// Whether the file is what was announced, and what this replica can go on from.
+    /// Whether the file matches the announced metadata, and this replica can recover from it.
     fn is_as_announced(&self) -> bool {
         let Some(header) = self.file.as_ref().and_then(|f| f.header()) else { return false };
         let announced = (self.key.group, self.key.epoch, &self.stream.meta);
@@ -357,7 +357,7 @@ impl ReceiveJob {
         same && header.content == Content::Full && header.kind == self.shared.machine.kind()
     }
 
-    /// The files are durable: only now raft hears of the snapshot. What was announced must be what the file says.
+    /// Delivers the durable snapshot to Raft, if the file matches the announced metadata.
     fn hand_over(&mut self) -> JobState {
         let meta = self.stream.meta.clone();
         if !self.is_as_announced() {
@@ -376,7 +376,7 @@ impl ReceiveJob {
 impl Job for ReceiveJob {
     fn step(&mut self, _budget: usize) -> JobState {
         let gone = self.shared.is_closed() || self.io.host.health.is_closing();
-        // Nothing has come, and not only that the pool had no turn for what did.
+        // No chunk has arrived, as opposed to chunks waiting for a busy pool.
         let late = !self.finishing && self.io.host.clock.now().nanos_since(self.moved) > STALL_NANOS;
         let stalled = late && self.stream.chunks.lock().chunks.is_empty();
         if gone || stalled || self.stream.replaced.load(Ordering::Relaxed) {

@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 const STEP_BYTES: usize = 1 << 20;
 
 impl SnapshotIo {
-    /// The pool replaces the state machine's state by a snapshot's. Damage leaves the replica without state; another
+    /// Recovers the state machine from a snapshot on the pool. Corruption leaves the replica without state; any other
     /// failure stops it.
     pub fn recover(self: &Arc<Self>, shared: &Arc<GroupShared>, meta: SnapshotMeta) {
         let (group_shared, io) = (Arc::clone(shared), Arc::clone(self));
@@ -39,7 +39,7 @@ impl SnapshotIo {
                     tracing::error!(group = %shared.group, replica = %shared.replica, %index, %error, "no usable snapshot; requesting one from the leader");
                     recovered(&shared, index, Recovery::Lost);
                 }
-                // A replica that stops has its recovery stopped. Its state machine has not failed, and is not used any more.
+                // Stopping a replica aborts its recovery. That is no failure, and the state machine is not used again.
                 Err(SnapshotError::Stopped) if shared.is_closed() => {
                     tracing::debug!(group = %shared.group, replica = %shared.replica, %index, "recovery stopped");
                 }
@@ -60,7 +60,7 @@ impl SnapshotIo {
         self.spawn_watched(shared, HeldPermit::Nothing, job);
     }
 
-    /// An older snapshot was used: what the log has after it, through where the newest one stood, is applied.
+    /// Replays the log from the fallback snapshot at `used` through `index`.
     fn catch_up(self: &Arc<Self>, shared: Arc<GroupShared>, used: Index, index: Index) {
         sometimes!("older-snapshot-used");
         tracing::warn!(group = %shared.group, replica = %shared.replica, %index, %used, "recovered from an older snapshot; replaying the log");
@@ -72,7 +72,7 @@ impl SnapshotIo {
     }
 }
 
-/// The apply worker and the step worker learn how it ended, in this order.
+/// Reports the outcome to the apply worker, then to the step worker.
 fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     if let Recovery::Done { used } = how {
         tracing::debug!(group = %shared.group, replica = %shared.replica, %index, %used, "state machine recovered");
@@ -86,7 +86,7 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     shared.host.workers[shared.worker()].command(Command::Recovered(Arc::clone(shared), index, how));
 }
 
-/// Applies what the log has between two snapshots.
+/// Replays the log between two snapshots.
 struct CatchUpJob {
     io: Arc<SnapshotIo>,
     shared: Arc<GroupShared>,
@@ -97,16 +97,16 @@ struct CatchUpJob {
     progress: Arc<Progress>,
 }
 
-/// Why the log can't bring a state up to date.
+/// Why the replay failed.
 enum Stuck {
-    /// Its entries can't be read.
+    /// The entries cannot be read.
     Log(String),
     /// The user's code failed.
     Machine(String),
 }
 
 impl CatchUpJob {
-    /// Returns whether there was anything to read at present.
+    /// Replays one batch. Returns whether entries could be read.
     fn some(&mut self) -> Result<bool, Stuck> {
         let read = self.reader.entries(self.shared.group, self.next, self.index, STEP_BYTES);
         let Some(read) = read else { return Ok(false) };

@@ -1,4 +1,5 @@
-//! Saves or exports a prepared state machine on the snapshot pool, and reports the outcome to the replica's step worker.
+//! Saves or exports a prepared state machine on the snapshot pool, and reports the outcome to the replica's step
+//! worker.
 
 use crate::shared::group::GroupShared;
 use crate::shared::group::snapshot::{NotSaved, SaveTask};
@@ -11,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 impl SnapshotIo {
-    /// Step 4: the pool saves the state machine as it was prepared at the task's index.
+    /// Step 2 of a snapshot: saves the state prepared at the task's index, on the pool.
     pub fn save(self: &Arc<Self>, shared: &Arc<GroupShared>, task: SaveTask, prepared: Prepared) {
         tracing::debug!(group = %shared.group, replica = %shared.replica, index = %task.meta.pos.index, export = task.request.export_to().is_some(), "snapshot save started");
         let header = SnapshotHeader {
@@ -30,7 +31,7 @@ impl SnapshotIo {
         let index = task.meta.pos.index;
         let place = task.request.permit.as_ref().map_or(HeldPermit::Nothing, |permit| HeldPermit::Save(permit.turn()));
         let on_done = move |result: Result<SavedSnapshot, SnapshotError>| {
-            // Storage that can't be synced is not to be trusted with more.
+            // Storage that cannot be synced must not take further writes.
             if let Err(error @ (SnapshotError::Machine(_) | SnapshotError::Panicked(_))) = &result
                 && needs_sync
             {
@@ -52,20 +53,20 @@ impl SnapshotIo {
         self.spawn_watched(shared, place, job);
     }
 
-    /// A save did not begin: its request ends, and the last request's index is put back.
+    /// Reports a save that did not start, which ends its request and restores the previous request's index.
     pub fn not_saved(&self, shared: &Arc<GroupShared>, task: SaveTask, why: NotSaved) {
         let outcome = Box::new(task.ended(Err(why)));
         self.host.workers[shared.worker()].command(Command::SnapshotSaved(Arc::clone(shared), outcome));
     }
 }
 
-/// What a snapshot holds. One that stays here has no state of an on-disk state machine: that is in its own storage.
+/// A local snapshot of an on-disk state machine omits the state, which is in its own storage.
 pub(crate) fn content_of(shared: &GroupShared, task: &SaveTask) -> Content {
     let stays = task.request.export_to().is_none();
     if shared.machine.kind() == MachineKind::OnDisk && stays { Content::Metadata } else { Content::Full }
 }
 
-/// How a request ends whose save did. A replica that stops says so itself: what else stops a save is its user.
+/// Maps a save's error to the request's. A stopping replica reports its own error, so any other stop is a user's abort.
 fn failure_of(error: SnapshotError) -> RequestError {
     match error {
         SnapshotError::Stopped => RequestError::SnapshotAborted,

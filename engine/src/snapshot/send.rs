@@ -27,14 +27,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-/// Nanoseconds without progress after which a transfer is given up.
+/// The time without progress after which a transfer is abandoned.
 pub(crate) const STALL_NANOS: u64 = 30_000_000_000;
-/// Nanoseconds without progress after which what is on the way is sent again: at least, and at most.
+/// The minimum and maximum time without progress before chunks in flight are resent.
 const RESEND_NANOS: u64 = 1_000_000_000;
 const RESEND_NANOS_MAX: u64 = STALL_NANOS / 3;
-/// That is this many times what the receiver took for its last step: one that is slow, or held up by its limit, has what it was sent.
+/// The resend timeout, as a multiple of the receiver's last step, so that a slow or throttled receiver gets no
+/// duplicates.
 const STEPS_UNTIL_RESENT: u64 = 4;
-/// Nanoseconds for which a receiver without room is asked again, and between two questions.
+/// How long, and at what interval, a busy receiver is probed.
 const BUSY_NANOS: u64 = 2_000_000_000;
 const BUSY_RETRY_NANOS: u64 = 50_000_000;
 
@@ -42,17 +43,16 @@ const OPEN: u8 = 0;
 const TAKEN: u8 = 1;
 const REFUSED: u8 = 2;
 
-/// What the receiver has said of a stream.
+/// The receiver's responses to a stream.
 #[derive(Debug)]
 struct Answers {
     group: GroupId,
     to: ReplicaId,
-    /// Where that lives: nobody else has a say.
+    /// The receiver's host. Responses from others are ignored.
     host: HostId,
     acked: AtomicU64,
-    /// How often it spoke.
     responses: AtomicU64,
-    /// It has no room, and drops what comes: what it says of that counts for nothing.
+    /// The receiver is busy and drops chunks, so its responses to them are ignored.
     receiver_busy: AtomicBool,
     outcome: AtomicU8,
 }
@@ -70,7 +70,7 @@ impl Sends {
         Self { next_id: AtomicU64::new(0), answers: Mutex::default(), rate_limit: RateLimit::new(bytes_per_s) }
     }
 
-    /// The receiver of a stream says how far it is.
+    /// Handles a receiver's progress report.
     pub(crate) fn status(&self, from: HostId, status: &ChunkStatus) {
         let Some(answers) = self.answers.lock().get(&status.stream_id).cloned() else { return };
         if answers.host != from {
@@ -93,7 +93,6 @@ impl Sends {
         let _ = answers.outcome.compare_exchange(OPEN, outcome, Ordering::AcqRel, Ordering::Relaxed);
     }
 
-    /// Breaks a transfer off.
     pub(crate) fn abort(&self, group: GroupId, to: ReplicaId) {
         for answers in self.answers.lock().values().filter(|a| a.group == group && a.to == to) {
             let _ = answers.outcome.compare_exchange(OPEN, REFUSED, Ordering::AcqRel, Ordering::Relaxed);
@@ -114,14 +113,13 @@ impl SnapshotIo {
     }
 }
 
-/// How long a receiver has had no room, and when it is asked again.
+/// How long the receiver has been busy, and when to probe it next.
 #[derive(Clone, Copy, Debug)]
 struct ReceiverBusy {
     since: Time,
     ask_at: Time,
 }
 
-/// Where the bytes come from.
 enum Source {
     /// A file, opened when the first chunk is due.
     File(Option<Box<OutgoingSnapshot>>),
@@ -129,7 +127,6 @@ enum Source {
     Live(Box<LiveSnapshot>),
 }
 
-/// A chunk on its way.
 struct InFlightChunk {
     end: u64,
     parts: Vec<Bytes>,
@@ -147,31 +144,31 @@ struct SendJob {
     /// How many of these were given to the transport.
     given: usize,
     made: u64,
-    /// The length of the whole, where it is known.
+    /// The total length, if known.
     total: u64,
     all_made: bool,
     acked: u64,
     responses: u64,
-    /// When the receiver last spoke.
+    /// The time of the last response.
     moved: Time,
-    /// When the receiver was last known to have more than before.
+    /// When the acknowledged offset last advanced.
     advanced: Time,
-    /// When what is on the way is sent again, and how long that is after the last progress.
+    /// The time of the next resend, and its delay after the last progress.
     resend_at: Time,
     resend_after: u64,
     receiver_busy: Option<ReceiverBusy>,
     underway: TransferProgress,
-    /// Of the state machine whose view it sends.
+    /// The progress of the streamed state machine.
     progress: Option<Arc<Progress>>,
 }
 
 impl Drop for SendJob {
-    /// Also of a job that panicked, or that a closing pool drops.
+    /// Also runs when the job panics or a closing pool drops it.
     fn drop(&mut self) {
         let (io, shared) = (&self.io, &self.ticket.shared);
         io.sends.answers.lock().remove(&self.stream_id);
         if self.stop.is_some() {
-            // The view goes first: whoever waits for that may close the storage.
+            // Drop the view first: reporting its end may close the storage.
             self.source = Source::File(None);
             io.host.apply[shared.apply_worker].job_done(Arc::clone(shared), MachineJob::Streamed);
         }
@@ -180,7 +177,7 @@ impl Drop for SendJob {
 
 impl SendJob {
     fn new(io: &Arc<SnapshotIo>, ticket: SendTicket, source: Source, stop: Option<Arc<AtomicBool>>) -> Self {
-        // The host's start is in the number, so that an answer to an earlier life's stream matches none.
+        // Seeded per host start, so that a response to an earlier incarnation's stream matches nothing.
         let stream_id = io.host.config.seed.wrapping_add(io.sends.next_id.fetch_add(1, Ordering::Relaxed));
         let (group, to, index) = (ticket.shared.group, ticket.to, ticket.meta.pos.index);
         let answers = Arc::new(Answers {
@@ -243,14 +240,14 @@ impl SendJob {
         }
     }
 
-    /// The receiver has no room: it is asked again now and then. Who has waited for long gives the place to somebody whose receiver
-    /// may have some, and comes back by the next heartbeat's answer. It is given up only when a question has had time to be answered:
-    /// else the receiver might keep room for nobody.
+    /// Probes a busy receiver periodically. After a long wait the permit goes to another follower, and the next
+    /// heartbeat response restarts the transfer. The last probe gets time for an answer, or the receiver might reserve
+    /// a slot for an abandoned stream.
     fn wait_for_receiver(&mut self, now: Time) -> JobState {
         sometimes!("receiver-without-room");
         let at =
             *self.receiver_busy.get_or_insert(ReceiverBusy { since: now, ask_at: now.plus_nanos(BUSY_RETRY_NANOS) });
-        // All of it goes again: nothing was taken.
+        // Nothing was accepted, so resend everything.
         self.given = 0;
         if now < at.ask_at {
             return JobState::Blocked;
@@ -269,7 +266,7 @@ impl SendJob {
         self.resend_at = now.plus_nanos(self.resend_after);
     }
 
-    /// Lets go of what the receiver has.
+    /// Drops the acknowledged chunks.
     fn take_acks(&mut self, now: Time) {
         let (acked, responses) =
             (self.answers.acked.load(Ordering::Acquire), self.answers.responses.load(Ordering::Relaxed));
@@ -290,7 +287,7 @@ impl SendJob {
             self.underway.moved(acked);
             self.ticket.received.store(acked, Ordering::Relaxed);
         }
-        // Nothing was heard for long: what is on the way may be lost. Where it is not, the receiver drops it.
+        // The chunks in flight may be lost. The receiver drops any duplicates.
         if self.given > 0 && now >= self.resend_at {
             self.given = 0;
             self.resend_within(now, 2 * self.resend_after);
@@ -315,9 +312,9 @@ impl SendJob {
                 self.given += 1;
                 JobState::Again
             }
-            // Worth another try until the stall limit: the lane drains.
+            // The lane will drain, so retry until the stall limit.
             Sent::Full => JobState::Blocked,
-            // The connection broke, and with it what was on the way; another one is being made.
+            // The chunks in flight were lost with the connection, which is being re-established.
             Sent::Unreachable => {
                 self.given = 0;
                 JobState::Blocked

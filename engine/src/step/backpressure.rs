@@ -1,7 +1,8 @@
 //! Applies the host's budgets to the replicas of one step worker.
 //!
-//! Invariants: the host's memory total matches the replicas as of each worker's last round. A replica that was paused or told to refuse
-//! appends is resumed when the pressure ends. A change of the disk level reaches all replicas in the round that sees it.
+//! Invariants: the host's memory total matches the replicas as of each worker's last round. A replica that was paused
+//! or told to refuse appends is resumed when the pressure ends. A change of the disk level reaches all replicas in the
+//! round that sees it.
 
 use crate::replica::Replica;
 use crate::shared::host::budgets::Budgets;

@@ -1,4 +1,5 @@
-//! Dispatches the commands in a step worker's mailbox. A command for an unloaded replica is dropped, which fails its request.
+//! Dispatches the commands in a step worker's mailbox. A command for an unloaded replica is dropped, which fails its
+//! request.
 
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};

@@ -17,7 +17,7 @@ use longboat_logdb::ReadError;
 use longboat_raft::{Index, Run, Unread, sometimes};
 
 impl StepWorker {
-    /// A cold read of the entries from `lo` on is done.
+    /// Handles the result of a cold read starting at `lo`.
     pub(super) fn fetched(&mut self, slot: u32, ticket: u64, lo: Index, runs: Result<Vec<Run>, ReadError>) {
         let replica = self.table.replica(slot);
         let (group, id, guard) = (replica.config.group, replica.config.replica, replica.core.guard());

@@ -12,15 +12,15 @@ use longboat_transport::wire::GoneReplica;
 use std::sync::Arc;
 
 impl StepWorker {
-    /// A message of another epoch came. Returns whether it counts all the same.
+    /// Handles a message from another epoch. Returns whether to step it anyway.
     ///
-    /// A replica that joins can't know how often its group was imported, and nobody speaks to it but members that do: they tell it. Once a
-    /// snapshot has brought it members, those are of the epoch that it had then. Its term and its vote it keeps: they forbid, and promise nothing.
+    /// A joining replica cannot know its group's epoch, so it adopts that of the members that contact it. The epoch is
+    /// fixed once a snapshot brings it members. It keeps its term and vote, which only restrict it.
     pub(super) fn on_epoch_mismatch(&mut self, slot: u32, epoch: GroupEpoch, from: HostId, message: &Message) -> bool {
         let replica = self.table.replica(slot);
         let core = &replica.core;
         let knows_nothing = core.membership().hosts.is_empty() && core.last().index.is_zero();
-        // No import makes a later one: whoever says so is broken, and what it says would last.
+        // No import exceeds `EPOCH_MAX`: such a sender is faulty, and its epoch would be persisted.
         let joins = knows_nothing && epoch <= EPOCH_MAX;
         if epoch < replica.epoch || message.to != replica.config.replica || !joins {
             self.reject_stale_epoch(slot, epoch, from, message.from);
@@ -31,12 +31,12 @@ impl StepWorker {
         true
     }
 
-    /// A replica of a history that an import has ended spoke: it is told. One of a later epoch is not: it knows more than
-    /// this one, and will say so.
+    /// Notifies a sender that an import has ended its epoch. A sender in a later epoch will notify this replica
+    /// instead.
     pub(super) fn reject_stale_epoch(&mut self, slot: u32, epoch: GroupEpoch, host: HostId, replica: ReplicaId) {
         let as_of = self.host.starts();
         let own = self.table.replica(slot);
-        // Without members it has no history, and ends none: its import was cut short, or nobody has told it anything yet.
+        // A replica without members supersedes nothing: its import was interrupted, or it has not been contacted yet.
         let has_history = !own.core.membership().hosts.is_empty();
         if epoch < own.epoch && has_history {
             let superseded = GoneReplica { group: own.config.group, epoch: own.epoch, replica, as_of };
@@ -44,8 +44,7 @@ impl StepWorker {
         }
     }
 
-    /// Another host says that this replica is gone, in a later epoch than its own: its group's history was ended by an import.
-    /// Believed of hosts that its group had members on.
+    /// Handles a notice that an import has superseded this replica's epoch. Accepted only from hosts of its members.
     pub(super) fn on_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
         let replica = self.table.replica(slot);
         let known = replica.core.membership().hosts.values().any(|m| m.host == from);

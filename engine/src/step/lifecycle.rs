@@ -13,17 +13,18 @@ use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Further visits of a replica that stops. Requests go on by one entry in each, and there are few; nothing new is taken meanwhile.
+/// The most extra ready passes on stop. Each advances the few pending requests by one entry, and no new ones are
+/// accepted.
 const STOP_PASSES_MAX: usize = 64;
 
 impl StepWorker {
-    /// The replica stops in order: what it has accepted is sealed first, and once that is durable it may be started again.
+    /// Stops a replica gracefully: seals its accepted entries, and allows a restart once they are durable.
     pub(super) fn stop(&mut self, now: Time, slot: u32, queued: &RequestError, under_way: &RequestError) {
-        // What was not proposed yet must not be proposed by the visit: nothing may come into the log after it.
+        // Ready handling must not propose queued requests, since nothing may enter the log after it.
         self.table.replica(slot).fail_queued(queued);
         self.handle_ready(now, slot);
-        // A change of members whose turn has come with this visit is appended behind what the visit sealed. What the replica is
-        // stopped as is what batches have: else it could not be started again, for want of entries that nobody ever wrote.
+        // Ready handling may append a waiting membership change after the entries that it sealed. The stopped state
+        // must match the batches, or a restart would need entries that were never written.
         for _ in 0..STOP_PASSES_MAX {
             if !self.table.replica(slot).core.has_unsealed() {
                 break;
@@ -32,14 +33,14 @@ impl StepWorker {
         }
         let replica = self.table.replica(slot);
         let state = Box::new(replica.stored_state());
-        // The commit index goes along, so that the stopped group keeps no segment from being settled.
+        // Write the commit index, so that the stopped group does not block the checkpoint of a segment.
         let update = replica.empty_update();
         self.cx.pipeline.push(update);
         self.unload(slot, queued, under_way);
         self.cx.pipeline.after_durable(AfterDurable::Stopped(state));
     }
 
-    /// The replica moves in.
+    /// Loads a replica.
     pub(super) fn start(&mut self, now: Time, replica: Box<Replica>) {
         let shared = Arc::clone(&replica.shared);
         let at = self.table.insert(replica);
@@ -55,13 +56,13 @@ impl StepWorker {
         replica.core.set_full(now, self.backpressure.is_disk_low());
         replica.advance(now);
         self.table.activate(slot);
-        // Somebody stopped it since it was listed, and was told that it would: the command came before it moved in.
+        // A stop was accepted after the replica was registered, and its command arrived before the load.
         if shared.stopping.load(Ordering::SeqCst) {
             self.guarded(slot, |w| w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown));
         }
     }
 
-    /// The replica moves out. What was queued was not applied; what was under way may have been.
+    /// Unloads a replica. Queued requests were not applied; those in flight may have been.
     pub(super) fn unload(&mut self, slot: u32, queued: &RequestError, under_way: &RequestError) {
         let Some(mut replica) = self.table.remove(slot) else { return };
         self.backpressure.release(&mut replica);
@@ -78,7 +79,7 @@ impl StepWorker {
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }
 
-    /// The replica stops for as long as the host runs: what it was told, or what it did, contradicts itself.
+    /// Stops a replica after an invariant violation, until the host restarts.
     pub(super) fn quarantine(&mut self, slot: u32, why: &str) {
         let replica = self.table.replica(slot);
         let (group, id) = (replica.config.group, replica.config.replica);
@@ -90,11 +91,11 @@ impl StepWorker {
         self.host.registry.quarantine(group, replica.epoch, members);
         self.cx.pipeline.after_durable(AfterDurable::Quarantined { group, term, vote });
         self.unload(slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
-        // Nothing else will unload it: whoever waits for that to remove its data is answered now.
+        // No further unload follows, so answer the waiting removals now.
         self.teardown.run_removals(&mut self.cx, group);
     }
 
-    /// The log store failed: every request ends, nothing is sent any more.
+    /// Fails every request and stops sending, after a log store failure.
     pub(super) fn fail(&mut self) {
         sometimes!("store-failed-under-a-host");
         self.failed = true;
@@ -109,7 +110,7 @@ impl StepWorker {
         self.host.registry.abandon_removals();
     }
 
-    /// After a failure: a replica that is still on its way in is turned away. What other commands hold resolves by being dropped.
+    /// Rejects arriving replicas after a failure. Other commands are dropped, which fails their requests.
     pub(super) fn refuse_commands(&mut self) {
         let error = RequestError::HostFailed(self.host.health.failure().unwrap_or_default());
         drop(self.inbox().take_commands());
@@ -119,7 +120,7 @@ impl StepWorker {
         }
     }
 
-    /// A replica that was told that it is gone for good stops; what waits there is told so.
+    /// Stops a replica that has learned of its removal, and fails its requests accordingly.
     pub(super) fn stop_if_removed(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
         let Some(change) = replica.removed_by() else { return };

@@ -50,7 +50,8 @@ impl Inbound {
 }
 
 impl StepWorker {
-    /// Steps received frames, those of the control lane first, until the round's time is up. Returns whether some are left.
+    /// Steps received frames, those of the control lane first, until the round's time is up. Returns whether some are
+    /// left.
     pub(super) fn take_frames(&mut self, now: Time) -> bool {
         self.inbound.refill(&self.host.workers[self.index]);
         self.step_lane(now, Lane::Control, ROUND_NANOS_MAX / 2);
@@ -58,8 +59,8 @@ impl StepWorker {
         !self.inbound.is_empty()
     }
 
-    /// Steps a lane's frames until `nanos` after the round began, and at least one: a flood on one lane slows the other down,
-    /// and never stops it.
+    /// Steps a lane's frames until `nanos` after the round began, and at least one: a flood on one lane slows the other
+    /// down, and never stops it.
     fn step_lane(&mut self, now: Time, lane: Lane, nanos: u64) {
         while let Some(frame) = self.inbound.pop(lane) {
             self.inbox().frame_done(&frame);
@@ -70,7 +71,7 @@ impl StepWorker {
         }
     }
 
-    /// Steps the messages of a frame, some at a time: the replicas that they are for are warmed first.
+    /// Steps a frame's messages in batches, prefetching their replicas.
     fn step_frame(&mut self, now: Time, frame: InFrame) {
         let mut messages = wire::messages(frame.frame);
         let mut ahead = std::mem::take(&mut self.inbound.ahead);
@@ -91,8 +92,8 @@ impl StepWorker {
         self.inbound.ahead = ahead;
     }
 
-    /// Takes the next messages of a frame and finds whom they are for. Returns false at the end of the frame, and when the
-    /// rest of it makes no sense.
+    /// Decodes the next messages and looks up their replicas. Returns false at the end of the frame, or if the rest is
+    /// malformed.
     fn look_ahead(
         &mut self,
         from: HostId,
@@ -110,7 +111,7 @@ impl StepWorker {
                 None => return false,
             };
             match self.table.find(incoming.group) {
-                // A snapshot comes in chunks, and is told to raft when its files are durable; never like this.
+                // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
                 Some(_) if matches!(incoming.message.body, Body::Snapshot(_)) => {
                     self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
                 }
@@ -154,7 +155,7 @@ impl StepWorker {
             self.cx.outbound.expedite(now, from);
         }
         match message.body {
-            // Only members have a say in who leads.
+            // Only members may request a leader transfer.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {
                 replica.asked_to_transfer(now, TransferRequester { replica: message.from, question, to });
                 return self.table.activate(slot);
@@ -180,10 +181,10 @@ impl StepWorker {
             }
             _ => {}
         }
-        // Most acknowledgements come when others had been faster, and nothing is to be done about them.
+        // Most acknowledgements arrive after the quorum was reached, and need no ready handling.
         let may_pass = matches!(message.body, Body::AppendAccepted { .. });
         let stepped = replica.core.step(now, message);
-        // What the majority lacks now may be what this host's own disk is busy with.
+        // The quorum may now depend on this host's own pending write.
         let awaits_disk = may_pass && replica.core.awaits_disk();
         let passes = may_pass && stepped.is_ok() && !replica.has_ready();
         self.cx.pipeline.wake_when_durable(awaits_disk);

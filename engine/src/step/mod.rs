@@ -1,7 +1,8 @@
 //! The step worker, which owns the Raft state of its groups and advances it in rounds.
 //!
-//! A round feeds each ready replica its commands, durable batches, messages, client requests and deadlines, then handles its output.
-//! It ends with one batch for the log writer, one frame per host and lane, and one hand-off per apply worker.
+//! A round feeds each ready replica its commands, durable batches, messages, client requests and deadlines, then
+//! handles its output. It ends with one batch for the log writer, one frame per host and lane, and one hand-off per
+//! apply worker.
 
 mod backpressure;
 mod commands;
@@ -38,11 +39,11 @@ use longboat_rsm::{RequestError, panic_text};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-/// Visits of one group in one round; what is still active then is visited in the next round.
+/// The most ready passes per group and round. Remaining work waits for the next round.
 const READY_PASSES_MAX: usize = 3;
 
-/// Bytes to be made durable from which on the log writer is told before anything is sent: the kernel takes about as long to
-/// copy this to the sockets as the disk to write a block.
+/// The batch size from which the write is submitted before messages are sent. Copying this much to the sockets takes
+/// about as long as writing a block.
 const WRITE_FIRST_BYTES: u64 = 64 << 10;
 
 /// One step worker.
@@ -136,7 +137,7 @@ impl StepWorker {
         &self.host.workers[self.index]
     }
 
-    /// A contradiction stops the replica; else it is visited at the end of the round.
+    /// Quarantines the replica on a violation; otherwise schedules its ready handling.
     fn after_step(&mut self, slot: u32, stepped: Result<(), Violation>) {
         match stepped {
             Ok(()) => self.table.activate(slot),
@@ -144,7 +145,7 @@ impl StepWorker {
         }
     }
 
-    /// Runs what concerns one group; a panic there (a broken assertion over its own state) stops that group only.
+    /// Runs an operation of one group. A panic, such as a failed assertion, stops only that group.
     fn guarded(&mut self, slot: u32, act: impl FnOnce(&mut Self)) {
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| act(self))) {
             let text = panic_text(&*panic);
@@ -196,7 +197,7 @@ impl StepWorker {
         self.expired = expired;
     }
 
-    /// Most deadlines have moved later since they were noted, and most of a leader's that have come find its followers flowing.
+    /// Usually a no-op: the deadline has been postponed, or the leader's followers are replicating normally.
     fn expire_one(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
         let requests = replica.requests_deadline();
@@ -210,8 +211,8 @@ impl StepWorker {
         self.wheel.schedule(slot, deadline);
     }
 
-    /// Collects the output of every active replica. A visit may make its replica active again (what waited for a leader
-    /// was proposed to the one just seen): it is visited once more.
+    /// Handles the output of every active replica. One that becomes active again, for example by proposing parked
+    /// chunks to a new leader, gets another pass.
     fn handle_active(&mut self, now: Time) {
         let mut active = Vec::new();
         for _ in 0..READY_PASSES_MAX {
@@ -273,7 +274,8 @@ impl StepWorker {
     fn flush(&mut self, now: Time) {
         // A closing host has no later round in which to send delayed messages.
         let now = if self.host.health.is_closing() { NEVER } else { now };
-        // A large batch is written while it is being sent. For a small one the network round trip takes longer, so it starts first.
+        // A large batch is written while it is being sent. For a small one the network round trip takes longer, so it
+        // starts first.
         if self.cx.pipeline.open_bytes() >= WRITE_FIRST_BYTES {
             self.cx.pipeline.seal(&self.host.budgets);
         }

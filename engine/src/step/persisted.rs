@@ -25,7 +25,7 @@ impl StepWorker {
             let mix = ahead.filter_map(|slot| self.table.get(slot)).fold(0, |mix, r| mix ^ r.core.warm_durable());
             std::hint::black_box(mix);
             for (at, token) in tokens.by_ref().take(PREFETCH_AHEAD) {
-                // A token of a replica that has moved out is dropped with it.
+                // The tokens of an unloaded replica are dropped.
                 if self.table.replica_at(at).is_none() {
                     continue;
                 }

@@ -18,27 +18,26 @@ use longboat_transport::wire::{GoneReplica, HOST_ITEMS_MAX, HostMessage, Incomin
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 
-/// Silent replicas that a worker wakes per millisecond: the votes and heartbeats of as many share frames and syncs, and what
-/// awake groups have to do goes on beside them.
+/// The replicas that a worker wakes per millisecond: enough to share frames and syncs, without starving active groups.
 const WAKES_PER_MILLI: usize = 64;
 const MILLI: u64 = 1_000_000;
 
 /// Why a replica is woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WakeReason {
-    /// The host of its leader is suspected. When it is heard of again before this one's turn has come, that was a pause: the
-    /// sums of the next beats find those that differ, and the others sleep on.
+    /// Its leader's host is suspected. If that is reachable again before this replica's turn, it stays quiesced; the
+    /// next heartbeat sums find any that differ.
     Suspected(HostId),
-    /// The host of its leader has started anew: what led there does not any more.
+    /// Its leader's host has restarted, so the leader is gone.
     Restarted(HostId),
-    /// Another host differs.
+    /// A peer disagrees about its state.
     Differs,
-    /// A replica of its group has stopped, by what its host said as of this.
+    /// A member has stopped, as of this start count.
     Gone(ReplicaId, Starts),
 }
 
 impl WakeReason {
-    /// Whether this one, noted before, stands for `other` too: it is the same, or made to be.
+    /// Merges `other` into this reason if possible, and returns whether it did.
     fn absorbs(&mut self, other: Self) -> bool {
         match (self, other) {
             (Self::Gone(replica, as_of), Self::Gone(other, later)) if *replica == other => {
@@ -50,8 +49,8 @@ impl WakeReason {
     }
 }
 
-/// Whom to wake, in turn. Each is in it once, with all reasons that came up meanwhile: none stands for another, since who leads may
-/// change before its turn. They are about members of its group, so they are few.
+/// The replicas to wake, in order. Each appears once with all its reasons, since its leader may change before its turn.
+/// The reasons concern its members, so they are few.
 #[derive(Default)]
 struct Queue {
     turns: VecDeque<SlotRef>,
@@ -75,7 +74,7 @@ impl Queue {
 
     fn pop(&mut self) -> Option<(SlotRef, SmallVec<[WakeReason; 1]>)> {
         let Some(at) = self.turns.pop_front() else {
-            // Ten thousands may have been in it.
+            // Frees the capacity, which may be tens of thousands of entries.
             *self = Self::default();
             return None;
         };
@@ -83,7 +82,7 @@ impl Queue {
     }
 }
 
-/// What a worker has to wake, and whom it has to tell.
+/// A worker's pending wakeups.
 #[derive(Default)]
 pub(super) struct Wakeups {
     index: QuiesceIndex,
@@ -93,7 +92,7 @@ pub(super) struct Wakeups {
 }
 
 impl Wakeups {
-    /// When the worker wants its next round for this.
+    /// When the next wakeup is due.
     pub(super) fn next(&self) -> Option<Time> {
         (!self.queue.is_empty()).then_some(self.at)
     }
@@ -148,7 +147,7 @@ impl StepWorker {
         }
     }
 
-    /// Tells a host what is silent here in these buckets; of too many, a part that differs from turn to turn.
+    /// Sends a peer the quiesced groups in these buckets. If there are too many, `turn` selects a part.
     fn list(&mut self, to: HostId, side: Side, mask: u64, turn: u64) {
         let slots: Vec<u32> = self.wakeups.index.slots(to, side, mask).collect();
         if slots.is_empty() {
@@ -164,13 +163,13 @@ impl StepWorker {
         self.cx.outbound.send_to_host(to, &HostMessage::Silent(side, list));
     }
 
-    /// What another host says is silent there. What is otherwise here wakes, here and there.
+    /// Compares a peer's quiesced groups with the local ones, and wakes those that differ on both hosts.
     fn check(&mut self, from: HostId, side: Side, list: &[SilentGroup]) {
         let mut differing: Vec<GroupId> = Vec::new();
         for theirs in list {
             let Some(slot) = self.table.find(theirs.group) else { continue };
             let replica = self.table.replica(slot);
-            // A leader that is still asking will be silent, or will wake its followers, soon.
+            // A leader that is still negotiating will soon quiesce or wake its followers.
             let asking = side == Side::Followed
                 && replica.core.is_falling_quiet()
                 && replica.core.role() == Role::Leader
@@ -189,7 +188,6 @@ impl StepWorker {
         }
     }
 
-    /// Wakes those whose turn it is.
     pub(super) fn wake_due(&mut self, now: Time) {
         if self.wakeups.queue.is_empty() || now < self.wakeups.at {
             return;
@@ -210,7 +208,7 @@ impl StepWorker {
         let Some(replica) = self.table.replica_at(at) else { return };
         match why {
             WakeReason::Suspected(host) | WakeReason::Restarted(host) => {
-                // Meanwhile another may lead.
+                // The leader may have changed meanwhile.
                 if replica.core.leader().and_then(|l| replica.host_of(l)) == Some(host) {
                     sometimes!(matches!(why, WakeReason::Restarted(_)), "leaders-host-started-anew");
                     replica.core.suspect_leader(now);
@@ -225,7 +223,7 @@ impl StepWorker {
         self.table.activate(at.slot);
     }
 
-    /// After a visit: the index and the sums follow what the replica is now.
+    /// Updates the index and the sums after ready handling.
     pub(super) fn update_quiesce_index(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
         if replica.quiesced.is_none() && !replica.core.is_quiet() {
@@ -233,7 +231,7 @@ impl StepWorker {
         }
         let quiesced = if replica.core.is_quiet() { replica.quiesced_state(&self.host.peers) } else { None };
         if replica.core.is_quiet() && quiesced.is_none() {
-            // Of a member whose host is not known nobody would ever tell that it differs.
+            // A mismatch with a member whose host is unknown could never be detected.
             replica.core.wake(now);
             self.table.activate(slot);
         }
@@ -254,9 +252,9 @@ impl StepWorker {
         }
     }
 
-    /// A suspicion is told once, to those that are silent by then. A follower that has agreed may wait for its disk meanwhile, and
-    /// would follow a dead leader in silence for ever. A host is marked before workers are told: either the mark is seen here,
-    /// or the news comes later and finds this one in the index.
+    /// A suspicion event reaches only the replicas already quiesced. A follower that was still waiting for its disk
+    /// would miss it, and follow a dead leader forever. The peer is marked before the event is sent, so either the mark
+    /// is seen here or the event finds this replica in the index.
     fn wake_if_suspected(&mut self, slot: u32, quiesced: &Quiesced) {
         for (host, _) in quiesced.roles.iter().filter(|(_, role)| *role == PeerRole::Follows) {
             if self.host.peers.is_suspected(*host) && !plant::is("suspicion-missed-while-agreeing") {
@@ -265,7 +263,7 @@ impl StepWorker {
         }
     }
 
-    /// A message for a group that does not run here.
+    /// Handles a message for a group that does not run here.
     pub(super) fn on_unknown_group(&mut self, from: HostId, incoming: &Incoming) {
         if let Some(gone) = gone_of(&self.host, incoming) {
             self.cx.outbound.push_gone(from, gone);
@@ -316,7 +314,7 @@ mod tests {
             assert_eq!(reasons[..], [WakeReason::Differs, WakeReason::Suspected(HostId(2)), newest]);
         }
         assert!(queue.pop().is_none() && queue.is_empty());
-        // Who had its turn may be queued again, and a slot that was given to another replica is another.
+        // A woken replica can be queued again, and a reused slot counts as a different replica.
         queue.push(at(1), WakeReason::Differs);
         queue.push(SlotRef { slot: 1, generation: 2 }, WakeReason::Differs);
         assert_eq!(queue.turns.len(), 2);

@@ -11,12 +11,12 @@ use longboat_transport::wire::{DIGEST_BUCKETS, Side};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The silent replicas of one worker that have to do with one host, as slots of the worker.
+/// The slots of a worker's quiesced replicas that involve one peer.
 struct PeerSlots {
     peer: Arc<Peer>,
     led: [Vec<u32>; DIGEST_BUCKETS],
     followed: [Vec<u32>; DIGEST_BUCKETS],
-    /// Those that lead and miss a member there.
+    /// Leaders whose member on the peer has stopped.
     missing: [Vec<u32>; DIGEST_BUCKETS],
 }
 
@@ -30,7 +30,6 @@ impl PeerSlots {
     }
 }
 
-/// The index of one worker.
 #[derive(Default)]
 pub(super) struct QuiesceIndex {
     by_host: AHashMap<HostId, PeerSlots>,
@@ -61,7 +60,7 @@ impl QuiesceIndex {
             let list = slots.list(quiesced.group, *role);
             let at = list.iter().position(|s| *s == slot).expect("the slot is indexed");
             list.swap_remove(at);
-            // An idle host's index is as large as what is in it.
+            // Keeps an idle host's index proportional to its contents.
             if list.capacity() > 64 && list.len() < list.capacity() / 4 {
                 list.shrink_to_fit();
             }
@@ -81,7 +80,7 @@ impl QuiesceIndex {
         buckets.flat_map(|(_, list)| list.iter().copied())
     }
 
-    /// The slots of leaders that miss a member on `host`.
+    /// The slots of leaders whose member on `host` has stopped.
     pub(super) fn missing(&self, host: HostId) -> impl Iterator<Item = u32> + '_ {
         self.by_host.get(&host).into_iter().flat_map(|slots| slots.missing.iter().flatten().copied())
     }

@@ -1,7 +1,7 @@
 //! The replicas of one step worker.
 //!
-//! Invariants: a slot's generation changes whenever a replica enters or leaves it, so a stale [`SlotRef`] finds no replica. A slot is in
-//! the active list at most once.
+//! Invariants: a slot's generation changes whenever a replica enters or leaves it, so a stale [`SlotRef`] finds no
+//! replica. A slot is in the active list at most once.
 
 use crate::replica::Replica;
 use crate::shared::group::GroupShared;
@@ -11,8 +11,7 @@ use longboat_raft::GroupId;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Replicas that are warmed before the first of them is stepped or visited: enough to hide the way to memory, few enough
-/// that what is fetched is still there when its turn comes.
+/// The replicas prefetched at a time: enough to hide memory latency, few enough to stay in the cache.
 pub(crate) const PREFETCH_AHEAD: usize = 16;
 
 /// Replicas by slot and by group, and the list of those that need ready handling.
@@ -122,7 +121,7 @@ impl ReplicaTable {
         self.active.shrink_to_fit();
     }
 
-    /// Fetches what visits of these replicas will look at.
+    /// Prefetches the memory that these replicas' ready handling uses.
     pub(super) fn warm(&self, slots: impl Iterator<Item = u32> + Clone) {
         let replica = |slot: u32| self.get(slot);
         let near = slots.clone().filter_map(replica).map(Replica::warm).fold(0, |a, b| a ^ b);

@@ -2,8 +2,10 @@
 //!
 //! Invariants:
 //! - A replica can be restarted only when its last batch is durable and its state machine has closed its storage.
-//! - A tombstone is written only for a fully stopped replica, and the group cannot start again until its files are deleted.
-//! - Files are deleted only after the tombstone is durable, so no record that survives a crash refers to a missing file.
+//! - A tombstone is written only for a fully stopped replica, and the group cannot start again until its files are
+//!   deleted.
+//! - Files are deleted only after the tombstone is durable, so no record that survives a crash refers to a missing
+//!   file.
 
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::log::pipeline::AfterDurable;
@@ -32,7 +34,8 @@ pub(super) struct Teardown {
 impl Teardown {
     /// Continues a stop whose last batch is durable.
     pub(super) fn stop_durable(&mut self, cx: &mut StepContext, state: Box<GroupState>) {
-        // Filtered first: a handle held across `finish_stop` would be the last, and drop the state machine on this thread.
+        // Filtered first: a handle held across `finish_stop` would be the last, and drop the state machine on this
+        // thread.
         let Some(shared) = cx.io.host.group(state.group).filter(|s| s.machine.holds_storage()) else {
             return self.finish_stop(cx, *state);
         };

@@ -2,12 +2,12 @@
 
 use longboat_raft::Time;
 
-/// Between two tries, in nanoseconds.
+/// The pause between attempts.
 const PAUSE_NANOS: u64 = 50_000_000;
-/// How often something may fail in a row before that counts.
+/// The consecutive failures after which an error is final.
 const FAILURES_MAX: u32 = 20;
 
-/// How often something has failed in a row, and until when it is not tried again.
+/// Counts consecutive failures, and schedules the next attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     failures: u32,
@@ -20,14 +20,14 @@ impl Backoff {
         now < self.until
     }
 
-    /// It has failed. Returns whether it is to be tried again.
+    /// Records a failure. Returns whether to retry.
     pub(crate) fn failed(&mut self, now: Time) -> bool {
         self.failures += 1;
         self.until = now.plus_nanos(PAUSE_NANOS);
         self.failures <= FAILURES_MAX
     }
 
-    /// It went well.
+    /// Records a success.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
@@ -39,12 +39,11 @@ pub(crate) mod tests {
     use longboat_io::Clock;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// A clock that is moved by hand.
     #[derive(Default)]
     pub(crate) struct ManualClock(AtomicU64);
 
     impl ManualClock {
-        /// Another try may be made.
+        /// Advances the clock past one pause.
         pub(crate) fn pause(&self) {
             self.0.fetch_add(PAUSE_NANOS, Ordering::Relaxed);
         }

@@ -9,12 +9,12 @@
 use crate::util::sync::{AtomicBool, Mutex, MutexGuard, Ordering};
 use longboat_raft::plant;
 
-/// What the queue has, `I`, and why it is closed, `E`.
+/// A queue with contents `I` and close reason `E`.
 #[derive(Debug)]
 pub struct ClientQueue<I, E> {
     queue: Mutex<Option<Box<I>>>,
     error: Mutex<Option<Box<E>>>,
-    /// Set after `error`; asked without a lock.
+    /// Set after `error`, and read without a lock.
     closed: AtomicBool,
 }
 
@@ -25,18 +25,17 @@ impl<I, E> Default for ClientQueue<I, E> {
 }
 
 impl<I, E: Clone> ClientQueue<I, E> {
-    /// The queue, to look into or to leave something in. Whoever leaves something tells the worker, and then asks for
-    /// [`ClientQueue::abandoned`].
+    /// Locks the queue. After adding to it, the caller must notify the worker and then call [`ClientQueue::abandoned`].
     pub fn lock(&self) -> MutexGuard<'_, Option<Box<I>>> {
         self.queue.lock()
     }
 
-    /// Takes all.
+    /// Takes the contents.
     pub fn take(&self) -> Option<Box<I>> {
         self.queue.lock().take()
     }
 
-    /// Puts back what was taken, in front of what was left meanwhile, which `join` appends.
+    /// Puts `taken` back at the front. `join` appends the items that arrived meanwhile.
     pub fn put_back(&self, mut taken: Box<I>, join: impl FnOnce(&mut I, I)) {
         let mut queue = self.queue.lock();
         if let Some(mut newer) = queue.take() {
@@ -48,23 +47,23 @@ impl<I, E: Clone> ClientQueue<I, E> {
         *queue = Some(taken);
     }
 
-    /// Takes no more. The first reason counts.
+    /// Closes the queue. The first reason wins.
     pub fn close(&self, error: E) {
         self.error.lock().get_or_insert_with(|| Box::new(error));
         self.closed.store(true, Ordering::SeqCst);
     }
 
-    /// Whether it takes no more.
+    /// Whether the queue is closed.
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Why it takes no more, if so.
+    /// The close reason, if any.
     pub fn refusal(&self) -> Option<E> {
         if self.is_closed() { self.error.lock().as_deref().cloned() } else { None }
     }
 
-    /// What nobody may take any more, because the queue has closed, and why. To be resolved by who is given it.
+    /// Takes the items left in a closed queue, with the close reason. The caller must resolve them.
     pub fn abandoned(&self) -> Option<(Box<I>, E)> {
         let error = self.refusal().filter(|_| !plant::is("left-in-a-closed-queue"))?;
         Some((self.take()?, error))

@@ -11,37 +11,37 @@ use longboat_io::{Job, JobState, Spawner, heap};
 use longboat_raft::Time;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Nanoseconds between looks: falling silent is a matter of seconds.
+/// The check interval. Quiescing takes seconds.
 const LOOK_NANOS: u64 = 1_000_000_000;
-/// Replicas that must have fallen silent since the last time: fewer leave too little behind to look for it.
+/// The fewest newly quiesced replicas that make a trim worthwhile.
 const QUIESCED_MIN: u64 = 1_000;
 
-/// Asks every worker of a host to let go of the buffers that it does not use at the moment, each in a round of its own.
+/// Asks every worker of a host to free its unused buffers in its next round.
 #[derive(Debug, Default)]
 pub struct ShrinkSignal(AtomicU64);
 
 impl ShrinkSignal {
-    /// Whether there was a call since this was last asked with the same `heard`.
+    /// Whether the signal was raised since the last call with this `heard`.
     pub(crate) fn is_new(&self, heard: &mut u64) -> bool {
         let calls = self.0.load(Ordering::Relaxed);
         std::mem::replace(heard, calls) != calls
     }
 }
 
-/// When to do it.
+/// Decides when to trim.
 #[derive(Debug, Default)]
 pub(crate) struct HeapTrim {
     next_look: Time,
-    /// The workers were asked at the last look.
+    /// The last check signalled the workers.
     called: bool,
-    /// Silent replicas at the last look.
+    /// The number of quiesced replicas at the last check.
     seen: u64,
-    /// Those of them after whose silence memory was given back already.
+    /// How many of them an earlier trim has covered.
     done_for: u64,
 }
 
 impl HeapTrim {
-    /// Looks, if it is time to, how many of the host's replicas are silent.
+    /// Checks the number of quiesced replicas, if a check is due.
     pub(crate) fn look(
         &mut self,
         now: Time,
@@ -54,7 +54,7 @@ impl HeapTrim {
         }
         self.next_look = now.plus_nanos(LOOK_NANOS);
         if std::mem::take(&mut self.called) {
-            // Workers run a round for each beat, which come more often than these looks.
+            // The workers have shrunk by now: they run a round per host heartbeat, which is more often than this check.
             spawner.spawn(Box::new(HeapTrimJob));
         }
         let (silent, all) = counts();
@@ -67,7 +67,7 @@ impl HeapTrim {
 
     fn is_due(&mut self, silent: u64, all: u64) -> bool {
         let settled = std::mem::replace(&mut self.seen, silent) == silent;
-        // Those that woke may fall silent again.
+        // Replicas that woke may quiesce again.
         self.done_for = self.done_for.min(silent);
         let due = settled && silent - self.done_for >= QUIESCED_MIN && 2 * silent >= all;
         if due {

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use std::hash::Hash;
 use std::sync::{Arc, Weak};
 
-/// Entries that a table may have before it is first looked for entries that nobody holds.
+/// The table size that triggers the first sweep for unused entries.
 const SWEEP_FIRST: usize = 64;
 
-/// What the replicas of one host share.
+/// The interned values of one host.
 #[derive(Debug, Default)]
 pub struct Interner {
     memberships: Table<Membership>,
@@ -19,24 +19,24 @@ pub struct Interner {
 }
 
 impl Interner {
-    /// The membership, as others hold it if others do.
+    /// Interns a membership.
     pub fn membership(&self, membership: Arc<Membership>) -> Arc<Membership> {
         self.memberships.share(membership)
     }
 
-    /// The settings, as others hold them if others do.
+    /// Interns a core configuration.
     pub fn config(&self, config: &Arc<CoreConfig>) -> Arc<CoreConfig> {
         self.configs.share(Arc::clone(config))
     }
 }
 
-/// Values by their hash. Of two with one hash the later is kept: the other is merely not found any more.
+/// Values by hash. On a collision the newer one wins, and the older is simply no longer shared.
 #[derive(Debug)]
 struct Table<T>(Mutex<(AHashMap<u64, Weak<T>>, usize)>, RandomState);
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        // Seeds of its own, so that runs repeat: nothing that comes from outside decides what is in here.
+        // Fixed seeds keep runs deterministic. The keys are not controlled by external input.
         Self(Mutex::new((AHashMap::new(), SWEEP_FIRST)), RandomState::with_seeds(1, 2, 3, 4))
     }
 }

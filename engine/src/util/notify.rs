@@ -9,7 +9,7 @@ use longboat_transport::Transport;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// How the thread behind some workers is woken.
+/// Wakes the thread that runs a set of workers.
 #[derive(Default)]
 pub struct Notifier {
     thread: Mutex<Option<Thread>>,
@@ -17,7 +17,7 @@ pub struct Notifier {
     transport: OnceLock<Arc<dyn Transport>>,
     notified: AtomicBool,
     waiting: AtomicBool,
-    /// Sleeps that ended before their time.
+    /// The number of sleeps that ended before their timeout.
     wakes: AtomicU64,
 }
 
@@ -28,12 +28,13 @@ impl std::fmt::Debug for Notifier {
 }
 
 impl Notifier {
-    /// A notifier for a thread that is yet to be named. Driven by a simulator it stays without one.
+    /// Creates a notifier with no thread attached. The simulator never attaches one.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// The calling thread is the one to wake, in place of who was so before; with a transport, it waits for sockets.
+    /// Attaches the calling thread, replacing any earlier one. With a transport, it waits on sockets instead of
+    /// parking.
     pub fn attach(&self, transport: Option<Arc<dyn Transport>>) {
         *self.thread.lock() = Some(current());
         if let Some(transport) = transport {
@@ -41,7 +42,7 @@ impl Notifier {
         }
     }
 
-    /// There is something to do.
+    /// Signals that there is work.
     pub fn notify(&self) {
         if self.notified.swap(true, Ordering::SeqCst) {
             return;
@@ -55,7 +56,7 @@ impl Notifier {
         }
     }
 
-    /// Leaves something for the thread, which is told when it is there.
+    /// Runs `leave` to queue work, then notifies.
     pub fn after<R>(&self, leave: impl FnOnce() -> R) -> R {
         if plant::is("woken-before-it-is-left") {
             self.notify();
@@ -79,7 +80,7 @@ impl Notifier {
     /// Sleeps until notified, or for `timeout`. Only for the attached thread.
     pub fn park(&self, timeout: Duration) {
         let early = plant::is("looked-before-it-sleeps") && !self.notified.load(Ordering::SeqCst);
-        // Before the look: whoever notifies after it sees that there is somebody to wake.
+        // Set before the check, so that a later notifier sees that the thread must be woken.
         self.waiting.store(true, Ordering::SeqCst);
         if early || !self.notified.load(Ordering::SeqCst) {
             let begun = Instant::now();

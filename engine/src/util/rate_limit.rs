@@ -4,15 +4,13 @@ use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
-/// How long a limit may be saved up, in nanoseconds: what was not used for longer is lost.
+/// The longest time for which unused bandwidth accumulates.
 const BURST_NANOS: u64 = 20_000_000;
 
-/// How long after its last question a transfer that was refused keeps its turn, in nanoseconds: many times as long as a pool takes to come
-/// round to it again.
+/// How long a throttled transfer keeps its turn after its last attempt: many times the pool's scheduling interval.
 const GONE_NANOS: u64 = 20_000_000;
 
-/// A limit of bytes per second that all transfers of one direction share: who was refused has its turn before who asks later, so that
-/// none of them takes it all.
+/// A rate limit shared by all transfers in one direction. Throttled transfers are served in order, so none is starved.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
     /// Zero for none.
@@ -22,9 +20,9 @@ pub(crate) struct RateLimit {
 
 #[derive(Debug, Default)]
 struct Bucket {
-    /// The moment through which what was let through is paid for.
+    /// The time up to which bandwidth has been consumed.
     through: Time,
-    /// Who was refused, in that order, and when it last asked.
+    /// The throttled transfers in order, with the time of their last attempt.
     waiting: VecDeque<(u64, Time)>,
 }
 
@@ -33,14 +31,14 @@ impl RateLimit {
         Self { bytes_per_s, state: Mutex::default() }
     }
 
-    /// Whether so many bytes of the transfer with this number may go now; they are paid for then. A chunk may go beyond the limit, the
-    /// next waits for it.
+    /// Charges `bytes` to transfer `number` if it may proceed now. A chunk may overdraw the limit, which delays the
+    /// next.
     pub(crate) fn try_acquire(&self, number: u64, now: Time, bytes: usize) -> bool {
         if self.bytes_per_s == 0 {
             return true;
         }
         let mut state = self.state.lock();
-        // Who does not ask any more has ended, or waits for something else.
+        // A transfer that stopped trying has ended or is blocked elsewhere.
         state.waiting.retain(|&(who, asked)| who == number || now.nanos_since(asked) < GONE_NANOS);
         let is_next = state.waiting.front().is_none_or(|w| w.0 == number);
         if state.through > now || !is_next {

@@ -11,23 +11,23 @@ use crate::util::sync::{AtomicU32, AtomicU64, Ordering};
 use longboat_raft::plant;
 use std::hash::Hash;
 
-/// A place in a worker's table of replicas. Slots are used again under a new generation.
+/// A slot in a worker's replica table. Slots are reused under a new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SlotRef {
     /// The slot.
     pub slot: u32,
-    /// Its generation when the replica moved in.
+    /// Its generation when the replica was loaded.
     pub generation: u32,
 }
 
-/// Bit of a route that says that the replica has moved in.
+/// The route bit that marks a loaded replica.
 const LOADED: u64 = 1 << 63;
 /// A route is worker (15 bits), generation (24 bits) and slot (24 bits): sixteen million replicas a worker.
 const WORKER_SHIFT: u32 = 48;
 const GENERATION_SHIFT: u32 = 24;
 const FIELD_MASK: u64 = (1 << 24) - 1;
 
-/// The reasons of one replica, and its place.
+/// A replica's ready reasons and its route.
 #[derive(Debug)]
 pub struct ReadyFlags {
     /// Worker, generation, slot.
@@ -36,7 +36,7 @@ pub struct ReadyFlags {
 }
 
 impl ReadyFlags {
-    /// Of a replica that is yet to move in with this worker.
+    /// The flags of a replica that `worker` has yet to load.
     pub fn new(worker: usize) -> Self {
         Self { route: AtomicU64::new((worker as u64) << WORKER_SHIFT), reasons: AtomicU32::new(0) }
     }
@@ -46,10 +46,10 @@ impl ReadyFlags {
         ((self.route.load(Ordering::SeqCst) & !LOADED) >> WORKER_SHIFT) as usize
     }
 
-    /// Sets a reason. Returns which worker's list the replica is to be put on, and as what, if it is to be.
+    /// Sets a reason. Returns the worker and slot if the caller must add the replica to the ready list.
     #[must_use]
     pub fn set(&self, reason: u32) -> Option<(usize, SlotRef)> {
-        // A replica that has not moved in yet is looked at when it does.
+        // A replica that is not loaded yet is checked when it loads.
         if self.reasons.fetch_or(reason, Ordering::SeqCst) == 0 { self.place() } else { None }
     }
 
@@ -63,14 +63,14 @@ impl ReadyFlags {
         self.reasons.swap(0, Ordering::SeqCst)
     }
 
-    /// The replica has moved into this slot of its worker. Returns as [`ReadyFlags::set`].
+    /// Records the slot into which the replica was loaded. Returns the same as [`ReadyFlags::set`].
     #[must_use]
     pub fn loaded(&self, at: SlotRef) -> Option<(usize, SlotRef)> {
         let worker = (self.worker() as u64) << WORKER_SHIFT;
         let generation = (u64::from(at.generation) & FIELD_MASK) << GENERATION_SHIFT;
         let early = plant::is("looked-before-it-moved-in").then(|| self.reasons.load(Ordering::SeqCst));
         self.route.store(LOADED | worker | generation | u64::from(at.slot), Ordering::SeqCst);
-        // After that: who sets the first reason later finds the route, and who has set it before is found here.
+        // Read after storing the route: a later setter sees the route, and an earlier one is seen here.
         let reasons = early.unwrap_or_else(|| self.reasons.load(Ordering::SeqCst));
         if reasons != 0 { self.place() } else { None }
     }

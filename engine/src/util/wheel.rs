@@ -12,10 +12,9 @@ use longboat_raft::Time;
 const TICK_NANOS: u64 = 1_000_000;
 /// Buckets in the wheel: one lap is 4 s, longer than most deadlines; later ones stay for another lap.
 const BUCKETS: usize = 4096;
-/// Entries for which an emptied bucket keeps room. With more the wheel of a host whose groups fell silent would stay as large as it
-/// was when all of them were awake.
+/// The capacity that an emptied bucket keeps. With more, the wheel would stay at its peak size after groups quiesce.
 const CAPACITY_KEPT: usize = 4;
-/// Likewise for the list of entries that are looked at in one go.
+/// The same for the list of due entries.
 const DUE_KEPT: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
@@ -107,7 +106,7 @@ impl TimingWheel {
         self.due = due;
     }
 
-    /// A moment at or before the next deadline; `None` when there is none.
+    /// A time at or before the next deadline, if there is one.
     pub fn next(&self) -> Option<Time> {
         let start = (self.tick + 1) % BUCKETS as u64;
         for step in 0..=(BUCKETS / 64) as u64 {

@@ -2,14 +2,14 @@
 
 use longboat_raft::Time;
 
-/// What a round came to.
+/// The result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Work {
     /// Something was done.
     pub did: bool,
     /// There is more to do at once.
     pub again: bool,
-    /// The worker wants a round at this moment even if nobody notifies it.
+    /// When the worker needs a round even without a notification.
     pub next: Option<Time>,
 }
 
@@ -27,6 +27,6 @@ impl Work {
 
 /// A worker of a host.
 pub trait Worker: Send {
-    /// Does what there is to do at `now`. Never blocks on other workers; the log writer alone may block, on its disk.
+    /// Runs one round. Never blocks on other workers; only the log writer may block, on its disk.
     fn run_round(&mut self, now: Time) -> Work;
 }

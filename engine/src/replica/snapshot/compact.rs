@@ -1,7 +1,7 @@
 //! Step 4 of a snapshot: log compaction. Every compaction is decided in [`Replica::begin_compaction`].
 //!
-//! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never past an entry
-//! that a pin, a fallback snapshot or a follower's install needs.
+//! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never
+//! past an entry that a pin, a fallback snapshot or a follower's install needs.
 
 use crate::log::pipeline::AfterDurable;
 use crate::log::reclaim::ReclaimJob;

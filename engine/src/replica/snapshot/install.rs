@@ -1,7 +1,7 @@
 //! A follower's side of a snapshot: the received file is recorded, and the state machine recovers from it.
 //!
-//! Invariant: after a snapshot has reset the log, nothing is read, saved or applied until its record is durable. A crash must not leave
-//! the state machine ahead of a log that has no record of the snapshot.
+//! Invariant: after a snapshot has reset the log, nothing is read, saved or applied until its record is durable. A
+//! crash must not leave the state machine ahead of a log that has no record of the snapshot.
 
 use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
@@ -15,8 +15,8 @@ use longboat_raft::{Guard, Index, SnapshotMeta, sometimes};
 use std::sync::atomic::Ordering;
 
 impl Replica {
-    /// Whether the core may be given a leader's snapshot at `index`. A redundant snapshot is delivered without its file; if the state
-    /// was lost since, there would be nothing to recover from.
+    /// Whether the core may be given a leader's snapshot at `index`. A redundant snapshot is delivered without its
+    /// file; if the state was lost since, there would be nothing to recover from.
     pub(crate) fn admit_snapshot(&mut self, io: &SnapshotIo, index: Index) -> bool {
         if self.core.guard() != Guard::None && !io.has_received(self.config.group, index) {
             return false;

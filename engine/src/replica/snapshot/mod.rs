@@ -5,7 +5,8 @@
 //! 3. `record`: the snapshot's record is made durable, the request completes and older files are deleted.
 //! 4. `compact`: the log is compacted behind the snapshot, in the same journal frame as the record or later.
 //!
-//! A leader serves a lagging follower in `stream`; the follower installs the snapshot and recovers from it in `install`.
+//! A leader serves a lagging follower in `stream`; the follower installs the snapshot and recovers from it in
+//! `install`.
 
 mod compact;
 mod install;

@@ -95,8 +95,9 @@ impl Replica {
         request.complete(Ok(SnapshotOutcome::Saved { index }));
     }
 
-    /// Sets up a starting replica's snapshots: the recorded one, the `older` ones on disk in ascending order, and the one that its state
-    /// machine must `recover` from. `recovered` says that the state machine already contains the recorded one.
+    /// Sets up a starting replica's snapshots: the recorded one, the `older` ones on disk in ascending order, and the
+    /// one that its state machine must `recover` from. `recovered` says that the state machine already contains the
+    /// recorded one.
     pub(crate) fn restore_snapshots(
         &mut self,
         io: &SnapshotIo,
@@ -150,7 +151,8 @@ impl Replica {
         }
     }
 
-    /// Deletes an unused snapshot, unless another one at the same index, and so with the same name and content, is in use.
+    /// Deletes an unused snapshot, unless another one at the same index, and so with the same name and content, is in
+    /// use.
     pub fn discard_snapshot(&self, io: &SnapshotIo, index: Index) {
         if !self.snapshots.refers_to(index) && !self.cold.older.contains(&index) {
             io.remove_one(self.config.group, self.config.replica, index);

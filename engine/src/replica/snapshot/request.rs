@@ -24,7 +24,8 @@ impl Replica {
             request.refuse(&self.shared, RequestError::SnapshotRefused(SnapshotRefusal::PoolStalled));
             return false;
         }
-        // Saves are ordered by the log bytes that they free. One that a follower waits for goes first, even if it frees none.
+        // Saves are ordered by the log bytes that they free. One that a follower waits for goes first, even if it frees
+        // none.
         let freed = if request.is_urgent { u64::MAX } else { self.snapshots.unsaved_bytes(self.sending.log_bytes()) };
         request.permit = match request.is_from_client() {
             true => Some(cx.io.save_permits.begin()),

@@ -14,8 +14,8 @@ use longboat_rsm::MachineKind;
 use std::sync::Arc;
 
 impl Replica {
-    /// Starts the transfers that the core has asked for, and those that waited for a permit. An on-disk state machine is streamed
-    /// after the applies in `items`.
+    /// Starts the transfers that the core has asked for, and those that waited for a permit. An on-disk state machine
+    /// is streamed after the applies in `items`.
     pub(crate) fn serve_snapshots(&mut self, cx: &mut StepContext, out: &mut Output, items: &mut Vec<ApplyItem>) {
         let mut missing = false;
         let turn = self.sending.take_turn();
@@ -37,7 +37,8 @@ impl Replica {
         }
     }
 
-    /// Sends the newest snapshot file. Returns false if there is none that includes the follower and the entries that it lacks.
+    /// Sends the newest snapshot file. Returns false if there is none that includes the follower and the entries that
+    /// it lacks.
     fn send_newest(&mut self, io: &Arc<SnapshotIo>, to: ReplicaId) -> bool {
         let floor = self.core.snapshot_floor(to);
         let newest = self.snapshots.intact().filter(|s| s.meta.membership.contains(to) && s.meta.pos.index >= floor);

@@ -107,20 +107,20 @@ pub struct Compacted {
     pub held_by: LogHold,
 }
 
-/// Something asked of a group's log.
+/// A request about a group's log.
 #[derive(Debug)]
 pub enum LogRequest {
-    /// Its entries.
+    /// Read a range of entries.
     Query(Range<Index>, EntryLimits, Reply<LogEntries>),
-    /// That what is at this index and after it stays until then.
+    /// Pin the log from this index until the given time.
     Pin(Index, Time, Reply<LogPin>),
-    /// That a pin is held until then.
+    /// Extend a pin until the given time.
     Renew(u64, Time, Reply<()>),
-    /// That a pin is held no more.
+    /// Release a pin.
     Release(u64),
-    /// What is known of it.
+    /// Report the log's extent and retention.
     Info(Reply<LogInfo>),
-    /// That it is truncated: through this index, or as far as is configured.
+    /// Compact through this index, or as configured.
     Compact(Option<Index>, Reply<Compacted>),
 }
 
@@ -158,7 +158,7 @@ impl Drop for LogPin {
     fn drop(&mut self) {
         if !self.shared.is_closed() {
             let request = AdminRequest::Log(LogRequest::Release(self.number));
-            // Counted like all of them, and never refused.
+            // Counted like any admin request, but never refused.
             self.shared.admin_waiting.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             self.shared.host.command(self.shared.worker(), Command::Request(Arc::clone(&self.shared), request));
         }

@@ -76,8 +76,8 @@ impl MachineHandle {
 }
 
 impl GroupShared {
-    /// Answers reads: without the state machine where its kind can, else with the one given, else with it locked. A lookup
-    /// that panics fails its reads and stops nothing.
+    /// Answers reads without the lock if the kind allows, else with `machine`, else under the lock. A panic fails only
+    /// the reads.
     pub fn lookup(&self, machine: Option<&dyn DynMachine>, mut reads: Box<dyn AnyReads>) {
         if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
             return;
@@ -90,7 +90,7 @@ impl GroupShared {
             (None, Some(machine)) => machine.lookup(reads),
             (None, None) => {
                 let machine = self.machine.lock();
-                // It may have waited for a recovery that was broken off, or for an apply that panicked.
+                // It may have waited for an aborted recovery, or for an apply that panicked.
                 let lost = || self.machine.is_lost().then_some(RequestError::StateLost);
                 match self.refusal().or_else(lost) {
                     Some(error) => reads.fail(&error),
@@ -129,7 +129,7 @@ impl Drop for GroupShared {
     }
 }
 
-/// A lookup that panics fails its reads and stops nothing: it changed no replicated state.
+/// A lookup changes no replicated state, so a panic fails only its reads.
 fn guarded(reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>)) {
     let (results, count) = (reads.results(), reads.len() as u32);
     if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| lookup(reads))) {

@@ -27,25 +27,25 @@ use std::sync::{Arc, Weak};
 
 /// Why a group is ready.
 pub mod reason {
-    /// Its clients left something in the queue.
+    /// The client queue has requests.
     pub const QUEUE: u32 = 1;
     /// Enough was applied for a periodic snapshot.
     pub const SNAPSHOT_DUE: u32 = 2;
-    /// The store wants its uncommitted tail written again.
+    /// The store needs the hard state and log tail rewritten.
     pub const REWRITE: u32 = 4;
     /// The state machine failed: the replica must stop.
     pub const MACHINE_FAILED: u32 = 8;
-    /// Nobody holds log any more that was to go.
+    /// A hold that postponed a compaction was released.
     pub const COMPACT: u32 = 16;
-    /// The host has room for another transfer, and the group's followers are the next in line.
+    /// A send permit is free, and the group is next in the queue.
     pub const MAY_SEND: u32 = 32;
     /// A check was applied.
     pub const CHECKED: u32 = 64;
-    /// The state machine has applied so much that more is read for it.
+    /// The state machine has applied enough for more entries to be fetched.
     pub const APPLIED: u32 = 128;
 }
 
-/// Figures of a replica that clients read without asking a worker.
+/// A replica's status, which clients read without involving its worker.
 #[derive(Debug, Default)]
 pub struct Published {
     /// The current term.
@@ -58,52 +58,50 @@ pub struct Published {
     pub start: AtomicU64,
     /// The last index.
     pub last: AtomicU64,
-    /// Through which index the state machine has applied.
+    /// The applied index.
     pub applied: AtomicU64,
     /// The index of the newest snapshot.
     pub snapshot: AtomicU64,
-    /// Requests that have left the queue and are not resolved, as of the worker's last visit.
+    /// Dequeued but unresolved requests, as of the last ready handling.
     pub under_way: AtomicU64,
-    /// It can't go on but from a snapshot of the leader's.
+    /// The replica cannot continue without a leader's snapshot.
     pub needs_snapshot: AtomicBool,
-    /// Chunks of reads that the step worker has taken from the queue, as of its last visit, and that the apply worker has answered.
+    /// The read chunks dequeued by the step worker, as of the last ready handling.
     pub reads_taken: AtomicU64,
-    /// See [`Published::reads_taken`].
+    /// The read chunks answered by the apply worker.
     pub reads_done: AtomicU64,
-    /// Snapshots saved, installed; entries truncated.
+    /// Snapshot and compaction counters.
     pub counters: SnapshotCounters,
 }
 
-/// What a replica has done about snapshots since it started.
+/// A replica's snapshot counters since it started.
 #[derive(Debug, Default)]
 pub struct SnapshotCounters {
     /// Snapshots saved.
     pub saved: AtomicU64,
     /// Snapshots installed from a leader.
     pub installed: AtomicU64,
-    /// Entries truncated from the log.
+    /// Entries compacted from the log.
     pub truncated: AtomicU64,
 }
 
-/// One replica of this host, as everybody but its worker sees it.
+/// The part of a replica that is shared between threads.
 pub struct GroupShared {
     /// The group.
     pub group: GroupId,
     /// The replica on this host.
     pub replica: ReplicaId,
-    /// The incarnation of the group's history.
     epoch: AtomicU64,
-    /// Which apply worker has it.
+    /// The index of its apply worker.
     pub apply_worker: usize,
-    /// Why it is to be visited, by which step worker, and where that has it.
     flags: ReadyFlags,
-    /// What clients left; closed when the replica takes no more requests.
+    /// The client queue, closed when the replica stops accepting requests.
     pub inbox: ClientQueue<Inbox, RequestError>,
-    /// Rare requests that wait for the worker.
+    /// The number of queued admin requests.
     pub admin_waiting: AtomicU32,
     /// The next proposal's sequence number.
     pub sequence: AtomicU64,
-    /// Figures.
+    /// The published status.
     pub published: Published,
     /// The effective membership.
     pub membership: Mutex<Arc<Membership>>,
@@ -111,11 +109,10 @@ pub struct GroupShared {
     pub witness: bool,
     /// The state machine.
     pub machine: MachineHandle,
-    /// Set when it was asked to stop, or was removed: it will not run for long.
+    /// Set once the replica is asked to stop or is removed.
     pub stopping: AtomicBool,
-    /// Client sessions that the group keeps, as a registration that is made here says.
+    /// The session limit that registrations from this replica carry.
     pub sessions_max: u32,
-    /// What most replicas have nothing of.
     cold: Mutex<Option<Box<ColdShared>>>,
     /// How its snapshots are compressed.
     pub compression: Compression,
@@ -125,24 +122,23 @@ pub struct GroupShared {
     pub snapshot_entries: u64,
     /// The applied index at which the next periodic snapshot is due.
     pub snapshot_due: AtomicU64,
-    /// The index at which the replica is to be told that it was applied.
+    /// The applied index at which the apply worker notifies the replica.
     pub reads_on_at: AtomicU64,
     /// The host.
     pub host: Arc<HostShared>,
 }
 
-/// Spreads groups over workers, whatever their ids have in common.
+/// Spreads groups over workers, regardless of patterns in their IDs.
 const fn spread(group: GroupId) -> usize {
     (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
 }
 
-/// What of a replica only its snapshots and comparisons need, in memory only while they do.
+/// State allocated only while snapshots or consistency checks need it.
 #[derive(Default)]
 struct ColdShared {
-    /// Older snapshots from which the log can bring the state machine up to date, newest first: for its first recovery.
+    /// The fallback snapshots for the first recovery, newest first.
     fallbacks: Vec<Index>,
-    /// What stops each of the saves and recoveries that are asked for or under way; of those that have ended nothing is left to
-    /// stop.
+    /// The stop flags of queued and running saves and recoveries. Those of finished ones no longer upgrade.
     saves: Vec<Weak<AtomicBool>>,
     recoveries: Vec<Weak<AtomicBool>>,
     /// The last checks, and the hash of the state at each if it has one.
@@ -156,13 +152,13 @@ fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
     stop
 }
 
-/// What a replica is made of, for [`GroupShared::new`].
+/// The inputs of [`GroupShared::new`].
 pub struct GroupParts {
     /// The group.
     pub group: GroupId,
     /// The replica on this host.
     pub replica: ReplicaId,
-    /// The incarnation of the group's history.
+    /// The group's epoch.
     pub epoch: GroupEpoch,
     /// The effective membership.
     pub membership: Arc<Membership>,
@@ -172,7 +168,7 @@ pub struct GroupParts {
     pub machine_type: TypeId,
     /// It is a witness.
     pub witness: bool,
-    /// Client sessions that the group keeps.
+    /// The maximum number of client sessions.
     pub sessions_max: u32,
     /// How its snapshots are compressed.
     pub compression: Compression,
@@ -180,27 +176,27 @@ pub struct GroupParts {
     pub entry_compression: Compression,
     /// Applied entries between periodic snapshots; 0 for none.
     pub snapshot_entries: u64,
-    /// The sequence number of the first proposal: random, so that an answer meant for a former life matches none of this one's.
+    /// The first proposal's sequence number. Random, so that a response to an earlier incarnation matches nothing.
     pub first_sequence: u64,
 }
 
 impl GroupShared {
-    /// The incarnation of the group's history.
+    /// The group's epoch.
     pub fn epoch(&self) -> GroupEpoch {
         GroupEpoch(self.epoch.load(Ordering::Acquire))
     }
 
-    /// Set by the replica's worker, when it hears in which epoch the group is that it joins.
+    /// Called by the worker when a joining replica learns its group's epoch.
     pub(crate) fn set_epoch(&self, epoch: GroupEpoch) {
         self.epoch.store(epoch.0, Ordering::Release);
     }
 
-    /// The step worker that a group of this id is given to.
+    /// The step worker that the group is assigned to.
     pub fn worker_for(host: &HostShared, group: GroupId) -> usize {
         spread(group) % host.workers.len()
     }
 
-    /// A replica that is yet to move in with its worker.
+    /// Creates the handle of a replica that is not loaded yet.
     pub fn new(host: &Arc<HostShared>, parts: GroupParts) -> Arc<Self> {
         let spread = spread(parts.group);
         Arc::new(Self {
@@ -239,7 +235,7 @@ impl GroupShared {
         }
     }
 
-    /// Which step worker has it.
+    /// The index of its step worker.
     pub fn worker(&self) -> usize {
         self.flags.worker()
     }
@@ -249,36 +245,36 @@ impl GroupShared {
         self.flags.take()
     }
 
-    /// The replica has moved into this slot of its worker.
+    /// Records the slot into which the replica was loaded.
     pub fn loaded(&self, at: SlotRef) {
         self.enlist(self.flags.loaded(at));
     }
 
-    /// Takes no more requests from here on; they fail with `error`.
+    /// Fails all further requests with `error`.
     pub fn close(&self, error: RequestError) {
         self.inbox.close(error);
-        // A save that is asked for after this look is refused when its turn comes: the replica is closed by then.
+        // A save requested after this is refused when it runs, since the replica is closed by then.
         self.stop_saves();
         let recoveries = self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.recoveries)).unwrap_or_default();
         recoveries.iter().filter_map(Weak::upgrade).for_each(|stop| stop.store(true, Ordering::SeqCst));
     }
 
-    /// What will stop the save that is about to be queued.
+    /// Registers the stop flag of a new save.
     pub(crate) fn new_save(&self) -> Arc<AtomicBool> {
         new_stop(&mut self.cold.lock().get_or_insert_default().saves)
     }
 
-    /// What will stop the recovery that is about to begin.
+    /// Registers the stop flag of a new recovery.
     pub(crate) fn new_recovery(&self) -> Arc<AtomicBool> {
         let stop = new_stop(&mut self.cold.lock().get_or_insert_default().recoveries);
-        // Noted before this look: whoever closes the replica after it finds it.
+        // Registered before this check, so that a later close finds the flag.
         if self.is_closed() {
             stop.store(true, Ordering::SeqCst);
         }
         stop
     }
 
-    /// The group has fallen silent: what is kept of its checks goes, and all of it if no snapshot needs the rest.
+    /// Drops a quiesced group's check hashes, and all cold state unless a snapshot needs it.
     pub(crate) fn shed(&self) {
         let mut cold = self.cold.lock();
         let Some(held) = cold.as_mut() else { return };
@@ -296,7 +292,6 @@ impl GroupShared {
         }
     }
 
-    /// Takes what [`GroupShared::set_fallbacks`] left.
     pub(crate) fn take_fallbacks(&self) -> Vec<Index> {
         self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.fallbacks)).unwrap_or_default()
     }
@@ -318,7 +313,7 @@ impl GroupShared {
         self.inbox.refusal()
     }
 
-    /// Tells what happened to this replica, if anybody listens.
+    /// Emits a replica event if there is a listener.
     pub fn emit(&self, what: impl FnOnce() -> ReplicaEvent) {
         if self.host.events.is_listening() {
             let (group, replica) = (self.group, self.replica);

@@ -12,22 +12,22 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// When the clients of a chunk's slots give up: few moments, since slots that arrive together share one.
+/// The deadlines of a chunk's slots. There are few, since slots that arrive together share one.
 #[derive(Clone, Debug, Default)]
 pub struct Deadlines {
-    /// From the slot with this number on, until the next.
+    /// Each deadline applies from its slot up to the next one listed.
     from: SmallVec<[(u32, Time); 2]>,
 }
 
 impl Deadlines {
-    /// Slots from `slot` on give up at `at`. Slots are noted in order.
+    /// Sets the deadline of the slots from `slot` on. Must be called in slot order.
     pub fn note(&mut self, slot: u32, at: Time) {
         if self.from.last().is_none_or(|d| d.1 != at) {
             self.from.push((slot, at));
         }
     }
 
-    /// Forgets what was noted for slots from `slot` on.
+    /// Removes the deadlines of the slots from `slot` on.
     pub fn forget_from(&mut self, slot: u32) {
         while self.from.last().is_some_and(|d| d.0 >= slot) {
             self.from.pop();
@@ -44,7 +44,7 @@ impl Deadlines {
         self.from.iter().any(|d| d.1 > now && d.1 != NEVER)
     }
 
-    /// As [`Deadlines::expire`], but only for these of the slots.
+    /// Like [`Deadlines::expire`], restricted to `slots`.
     pub fn expire_within(&mut self, now: Time, slots: Range<u32>, results: &dyn AnyCompletion, error: &RequestError) {
         for i in 0..self.from.len() {
             let (from, at) = self.from[i];
@@ -74,19 +74,19 @@ pub struct Chunk {
     pub completion: Arc<dyn AnyCompletion>,
     /// The sequence number of the first entry; the others follow.
     pub first_sequence: u64,
-    /// When the entries' clients give up.
+    /// The clients' deadlines.
     pub deadlines: Deadlines,
-    /// How all of them may be treated: proposals of other options are in other chunks.
+    /// The options shared by all proposals in the chunk.
     pub options: ProposeOptions,
-    /// Nothing is added to it: its results are of another type than those of commands.
+    /// No entry may be added, because its result type differs from that of commands.
     pub closed: bool,
 }
 
 impl Chunk {
-    /// Fails the entries whose deadline has passed; false when none is left.
+    /// Fails the expired entries. Returns false if none is left.
     ///
-    /// While others are left the chunk may still be proposed as it is: those that gave up must not be told that they
-    /// never will be applied.
+    /// While any remain, the whole chunk may still be proposed, so the expired ones must be reported as possibly
+    /// applied.
     pub fn expire(&mut self, now: Time, error: &RequestError) -> bool {
         if self.deadlines.earliest() <= now {
             let error = match error {
@@ -106,12 +106,12 @@ impl Chunk {
     }
 }
 
-/// Reads that joined no round yet.
+/// A batch of reads.
 #[derive(Debug)]
 pub struct ReadChunk {
     /// The queries.
     pub reads: Box<dyn AnyReads>,
-    /// When their clients give up.
+    /// The clients' deadlines.
     pub deadlines: Deadlines,
 }
 
@@ -125,12 +125,12 @@ impl ReadChunk {
     }
 }
 
-/// What clients ask for seldom.
+/// Infrequent requests.
 #[derive(Debug, Default)]
 pub struct Extras {
-    /// Who asks for an index to read at.
+    /// Read index requests.
     pub index_reads: Option<ReadChunk>,
-    /// Who waits until an index is applied here.
+    /// Requests that wait for an applied index.
     pub waits: Vec<(Index, ReadChunk)>,
 }
 
@@ -146,16 +146,16 @@ impl Extras {
     }
 }
 
-/// What the clients of one group have left for its worker.
+/// The queued requests of one group.
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// Chunks, the last one open.
     pub chunks: VecDeque<Chunk>,
-    /// Reads, open.
+    /// The open chunk of reads.
     pub reads: Option<ReadChunk>,
     /// A snapshot request that waits for the group's worker.
     pub snapshot: Option<SnapshotRequest>,
-    /// What is asked for seldom.
+    /// Infrequent requests.
     pub extras: Option<Box<Extras>>,
     /// Entries in `chunks`.
     pub entries: usize,
@@ -164,7 +164,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Appends what was left after this was taken. Of this, only chunks are left.
+    /// Appends newer requests to this inbox, which must hold only chunks.
     pub(crate) fn join(&mut self, newer: Self) {
         self.entries += newer.entries;
         self.bytes += newer.bytes;
@@ -190,12 +190,12 @@ impl Inbox {
 }
 
 impl Inbox {
-    /// Whether nothing waits.
+    /// Whether nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty() && self.reads.is_none() && self.snapshot.is_none() && self.extras.is_none()
     }
 
-    /// Ends all that waits: none of it was proposed.
+    /// Fails all requests, none of which was proposed.
     pub fn fail(self, error: &RequestError) {
         for chunk in &self.chunks {
             chunk.fail(error);

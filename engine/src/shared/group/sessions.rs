@@ -13,10 +13,10 @@ use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
 use std::panic::AssertUnwindSafe;
 
 impl GroupShared {
-    /// What registers a session of this group. Each import has begun an epoch.
+    /// The call that registers a session in the group's current epoch.
     ///
     /// # Errors
-    /// [`RequestError::NoLeader`] when the replica has just joined, and nobody has told it in which epoch its group is.
+    /// [`RequestError::NoLeader`] if the replica is joining and does not know the epoch yet.
     pub fn registration(&self) -> Result<SessionCall, RequestError> {
         if self.membership.lock().hosts.is_empty() {
             return Err(RequestError::NoLeader);
@@ -25,10 +25,10 @@ impl GroupShared {
         Ok(SessionCall::Register { sessions_max: self.sessions_max, history })
     }
 
-    /// Leaves a command of a session for a state machine of type `S`, which the replica must have.
+    /// Enqueues a session command. The replica's state machine must have type `S`.
     ///
     /// # Errors
-    /// As [`GroupShared::enqueue`], and [`RequestError::SessionsUnsupported`] where the state machine has no sessions.
+    /// As [`GroupShared::enqueue`], and [`RequestError::SessionsUnsupported`] if the state machine has no sessions.
     pub fn enqueue_in_session<S: Machine>(
         &self,
         call: SessionCall,
@@ -68,7 +68,7 @@ impl GroupShared {
         Ok(parts.pop().expect("one command, one part"))
     }
 
-    /// Leaves a call to the table of sessions: to register a session, or to close one.
+    /// Enqueues a call that registers or closes a session.
     ///
     /// # Errors
     /// As [`GroupShared::enqueue_in_session`].
@@ -83,7 +83,7 @@ impl GroupShared {
         })
     }
 
-    /// A machine without sessions would refuse the entry when it is applied: refused here, it costs the group nothing.
+    /// Avoids replicating an entry that a state machine without sessions would refuse at apply.
     fn check_sessions<S: Machine>(&self) -> Result<(), RequestError> {
         self.check_open()?;
         if S::session_results().is_none() {

@@ -45,7 +45,7 @@ impl SnapshotOptions {
         Self { compaction_index: Some(index), ..self }
     }
 
-    /// Whether the options go together.
+    /// Rejects conflicting options.
     pub(crate) fn check(&self) -> Result<(), SnapshotRefusal> {
         match (self.compaction_overhead.is_some(), self.compaction_index.is_some()) {
             (true, true) => Err(SnapshotRefusal::TwoOverrides),
@@ -80,12 +80,11 @@ pub enum SnapshotOutcome {
 #[derive(Debug)]
 pub struct SnapshotRequest {
     results: Option<Arc<Completion<SnapshotOutcome>>>,
-    /// When its client gives up.
+    /// The client's deadline.
     pub deadline: Time,
     options: SnapshotOptions,
-    /// Once set, what works on it ends at the next block.
+    /// Stops the job at its next block.
     stop: Arc<AtomicBool>,
-    /// It counts among the host's saves.
     pub(crate) permit: Option<SavePermit>,
     /// A member waits for it.
     pub(crate) is_urgent: bool,
@@ -102,30 +101,30 @@ impl SnapshotRequest {
         Self { results: Some(results), deadline, options, stop: shared.new_save(), permit: None, is_urgent: false }
     }
 
-    /// The engine's own, every so many applied entries.
+    /// An automatic request, made after the configured number of applied entries.
     pub fn periodic(shared: &GroupShared) -> Self {
         let (results, options) = (None, SnapshotOptions::default());
         Self { results, deadline: Time(u64::MAX), options, stop: shared.new_save(), permit: None, is_urgent: false }
     }
 
-    /// The engine's own, for a member that needs one which there is not.
+    /// An automatic request for a member that has no suitable snapshot to receive.
     pub(crate) fn for_member(shared: &GroupShared) -> Self {
         let mut request = Self::periodic(shared);
         request.is_urgent = true;
         request
     }
 
-    /// Where it is exported to, if it is an export.
+    /// The target directory of an export.
     pub fn export_to(&self) -> Option<&Path> {
         self.options.export_to.as_deref()
     }
 
-    /// What of the log goes behind it.
+    /// The request's options.
     pub fn options(&self) -> &SnapshotOptions {
         &self.options
     }
 
-    /// Whether somebody waits for its outcome.
+    /// Whether a client waits for the outcome.
     pub fn is_from_client(&self) -> bool {
         self.results.is_some()
     }
@@ -140,20 +139,19 @@ impl SnapshotRequest {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// What its deadline fails, if somebody waits for it. The save goes on.
+    /// A handle that times out the client, if there is one. The save continues.
     pub(crate) fn timeout(&self) -> Option<Timeout> {
         let results = Arc::clone(self.results.as_ref()?);
         Some(Timeout { results, deadline: self.deadline, stage: Stage::Apply })
     }
 
-    /// It comes to nothing.
     pub(crate) fn refuse(self, shared: &GroupShared, why: RequestError) {
         let index = Index(shared.published.applied.load(Ordering::Relaxed));
         tracing::debug!(group = %shared.group, replica = %shared.replica, %index, %why, "snapshot request refused");
         self.complete(Err(why));
     }
 
-    /// Tells the outcome.
+    /// Resolves the request.
     pub fn complete(mut self, outcome: Result<SnapshotOutcome, RequestError>) {
         if let Some(results) = self.results.take() {
             results.complete(0, std::iter::once(outcome));
@@ -162,7 +160,7 @@ impl SnapshotRequest {
 }
 
 impl Drop for SnapshotRequest {
-    /// A request that nobody could answer, because its replica or host is gone, is resolved all the same.
+    /// Resolves a request that was abandoned because its replica or host is gone.
     fn drop(&mut self) {
         if let Some(results) = self.results.take() {
             results.fail(0, 1, &RequestError::Stopped);
@@ -170,19 +168,19 @@ impl Drop for SnapshotRequest {
     }
 }
 
-/// A save that stands behind the applies that precede it.
+/// A save, queued after the preceding applies.
 #[derive(Debug)]
 pub struct SaveTask {
-    /// What the snapshot stands for: the state machine is there when the task's turn comes.
+    /// The snapshot's metadata. The state machine is at this position when the task runs.
     pub meta: SnapshotMeta,
-    /// The index of the request before, to be put back if this one fails.
+    /// The previous request's index, restored if this one fails.
     pub previous: Index,
-    /// Who asked.
+    /// The request.
     pub request: SnapshotRequest,
 }
 
 impl SaveTask {
-    /// It ended like this.
+    /// Combines the task with its result.
     pub fn ended(self, result: Result<SavedSnapshot, NotSaved>) -> SaveOutcome {
         SaveOutcome { result, index: self.meta.pos.index, previous: self.previous, request: self.request }
     }
@@ -191,7 +189,7 @@ impl SaveTask {
 /// Why there is no snapshot.
 #[derive(Debug)]
 pub enum NotSaved {
-    /// Another save of the replica is under way.
+    /// Another save of the replica is in progress.
     Overlaps,
     /// It failed, was refused or aborted.
     Failed(RequestError),
@@ -200,12 +198,12 @@ pub enum NotSaved {
 /// How a save ended.
 #[derive(Debug)]
 pub struct SaveOutcome {
-    /// The files, durable, or why not.
+    /// The durable snapshot, or the failure.
     pub result: Result<SavedSnapshot, NotSaved>,
-    /// What it stands, or would have stood, for.
+    /// The index of the save.
     pub index: Index,
-    /// The index of the request before.
+    /// The previous request's index.
     pub previous: Index,
-    /// Who asked.
+    /// The request.
     pub request: SnapshotRequest,
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
 
-/// Checks that a replica remembers, and comparisons that may be under way at one.
+/// The most check hashes kept, and the most comparisons in progress, per replica.
 pub(crate) const CHECKS_MAX: usize = 16;
 
 /// A consistency report: the result of comparing the state of a group's replicas.
@@ -52,30 +52,30 @@ pub enum NotCompared {
 }
 
 impl GroupShared {
-    /// Asks for a comparison of the group's replicas.
+    /// Requests a consistency check.
     ///
     /// # Errors
-    /// As [`GroupShared::enqueue`]; and what a read gets at a witness, which proposes nothing.
+    /// As [`GroupShared::enqueue`]. On a witness, which cannot propose, it fails like a read.
     pub fn enqueue_check(&self, deadline: Time) -> Result<Pending<Verdict>, RequestError> {
         self.check_open()?;
         if self.witness {
             return Err(RequestError::LookupFailed("a witness has no state".to_owned()));
         }
         self.check_takes_commands()?;
-        // A deadline that has passed is noted as never.
+        // `NEVER` marks a deadline that has already expired.
         let deadline = deadline.min(Time(NEVER.0 - 1));
         self.enqueue_alone(deadline, |builder, sequence| builder.push(EntryKind::Check, sequence, b""))
     }
 
-    /// The state machine has just applied the check at `index`.
+    /// Records the state hash after the check at `index` was applied.
     pub(crate) fn note_check(&self, machine: &dyn DynMachine, index: Index) {
-        // Right after a start storage has what is handed out again, and maybe more.
+        // During replay after a start, the storage may be ahead of the check.
         let ahead = machine.storage().is_some_and(|storage| storage.last_command > index);
         if self.witness || ahead {
             return;
         }
-        // It changes nothing that is replicated: where it panics there is no hash. As a part of the apply it would stop every replica, at
-        // each start again.
+        // Hashing changes no replicated state, so a panic only means no hash. Failing the apply would stop every
+        // replica, again on each restart.
         let hash = std::panic::catch_unwind(AssertUnwindSafe(|| machine.state_hash())).unwrap_or_else(|panic| {
             tracing::error!(group = %self.group, %index, reason = panic_text(&*panic), "hashing the state panicked");
             None
@@ -88,9 +88,9 @@ impl GroupShared {
         checks.push((index, hash));
     }
 
-    /// What there is to say of the check at `index`.
+    /// This replica's answer for the check at `index`.
     pub(crate) fn check_at(&self, index: Index) -> CheckAnswer {
-        // Noted before it counts as applied.
+        // The hash is recorded before the applied index is published.
         let applied = Index(self.published.applied.load(Ordering::Acquire));
         if applied < index {
             return CheckAnswer::Behind(applied);

@@ -15,33 +15,31 @@ use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-/// Percent of a bound at which what was refused below it is taken again.
+/// The percentage of a threshold at which its restriction is lifted.
 const RELIEF_PERCENT: u64 = 125;
 
-/// How much room there is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DiskLevel {
-    /// Enough.
     #[default]
     Enough,
-    /// Less than the reserve: no commands.
+    /// Below the reserve: proposals are refused.
     Low,
-    /// Less than half of it: no entries of other leaders.
+    /// Below half the reserve: appends are refused too.
     Full,
 }
 
-/// What is known of the room on the disk.
+/// The last measured free disk space.
 #[derive(Debug)]
 pub struct DiskSpace {
     reserve_bytes: u64,
     free_bytes: AtomicU64,
     level: AtomicU8,
-    /// There is none for snapshots.
+    /// Set while there is no space for snapshots.
     pub(crate) blocks_snapshots: Arc<AtomicBool>,
 }
 
 impl DiskSpace {
-    /// Nothing known yet; 0 for no reserve.
+    /// Assumes enough space until it is measured. A reserve of 0 disables throttling.
     pub fn new(reserve_bytes: u64) -> Self {
         Self {
             reserve_bytes,
@@ -59,24 +57,24 @@ impl DiskSpace {
         }
     }
 
-    /// Snapshots leave so much: below it they are broken off.
+    /// The free space below which snapshots are aborted.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.reserve_bytes / 4
     }
 
-    /// Whether the reception of a snapshot may begin.
+    /// Whether a new snapshot may be received.
     pub(crate) fn takes_snapshots(&self) -> bool {
         !self.blocks_snapshots.load(Ordering::Relaxed)
     }
 
-    /// Why a client's command is refused.
+    /// The error for proposals, if they are refused.
     pub(crate) fn refuses_commands(&self) -> Option<RequestError> {
         let refuses = self.level() != DiskLevel::Enough && !plant::is("commands-fill-the-disk");
         let free_bytes = self.free_bytes.load(Ordering::Relaxed);
         refuses.then_some(RequestError::DiskFull { free_bytes, reserve_bytes: self.reserve_bytes })
     }
 
-    /// So much is left. Returns whether other things are refused from here on.
+    /// Records a measurement. Returns whether the level changed.
     pub(crate) fn note(&self, free_bytes: u64) -> bool {
         let before = self.level();
         let bound = |bound: u64, refused: bool| if refused { bound / 100 * RELIEF_PERCENT } else { bound };
@@ -103,7 +101,7 @@ impl DiskSpace {
 }
 
 impl HostShared {
-    /// So much is left on the disk: workers are told if that changes what they take.
+    /// Records the free disk space, and wakes the workers if the level changed.
     pub(crate) fn note_free_bytes(&self, free_bytes: u64) {
         if self.budgets.disk().note(free_bytes) {
             self.wake_workers();

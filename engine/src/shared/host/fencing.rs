@@ -28,31 +28,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The store of a member whose host's store was not known when it was added: it is judged by the first one that its host shows.
+/// Marks a member whose store was unknown when it was added. It is bound to the first store that its host presents.
 pub const STORE_NOT_KNOWN: StoreId = StoreId(u128::MAX);
 
 const FILE: &str = "peers";
 const MAGIC: [u8; 8] = *b"LBPEERS3";
-/// Bytes of the file at most: ten million replicas that are fenced or bound.
+/// The maximum file size: enough for ten million fenced or bound replicas.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// What is remembered of one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct PeerRecord {
-    /// The store that it has, and the farthest that this was heard to have come.
+    /// The peer's store and its highest known position.
     standing: StorePosition,
-    /// In the history of their group that was then: after an import an id may be another replica.
+    /// Keyed by epoch, since an import may reuse a replica ID.
     fenced: BTreeSet<Name>,
-    /// Members of which no membership says with which store they are, and which were there when the host showed this one.
+    /// Members with no store in their membership, which are bound to this one.
     bound: BTreeSet<Name>,
-    /// It has shown its store, and its connections have lasted since.
+    /// The peer has presented its store and stayed connected since.
     is_shown: bool,
 }
 
-/// A replica, in one history of its group.
+/// A replica within one epoch of its group.
 type Name = (GroupId, GroupEpoch, ReplicaId);
 
-/// Where the table is kept.
+/// The directory that holds the table.
 #[derive(Clone)]
 pub struct PeerFile {
     disk: SharedDisk,
@@ -62,25 +61,25 @@ pub struct PeerFile {
 /// The table of other hosts' stores.
 pub struct PeerStores {
     table: RwLock<BTreeMap<HostId, PeerRecord>>,
-    /// Grows whenever somebody may be judged otherwise.
+    /// Incremented whenever a member's fencing may change.
     version: AtomicU64,
     file: PeerFile,
-    /// Held while the file is written: the newest table goes last.
+    /// Serializes writes, so that the newest table is written last.
     writing: Mutex<()>,
-    /// Somebody was bound, and the table was not written since.
+    /// A member was bound since the last write.
     dirty: AtomicBool,
-    /// There is a job that will write it as it is then.
+    /// A pending job will write the latest table.
     persist_scheduled: AtomicBool,
-    /// Bytes of the file as it was written last.
+    /// The size of the last write.
     bytes: AtomicU64,
-    /// The groups that have members which are bound as soon as their host shows its store. Changed with the table locked.
+    /// Groups with members to bind once their host presents its store. Changed only with the table locked.
     waiting: Mutex<BTreeMap<HostId, BTreeSet<GroupId>>>,
-    /// The groups that were here when this host started have been looked through for such members.
+    /// The groups present at start-up have been scanned for such members.
     is_searched: AtomicBool,
 }
 
 impl PeerFile {
-    /// In this directory, which is there.
+    /// Uses `dir`, which must exist.
     pub fn new(disk: SharedDisk, dir: impl Into<PathBuf>) -> Self {
         Self { disk, dir: dir.into() }
     }
@@ -94,7 +93,7 @@ impl PeerFile {
         decode(&bytes).ok_or_else(|| damaged(&self.path(FILE)))
     }
 
-    /// A small file of the directory, if it is there.
+    /// Reads a small file, if it exists.
     pub(crate) fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.path(name);
         if !self.disk.exists(&path) {
@@ -110,7 +109,7 @@ impl PeerFile {
         Ok(Some(bytes))
     }
 
-    /// What a crash has left of a file that was to get this name goes. Returns the name that the next one has until then.
+    /// Deletes any temporary file that a crash left for `name`, and returns the temporary path.
     fn forget_next(&self, name: &str) -> io::Result<PathBuf> {
         let next = self.dir.join(format!("{name}.tmp"));
         if self.disk.exists(&next) {
@@ -119,7 +118,7 @@ impl PeerFile {
         Ok(next)
     }
 
-    /// Puts a file in the place of what has its name, durably.
+    /// Replaces a file durably.
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let next = self.forget_next(name)?;
         let made = self.disk.create(&next).and_then(|mut file| {
@@ -127,7 +126,7 @@ impl PeerFile {
             file.sync_data()
         });
         if let Err(error) = made {
-            // There may be no other one for long. What can't be removed now goes with that, or when the host starts.
+            // The next write may be far off. If this fails, that write or the next start removes the file.
             let _ = self.forget_next(name);
             return Err(error);
         }
@@ -191,10 +190,10 @@ fn decode(bytes: &[u8]) -> Option<BTreeMap<HostId, PeerRecord>> {
 }
 
 impl PeerStores {
-    /// The table as it was left.
+    /// Loads the table.
     ///
     /// # Errors
-    /// When the file can't be read, or is damaged: without it nobody knows whom to believe.
+    /// If the file is unreadable or corrupt, since the fenced members would then be unknown.
     pub fn open(file: PeerFile) -> io::Result<Self> {
         file.forget_next(FILE)?;
         let table = RwLock::new(file.read()?);
@@ -211,12 +210,12 @@ impl PeerStores {
         })
     }
 
-    /// Grows whenever a member may be judged otherwise than before.
+    /// Increases whenever a member's fencing may change.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// The members of this group that are not to be believed.
+    /// The group's fenced members.
     pub(crate) fn fenced(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) -> Vec<ReplicaId> {
         let table = self.table.read();
         let is_fenced = |(replica, member): &(&ReplicaId, &longboat_raft::Member)| {
@@ -231,8 +230,8 @@ impl PeerStores {
         members.hosts.values().any(|member| member.store == STORE_NOT_KNOWN)
     }
 
-    /// Members of which their membership does not say with which store they are get the one that their host shows. Called when it does,
-    /// and when members are known: whichever comes last finds the other.
+    /// Binds members of unknown store to the one that their host presents. Called both when a store is presented and
+    /// when members become known, so the order does not matter.
     pub(crate) fn bind(&self, group: GroupId, epoch: GroupEpoch, members: &Membership) {
         if !Self::has_unknown(members) {
             return;
@@ -255,12 +254,13 @@ impl PeerStores {
         }
     }
 
-    /// Whether the table is to be written, since somebody was bound. True once until that begins: thousands of groups start one by one.
+    /// Whether new bindings need a write. True only once until that begins, since thousands of groups may start one by
+    /// one.
     pub(crate) fn needs_persist(&self) -> bool {
         self.dirty.load(Ordering::Relaxed) && !self.persist_scheduled.swap(true, Ordering::AcqRel)
     }
 
-    /// The connections of a host broke: when it shows a store again, that may be another one, and nobody is bound before.
+    /// Suspends binding to a disconnected peer, which may return with another store.
     pub(crate) fn disconnected(&self, host: HostId) {
         if let Some(known) = self.table.write().get_mut(&host) {
             known.is_shown = false;
@@ -270,7 +270,7 @@ impl PeerStores {
     /// Writes the table.
     fn keep(&self) -> io::Result<()> {
         let _last = self.writing.lock();
-        // Before the table is read: who is bound from here on has it written again.
+        // Cleared before reading the table, so that a later binding schedules another write.
         self.persist_scheduled.store(false, Ordering::Release);
         self.dirty.store(false, Ordering::Release);
         let bytes = encode(&self.table.read());
@@ -284,17 +284,17 @@ impl PeerStores {
         self.file.write(FILE, &bytes)
     }
 
-    /// Bytes of the table as it was written last.
+    /// The size of the last write.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The groups whose members this host's store decides about, now that it is shown.
+    /// Takes the groups that waited for this peer to present its store.
     fn take_waiting(&self, host: HostId) -> BTreeSet<GroupId> {
         self.waiting.lock().remove(&host).unwrap_or_default()
     }
 
-    /// Notes in a change which stores the hosts of those whom it adds have.
+    /// Fills in the store IDs of the members that a change adds.
     pub(crate) fn fill_in(&self, change: &mut ConfigChange, members: &Membership) {
         let table = self.table.read();
         for change in &mut change.changes {
@@ -302,7 +302,7 @@ impl PeerStores {
             if !adds || !change.member.store.is_zero() {
                 continue;
             }
-            // Who is a member already stays what it was said to be.
+            // An existing member keeps its recorded store.
             change.member.store = match members.hosts.get(&change.replica) {
                 Some(member) if member.host == change.member.host => member.store,
                 _ => table.get(&change.member.host).map_or(STORE_NOT_KNOWN, |known| known.standing.store),
@@ -310,13 +310,13 @@ impl PeerStores {
         }
     }
 
-    /// What is known of a host's store, if it ever was seen.
+    /// The last known position of a peer's store.
     pub fn standing(&self, host: HostId) -> Option<StorePosition> {
         self.table.read().get(&host).map(|known| known.standing)
     }
 
-    /// A host shows which opening of its store it is. Returns what it must follow from before it is believed: nothing, if this is
-    /// the first one that is seen, or the one that was seen last.
+    /// Handles a peer's incarnation. Returns the position that it must confirm, unless it is the first or the latest
+    /// one seen.
     pub(crate) fn shown(&self, host: HostId, incarnation: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
@@ -327,7 +327,7 @@ impl PeerStores {
         (before.incarnation != incarnation).then_some(before)
     }
 
-    /// A host's store has come this far. Returns what is known, if that is more.
+    /// Records a peer's position. Returns the known one if that is higher.
     pub(crate) fn heard(&self, host: HostId, incarnation: u64, place: u64) -> Option<StorePosition> {
         let mut table = self.table.write();
         let known = table.get_mut(&host)?;
@@ -340,14 +340,15 @@ impl PeerStores {
         fell.then_some(before)
     }
 
-    /// A host's store has shown that it follows from what was known of it.
+    /// Records that an incarnation has passed the rollback check.
     pub(crate) fn proven(&self, host: HostId, incarnation: u64) {
         if let Some(known) = self.table.write().get_mut(&host) {
             known.standing.incarnation = incarnation;
         }
     }
 
-    /// A host shows its store. What it had before, if that was another. `members` are those of the groups of this host.
+    /// Records a peer's store, and compares it with the previous one. `members` lists the memberships of this host's
+    /// groups.
     fn seen(
         &self,
         host: HostId,
@@ -379,11 +380,11 @@ impl PeerStores {
     }
 }
 
-/// What a host's store is to this one.
+/// How a peer's store compares with the recorded one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
     AsBefore,
-    /// For the first time in this life of the process, as before.
+    /// Unchanged, and seen for the first time by this process.
     Again,
     First,
     Another {
@@ -392,8 +393,8 @@ enum Seen {
 }
 
 impl HostShared {
-    /// Binds members that have waited for this host to show its store. All groups are looked through once in a life of this one, and
-    /// later those that are known to have such members: connections come and go, and there may be very many groups.
+    /// Binds the members that waited for this peer's store. All groups are scanned only once per process, and later
+    /// only those known to wait, since reconnects are frequent and groups many.
     fn bind_members_of(&self, host: HostId) {
         if !self.stores.is_searched.swap(true, Ordering::AcqRel) {
             let all = self.registry.memberships();
@@ -406,7 +407,7 @@ impl HostShared {
         }
     }
 
-    /// A host has connected and shows its store. Returns a job that makes a change of the table durable.
+    /// Handles the store ID of a connecting peer. Returns a job to persist the table if it changed.
     pub(crate) fn store_seen(self: &Arc<Self>, host: HostId, store: StoreId) -> Option<Box<dyn Job>> {
         let seen = self.stores.seen(host, store, || self.registry.memberships());
         if seen != Seen::AsBefore {
@@ -429,13 +430,12 @@ impl HostShared {
     }
 }
 
-/// Writes the table.
 struct PersistJob(Arc<HostShared>);
 
 impl Job for PersistJob {
     fn step(&mut self, _budget: usize) -> JobState {
         if let Err(error) = self.0.stores.keep() {
-            // Written again when there is more to keep. After a restart each store is seen again, and judged by what the file had before.
+            // Retried on the next change. After a restart, each store is checked against the old file.
             tracing::warn!(%error, "cannot write the table of peer store IDs");
         }
         JobState::Done
@@ -481,7 +481,7 @@ mod tests {
         assert_eq!(stores.fenced(GroupId(7), FIRST, &first), [ReplicaId(2)]);
         assert!(stores.fenced(GroupId(8), FIRST, &first).is_empty(), "a group created later");
         assert!(stores.fenced(GroupId(7), GroupEpoch(2), &first).is_empty(), "a later epoch");
-        // Back with the store of before, but what was said meanwhile nobody knows.
+        // The old store is back, but the promises made in between are unknown.
         assert_eq!(stores.seen(HostId(2), A, Vec::new), Seen::Another { before: B });
         assert_eq!(stores.fenced(GroupId(7), FIRST, &first), [ReplicaId(2)]);
     }

@@ -26,35 +26,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 const FILE: &str = "openings";
 const MAGIC: [u8; 8] = *b"LBOPENS1";
-/// Openings that are remembered: whoever knows only of an earlier one is answered by what the oldest of these began with.
+/// The most incarnations kept. Checks of earlier ones use the starting position of the oldest.
 const INCARNATIONS_MAX: usize = 1024;
 const FRONT_BYTES: usize = 16;
 const INCARNATION_BYTES: usize = 16;
 
-/// One opening of the store.
+/// One open of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Incarnation {
     incarnation: u64,
-    /// The last record that the journal had.
+    /// The last journal record at the time of the open.
     began_at: u64,
 }
 
-/// What a host knows of another one's store, or of its own.
+/// A point in a store's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorePosition {
     /// The store.
     pub store: StoreId,
-    /// The opening.
+    /// The incarnation.
     pub incarnation: u64,
-    /// The journal's records through this one were durable in it.
+    /// The last journal record known to be durable in that incarnation.
     pub place: u64,
 }
 
-/// The openings of this host's store.
+/// The incarnations of this host's store.
 pub struct Incarnations {
     store: StoreId,
     list: Vec<Incarnation>,
-    /// Durable in this opening.
+    /// The last durable journal record.
     place: AtomicU64,
     file: PeerFile,
     /// Held while the directory is marked.
@@ -62,10 +62,10 @@ pub struct Incarnations {
 }
 
 impl Incarnations {
-    /// Begins an opening of a store whose journal is at `place`. `incarnation` is taken if it is greater than all before.
+    /// Begins an incarnation with the journal at `place`. Uses `incarnation` if it exceeds all earlier ones.
     ///
     /// # Errors
-    /// When the directory was found to be an older copy of itself, when the file can't be read or written, or is damaged.
+    /// If the directory is marked as rolled back, or the file is corrupt or cannot be read or written.
     pub fn begin(file: PeerFile, store: StoreId, incarnation: u64, place: u64) -> Result<Self, OpenError> {
         let mut list = Vec::new();
         if let Some(bytes) = file.read_bytes(FILE, (FRONT_BYTES + INCARNATIONS_MAX * INCARNATION_BYTES) as u64)? {
@@ -76,7 +76,7 @@ impl Incarnations {
             }
             list = known;
         }
-        // A clock that was set back must not make a new life look like an old one.
+        // A clock that was set back must not make a new incarnation look old.
         let after = list.last().map_or(1, |last: &Incarnation| last.incarnation + 1);
         list.push(Incarnation { incarnation: incarnation.max(after), began_at: place });
         list.drain(..list.len().saturating_sub(INCARNATIONS_MAX));
@@ -84,23 +84,23 @@ impl Incarnations {
         Ok(Self { store, list, place: AtomicU64::new(place), file, marking: Mutex::new(()) })
     }
 
-    /// This opening.
+    /// The current incarnation.
     pub fn incarnation(&self) -> u64 {
         self.list.last().expect("the list includes the current incarnation").incarnation
     }
 
-    /// The journal's records through this one are durable.
+    /// The last durable journal record.
     pub fn place(&self) -> u64 {
         self.place.load(Ordering::Acquire)
     }
 
-    /// More of the journal is durable.
+    /// Advances the durable position.
     pub(crate) fn reached(&self, place: u64) {
         self.place.store(place, Ordering::Release);
     }
 
-    /// Whether this store, as it is, has all that it had when somebody heard this of it. Nothing if that was another store: who
-    /// asks that will hear of this one yet.
+    /// Whether this store's history includes `heard`. Returns `None` for another store ID; the peer learns of that
+    /// change separately.
     pub fn follows(&self, heard: StorePosition) -> Option<bool> {
         (heard.store == self.store).then(|| self.has(heard))
     }
@@ -108,21 +108,21 @@ impl Incarnations {
     fn has(&self, heard: StorePosition) -> bool {
         let at = self.list.partition_point(|o| o.incarnation < heard.incarnation);
         match self.list.get(at) {
-            // That opening, and what it had when it ended: what it has now, if it has not.
+            // Compare with where that incarnation ended, or with the current position if it has not.
             Some(o) if o.incarnation == heard.incarnation => {
                 heard.place <= self.list.get(at + 1).map_or_else(|| self.place(), |next| next.began_at)
             }
-            // Before all that are remembered.
+            // Older than all recorded incarnations.
             Some(oldest) if at == 0 => heard.place <= oldest.began_at,
-            // There never was one.
+            // This store never had that incarnation.
             _ => false,
         }
     }
 
-    /// Marks the directory: it is never opened again.
+    /// Marks the directory as rolled back, so that it cannot be opened again.
     ///
     /// # Errors
-    /// When the file can't be written. Whoever knows better tells it again next time.
+    /// If the file cannot be written. A peer will then report the rollback again.
     pub(crate) fn mark(&self) -> io::Result<()> {
         sometimes!("host-rolled-back");
         let _alone = self.marking.lock();
@@ -152,7 +152,7 @@ fn decode(bytes: &[u8]) -> Option<(bool, Vec<Incarnation>)> {
     let items = items.chunks_exact(INCARNATION_BYTES);
     let whole = items.remainder().is_empty();
     let list: Vec<_> = items.map(|i| Incarnation { incarnation: word(&i[..8]), began_at: word(&i[8..]) }).collect();
-    // Each number is greater than the one before it, and there is one after the last.
+    // The numbers must increase, and the last must have a successor.
     let grows = list.is_sorted_by(|a, b| a.incarnation < b.incarnation);
     let good = whole && grows && list.last().is_none_or(|last| last.incarnation < u64::MAX);
     good.then_some((u32::from_le_bytes(*marked) != 0, list))
@@ -196,7 +196,7 @@ mod tests {
         let copy = std::fs::read(dir.path().join(FILE)).expect("read");
         let line = begin(dir.path(), 30, 200).expect("opens");
         line.reached(250);
-        // What was heard of it in its own line: all of it, each opening through where the next one began.
+        // Without a rollback, each incarnation is confirmed up to where the next one began.
         for (known, follows) in
             [(heard(10, 100), true), (heard(10, 101), false), (heard(20, 200), true), (heard(20, 201), false)]
         {
@@ -205,7 +205,7 @@ mod tests {
         assert!(line.has(heard(30, 250)) && !line.has(heard(30, 251)));
         assert!(line.has(heard(5, 0)) && !line.has(heard(5, 1)) && !line.has(heard(25, 0)));
         assert_eq!(line.follows(StorePosition { store: StoreId(4), ..heard(30, 900) }), None, "a different store");
-        // A copy of the time before the third opening goes another way, however far it comes.
+        // A copy from before the third incarnation diverges, however far it advances.
         std::fs::write(dir.path().join(FILE), copy).expect("written");
         let back = begin(dir.path(), 40, 180).expect("opens");
         back.reached(900);
@@ -239,7 +239,7 @@ mod tests {
         }
     }
 
-    /// After the last number that there is would come 0, and an opening with a number of before would take its place.
+    /// The highest number would wrap to 0, and an earlier incarnation's number would be reused.
     #[test]
     fn a_list_whose_numbers_do_not_grow_is_damaged() {
         let dir = tempfile::tempdir().expect("a directory");

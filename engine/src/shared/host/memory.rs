@@ -19,15 +19,15 @@ use crate::shared::host::HostShared;
 use longboat_raft::sometimes;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Percent of the bound beyond which entries of other hosts' leaders are refused.
+/// The percentage of the limit above which appends are refused.
 const APPENDS_PERCENT: u64 = 200;
-/// The part of the bound beyond which a follower refuses entries of its own group, as long as it has some to apply: a state machine that
-/// hangs would else take the whole host's memory, and its clients would be refused for as long as that lasts.
+/// A follower with unapplied entries refuses appends above the limit divided by this. Otherwise one stalled state
+/// machine could use the whole budget and block all clients of the host.
 const OF_ONE_GROUP: u64 = 4;
-/// Percent of a bound at which what was refused beyond it is taken again: so that it is not refused and taken by turns.
+/// The percentage of a threshold at which its restriction is lifted, to avoid flapping.
 const RELIEF_PERCENT: u64 = 75;
 
-/// The sum of a host, and whether it is too much.
+/// A host's total of log bytes in memory, and the resulting restrictions.
 #[derive(Debug)]
 pub struct LogMemory {
     bytes: AtomicU64,
@@ -37,7 +37,7 @@ pub struct LogMemory {
 }
 
 impl LogMemory {
-    /// Nothing held, of this much.
+    /// An unused budget of `bytes_max`.
     pub fn new(bytes_max: u64) -> Self {
         let (bytes, proposals_full, appends_full) = Default::default();
         Self { bytes, bytes_max, proposals_full, appends_full }
@@ -57,18 +57,18 @@ impl LogMemory {
         self.appends_full.load(Ordering::Relaxed)
     }
 
-    /// Bytes beyond which one replica is to take no more.
+    /// The limit for a single replica.
     pub(crate) fn share_bytes(&self) -> usize {
         (self.bytes_max / OF_ONE_GROUP) as usize
     }
 
-    /// What a starting replica may read into memory: half of what is left.
+    /// The bytes that a starting replica may load: half of the remaining budget.
     pub(crate) fn start_budget(&self) -> usize {
         (self.bytes_max.saturating_sub(self.bytes()) / 2) as usize
     }
 
-    /// A worker's replicas hold so much more, or less, than after its round before. Workers that do this at once may mark the sum of
-    /// whoever was first: while anything is refused each round does it again.
+    /// Adds a worker's change since its last round. Concurrent calls may set the flags from a stale total, so every
+    /// round repeats this while anything is refused.
     pub(crate) fn add(&self, delta: i64) {
         let before = self.bytes.fetch_add(delta as u64, Ordering::Relaxed);
         let now = before.wrapping_add(delta as u64);
@@ -92,7 +92,7 @@ impl LogMemory {
 }
 
 impl HostShared {
-    /// Whether clients' proposals are refused for want of memory. If so, the workers look whether more can be let go of by now.
+    /// Whether proposals are refused for lack of memory. If so, wakes the workers to evict more.
     pub(crate) fn is_out_of_memory(&self) -> bool {
         let refuses = self.budgets.memory().refuses_proposals();
         if refuses {

@@ -39,7 +39,7 @@ use longboat_transport::wire::Starts;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-/// What all threads of a host share.
+/// The state shared by all threads of a host.
 pub struct HostShared {
     /// Settings.
     pub config: EngineConfig,
@@ -49,7 +49,7 @@ pub struct HostShared {
     pub workers: Vec<WorkerInbox>,
     /// Inboxes of the apply workers.
     pub apply: Vec<ApplyInbox>,
-    /// What replicas have in common.
+    /// Values that replicas have in common.
     pub interner: Interner,
     /// The replicas on this host, by lifecycle state.
     pub registry: ReplicaRegistry,
@@ -57,23 +57,23 @@ pub struct HostShared {
     pub budgets: Budgets,
     /// Whether the host has failed or is closing.
     pub health: Health,
-    /// The stores that other hosts have, and who is not to be believed.
+    /// The peers' store IDs and fenced members.
     pub stores: PeerStores,
-    /// The openings of the own store.
+    /// The incarnations of this host's store.
     pub openings: Incarnations,
     /// Counters.
     pub counters: HostCounters,
-    /// The other hosts, and what is silent between them and this one.
+    /// The peers, and the sums of their quiesced groups.
     pub peers: PeerTable,
-    /// What happens, for a listener.
+    /// The listener's event queue.
     pub events: EventQueue,
-    /// Snapshots on their way between this host and others.
+    /// The snapshot transfers in progress.
     pub transfers: Transfers,
-    /// State machines that hang.
+    /// State machines stalled on apply workers.
     pub stalls: Stalls,
-    /// What the snapshot pool does with state machines.
+    /// The watch over state machine calls on the snapshot pool.
     pub snapshot_stalls: SnapshotStalls,
-    /// Asks the workers to let go of buffers.
+    /// Asks the workers to shrink their buffers.
     pub shed: ShrinkSignal,
 }
 
@@ -90,8 +90,8 @@ impl HostShared {
         distinct.iter().map(|notifier| notifier.wakes()).sum()
     }
 
-    /// What this host has started so far. What is said of a replica that does not run here is said as of this, read before it was
-    /// looked for: what moves in later counts itself later.
+    /// The host's start count. For a stop notice, read it before looking up the replica, so that a later start has a
+    /// higher count.
     pub(crate) fn starts(&self) -> Starts {
         Starts { incarnation: self.config.incarnation, count: self.peers.starts() }
     }
@@ -101,21 +101,20 @@ impl HostShared {
         self.registry.get(group)
     }
 
-    /// Leaves a command with a worker, or, if the workers are gone, lets go of it: what waits for it is told so.
+    /// Sends a command to a worker. If that has exited, the command is dropped, which fails its request.
     pub fn command(&self, worker: usize, command: Command) {
         self.workers[worker].command(command);
     }
 
-    /// The host's threads have ended, and so have the jobs of its pool: what is left of its replicas is let go of, their
-    /// state machines with their storage above all, so that this process can open them again. Threads that end may leave
-    /// things undone, and the replicas and the host hold each other.
+    /// Drops the remaining replicas after all threads and jobs have ended, so that this process can reopen their
+    /// storage. Exiting threads may leave work undone, and replicas and host form a reference cycle.
     pub fn release_replicas(&self) {
         for shared in self.registry.take_running() {
             shared.close(RequestError::Stopped);
             if let Some(inbox) = shared.inbox.take() {
                 inbox.fail(&RequestError::Stopped);
             }
-            // One that is locked is in the hands of a thread that hangs, and goes with it.
+            // A locked state machine belongs to a stalled thread, and is dropped with it.
             if let Some(locked) = shared.machine.try_lock() {
                 shared.release_machine(locked);
             }
@@ -124,12 +123,12 @@ impl HostShared {
         self.registry.abandon_removals();
     }
 
-    /// No worker runs a round any more.
+    /// Closes the mailboxes after the workers' last rounds.
     pub fn close_mailboxes(&self) {
         self.workers.iter().for_each(WorkerInbox::close);
     }
 
-    /// The log store failed: no message that depends on it leaves, requests end, nothing is retried.
+    /// Fails the host after a log store failure: held messages are dropped, requests fail, and nothing is retried.
     pub fn fail(&self, reason: &str) {
         if !self.health.fail(reason) {
             return;
@@ -159,15 +158,15 @@ pub struct HostCounters {
     pub dropped_unknown: AtomicU64,
     /// Messages of another epoch of their group.
     pub dropped_epoch: AtomicU64,
-    /// Messages of members whose hosts lost the stores that they spoke from.
+    /// Messages from fenced members.
     pub dropped_fenced: AtomicU64,
-    /// Frames of hosts that have not shown yet that their store has all that it had.
+    /// Frames from peers that have not passed the rollback check.
     pub dropped_doubted: AtomicU64,
     /// Frames that were malformed.
     pub bad_frames: AtomicU64,
-    /// Frames that were dropped because a worker had too much waiting.
+    /// Frames dropped because a worker's mailbox was full.
     pub dropped_full: AtomicU64,
-    /// Replicas stopped because of a contradiction in what they were told.
+    /// Replicas stopped by an invariant violation.
     pub violations: AtomicU64,
     /// Replicas stopped because their state machine failed.
     pub machine_failures: AtomicU64,

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Told when a host is suspected (true), and when it is heard of again (false).
+/// Called when a peer becomes suspected (true) or reachable again (false).
 pub type HostListener = Box<dyn Fn(HostId, bool) + Send + Sync>;
 
-/// Sums of hashes, by bucket. Additions commute, so each worker makes its own without a lock.
+/// Sums of hashes, by bucket. Addition commutes, so workers update them without a lock.
 #[derive(Debug)]
 pub struct QuiesceSums {
     count: AtomicU64,
@@ -38,49 +38,47 @@ impl QuiesceSums {
         self.count.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// By bucket.
+    /// The sum of each bucket.
     pub fn buckets(&self) -> [u64; DIGEST_BUCKETS] {
         std::array::from_fn(|at| self.buckets[at].load(Ordering::Relaxed))
     }
 
-    /// All of them.
+    /// The total over all buckets.
     pub fn total(&self) -> SilentSum {
         let sum = self.buckets().iter().fold(0u64, |sum, bucket| sum.wrapping_add(*bucket));
         SilentSum { count: self.count.load(Ordering::Relaxed), sum }
     }
 }
 
-/// What is shared with one other host.
+/// The shared state for one peer.
 #[derive(Debug)]
 pub struct Peer {
     /// The host.
     pub host: HostId,
     /// Replicas here whose group has a member there.
     pub shares: AtomicU64,
-    /// Silent replicas here that lead, with a member there.
+    /// Quiesced local leaders with a member on the peer.
     pub led: QuiesceSums,
-    /// Silent replicas here that follow a leader there.
+    /// Quiesced local followers with their leader on the peer.
     pub followed: QuiesceSums,
-    /// Nothing was heard of it for an election timeout.
+    /// Nothing was received from it for an election timeout.
     pub suspected: AtomicBool,
-    /// The most that it is known to have started.
     started: Mutex<Starts>,
 }
 
 impl Peer {
-    /// The most that the host is known to have started. What was said of a replica that does not run there as of less may be
-    /// out of date, whenever it was said and in whatever order it came.
+    /// The peer's highest known start count. A stop notice with a lower one may be stale, regardless of arrival order.
     pub(crate) fn started(&self) -> Starts {
         *self.started.lock()
     }
 
-    /// Its beats, or the handshake, say so. Late ones change nothing.
+    /// Records the count from a heartbeat or handshake, ignoring stale ones.
     pub(crate) fn note_started(&self, starts: Starts) {
         let mut started = self.started.lock();
         *started = starts.max(*started);
     }
 
-    /// The host has lost its directory, and what is known of that counts no more.
+    /// Resets the count after the peer has lost its data directory.
     pub(crate) fn forget_started(&self) {
         *self.started.lock() = Starts::default();
     }
@@ -98,23 +96,21 @@ impl Peer {
 #[derive(Default)]
 pub struct PeerTable {
     peers: RwLock<BTreeMap<HostId, Arc<Peer>>>,
-    /// How many replicas here have each smallest election timeout.
+    /// The number of replicas per election timeout.
     timeouts: Mutex<BTreeMap<u64, usize>>,
-    /// The smallest of them, 0 without any: written under the lock of the table, read without.
+    /// The shortest timeout, or 0. Written under the table's lock, read without it.
     shortest_nanos: AtomicU64,
-    /// Replicas that were started in this life of the host.
     starts: AtomicU64,
-    /// Grows with each change of a suspicion.
     version: AtomicU64,
     /// Since when the log writer has had a write outstanding, in nanoseconds of the host's clock; 0 without one.
     pub writing_since: AtomicU64,
-    /// Silent replicas here.
+    /// The number of quiesced replicas.
     pub quiesced: AtomicU64,
     listener: OnceLock<HostListener>,
 }
 
 impl PeerTable {
-    /// What is shared with `host`, from now on if not before. As many as memberships name hosts.
+    /// Gets or creates a peer. There are as many as the memberships name hosts.
     pub fn peer(&self, host: HostId) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&host) {
             return Arc::clone(peer);
@@ -132,22 +128,22 @@ impl PeerTable {
         Arc::clone(self.peers.write().entry(host).or_insert_with(make))
     }
 
-    /// All of them, in the order of their ids.
+    /// All peers, in ID order.
     pub fn all(&self) -> Vec<Arc<Peer>> {
         self.peers.read().values().cloned().collect()
     }
 
-    /// What is shared with `host`, if anything ever was.
+    /// Gets a peer without creating it.
     pub fn known(&self, host: HostId) -> Option<Arc<Peer>> {
         self.peers.read().get(&host).cloned()
     }
 
-    /// Whether nothing was heard of `host` for too long.
+    /// Whether `host` is suspected.
     pub fn is_suspected(&self, host: HostId) -> bool {
         self.peers.read().get(&host).is_some_and(|p| p.suspected.load(Ordering::SeqCst))
     }
 
-    /// The hosts of which nothing was heard for too long.
+    /// The suspected hosts.
     pub fn suspected(&self) -> Vec<HostId> {
         let peers = self.peers.read();
         peers.values().filter(|p| p.suspected.load(Ordering::SeqCst)).map(|p| p.host).collect()
@@ -167,12 +163,11 @@ impl PeerTable {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// Who is told of suspected and returned hosts: one, and quick, since the polling thread calls it.
+    /// Sets the only listener for suspicion changes. It runs on the polling thread, and must be quick.
     pub fn listen(&self, listener: HostListener) {
         let _ = self.listener.set(listener);
     }
 
-    /// A replica moves in.
     pub(crate) fn replica_started(&self, own: HostId, membership: &Membership, election_timeout_nanos: u64) {
         self.starts.fetch_add(1, Ordering::Relaxed);
         let mut timeouts = self.timeouts.lock();
@@ -182,7 +177,6 @@ impl PeerTable {
         hosts_of(own, membership).iter().for_each(|host| self.share(*host, 1));
     }
 
-    /// A replica moves out.
     pub(crate) fn replica_stopped(&self, own: HostId, membership: &Membership, election_timeout_nanos: u64) {
         let mut timeouts = self.timeouts.lock();
         if let Some(count) = timeouts.get_mut(&election_timeout_nanos) {
@@ -196,7 +190,6 @@ impl PeerTable {
         hosts_of(own, membership).iter().for_each(|host| self.share(*host, -1));
     }
 
-    /// A replica's group has other members.
     pub(crate) fn members_changed(&self, own: HostId, before: &Membership, after: &Membership) {
         let (before, after) = (hosts_of(own, before), hosts_of(own, after));
         after.difference(&before).for_each(|host| self.share(*host, 1));
@@ -218,7 +211,7 @@ impl PeerTable {
         (shortest > 0).then_some(shortest)
     }
 
-    /// Replicas that were started in this life of the host.
+    /// The number of replica starts in this incarnation of the host.
     pub fn starts(&self) -> u64 {
         self.starts.load(Ordering::Relaxed)
     }
@@ -240,7 +233,7 @@ pub(crate) fn bucket_of(group: GroupId) -> usize {
     (mixed(group.0) >> 58) as usize
 }
 
-/// Stands for all that two hosts must agree on about a silent group.
+/// Hashes everything that two hosts must agree on about a quiesced group.
 pub(crate) fn hash_of(silent: &SilentGroup) -> u64 {
     let SilentGroup { group, epoch, member, term, leader, lagging } = *silent;
     let ReplicaId(member) = member;

@@ -122,8 +122,9 @@ impl ReplicaRegistry {
         stored.or_else(|| self.quarantined.lock().get(&group).map(|q| (q.epoch, Arc::clone(&q.members))))
     }
 
-    /// Calls `read` with the state of a stopped or unloading group and no lock held, then `write` with the result if the state is
-    /// unchanged. The group cannot start during `write`. Returns false if the group is neither stopped nor unloading.
+    /// Calls `read` with the state of a stopped or unloading group and no lock held, then `write` with the result if
+    /// the state is unchanged. The group cannot start during `write`. Returns false if the group is neither stopped nor
+    /// unloading.
     pub(crate) fn rewrite_stopped<T>(
         &self,
         group: GroupId,
@@ -164,7 +165,8 @@ impl ReplicaRegistry {
             return Err(StartError::BeingRemoved(group));
         }
         let mut running = self.running.write();
-        // Checked under the lock: a closing host sets the flag before it drains the map, and would never stop a later replica.
+        // Checked under the lock: a closing host sets the flag before it drains the map, and would never stop a later
+        // replica.
         if health.is_closing() {
             return Err(StartError::Closed("the host is closing".to_owned()));
         }
@@ -214,7 +216,8 @@ impl ReplicaRegistry {
             return Err(RequestError::StillRunning(group));
         }
         let stopped = self.stopped.lock();
-        // Until the tombstone is durable a crash brings the data back, so a repeated request must not report "not found".
+        // Until the tombstone is durable a crash brings the data back, so a repeated request must not report "not
+        // found".
         if let Some(waiting) = self.removing.lock().get_mut(&group) {
             // Checked under the lock: a host sets these flags before it abandons the removals.
             if health.has_failed() || health.is_closing() {
@@ -233,8 +236,8 @@ impl ReplicaRegistry {
         Ok(Some(reply))
     }
 
-    /// Replaces a stopped replica's state by a tombstone, and returns the replica's ID for the caller to write it. Returns
-    /// `None` if `reply` has joined a removal in progress, or has been refused.
+    /// Replaces a stopped replica's state by a tombstone, and returns the replica's ID for the caller to write it.
+    /// Returns `None` if `reply` has joined a removal in progress, or has been refused.
     pub(crate) fn begin_removal(&self, group: GroupId, mut reply: Reply<()>) -> Option<(ReplicaId, Reply<()>)> {
         let mut stopped = self.stopped.lock();
         if let Some(waiting) = self.removing.lock().get_mut(&group) {
@@ -255,7 +258,8 @@ impl ReplicaRegistry {
         let replica = bootstrap.replica;
         bootstrap.gone.insert(replica);
         bootstrap.membership = Membership::default();
-        // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's batch.
+        // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's
+        // batch.
         self.removing.lock().insert(group, Vec::new());
         *state = GroupState { group, bootstrap, removed: true, ..GroupState::default() };
         Some((replica, reply))

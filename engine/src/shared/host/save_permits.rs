@@ -13,36 +13,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Debug, Default)]
 struct State {
     running: usize,
-    /// Of these, the engine's own.
+    /// How many of them are automatic.
     own: usize,
-    /// Groups that are due, and the bytes of log that a snapshot of each lets go.
+    /// The waiting groups, with the log bytes that each would free.
     waiting: Vec<(u64, Arc<GroupShared>)>,
-    /// One was not admitted since no save could have begun.
+    /// A save was postponed because the pool was stuck.
     held: bool,
 }
 
-/// The saves of one host.
+/// The save permits of one host.
 #[derive(Debug)]
 pub struct SavePermits {
     max: usize,
     state: Mutex<State>,
 }
 
-/// A save that counts.
+/// Counts one save towards the limit.
 #[derive(Debug)]
 pub(crate) struct SavePermit(Arc<SaveSlot>);
 
-/// That a save counts: ended once, by its request, or before, when its state machine hangs.
+/// A permit's slot, released once: when the request ends, or earlier if its state machine stalls.
 #[derive(Debug)]
 pub(crate) struct SaveSlot {
     save_permits: Arc<SavePermits>,
-    /// No user has asked for it.
+    /// The save is automatic.
     is_own: bool,
     ended: AtomicBool,
 }
 
 impl SaveSlot {
-    /// It counts no longer.
+    /// Releases the slot.
     pub(crate) fn end(&self) {
         if !self.ended.swap(true, Ordering::SeqCst) {
             self.save_permits.ended(self.is_own);
@@ -55,36 +55,36 @@ impl SavePermit {
         Self(Arc::new(SaveSlot { save_permits: Arc::clone(save_permits), is_own, ended: AtomicBool::new(false) }))
     }
 
-    /// For who may end it early.
+    /// A handle for releasing the permit early.
     pub(crate) fn turn(&self) -> Arc<SaveSlot> {
         Arc::clone(&self.0)
     }
 }
 
 impl SavePermits {
-    /// At most so many at once.
+    /// Allows `max` concurrent saves.
     pub fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, state: Mutex::default() })
     }
 
-    /// Saves that count now.
+    /// The number of permits held.
     pub fn running(&self) -> usize {
         self.state.lock().running
     }
 
-    /// Of these, those that no user has asked for.
+    /// The number of permits held by automatic saves.
     pub fn own(&self) -> usize {
         self.state.lock().own
     }
 
-    /// A user asks: that is not refused.
+    /// Takes a permit for a user's request, regardless of the limit.
     pub(crate) fn begin(self: &Arc<Self>) -> SavePermit {
         self.state.lock().running += 1;
         SavePermit::new(self, false)
     }
 
-    /// The engine's own save of this group, which would let go of so many bytes. `None` when there are enough, or none could begin
-    /// because the pool is `stuck`: the group is told again that it is due when its turn comes.
+    /// Takes a permit for an automatic save that would free `bytes`. Returns `None` at the limit or if the pool is
+    /// `stuck`; the group is then marked due again on its turn.
     pub(crate) fn ask(self: &Arc<Self>, shared: &Arc<GroupShared>, bytes: u64, stuck: bool) -> Option<SavePermit> {
         let mut state = self.state.lock();
         state.waiting.retain(|(_, waiting)| !Arc::ptr_eq(waiting, shared));
@@ -99,7 +99,7 @@ impl SavePermits {
         Some(SavePermit::new(self, true))
     }
 
-    /// The pool is not stuck: those that were held for that have their turns.
+    /// Resumes the saves that were postponed while the pool was stuck.
     pub(crate) fn resume(&self) {
         let next = {
             let mut state = self.state.lock();
@@ -126,7 +126,7 @@ impl SavePermits {
 }
 
 impl State {
-    /// Whose snapshot lets most of the log go.
+    /// Takes the group whose snapshot frees the most log.
     fn next(&mut self) -> Option<Arc<GroupShared>> {
         self.waiting.retain(|(_, waiting)| waiting.refusal().is_none());
         let turn = |(_, (bytes, shared)): &(usize, &(u64, Arc<GroupShared>))| (*bytes, Reverse(shared.group));

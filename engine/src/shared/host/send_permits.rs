@@ -24,13 +24,13 @@ impl SendPermits {
         Arc::new(Self { max, running: AtomicUsize::new(0), next_ticket: AtomicU64::new(1), queue: Mutex::default() })
     }
 
-    /// Joins the line of those that wait until there is room.
+    /// Queues a group for a permit.
     pub(crate) fn enqueue(&self, shared: &Arc<GroupShared>) {
         self.queue.lock().push_back(Arc::clone(shared));
     }
 
-    /// Gives as many groups a turn as there is room for. Called when room was made, and by whoever had a turn and may have made
-    /// no use of it.
+    /// Wakes one queued group per free permit. Called after a release, and by a woken group that may not have used its
+    /// turn.
     pub(crate) fn wake_queued(&self) {
         let room = self.max.saturating_sub(self.running.load(Ordering::Relaxed));
         let mut queue = self.queue.lock();
@@ -44,15 +44,14 @@ impl SendPermits {
     }
 }
 
-/// One of the host's places for transfers. Left once: when the transfer ends, or before, when the state machine hangs whose view it
-/// sends.
+/// Released once: when the transfer ends, or earlier if the streamed state machine stalls.
 pub(crate) struct SendPermit {
     permits: Arc<SendPermits>,
     left: AtomicBool,
 }
 
 impl SendPermit {
-    /// The place is somebody else's.
+    /// Releases the permit.
     pub(crate) fn leave(&self) {
         if !self.left.swap(true, Ordering::SeqCst) {
             self.permits.running.fetch_sub(1, Ordering::Relaxed);
@@ -61,16 +60,16 @@ impl SendPermit {
     }
 }
 
-/// The right to send one snapshot to one follower. However it ends, also by being dropped, the leader's core is told.
+/// The right to send one snapshot to one follower. Notifies the leader's core when it ends or is dropped.
 pub struct SendTicket {
     pub(crate) shared: Arc<GroupShared>,
-    /// What tells the end of this transfer from that of an earlier one to the same follower.
+    /// Distinguishes this transfer from earlier ones to the same follower.
     pub(crate) number: u64,
     pub(crate) to: ReplicaId,
     pub(crate) host: HostId,
     pub(crate) term: Term,
     pub(crate) meta: SnapshotMeta,
-    /// Bytes of the file; `None` for what is made as it is sent.
+    /// The file size, or `None` for a streamed view.
     pub(crate) bytes: Option<u64>,
     /// Bytes that the receiver has.
     pub(crate) received: Arc<AtomicU64>,
@@ -79,7 +78,7 @@ pub struct SendTicket {
 }
 
 impl SendTicket {
-    /// Takes one of the host's places; `None` when it sends as many as it may.
+    /// Takes a permit, or returns `None` at the limit.
     pub(crate) fn take(
         permits: &Arc<SendPermits>,
         shared: Arc<GroupShared>,
@@ -96,7 +95,7 @@ impl SendTicket {
         Some(Self { shared, number, to, host, term, meta, bytes, received, permit, ended: false })
     }
 
-    /// The transfer ended, or why it failed.
+    /// Reports the transfer's outcome.
     pub(crate) fn end(&mut self, outcome: Result<(), Failed>) {
         if std::mem::replace(&mut self.ended, true) {
             return;
@@ -106,7 +105,7 @@ impl SendTicket {
         let ok = outcome.is_ok();
         match outcome {
             Ok(()) => tracing::info!(%group, %replica, to = %self.to, %index, "snapshot transfer done"),
-            // The follower has gone on, or another snapshot is on its way: nothing that anybody had to look into.
+            // Routine: the follower has caught up, or another snapshot is being sent.
             Err(why @ (Failed::Refused | Failed::ReceiverBusy | Failed::Stopped)) => {
                 tracing::info!(%group, %replica, to = %self.to, %index, ?why, "snapshot transfer failed");
             }
@@ -132,11 +131,11 @@ impl std::fmt::Debug for SendTicket {
 /// Why a transfer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failed {
-    /// The receiver has no use for it, or the leader has another one for it.
+    /// The receiver does not need the snapshot, or the leader has replaced it.
     Refused,
-    /// The receiver had no room for so long that somebody else is to have the place.
+    /// The receiver was busy for so long that the permit goes to another follower.
     ReceiverBusy,
-    /// The replica, the host or the job ends.
+    /// The replica, the host or the job stopped.
     Stopped,
     /// Without progress for too long.
     Stalled,

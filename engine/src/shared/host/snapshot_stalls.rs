@@ -19,24 +19,21 @@ use longboat_raft::Time;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// What a job holds that others could use.
+/// The permit to release if a job stalls.
 pub(crate) enum HeldPermit {
-    /// Nothing.
     Nothing,
-    /// It counts among the host's saves.
     Save(Arc<SaveSlot>),
-    /// It counts among what the host sends.
     Send(Arc<SendPermit>),
 }
 
-/// Where a call was seen, and what was told of it.
+/// The last observation of a call.
 #[derive(Default)]
 struct Seen {
-    /// The place in the user's code, and since when.
+    /// Its progress mark in user code, and when that was first seen.
     at: Option<(u64, Time)>,
-    /// It was told that it hangs; whether the others go on.
+    /// Set once a stall is reported, to whether it is isolated.
     told: Option<bool>,
-    /// The job is gone: nothing more is told of it.
+    /// The job has ended, and emits no more events.
     ended: bool,
 }
 
@@ -58,9 +55,9 @@ impl WatchedCall {
         host.events.emit(HostEvent::Replica { group, replica, what });
     }
 
-    /// It moves on, or has ended.
+    /// Records that the call has resumed or ended.
     fn returned(&self, host: &HostShared, ended: bool) {
-        // What is told of it is told with the lock held, and so in order.
+        // Events are emitted under the lock, to keep them in order.
         let mut seen = self.seen.lock();
         seen.ended = ended;
         if seen.told.take().is_some() {
@@ -69,7 +66,7 @@ impl WatchedCall {
         }
     }
 
-    /// Since when it has been in one place, if it is in the user's code.
+    /// The time of its last progress, if it is in user code.
     fn since(&self, now: Time) -> Option<Time> {
         let mut seen = self.seen.lock();
         let Some(place) = self.progress.place() else {
@@ -85,7 +82,7 @@ impl WatchedCall {
         }
     }
 
-    /// It has been in one place for too long.
+    /// Handles a stall.
     fn stalled(&self, host: &HostShared, spawner: &dyn Spawner) {
         let others_go_on = match spawner.replace(&self.progress) {
             Replaced::Ended => return,
@@ -109,12 +106,12 @@ impl WatchedCall {
 }
 
 impl SnapshotStalls {
-    /// Whether one of this replica's was told to hang.
+    /// Whether a job of this replica was reported as stalled.
     pub(crate) fn is_stalled(&self, who: ReplicaKey) -> bool {
         self.0.lock().iter().any(|call| call.who == who && call.seen.lock().told.is_some())
     }
 
-    /// Those that hang now.
+    /// The currently stalled state machines.
     pub fn list(&self) -> Vec<StalledMachine> {
         let stalled = |call: &Arc<WatchedCall>| {
             let seen = call.seen.lock();
@@ -124,9 +121,9 @@ impl SnapshotStalls {
         self.0.lock().iter().filter_map(stalled).collect()
     }
 
-    /// Looks for state machines that hang in the pool.
+    /// Checks the pool for stalls.
     pub(crate) fn check(&self, host: &HostShared, spawner: &dyn Spawner, now: Time) {
-        // Without the lock on them: what is told of one may end another.
+        // Cloned to release the lock: reporting one job may end another.
         let calls = self.0.lock().clone();
         for call in calls {
             match call.since(now) {
@@ -154,10 +151,9 @@ impl SnapshotStalls {
     }
 }
 
-/// A job that is registered.
 struct Watched<J> {
     job: J,
-    /// Last, so that who hears that a state machine goes on finds the job's end told.
+    /// Dropped last, so that the job's outcome is reported before the resume event.
     _registered: Registered,
 }
 

@@ -18,20 +18,20 @@ use longboat_raft::{GroupId, ReplicaId, Time};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// A call of a state machine that lasts too long.
+/// A stalled state machine call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stalled {
     pub(crate) call: Call,
 }
 
 impl Stalled {
-    /// Whose state machine it is.
+    /// The group and replica of the call.
     pub fn of(&self) -> (GroupId, ReplicaId) {
         (self.call.who.group, self.call.who.replica)
     }
 }
 
-/// A state machine that hangs.
+/// A stalled state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StalledMachine {
@@ -39,26 +39,26 @@ pub struct StalledMachine {
     pub group: GroupId,
     /// Its replica.
     pub replica: ReplicaId,
-    /// Since when it was seen in the same call.
+    /// When the call was first observed.
     pub since: Time,
-    /// Its worker's other groups go on, on a spare thread. Else all spares are taken, and they wait.
+    /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If no spare is left, they
+    /// wait.
     pub others_go_on: bool,
-    /// It hangs in a save, a recovery, or while it is sent: others that save or recover go on or wait, and nobody else is concerned.
+    /// It stalled while saving, recovering or streaming, which affects only other snapshot jobs.
     pub in_snapshot: bool,
 }
 
-/// The state machines of a host that hang, those that began first first. A replica that was stopped while its state machine hung,
-/// and started again, is another one: each has its own place here, and its own spare.
+/// A host's stalled state machines, oldest first. Each incarnation of a replica has its own entry and spare thread.
 #[derive(Debug, Default)]
 pub struct Stalls(Mutex<Vec<(ReplicaKey, StalledMachine)>>);
 
 impl Stalls {
-    /// Those that hang now.
+    /// The currently stalled state machines.
     pub fn list(&self) -> Vec<StalledMachine> {
         self.0.lock().iter().map(|s| s.1).collect()
     }
 
-    /// A spare, if one is left, for the other groups of this one's worker; the event that tells of it.
+    /// Reports a stall, and claims a spare thread for the worker's other groups if one is left.
     fn takes_spare(&self, host: &HostShared, stalled: &Stalled, since: Time) -> bool {
         let ((group, replica), who) = (stalled.of(), stalled.call.who);
         let mut all = self.0.lock();
@@ -79,7 +79,7 @@ impl Stalls {
         others_go_on
     }
 
-    /// The call has returned, and nothing more is to be done for the group at once.
+    /// Records that the call has returned and the group has no immediate work.
     pub(crate) fn returned(&self, host: &HostShared, who: ReplicaKey) {
         let ReplicaKey { group, replica, .. } = who;
         let before = {
@@ -95,7 +95,7 @@ impl Stalls {
         }
     }
 
-    /// The call returned before its worker could be replaced, or the system had no thread to give.
+    /// Records that the call returned before its worker was replaced, or that no thread could be spawned.
     pub(crate) fn not_replaced(&self, host: &HostShared, stalled: &Stalled) {
         self.returned(host, stalled.call.who);
     }
@@ -107,18 +107,17 @@ impl Stalls {
 }
 
 impl HostShared {
-    /// Whether this replica's state machine is in a call that lasts too long.
     pub(crate) fn is_stalled(&self, shared: &Arc<GroupShared>) -> bool {
         let who = ReplicaKey::of(shared);
         self.stalls.0.lock().iter().any(|s| s.0 == who) || self.snapshot_stalls.is_stalled(who)
     }
 
-    /// A state machine of this group was told to hang: nobody waits for a replica that stops with one.
+    /// Notifies the group's worker, so that no request waits for a stalled replica to stop.
     pub(crate) fn notify_stalled(&self, group: GroupId) {
         self.command(GroupShared::worker_for(self, group), Command::MachineHangs(group));
     }
 
-    /// Entries wait for this replica's state machine, or not any more: somebody else is to lead meanwhile.
+    /// Tells the replica whether its applies are stalled, so that another member can lead meanwhile.
     fn machine_stalled(&self, who: ReplicaKey, is_stalled: bool) {
         if let Some(shared) = self.group(who.group).filter(|shared| ReplicaKey::of(shared) == who) {
             self.command(GroupShared::worker_for(self, who.group), Command::MachineStalled(shared, is_stalled));
@@ -126,11 +125,11 @@ impl HostShared {
     }
 }
 
-/// Looks for calls that last too long.
+/// Detects stalled calls.
 #[derive(Debug)]
 pub struct StallWatch {
     host: Arc<HostShared>,
-    /// By apply worker, the call that it was in, and when it was first seen there.
+    /// Each apply worker's last observed call, and when it was first seen.
     seen: Vec<Option<(Stalled, Time)>>,
 }
 
@@ -140,14 +139,14 @@ impl StallWatch {
         Self { host: Arc::clone(host), seen: vec![None; host.apply.len()] }
     }
 
-    /// The apply workers to replace now: whose calls have been seen for the length of `apply_stall`, as far as there are spares.
+    /// Returns the apply workers to replace: those in one call for `apply_stall`, while spares last.
     pub fn look(&mut self, now: Time) -> Vec<(usize, Stalled)> {
         let host = Arc::clone(&self.host);
         let mut stalled = Vec::new();
         for (at, (inbox, seen)) in host.apply.iter().zip(&mut self.seen).enumerate() {
             let call = inbox.call();
             if let Some((before, _)) = seen.filter(|&(before, _)| call != Some(before)) {
-                // Of one that was replaced its own worker says so.
+                // A replaced worker reports its own return.
                 if host.stalls.is_waited_for(before.call.who) {
                     host.stalls.returned(&host, before.call.who);
                 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes between two events of one transfer's progress.
+/// The bytes between progress events.
 const PROGRESS_EVENT_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
@@ -26,14 +26,14 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// All that are under way, those that began first first.
+    /// The transfers in progress, oldest first.
     pub fn list(&self) -> Vec<TransferInfo> {
         let table = self.table.lock();
         table.values().map(|e| TransferInfo { bytes: e.bytes.load(Ordering::Relaxed), ..e.info }).collect()
     }
 }
 
-/// A transfer's place in the table. Dropping it ends it.
+/// A transfer's entry in the table, removed on drop.
 #[derive(Debug)]
 pub(crate) struct TransferProgress {
     shared: Arc<GroupShared>,
@@ -52,7 +52,7 @@ impl TransferProgress {
         Self { shared: Arc::clone(shared), number, info, bytes, told: 0 }
     }
 
-    /// So many bytes have arrived.
+    /// Records how many bytes have arrived.
     pub(crate) fn moved(&mut self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
         if bytes >= self.told + PROGRESS_EVENT_BYTES {

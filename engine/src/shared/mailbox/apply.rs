@@ -31,7 +31,7 @@ impl ApplyInbox {
         Self { tasks: Mutex::new(Vec::new()), done: Mutex::new(Vec::new()), queue: ApplyQueue::default(), notifier }
     }
 
-    /// Leaves tasks; `tasks` is empty after.
+    /// Moves all of `tasks` into the inbox.
     pub fn push(&self, tasks: &mut Vec<ApplyTask>) {
         self.notifier.after(|| {
             let mut inbox = self.tasks.lock();
@@ -43,12 +43,12 @@ impl ApplyInbox {
         });
     }
 
-    /// A save or recover of this group's state machine has ended.
+    /// Reports the end of a pool job on the group's state machine.
     pub fn job_done(&self, shared: Arc<GroupShared>, job: MachineJob) {
         self.notifier.after(|| self.done.lock().push((shared, job)));
     }
 
-    /// Takes what was left into the lane. Returns whether there was anything; `None` when `runner` was replaced.
+    /// Moves new tasks to the queue. Returns whether there were any, or `None` if `runner` was replaced.
     pub(crate) fn refill(&self, runner: u64) -> Option<bool> {
         self.queue.refill(runner, &self.tasks, &self.done)
     }
@@ -58,12 +58,11 @@ impl ApplyInbox {
         self.queue.rest(runner)
     }
 
-    /// What the runner is to do next.
     pub(crate) fn next(&self, runner: u64) -> Next {
         self.queue.next(runner)
     }
 
-    /// Nobody takes what is here any more.
+    /// Drops all tasks after the worker has exited.
     pub fn clear(&self) {
         let (tasks, done) = (std::mem::take(&mut *self.tasks.lock()), std::mem::take(&mut *self.done.lock()));
         drop((tasks, done));
@@ -75,10 +74,10 @@ impl ApplyInbox {
         self.queue.call()
     }
 
-    /// The replicas whose state machines are in somebody's hands.
+    /// The replicas whose state machines are in use.
     pub fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
         let mut in_use = self.queue.in_use();
-        // Jobs that have ended, without a round of the worker since then.
+        // Jobs that have ended since the worker's last round.
         let done = self.done.lock();
         in_use.retain(|&(group, replica)| !done.iter().any(|(s, _)| (s.group, s.replica) == (group, replica)));
         in_use

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A replica, by its name and by its place in memory: one that was stopped and started again is another.
+/// Identifies one incarnation of a replica, by its IDs and address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaKey {
     place: usize,
@@ -29,23 +29,23 @@ pub(crate) struct ReplicaKey {
 }
 
 impl ReplicaKey {
-    /// Good for as long as somebody holds the replica.
+    /// Valid while a handle to the replica exists.
     pub(crate) fn of(shared: &Arc<GroupShared>) -> Self {
         Self { place: Arc::as_ptr(shared) as usize, group: shared.group, replica: shared.replica }
     }
 }
 
-/// Who has a group's state machine for itself.
+/// The exclusive holder of a group's state machine.
 enum Holder {
     /// A job of the pool: a recovery, or a save under the machine's lock.
     Job(Arc<GroupShared>),
-    /// Nobody, but there are views of it, and what comes next waits until none is left.
+    /// Open views, which must end before the next item.
     Views(Arc<GroupShared>),
     /// A runner that was replaced while it called the state machine. It holds the replica.
     Runner {
         /// The runner's number.
         of: u64,
-        /// A job that it began has ended before it came to wait for that.
+        /// A job that the runner started has ended before the runner began to wait for it.
         job_ended: bool,
     },
 }
@@ -58,40 +58,37 @@ struct Busy {
 
 #[derive(Default)]
 struct State {
-    /// The number of the runner that owns the lane.
+    /// The number of the runner that owns the queue.
     owner: u64,
     /// Tasks begun.
     begun: u64,
-    /// The replica that the task begun last is for, until that is done.
+    /// The replica of the running task.
     current: Option<ReplicaKey>,
     tasks: VecDeque<ApplyTask>,
     busy: Vec<Busy>,
     /// Replicas of which a view is being saved.
     saving: Vec<Arc<GroupShared>>,
-    /// Replicas of which a view is being sent, and what ends that.
+    /// Replicas with a view being streamed, and the streams' stop flags.
     streaming: Vec<(Arc<GroupShared>, Arc<AtomicBool>)>,
 }
 
-/// What a runner is to do next.
+/// A runner's next action.
 pub(crate) enum Next {
-    /// This.
     Task(ApplyTask),
-    /// Nothing: all is done.
+    /// The queue is empty.
     Nothing,
-    /// Nothing ever: another runner owns the lane.
+    /// Another runner owns the queue.
     Replaced,
 }
 
-/// The call that a lane's runner is in.
+/// A runner's current call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Call {
     /// The number of the task.
     pub(crate) begun: u64,
-    /// The replica that it is for.
     pub(crate) who: ReplicaKey,
 }
 
-/// What an apply worker has to do.
 #[derive(Default)]
 pub(crate) struct ApplyQueue(Mutex<State>);
 
@@ -108,7 +105,7 @@ impl State {
         streaming.is_some() || self.saving.iter().any(|saving| Arc::ptr_eq(saving, shared))
     }
 
-    /// What waits for this group is the next to be done.
+    /// Moves the group's waiting items to the front of the queue.
     fn resume(&mut self, at: usize) {
         let Busy { holder, waiting, who } = self.busy.swap_remove(at);
         match holder {
@@ -127,14 +124,14 @@ impl State {
         }
         let Some(at) = self.busy_at(ReplicaKey::of(shared)) else { return };
         match &mut self.busy[at].holder {
-            // Its runner looks whether it still has to wait.
+            // The runner checks this before it waits.
             Holder::Runner { job_ended, .. } => *job_ended |= job == MachineJob::Alone,
             Holder::Job(_) if job != MachineJob::Alone => {}
             Holder::Job(_) | Holder::Views(_) => self.resume(at),
         }
     }
 
-    /// These wait until `holder` is done with the group's state machine.
+    /// Parks `items` until `holder` releases the state machine.
     fn wait(&mut self, who: ReplicaKey, items: VecDeque<ApplyItem>, holder: Holder) {
         match self.busy_at(who) {
             Some(at) => {
@@ -149,7 +146,7 @@ impl State {
 }
 
 impl ApplyQueue {
-    /// Takes what came for the lane. Returns whether anything did; `None` when `runner` was replaced.
+    /// Takes new tasks and job completions. Returns whether there were any, or `None` if `runner` was replaced.
     pub(crate) fn refill(
         &self,
         runner: u64,
@@ -164,7 +161,7 @@ impl ApplyQueue {
             }
             ended = std::mem::take(&mut *done.lock());
             if queue.tasks.is_empty() {
-                // The buffers go round between who leaves tasks and who takes them.
+                // Producer and consumer swap buffers to reuse them.
                 let mut buffer = Vec::from(std::mem::take(&mut queue.tasks));
                 std::mem::swap(&mut *tasks.lock(), &mut buffer);
                 queue.tasks = VecDeque::from(buffer);
@@ -181,7 +178,7 @@ impl ApplyQueue {
         Some(any)
     }
 
-    /// The task before this one is done; the next one is begun.
+    /// Finishes the previous task and takes the next.
     pub(crate) fn next(&self, runner: u64) -> Next {
         let mut queue = self.0.lock();
         if queue.owner != runner && !plant::is("replaced-runner-goes-on") {
@@ -203,8 +200,7 @@ impl ApplyQueue {
         Next::Nothing
     }
 
-    /// The task before is done, and the next one waits for another round. False when `runner` was replaced meanwhile: it goes on as if it
-    /// had not asked.
+    /// Finishes the previous task without taking another. Returns false, and has no effect, if `runner` was replaced.
     pub(crate) fn rest(&self, runner: u64) -> bool {
         let mut queue = self.0.lock();
         let is_its = queue.owner == runner;
@@ -220,12 +216,12 @@ impl ApplyQueue {
         queue.current.map(|who| Call { begun: queue.begun, who })
     }
 
-    /// Replaces the runner that is in this call, if it still is. Returns the number of its successor. A group that its runner has left
-    /// to a job is in no call any more.
+    /// Replaces the runner if it is still in `call`, and returns the successor's number. A call ends when its group is
+    /// handed to a job.
     pub(crate) fn replace(&self, call: Call) -> Option<u64> {
         let mut queue = self.0.lock();
-        // A group that waits for a job or for views is out of its runner's hands, which is about to take the next task: marked as
-        // that runner's a second time, it would be given back once, and wait for ever.
+        // The runner has already released a group that waits for a job or views. Marked busy twice but released once,
+        // the group would wait forever.
         if queue.busy_at(call.who).is_some() && !plant::is("waiting-group-held-twice") {
             return None;
         }
@@ -240,7 +236,7 @@ impl ApplyQueue {
         Some(queue.owner)
     }
 
-    /// Takes over a lane whose runner was replaced in another one, and so is not at work on this one.
+    /// Takes over an idle queue whose thread was replaced while it worked on another.
     pub(crate) fn take_over(&self) -> u64 {
         let mut queue = self.0.lock();
         assert_eq!(queue.current, None, "a runner works on one queue at a time");
@@ -248,9 +244,9 @@ impl ApplyQueue {
         queue.owner
     }
 
-    /// A replaced runner has done what it had taken for its group: what has come for that meanwhile. With nothing more, or if
-    /// a job goes on with it, the group is the lane's owner's again. That one may have begun with it since, and may have been replaced
-    /// in turn: then it is in that runner's hands, and not this one's to give.
+    /// Gives a replaced runner its group's new items. If there are none, or a job holds the group, it returns to the
+    /// queue's owner. That owner may since have stalled in the group too, in which case this runner must not release
+    /// it.
     pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<Vec<ApplyItem>> {
         let mut queue = self.0.lock();
         let at = queue.busy_at(ReplicaKey::of(shared))?;
@@ -265,8 +261,7 @@ impl ApplyQueue {
         None
     }
 
-    /// The group waits until the job that was just begun has given its state machine back. Returns the items if that has happened
-    /// already.
+    /// Parks the group until the job just started releases the state machine. Returns the items if it already has.
     pub(crate) fn wait_for_job(
         &self,
         shared: &Arc<GroupShared>,
@@ -284,8 +279,7 @@ impl ApplyQueue {
         None
     }
 
-    /// The group waits until no view of its state machine is left; one that is being sent is asked to end. Returns the items if
-    /// there is none.
+    /// Parks the group until its views have ended, and aborts any stream. Returns the items if there is no view.
     pub(crate) fn wait_for_views(
         &self,
         shared: &Arc<GroupShared>,
@@ -304,7 +298,7 @@ impl ApplyQueue {
         self.0.lock().saving.iter().any(|saving| Arc::ptr_eq(saving, shared))
     }
 
-    /// A view of the state machine is about to be saved.
+    /// Registers a view that is about to be saved.
     pub(crate) fn saves(&self, shared: &Arc<GroupShared>) {
         self.0.lock().saving.push(Arc::clone(shared));
     }
@@ -314,12 +308,12 @@ impl ApplyQueue {
         self.0.lock().streaming.iter().any(|streaming| Arc::ptr_eq(&streaming.0, shared))
     }
 
-    /// A view of the state machine is about to be sent; `stop` ends that.
+    /// Registers a view that is about to be streamed, with its stop flag.
     pub(crate) fn streams(&self, shared: &Arc<GroupShared>, stop: &Arc<AtomicBool>) {
         self.0.lock().streaming.push((Arc::clone(shared), Arc::clone(stop)));
     }
 
-    /// The replicas whose state machines are in somebody's hands: of a call, of a runner that was replaced, or of jobs.
+    /// The replicas whose state machines are held by a call, a replaced runner or a job.
     pub(crate) fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
         let queue = self.0.lock();
         let calls = queue.current.iter().copied();
@@ -328,10 +322,10 @@ impl ApplyQueue {
         calls.chain(held).chain(views).map(|who| (who.group, who.replica)).collect()
     }
 
-    /// Nobody works on it any more, nor does a job: what is to be done is let go of, and so are the replicas that waited for a job.
+    /// Drops all tasks and waiting replicas, after the runners and jobs have ended.
     pub(crate) fn clear(&self) {
         let mut queue = self.0.lock();
-        // Who was replaced stays so.
+        // Replaced runners stay replaced.
         let empty = State { owner: queue.owner, begun: queue.begun, ..State::default() };
         let gone = std::mem::replace(&mut *queue, empty);
         drop(queue);

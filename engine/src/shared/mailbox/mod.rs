@@ -15,20 +15,19 @@ use longboat_transport::Lane;
 use longboat_transport::wire::{GoneReplica, Side, SilentGroup};
 use std::sync::Arc;
 
-/// Something for a step worker to do that is rare. Those about a replica name that very replica, so that one that was
-/// stopped and started again is not taken for its former life.
+/// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
 pub enum Command {
     /// Load the next replica from the worker's arrival channel.
     Start,
-    /// The replica stops.
+    /// Stop the replica.
     Stop(Arc<GroupShared>),
-    /// All that the store has of a group goes, once it is unloaded.
+    /// Remove the group's data once it is unloaded.
     RemoveData(GroupId, Reply<()>),
-    /// A client's request of the kind that is rare.
+    /// A client's admin request.
     Request(Arc<GroupShared>, AdminRequest),
-    /// A snapshot of the group's own was saved, or was not.
+    /// A save has ended.
     SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),
-    /// The file of the snapshot at this index can't be sent: it is damaged, or gone.
+    /// The snapshot at this index cannot be sent, because its file is corrupt or missing.
     SnapshotDamaged(Arc<GroupShared>, Index),
     /// A transfer to a follower ended.
     SnapshotSent {
@@ -36,31 +35,31 @@ pub enum Command {
         shared: Arc<GroupShared>,
         /// The follower.
         to: ReplicaId,
-        /// Which of the transfers to it.
+        /// The transfer's number.
         number: u64,
-        /// Whether all of it arrived.
+        /// Whether it succeeded.
         ok: bool,
     },
-    /// A message that did not come in a frame: a snapshot whose files are durable here.
+    /// The message for a received snapshot whose files are durable.
     Deliver {
-        /// The replica that it is for.
+        /// The recipient.
         shared: Arc<GroupShared>,
-        /// The epoch that the snapshot is of.
+        /// The snapshot's epoch.
         epoch: GroupEpoch,
         /// The host that it came from.
         from: HostId,
         /// The message.
         message: Box<Message>,
     },
-    /// The state machine was to recover to this index.
+    /// A recovery to this index has ended.
     Recovered(Arc<GroupShared>, Index, Recovery),
-    /// The storage of a stopped replica's state machine was let go of.
+    /// A stopped replica's state machine has closed its storage.
     StorageClosed(Arc<GroupShared>),
-    /// A state machine of this group hangs.
+    /// A state machine of this group has stalled.
     MachineHangs(GroupId),
-    /// An apply worker's call of this replica's state machine lasts too long, or has returned.
+    /// An apply call of this replica has stalled (true) or resumed (false).
     MachineStalled(Arc<GroupShared>, bool),
-    /// Something about another host.
+    /// An event from the failure detector.
     Peer(PeerEvent),
     /// A cold read is done.
     Fetched {
@@ -75,7 +74,7 @@ pub enum Command {
     },
 }
 
-/// A received frame and who sent it.
+/// A received frame and its sender.
 #[derive(Clone, Debug)]
 pub struct InFrame {
     /// The host at the other end of the connection.
@@ -86,59 +85,59 @@ pub struct InFrame {
     pub frame: Bytes,
 }
 
-/// What the liveness of hosts has for a step worker.
+/// An event from the failure detector for a step worker.
 #[derive(Clone, Debug)]
 pub enum PeerEvent {
-    /// Nothing was heard of this host for too long.
+    /// The peer is suspected.
     Suspected(HostId),
-    /// The host has started anew: what led there does not any more.
+    /// The peer has restarted, so its replicas no longer lead.
     Restarted(HostId),
-    /// The host has started replicas: one may be back that has stopped.
+    /// The peer has started replicas, so a stopped member may be back.
     Started(HostId),
-    /// Tell this host what is silent in these buckets.
+    /// Send the peer the quiesced groups in these buckets.
     List {
         /// The host.
         to: HostId,
-        /// The buckets of those that lead here.
+        /// The bucket mask for local leaders.
         led: u64,
-        /// The buckets of those that follow a leader there.
+        /// The bucket mask for local followers.
         followed: u64,
-        /// How many times this was asked: of a list that is too long, another part is told each time.
+        /// The request count, which selects a different part of an oversized list each time.
         turn: u64,
     },
-    /// What the host says is silent there.
+    /// The peer's quiesced groups, to compare.
     Check(HostId, Side, Arc<Vec<SilentGroup>>),
-    /// Groups that the host says are otherwise there.
+    /// Groups whose state differs on the peer.
     Differing(Arc<Vec<GroupId>>),
-    /// Replicas of that host that do not run.
+    /// Replicas that are not running on the peer.
     Gone(HostId, Arc<Vec<GoneReplica>>),
 }
 
 /// How a recovery ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
-    /// The state machine has the state of this index, from the snapshot of this one: an older one if the newest was damaged.
+    /// The state machine has recovered.
     Done {
-        /// The snapshot that was used.
+        /// The snapshot used, which is an older one if the newest was corrupt.
         used: Index,
     },
-    /// No snapshot that could be used is left.
+    /// No usable snapshot is left.
     Lost,
 }
 
-/// Things to do for one group, in order.
+/// Work for one group's state machine.
 #[derive(Debug)]
 pub struct ApplyTask {
     /// The group.
     pub shared: Arc<GroupShared>,
-    /// What to do.
+    /// The items, in order.
     pub items: Vec<ApplyItem>,
 }
 
-/// One thing to do for a group.
+/// One operation on a state machine.
 #[derive(Debug)]
 pub enum ApplyItem {
-    /// Apply a committed run, and tell who waits for it.
+    /// Apply a committed run, and resolve its waiter.
     Run(Run, Option<Waiter>),
     /// Answer reads.
     Reads(Box<dyn AnyReads>),
@@ -152,10 +151,10 @@ pub enum ApplyItem {
     Close,
 }
 
-/// What a job of the snapshot pool did with a group's state machine.
+/// How a pool job used a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineJob {
-    /// It had the state machine for itself: a recovery, or a save under its lock.
+    /// Exclusively: a recovery, or a save under its lock.
     Alone,
     /// It saved a view of it.
     SavedView,
@@ -163,7 +162,7 @@ pub enum MachineJob {
     Streamed,
 }
 
-/// Where the results of one handed-out run go.
+/// The destination of a committed run's results.
 #[derive(Clone, Debug)]
 pub struct Waiter {
     /// The chunk's results.

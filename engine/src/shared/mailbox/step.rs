@@ -23,7 +23,7 @@ pub struct WorkerInbox {
     commands: Mutex<Vec<Command>>,
     has_commands: AtomicBool,
     gone: AtomicBool,
-    /// What of its batches is durable.
+    /// The durability of its batches.
     pub durable: DurableMark,
     /// Wakes the worker.
     pub notifier: Arc<Notifier>,
@@ -54,7 +54,7 @@ impl WorkerInbox {
         out.append(&mut self.ready.lock());
     }
 
-    /// Leaves a command and wakes the worker. If that is gone, the command is let go of: what waits for it is told so.
+    /// Queues a command and wakes the worker. If that has exited, the command is dropped, which fails its request.
     pub fn command(&self, command: Command) {
         let gone = plant::is("gone-asked-before-leaving").then(|| self.gone.load(Ordering::SeqCst));
         self.notifier.after(|| {
@@ -73,23 +73,23 @@ impl WorkerInbox {
             self.has_commands.store(false, Ordering::SeqCst);
             return commands;
         }
-        // Cleared first: what is left after the look sets it again.
+        // Cleared first, so that a command queued after the drain sets it again.
         if !self.has_commands.swap(false, Ordering::SeqCst) {
             return Vec::new();
         }
         std::mem::take(&mut *self.commands.lock())
     }
 
-    /// The worker runs no round any more.
+    /// Closes the mailbox after the worker's last round.
     pub fn close(&self) {
         self.gone.store(true, Ordering::SeqCst);
         drop(self.take_commands());
     }
 
-    /// Leaves a frame, without waking; false when the worker has too much waiting and the frame was dropped.
+    /// Queues a frame without waking the worker. Returns false if the mailbox is full and the frame was dropped.
     pub fn frame(&self, frame: InFrame) -> bool {
         let bytes = frame.frame.len() as u64;
-        // Control frames have room of their own beyond what bulk may take.
+        // Control frames have extra capacity that bulk frames cannot use.
         let room = if frame.lane == Lane::Bulk { INBOX_BYTES_MAX } else { 2 * INBOX_BYTES_MAX };
         if self.frame_bytes.load(Ordering::Relaxed) + bytes > room as u64 && !plant::is("frames-unbounded") {
             return false;
@@ -104,32 +104,32 @@ impl WorkerInbox {
         std::mem::swap(&mut *self.frames.lock(), out);
     }
 
-    /// A frame is about to be stepped.
+    /// Releases the bytes of a frame that is about to be stepped.
     pub fn frame_done(&self, frame: &InFrame) {
         self.frame_bytes.fetch_sub(frame.frame.len() as u64, Ordering::Relaxed);
     }
 
-    /// Lets go of room that nothing takes at the moment.
+    /// Frees unused capacity.
     pub fn shed(&self) {
         self.ready.lock().shrink_to_fit();
         self.frames.lock().shrink_to_fit();
     }
 }
 
-/// How much of what a worker has sealed is durable, and what of it the worker waits for.
+/// A worker's newest durable batch, and the batch that it wants to be woken for.
 ///
-/// Invariant: a worker that wants a batch and then looks finds it durable, or the log writer finds the wish when that is so:
-/// each writes its own number before it reads the other's.
+/// Invariant: either the worker sees that its batch is durable, or the log writer sees the wake request, because each
+/// writes its own number before it reads the other's.
 #[derive(Debug, Default)]
 pub struct DurableMark {
     /// The worker's newest batch that is durable, with all before it.
     durable: AtomicU64,
-    /// The worker does something as soon as its batches up to this one are durable: it is woken for each of them.
+    /// The worker is woken for each batch up to this one.
     wanted: AtomicU64,
 }
 
 impl DurableMark {
-    /// The log writer: this batch is durable, and so are all before it. Returns whether the worker is to be woken.
+    /// Called by the log writer when batches through `seq` are durable. Returns whether to wake the worker.
     #[must_use]
     pub fn reached(&self, seq: u64) -> bool {
         let early = plant::is("wish-looked-for-too-early").then(|| self.wanted.load(Ordering::SeqCst));
@@ -142,12 +142,12 @@ impl DurableMark {
         self.durable.load(Ordering::Acquire)
     }
 
-    /// The worker: wants to be woken for its batches through this one.
+    /// Requests a wakeup for each batch through `seq`.
     pub fn want(&self, seq: u64) {
         self.wanted.store(seq, Ordering::SeqCst);
     }
 
-    /// The worker, before it sleeps: the newest batch that it wants and that is durable already.
+    /// The newest wanted batch that is already durable. The worker checks this before it sleeps.
     pub fn wanted_and_reached(&self) -> u64 {
         self.durable.load(Ordering::SeqCst).min(self.wanted.load(Ordering::Relaxed))
     }
