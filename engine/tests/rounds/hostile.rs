@@ -37,7 +37,7 @@ const CONTRADICTIONS: [&str; 7] = [
     "both lead in term",
     "can't be decoded",
     "contradicts the log",
-    "a committed entry is damaged",
+    "a committed entry is corrupt",
 ];
 
 /// A state machine that takes any command.

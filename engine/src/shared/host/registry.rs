@@ -5,8 +5,8 @@
 //!               `-----> quarantined
 //! ```
 //!
-//! Lock order: `stopped`, then `unloading` or `removing`, then `running`, then `quarantined`. A replica is added to its next map
-//! before it leaves the previous one, or with `stopped` locked, so a scan in lock order finds every replica.
+//! Lock order: `stopped`, then `unloading` or `removing`, then `running`, then `quarantined`. A replica is added to its
+//! next map before it leaves the previous one, or with `stopped` locked, so a scan in lock order finds every replica.
 
 use crate::error::StartError;
 use crate::shared::group::GroupShared;
