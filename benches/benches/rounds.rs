@@ -3,9 +3,10 @@
 //! `cargo bench -p longboat-bench --bench rounds` runs them all; an argument after `--` filters by name.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use longboat_engine::notify::Notifier;
-use longboat_engine::shared::{SlotRef, WorkerInbox};
-use longboat_engine::wheel::TimingWheel;
+use longboat_engine::shared::mailbox::step::WorkerInbox;
+use longboat_engine::util::notify::Notifier;
+use longboat_engine::util::ready::SlotRef;
+use longboat_engine::util::wheel::TimingWheel;
 use longboat_raft::{
     Body, Core, CoreConfig, EntryKind, HostId, LogPos, Member, Membership, Message, Origin, Output, ProposeOptions,
     ReplicaId, Restored, Role, RunBuilder, Term, Time,

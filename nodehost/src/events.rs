@@ -83,7 +83,7 @@ impl Listeners {
         shared.peers.listen(Box::new(move |peer, suspected| {
             if let Some(host) = host.upgrade() {
                 let event = if suspected { HostEvent::HostSuspected(peer) } else { HostEvent::HostReturned(peer) };
-                host.events.tell(event);
+                host.events.emit(event);
             }
         }));
         let shared = Arc::clone(shared);

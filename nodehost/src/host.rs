@@ -7,10 +7,10 @@ use crate::events::Listeners;
 use crate::group::Group;
 use crate::members::ReplicaStart;
 use crate::replica::Replica;
-use longboat_engine::log_writer::WriterInbox;
-use longboat_engine::transfers::TransferInfo;
+use longboat_engine::events::TransferInfo;
+use longboat_engine::log::inbox::WriterInbox;
 use longboat_engine::{
-    CloseError, GroupShared, Host, HostParts, HostShared, Openings, PeerFile, PeerStores, QuarantinedReplica,
+    CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, QuarantinedReplica,
     ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
 };
 use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk};
@@ -171,7 +171,7 @@ impl NodeHost {
         let log = SharedLog::open(disk.clone(), config.log())?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
-        let openings = Openings::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
+        let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = openings.incarnation();
         let registry = Arc::new(StaticRegistry::new(config.peers.clone()));
         let transport = TcpTransport::bind(
@@ -209,7 +209,7 @@ impl NodeHost {
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         let listener = Mutex::new(listeners.start(&shared)?);
-        starter.tell_quarantined();
+        starter.emit_quarantined();
         let threads =
             Threads::start(host, &notifiers, layout, transport.clone()).inspect_err(|_| shared.events.close())?;
         for &peer in config.peers.keys().filter(|&&id| id != config.host_id) {
@@ -305,7 +305,7 @@ impl NodeHost {
         Ok(match start {
             // Interned, because thousands of groups often have the same members.
             ReplicaStart::Bootstrap(first) => {
-                Start::Bootstrap(self.inner.shared.pool.membership(Arc::new(*first.membership)))
+                Start::Bootstrap(self.inner.shared.interner.membership(Arc::new(*first.membership)))
             }
             ReplicaStart::Join => Start::Join,
             ReplicaStart::Restart => Start::Restart,
@@ -326,7 +326,7 @@ impl NodeHost {
     }
 
     pub(crate) fn shared_groups(&self) -> Vec<Arc<GroupShared>> {
-        self.inner.shared.groups.read().values().cloned().collect()
+        self.inner.shared.registry.running()
     }
 
     fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
@@ -349,7 +349,7 @@ impl NodeHost {
     /// its state machine is not an `S`.
     pub fn group<S: Machine>(&self, group: GroupId) -> Result<Group<S>, RequestError> {
         let shared = self.shared(group)?;
-        if shared.machine_type != TypeId::of::<S>() {
+        if !shared.machine.is::<S>() {
             return Err(RequestError::OtherMachine { group, asked: std::any::type_name::<S>() });
         }
         Ok(Group::new(shared))
@@ -442,7 +442,7 @@ impl NodeHost {
             host: shared.config.host,
             store: self.inner.store,
             groups: groups.len(),
-            silent: shared.peers.silent.load(Ordering::Relaxed),
+            silent: shared.peers.quiesced.load(Ordering::Relaxed),
             suspected_hosts: shared.peers.suspected(),
             leaders: groups.iter().filter(|g| g.leader().is_some_and(|l| l.1 == g.replica)).count(),
             log: self.inner.writer.stats(),
@@ -455,10 +455,10 @@ impl NodeHost {
             violations: c.violations.load(Ordering::Relaxed),
             machine_failures: c.machine_failures.load(Ordering::Relaxed),
             stalled: self.stalled(),
-            log_memory_bytes: shared.log_memory.bytes(),
+            log_memory_bytes: shared.budgets.memory().bytes(),
             thread_wakes: shared.thread_wakes() + self.inner.writer.notifier.wakes(),
             events_dropped: shared.events.dropped(),
-            failed: shared.failed.lock().clone(),
+            failed: shared.health.failure(),
         }
     }
 
@@ -472,7 +472,7 @@ impl NodeHost {
             others_go_on: s.others_go_on,
             in_snapshot: s.in_snapshot,
         };
-        shared.stalls.list().into_iter().chain(shared.pool_calls.list()).map(public).collect()
+        shared.stalls.list().into_iter().chain(shared.snapshot_stalls.list()).map(public).collect()
     }
 
     /// Shuts the host down, blocking until it has stopped.

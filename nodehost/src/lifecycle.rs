@@ -64,7 +64,7 @@ impl NodeHost {
                 group: info.group,
                 replica: info.replica,
                 kind: r.membership().kind(info.replica),
-                machine: (!r.shared.witness).then_some(r.shared.kind),
+                machine: (!r.shared.witness).then_some(r.shared.machine.kind()),
                 applied: info.applied,
                 leader: info.leader,
                 running: true,

@@ -1,7 +1,7 @@
 //! Reading, pinning and compacting a replica's log.
 
 use crate::replica::Replica;
-use longboat_engine::{Compacted, EntryLimits, LogEntries, LogInfo, LogPin, LogRequest, Rare};
+use longboat_engine::{AdminRequest, Compacted, EntryLimits, LogEntries, LogInfo, LogPin, LogRequest};
 use longboat_raft::Index;
 use longboat_rsm::{Pending, RequestError};
 use std::ops::Range;
@@ -21,7 +21,7 @@ impl Replica {
         timeout: Duration,
     ) -> Result<Pending<LogEntries>, RequestError> {
         let deadline = self.shared.deadline_after(timeout);
-        self.shared.request(deadline, |reply| Rare::Log(LogRequest::Query(range, limits, reply)))
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Query(range, limits, reply)))
     }
 
     /// Prevents compaction of the local log from `index` onwards, until `lease` elapses or the pin is dropped.
@@ -33,7 +33,7 @@ impl Replica {
     /// [`Replica::query_entries`].
     pub fn pin_log(&self, index: Index, lease: Duration, timeout: Duration) -> Result<Pending<LogPin>, RequestError> {
         let (until, deadline) = (self.shared.deadline_after(lease), self.shared.deadline_after(timeout));
-        self.shared.request(deadline, |reply| Rare::Log(LogRequest::Pin(index, until, reply)))
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Pin(index, until, reply)))
     }
 
     /// Reports the extent of the local log, its readers, and what prevents further compaction.
@@ -42,7 +42,7 @@ impl Replica {
     /// See [`Replica::query_entries`].
     pub fn log_info(&self, timeout: Duration) -> Result<Pending<LogInfo>, RequestError> {
         let deadline = self.shared.deadline_after(timeout);
-        self.shared.request(deadline, |reply| Rare::Log(LogRequest::Info(reply)))
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Info(reply)))
     }
 
     /// Compacts the local log up to and including `through`, and resolves when the space has been freed.
@@ -60,6 +60,6 @@ impl Replica {
         timeout: Duration,
     ) -> Result<Pending<Compacted>, RequestError> {
         let deadline = self.shared.deadline_after(timeout);
-        self.shared.request(deadline, |reply| Rare::Log(LogRequest::Compact(through, reply)))
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(through, reply)))
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::members::{self, ConfigChange, MemberInfo};
 use longboat_engine::{
-    Changed, GroupShared, Rare, Replacement, SnapshotOptions, SnapshotOutcome, Transferred, Verdict,
+    AdminRequest, Changed, GroupShared, Replacement, SnapshotOptions, SnapshotOutcome, Transferred, Verdict,
 };
 use longboat_raft::{self as raft, ChangeError, GroupId, HostId, Index, Membership, ReplicaId, Term};
 use longboat_rsm::{Pending, RequestError};
@@ -160,7 +160,7 @@ impl Replica {
     /// requests. Resolves to [`RequestError::TransferFailed`] if the target is not a voter, is a witness, lags too far
     /// or does not win in time. After [`RequestError::Timeout`], the transfer may still succeed.
     pub fn transfer_leader(&self, to: ReplicaId, timeout: Duration) -> Result<Pending<Transferred>, RequestError> {
-        self.shared.request(self.shared.deadline_after(timeout), |reply| Rare::Transfer(to, reply))
+        self.shared.request(self.shared.deadline_after(timeout), |reply| AdminRequest::Transfer(to, reply))
     }
 
     /// Sets or clears the preferred leader.
@@ -173,7 +173,7 @@ impl Replica {
     /// Fails if too many admin requests are queued or the replica is not accepting requests.
     pub fn set_preferred_leader(&self, replica: Option<ReplicaId>) -> Result<Pending<()>, RequestError> {
         let never = raft::Time(u64::MAX);
-        self.shared.request(never, |reply| Rare::Prefer(replica, reply))
+        self.shared.request(never, |reply| AdminRequest::Prefer(replica, reply))
     }
 
     // ---- membership ---------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ impl Replica {
     /// requests. Resolves to [`RequestError::ConfigRefused`] if the leader rejects the change.
     pub fn change_membership(&self, change: ConfigChange, timeout: Duration) -> Result<Pending<Changed>, RequestError> {
         let change = change.into_inner();
-        self.shared.request(self.shared.deadline_after(timeout), |reply| Rare::Change(change, reply))
+        self.shared.request(self.shared.deadline_after(timeout), |reply| AdminRequest::Change(change, reply))
     }
 
     /// Adds a voter. Start it on `host` with [`ReplicaStart::Join`](crate::ReplicaStart::Join).
@@ -283,7 +283,7 @@ impl Replica {
         timeout: Duration,
     ) -> Result<Pending<Changed>, RequestError> {
         let what = Replacement { old, new, member: members::member(host) };
-        self.shared.request(self.shared.deadline_after(timeout), |reply| Rare::Replace(what, reply))
+        self.shared.request(self.shared.deadline_after(timeout), |reply| AdminRequest::Replace(what, reply))
     }
 
     // ---- status -------------------------------------------------------------------------------------------------

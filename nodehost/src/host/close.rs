@@ -20,11 +20,11 @@ impl Inner {
     pub(super) fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         let deadline = after(deadline);
         let Some(threads) = self.threads.lock().take() else { return Ok(()) };
-        self.shared.closing.store(true, Ordering::SeqCst);
+        self.shared.health.begin_closing();
         wait_until(deadline, || self.drained());
         let starter = self.starter.lock().take();
         if let Some(starter) = &starter {
-            let groups: Vec<_> = self.shared.groups.read().keys().copied().collect();
+            let groups: Vec<_> = self.shared.registry.running().iter().map(|shared| shared.group).collect();
             for group in groups {
                 starter.stop(group);
             }
@@ -36,8 +36,8 @@ impl Inner {
         let closed = closed.and_then(|()| self.machines_returned());
         let closed = closed.and(self.drop_jobs());
         let closed = closed.and(starter.map_or(Ok(()), |starter| drop_last(starter, deadline)));
-        self.shared.let_go();
-        self.shared.forget_commands();
+        self.shared.release_replicas();
+        self.shared.close_mailboxes();
         self.shared.events.close();
         if let Some(listener) = self.listener.lock().take() {
             join_listener(listener, deadline);
@@ -69,10 +69,10 @@ impl Inner {
 
     /// Returns whether no request is queued or in flight.
     fn drained(&self) -> bool {
-        self.shared.has_failed.load(Ordering::SeqCst)
-            || self.shared.groups.read().values().all(|g| {
+        self.shared.health.has_failed()
+            || self.shared.registry.running().iter().all(|g| {
                 let queued = g.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
-                let queued = queued || g.rare_waiting.load(Ordering::SeqCst) > 0;
+                let queued = queued || g.admin_waiting.load(Ordering::SeqCst) > 0;
                 // Read last: workers count a request as in flight before they dequeue it.
                 !queued && g.published.under_way.load(Ordering::SeqCst) == 0
             })

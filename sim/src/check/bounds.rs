@@ -6,7 +6,7 @@
 
 use crate::env::host::{Life, SimHost};
 use crate::swarm::Swarm;
-use longboat_engine::transfers::Direction;
+use longboat_engine::events::Direction;
 use longboat_io::SharedDisk;
 use longboat_logdb::LogDb;
 use longboat_raft::{Core, GroupId, ReplicaId};
@@ -72,7 +72,7 @@ impl SimHost {
         // One that a newer one of its group has replaced ends with its next step.
         let coming = coming.map(|t| t.group).collect::<BTreeSet<_>>().len() as u64;
         let sent = transfers.iter().filter(|t| t.direction == Direction::Sending).count() as u64;
-        let saves = life.host.snapshots.admission.own() as u64;
+        let saves = life.host.snapshots.save_permits.own() as u64;
         let (memory, memory_max) = log_in_memory(life, swarm);
         let log = life.host.writer.log().stats();
         let journal = log.segments + log.free_segments + log.archived_segments;
@@ -115,8 +115,7 @@ impl Life {
     /// Whether this replica runs here, or is stopped and may run again.
     fn has(&self, group: GroupId, replica: ReplicaId) -> bool {
         let shared = &self.host.shared;
-        let stopped = shared.stopped.lock();
-        let is_stopped = stopped.get(&group).is_some_and(|s| !s.removed && s.bootstrap.replica == replica);
+        let is_stopped = shared.registry.stored(group).is_some_and(|s| !s.removed && s.bootstrap.replica == replica);
         is_stopped || shared.group(group).is_some_and(|running| running.replica == replica)
     }
 }
@@ -142,7 +141,8 @@ fn log_in_memory(life: &Life, swarm: &Swarm) -> (u64, u64) {
 fn leftover_log(life: &Life, swarm: &Swarm) -> Option<String> {
     let log = life.host.writer.log().stats();
     let archive_max = swarm.journal_bytes_max() / 2 + 4 * log.log_bytes + swarm.segment_bytes;
-    let (memory, memory_max) = (life.host.shared.log_memory.bytes(), life.host.shared.config.log_memory_bytes_max);
+    let (memory, memory_max) =
+        (life.host.shared.budgets.memory().bytes(), life.host.shared.config.log_memory_bytes_max);
     let is_over = log.pressure_percent > 100 || log.archived_file_bytes > archive_max || memory > memory_max;
     is_over.then(|| format!("the log is too large: {memory} bytes in memory, {log:?} on disk"))
 }

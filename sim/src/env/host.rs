@@ -19,10 +19,10 @@ use crate::faults::shutdown::{Closing, Midway};
 use crate::machines::in_memory::Watched;
 use crate::machines::on_disk::{self, DiskStorage, WatchedDisk};
 use crate::swarm::Swarm;
-use longboat_engine::shared::HostShared;
+use longboat_engine::shared::host::HostShared;
 use longboat_engine::{
-    GroupShared, Host, HostParts, Notifiers, Openings, PeerFile, PeerStores, QuarantinedReplica, Standing, Start,
-    StartError, StartSpec,
+    GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, QuarantinedReplica, Start, StartError,
+    StartSpec, StorePosition,
 };
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
@@ -123,7 +123,7 @@ pub struct SimHost {
     /// Its store failed, and its process will be stopped.
     pub is_failing: bool,
     /// A copy of its disk, and how far its store had come then.
-    pub(crate) copy: Option<(SimDisk, Standing)>,
+    pub(crate) copy: Option<(SimDisk, StorePosition)>,
     /// The id of its store, when that was last open.
     pub(crate) store: StoreId,
     /// Its directory was put back to an earlier copy.
@@ -216,7 +216,7 @@ impl SimHost {
         let log = Recorder::new(opened.log, Arc::clone(&around.oracle), self.id);
         let log = Opened { log, store: opened.store, place: opened.place, groups: opened.groups };
         let file = PeerFile::new(Arc::clone(&disk), "/data");
-        let openings = match Openings::begin(file.clone(), log.store, self.clock.date(), log.place) {
+        let openings = match Incarnations::begin(file.clone(), log.store, self.clock.date(), log.place) {
             Ok(openings) => openings,
             Err(error) => return self.not_opened(error),
         };
@@ -413,8 +413,8 @@ impl SimHost {
         let end = |(shared, spawner): (Arc<HostShared>, Arc<SimSpawner>)| {
             // As in a host that closes: first the jobs, which leave their words to the workers as they end.
             while !spawner.take_new().is_empty() {}
-            shared.forget_commands();
-            shared.let_go();
+            shared.close_mailboxes();
+            shared.release_replicas();
             Arc::downgrade(&shared)
         };
         self.lived.drain(..).map(end).collect()
@@ -433,13 +433,13 @@ impl Life {
     }
 
     /// How far this host's store has come.
-    pub(crate) fn own_standing(&self) -> Standing {
+    pub(crate) fn own_standing(&self) -> StorePosition {
         let openings = &self.host.shared.openings;
-        Standing { incarnation: openings.incarnation(), place: openings.place(), ..Standing::default() }
+        StorePosition { incarnation: openings.incarnation(), place: openings.place(), ..StorePosition::default() }
     }
 
     /// What this host knows of another one's store.
-    pub(crate) fn standing_of(&self, host: HostId) -> Option<Standing> {
+    pub(crate) fn standing_of(&self, host: HostId) -> Option<StorePosition> {
         self.host.shared.stores.standing(host)
     }
 

@@ -16,7 +16,7 @@ use crate::swarm::{FaultKind, Swarm};
 use crate::workload::client::Asked;
 use crate::workload::operator::Operations;
 use crate::world::World;
-use longboat_engine::{PeerFile, PeerStores, Rare, Replacement, STORE_NOT_KNOWN};
+use longboat_engine::{AdminRequest, PeerFile, PeerStores, Replacement, STORE_NOT_KNOWN};
 use longboat_logdb::GroupState;
 use longboat_raft::Rng;
 use longboat_raft::{ConfigChange, GroupId, HostId, Index, Member, Membership, ReplicaId, StoreId, Time, sometimes};
@@ -381,7 +381,7 @@ impl World {
         let what = Replacement { old, new, member: Member { host, store: StoreId::ZERO } };
         let deadline = self.now_at(asked).plus_nanos(REPLACE_NANOS);
         self.say(|_| format!("group {group}: {new} replaces {old}, which host {host} lost"));
-        if let Ok(pending) = shared.request(deadline, |reply| Rare::Replace(what, reply)) {
+        if let Ok(pending) = shared.request(deadline, |reply| AdminRequest::Replace(what, reply)) {
             let change = Asked::Change { adds: vec![new], removes: vec![old], one_step: false, pending };
             self.clients.ask(asked, group, change);
         }

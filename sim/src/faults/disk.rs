@@ -86,8 +86,7 @@ impl SimHost {
             let failures = l.host.shared.counters.machine_failures.load(Ordering::Relaxed);
             failures.saturating_sub(self.around.oracle.planned.struck(self.id))
         };
-        let failed =
-            |l: &Life| l.host.shared.has_failed.load(Ordering::Relaxed) || (self.disk_fails && machines(l) > 0);
+        let failed = |l: &Life| l.host.shared.health.has_failed() || (self.disk_fails && machines(l) > 0);
         self.life.as_deref().is_some_and(failed)
     }
 }

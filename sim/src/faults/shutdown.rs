@@ -71,7 +71,7 @@ impl SimHost {
 impl Life {
     /// It takes no requests any more, answers those that it has, stops its replicas, and ends.
     pub(crate) fn close(&mut self, now: Time) {
-        self.host.shared.closing.store(true, Ordering::SeqCst);
+        self.host.shared.health.begin_closing();
         let (drains_until, by) = (now.plus_nanos(DRAIN_NANOS), now.plus_nanos(CLOSE_NANOS));
         self.closing.get_or_insert(Closing { drains_until, by, stopped: false });
     }
@@ -79,7 +79,7 @@ impl Life {
     /// Goes on with closing. Returns whether nothing is left but its store.
     fn has_closed(&mut self, now: Time) -> bool {
         let Some(closing) = self.closing else { return false };
-        let mut groups: Vec<_> = self.host.shared.groups.read().values().cloned().collect();
+        let mut groups: Vec<_> = self.host.shared.registry.running();
         groups.sort_unstable_by_key(|group| group.group);
         if !closing.stopped {
             let drained = groups.iter().all(|group| {

@@ -250,7 +250,7 @@ impl Clients {
     pub fn read(&mut self, host: HostId, shared: &GroupShared, deadline: Time) {
         let floor = self.oracle.read_begins(shared.group);
         let query = std::iter::once(());
-        let asked = match shared.kind {
+        let asked = match shared.machine.kind() {
             MachineKind::OnDisk => shared.enqueue_reads::<OnDisk<DiskList>>(query, deadline),
             MachineKind::Concurrent => shared.enqueue_reads::<Concurrent<ConcurrentList>>(query, deadline),
             MachineKind::Exclusive => shared.enqueue_reads::<Ledger>(query, deadline),
@@ -502,7 +502,7 @@ impl Clients {
 pub(crate) fn length_here(shared: &GroupShared) -> Option<u64> {
     shared.check_open().ok()?;
     let machine = shared.machine.try_lock()?;
-    let mut pending = match shared.kind {
+    let mut pending = match shared.machine.kind() {
         MachineKind::OnDisk => ask::<OnDisk<DiskList>>(shared, &**machine),
         MachineKind::Concurrent => ask::<Concurrent<ConcurrentList>>(shared, &**machine),
         MachineKind::Exclusive => ask::<Ledger>(shared, &**machine),

@@ -12,8 +12,8 @@ use crate::machines::on_disk;
 use crate::workload::client::{Asked, Clients};
 use crate::world::World;
 use longboat_engine::{
-    Compacted, EntryLimits, GroupShared, LogEntries, LogPin, LogRequest, Rare, SnapshotOptions, SnapshotOutcome,
-    Verdict,
+    AdminRequest, Compacted, EntryLimits, GroupShared, LogEntries, LogPin, LogRequest, SnapshotOptions,
+    SnapshotOutcome, Verdict,
 };
 use longboat_io::{Clock, SharedDisk};
 use longboat_raft::Rng;
@@ -173,7 +173,9 @@ impl Clients {
         let (host, shared, pin) = (held.host, Arc::clone(&held.shared), Arc::clone(&held.pin));
         let (until, installed, limits) = (held.until, held.installed, EntryLimits { entries: 3, bytes: 1 << 16 });
         let range = pin.index()..Index(u64::MAX);
-        if let Ok(pending) = shared.request(deadline, |reply| Rare::Log(LogRequest::Query(range, limits, reply))) {
+        if let Ok(pending) =
+            shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Query(range, limits, reply)))
+        {
             let group = shared.group;
             self.ask(host, group, Asked::Kept(Kept::Read { pin, shared, until, installed, pending }));
         }
@@ -192,7 +194,9 @@ impl World {
                 shared.abort_snapshots();
             }
             2 => {
-                if let Ok(pending) = shared.request(deadline, |reply| Rare::Log(LogRequest::Compact(None, reply))) {
+                if let Ok(pending) =
+                    shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(None, reply)))
+                {
                     self.clients.ask(host, group, Asked::Kept(Kept::Compact(pending)));
                 }
             }
@@ -205,7 +209,7 @@ impl World {
                 let until = now.plus_nanos(1 + self.desk.rng.below(LEASE_NANOS_MAX));
                 let installed = installed(shared);
                 self.say(|_| format!("group {group} on host {host}: the log is pinned at {index}"));
-                let pinned = shared.request(deadline, |reply| Rare::Log(LogRequest::Pin(index, until, reply)));
+                let pinned = shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Pin(index, until, reply)));
                 if let Ok(pending) = pinned {
                     let shared = Arc::clone(shared);
                     self.clients.ask(host, group, Asked::Kept(Kept::Pin { shared, until, installed, pending }));

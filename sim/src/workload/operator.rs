@@ -9,7 +9,7 @@ use crate::env::host::SimHost;
 use crate::env::placement::Placed;
 use crate::workload::client::{Asked, Ended};
 use crate::world::World;
-use longboat_engine::{GroupShared, Rare, Replacement};
+use longboat_engine::{AdminRequest, GroupShared, Replacement};
 use longboat_raft::Rng;
 use longboat_raft::{
     Change, ConfigChange, Core, GroupId, HostId, Member, Membership, Promotion, ReplicaId, Role, StoreId, Time,
@@ -326,7 +326,7 @@ impl World {
         let members = Arc::clone(&shared.membership.lock());
         let Some(to) = self.any_member(&members) else { return };
         self.say(|_| format!("group {}: transferring leadership to {to}", shared.group));
-        if let Ok(pending) = shared.request(deadline, |reply| Rare::Transfer(to, reply)) {
+        if let Ok(pending) = shared.request(deadline, |reply| AdminRequest::Transfer(to, reply)) {
             self.clients.ask(host, shared.group, Asked::Transfer { to, pending });
         }
     }
@@ -335,7 +335,7 @@ impl World {
         let members = Arc::clone(&shared.membership.lock());
         let preferred = if self.desk.rng.chance(300) { None } else { self.any_member(&members) };
         self.say(|_| format!("group {} on host {host}: {preferred:?} is preferred", shared.group));
-        if let Ok(pending) = shared.request(Time(u64::MAX), |reply| Rare::Prefer(preferred, reply)) {
+        if let Ok(pending) = shared.request(Time(u64::MAX), |reply| AdminRequest::Prefer(preferred, reply)) {
             self.clients.ask(host, shared.group, Asked::Prefer { pending });
         }
     }
@@ -344,7 +344,7 @@ impl World {
     fn prefer_nobody(&mut self, group: GroupId) {
         for host in self.hosts_of(group) {
             if let Some(shared) = self.replica(host, group)
-                && let Ok(pending) = shared.request(Time(u64::MAX), |reply| Rare::Prefer(None, reply))
+                && let Ok(pending) = shared.request(Time(u64::MAX), |reply| AdminRequest::Prefer(None, reply))
             {
                 self.clients.ask(host, group, Asked::Prefer { pending });
             }
@@ -392,7 +392,7 @@ impl World {
         };
         self.desk.replacements.insert(group, what);
         self.say(|_| format!("group {group}: {} replaces {}", what.new, what.old));
-        if let Ok(pending) = shared.request(deadline, |reply| Rare::Replace(what, reply)) {
+        if let Ok(pending) = shared.request(deadline, |reply| AdminRequest::Replace(what, reply)) {
             let asked = Asked::Change { adds: vec![what.new], removes: vec![what.old], one_step: false, pending };
             self.clients.ask(host, group, asked);
         }
@@ -455,7 +455,7 @@ impl World {
             steps.map(|c| c.replica).collect::<Vec<_>>()
         };
         let (adds, removes) = (of(false), of(true));
-        match shared.request(deadline, |reply| Rare::Change(change, reply)) {
+        match shared.request(deadline, |reply| AdminRequest::Change(change, reply)) {
             Ok(pending) => {
                 self.clients.ask(host, shared.group, Asked::Change { adds, removes, one_step: true, pending });
             }
