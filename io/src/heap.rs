@@ -29,7 +29,7 @@ pub fn prefer_huge_pages<T>(memory: &[T]) {
 /// other threads' allocations, so do not call it on a thread that serves requests.
 ///
 /// Has little or no effect without glibc's allocator.
-pub fn give_back() {
+pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         unsafe extern "C" {
@@ -73,7 +73,7 @@ mod tests {
             number % 64 == 0
         });
         let before = resident_pages();
-        give_back();
+        trim();
         let after = resident_pages();
         assert!(after + (4 << 10) < before, "{before} pages were resident, {after} are");
         drop(blocks);

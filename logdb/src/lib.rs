@@ -292,7 +292,7 @@ pub trait LogDb: Send + 'static {
     fn idle(&mut self) -> Result<(), LogError>;
 
     /// Frees unused buffers after groups have quiesced. Optional.
-    fn shed(&mut self) {}
+    fn shrink(&mut self) {}
 
     /// Seals the log and stops. All submitted batches are durable after `Ok`.
     fn close(&mut self) -> Result<(), LogError>;

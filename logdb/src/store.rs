@@ -117,8 +117,8 @@ impl LogDb for SharedLog {
         self.latch(driven)
     }
 
-    fn shed(&mut self) {
-        self.writer.shed();
+    fn shrink(&mut self) {
+        self.writer.shrink();
     }
 
     fn close(&mut self) -> Result<(), LogError> {

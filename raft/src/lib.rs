@@ -16,9 +16,9 @@
 #[allow(unsafe_code, reason = "calls the processor's CRC instructions")]
 pub mod crc;
 pub mod ids;
+pub mod lazy_box;
 pub mod membership;
 pub mod message;
-pub mod spare;
 
 mod core;
 mod error;
@@ -29,8 +29,8 @@ mod testing;
 pub use crate::core::config::{ChangeChecks, CoreConfig};
 pub use crate::core::durability::PersistToken;
 pub use crate::core::output::{
-    ClosedForwards, Event, Fetch, Output, Persist, ProposeOptions, Proposed, ReadReady, Refused, RefusedForward,
-    RefusedWhy, Unread,
+    ClosedForwards, Event, Fetch, FetchError, Output, Persist, ProposeOptions, Proposed, ReadReady, Refused,
+    RefusedForward, RefusedWhy,
 };
 pub use crate::core::progress::{Progress, ProgressState};
 pub use crate::core::{Core, Guard, Restored, Role};

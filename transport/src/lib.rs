@@ -76,7 +76,7 @@ pub trait Transport: Send + Sync + 'static {
     fn wake(&self);
 
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
-    fn shed(&self) {}
+    fn shrink(&self) {}
 
     /// The current counters.
     fn stats(&self) -> TransportStats;

@@ -350,8 +350,8 @@ impl Transport for TcpTransport {
         }
     }
 
-    fn shed(&self) {
-        self.poller.lock().shed();
+    fn shrink(&self) {
+        self.poller.lock().shrink();
     }
 
     fn wake(&self) {

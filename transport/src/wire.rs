@@ -19,7 +19,8 @@ pub use build::{FrameBuilder, Parts};
 pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
 pub use host::{
-    Beat, DIGEST_BUCKETS, Digest, GoneReplica, HOST_ITEMS_MAX, HostMessage, Side, SilentGroup, SilentSum, Starts,
+    DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, QuiescedGroup, QuiescedSum, Side, Starts,
+    StoppedReplica,
 };
 pub use read::{Incoming, Messages, for_each_group, messages, messages_for};
 

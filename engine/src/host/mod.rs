@@ -136,13 +136,13 @@ impl<L: LogDb> Host<L> {
             transfers: Transfers::default(),
             stalls: Stalls::default(),
             snapshot_stalls: SnapshotStalls::default(),
-            shed: Default::default(),
+            shrink: Default::default(),
         });
         let reader = log.log.reader();
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(
             Arc::clone(&shared),
-            snapshots.with_room(Arc::clone(&shared.budgets.disk().blocks_snapshots)),
+            snapshots.with_disk_full_flag(Arc::clone(&shared.budgets.disk().blocks_snapshots)),
             (spawner, Arc::clone(&housekeeping)),
             Arc::clone(&transport),
             reader,

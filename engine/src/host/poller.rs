@@ -123,8 +123,8 @@ impl Worker for Poller {
         }
         // After delivery, so that a peer whose frames just arrived is not suspected.
         let next = self.sink.detector.round(now);
-        if self.sink.host.shed.is_new(&mut self.shrink_seen) {
-            self.transport.shed();
+        if self.sink.host.shrink.is_new(&mut self.shrink_seen) {
+            self.transport.shrink();
         }
         if self.sink.detector.needs_persist(now) | self.sink.host.stores.needs_persist() {
             self.sink.snapshots.housekeeping.spawn(self.sink.host.persist_stores());

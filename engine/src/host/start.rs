@@ -367,7 +367,7 @@ impl Starter {
             preferred: config.preferred,
             witness: config.witness,
             quiesce_after_nanos: config.quiesce_after_nanos,
-            disk_patience_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
+            disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
             ..CoreConfig::default()
         }
     }

@@ -64,7 +64,7 @@ impl WriterInbox {
     }
 
     /// Frees the spare buffers.
-    pub(crate) fn shed(&self) {
+    pub(crate) fn shrink(&self) {
         let spares = std::mem::take(&mut self.left.lock().spares);
         drop(spares);
     }

@@ -153,8 +153,8 @@ impl WritePipeline {
         self.sealed.clear();
     }
 
-    pub(crate) fn shed(&mut self) {
-        self.held.shed();
+    pub(crate) fn shrink(&mut self) {
+        self.held.shrink();
         self.updates.shrink_to_fit();
         self.sealed.shrink_to_fit();
     }

@@ -199,7 +199,7 @@ impl<L: LogDb> LogWriter<L> {
         }
         if !self.stated && !in_flight && now.nanos_since(self.last_submit) >= IDLE_NANOS {
             self.log.idle()?;
-            self.inbox.shed();
+            self.inbox.shrink();
             self.stated = true;
         }
         Ok(())
@@ -222,10 +222,10 @@ impl<L: LogDb> LogWriter<L> {
         self.housekeeping(now, progress.in_flight)?;
         self.poll_disk_space(now);
         let quiesced = || (self.host.peers.quiesced.load(Ordering::Relaxed), self.host.registry.running_count() as u64);
-        self.heap_trim.look(now, quiesced, &self.host.shed, &*self.spawner);
-        if self.host.shed.is_new(&mut self.shrink_seen) {
-            self.log.shed();
-            self.inbox.shed();
+        self.heap_trim.look(now, quiesced, &self.host.shrink, &*self.spawner);
+        if self.host.shrink.is_new(&mut self.shrink_seen) {
+            self.log.shrink();
+            self.inbox.shrink();
             self.taken.shrink_to_fit();
             self.waiting.shrink_to_fit();
         }

@@ -4,7 +4,7 @@ use crate::net::failure_detector::{SendToHost, send_gone_to_all};
 use crate::net::outbox::{Outbox, unsent};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Message, RefusedForward, Time};
 use longboat_transport::Transport;
-use longboat_transport::wire::{GoneReplica, HostMessage};
+use longboat_transport::wire::{HostMessage, StoppedReplica};
 use std::sync::Arc;
 
 /// Collects a round's early messages, and tracks the forwarded proposals that could not be sent.
@@ -13,7 +13,7 @@ pub(crate) struct Outbound {
     early: Outbox,
     unsent: Vec<(GroupId, RefusedForward)>,
     /// Notices that a replica is not running here.
-    gone: Vec<(HostId, GoneReplica)>,
+    gone: Vec<(HostId, StoppedReplica)>,
 }
 
 impl Outbound {
@@ -29,7 +29,7 @@ impl Outbound {
         }
     }
 
-    pub(crate) fn push_gone(&mut self, host: HostId, gone: GoneReplica) {
+    pub(crate) fn push_gone(&mut self, host: HostId, gone: StoppedReplica) {
         self.gone.push((host, gone));
     }
 
@@ -61,7 +61,7 @@ impl Outbound {
         self.early.due()
     }
 
-    pub(crate) fn shed(&mut self) {
-        self.early.shed();
+    pub(crate) fn shrink(&mut self) {
+        self.early.shrink();
     }
 }

@@ -178,7 +178,7 @@ impl Outbox {
     }
 
     /// Frees the buffers if they are empty.
-    pub fn shed(&mut self) {
+    pub fn shrink(&mut self) {
         if self.is_empty() {
             *self = Self::default();
         }

@@ -4,7 +4,7 @@
 
 use crate::replica::verify::Comparison;
 use crate::shared::group::snapshot::SnapshotRequest;
-use longboat_raft::spare::Emptied;
+use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{HostId, Index, ReplicaId, SnapshotMeta};
 use longboat_transport::wire::Starts;
 use std::collections::BTreeSet;

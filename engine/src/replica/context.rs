@@ -67,9 +67,9 @@ impl StepContext {
         std::mem::take(&mut self.deferred)
     }
 
-    pub(crate) fn shed(&mut self) {
-        self.outbound.shed();
-        self.pipeline.shed();
+    pub(crate) fn shrink(&mut self) {
+        self.outbound.shrink();
+        self.pipeline.shrink();
         self.deferred.shrink_to_fit();
     }
 }

@@ -38,7 +38,7 @@ use crate::shared::mailbox::ApplyItem;
 use crate::util::NEVER;
 use crate::util::ready::SlotRef;
 use longboat_logdb::Bootstrap;
-use longboat_raft::spare::Spare;
+use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::{ClosedForwards, Core, GroupEpoch, Guard, Index, Membership, Origin, ReplicaId, Term, Time};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
@@ -69,17 +69,17 @@ pub struct Replica {
     /// Settings.
     pub config: ReplicaSettings,
     /// Requests in flight.
-    tracker: Spare<Tracker>,
+    tracker: LazyBox<Tracker>,
     /// This replica's identity as a proposer.
     origin: Origin,
     /// Requests outside of the core.
-    waiting: Spare<PendingRequests>,
+    waiting: LazyBox<PendingRequests>,
     /// The earliest deadline of the chunks still in the client queue, or `NEVER`.
     queued_until: Time,
     admin: Option<Box<AdminState>>,
     /// The core received input after ready handling began, and needs another pass.
     has_new_input: bool,
-    cold: Spare<ColdState>,
+    cold: LazyBox<ColdState>,
     /// The leader's answer about forwarded proposals, until it can be used.
     closed: Option<Box<ClosedForwards>>,
     reads: ReadState,
@@ -113,13 +113,13 @@ impl Replica {
             shared,
             core,
             config: config.into(),
-            tracker: Spare::default(),
+            tracker: LazyBox::default(),
             origin,
-            waiting: Spare::default(),
+            waiting: LazyBox::default(),
             queued_until: NEVER,
             admin: None,
             has_new_input: false,
-            cold: Spare::from(ColdState { gone: bootstrap.gone, ..ColdState::default() }),
+            cold: LazyBox::from(ColdState { gone: bootstrap.gone, ..ColdState::default() }),
             closed: None,
             reads: ReadState::new(start),
             snapshots: SnapshotState::default(),
@@ -158,17 +158,17 @@ impl Replica {
     }
 
     /// Frees request buffers and applied entries after the group has quiesced.
-    pub(crate) fn shed(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.take_applied();
-        self.core.shed();
+        self.core.shrink();
         if let Some(tracker) = self.tracker.get_mut() {
-            tracker.shed();
+            tracker.shrink();
         }
-        self.tracker.shed();
-        self.waiting.shed();
+        self.tracker.shrink();
+        self.waiting.shrink();
         self.forget_returned();
-        self.cold.shed();
-        self.shared.shed();
+        self.cold.shrink();
+        self.shared.shrink();
     }
 
     /// When the replica next needs ready handling.
@@ -216,7 +216,7 @@ impl Replica {
 
     /// Whether ready handling is needed after a durability notice or an acknowledgement, which affect only the core.
     pub fn has_ready(&self) -> bool {
-        self.core.has_output() || self.core.is_quiet() || self.core.is_falling_quiet()
+        self.core.has_output() || self.core.is_quiesced() || self.core.is_quiescing()
     }
 
     /// Reads the apply worker's progress, if it has work of this replica.
@@ -273,13 +273,13 @@ impl Replica {
 
     /// Prefetches the memory that ready handling uses, and returns a meaningless mix of it. With thousands of groups it
     /// is not cached; touching several replicas first lets the cache misses overlap.
-    pub fn warm(&self) -> u64 {
-        self.core.warm() ^ self.told.map_or(0, |t| t.last.0) ^ self.queued_until.0 ^ self.origin.start
+    pub fn prefetch(&self) -> u64 {
+        self.core.prefetch() ^ self.told.map_or(0, |t| t.last.0) ^ self.queued_until.0 ^ self.origin.start
     }
 
-    /// Like [`Replica::warm`], one pointer deeper.
-    pub fn warm_deep(&self) -> u64 {
-        self.core.warm_deep() ^ self.tracker.under_way() as u64
+    /// Like [`Replica::prefetch`], one pointer deeper.
+    pub fn prefetch_deep(&self) -> u64 {
+        self.core.prefetch_deep() ^ self.tracker.under_way() as u64
     }
 
     /// Fails the requests not yet given to the core, which will never be applied.

@@ -5,7 +5,7 @@
 use crate::replica::wait_applied::AppliedWaiters;
 use crate::shared::group::admin::Timeout;
 use crate::shared::group::queue::{Chunk, ReadChunk};
-use longboat_raft::spare::Emptied;
+use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{Core, Index, Time};
 use longboat_rsm::{RequestError, Stage};
 use std::collections::VecDeque;

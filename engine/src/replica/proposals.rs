@@ -126,7 +126,7 @@ impl Replica {
             for chunk in std::mem::take(&mut self.waiting.parked) {
                 self.propose(now, chunk);
             }
-            self.waiting.shed();
+            self.waiting.shrink();
         }
         if self.queued_until != NEVER && (self.waiting.parked.is_empty() || self.queued_until <= now) {
             self.queued_until = NEVER;

@@ -11,7 +11,7 @@
 use crate::replica::Replica;
 use crate::shared::host::peers::{Peer, PeerTable};
 use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, Role, Term, Time};
-use longboat_transport::wire::{Side, SilentGroup, Starts};
+use longboat_transport::wire::{QuiescedGroup, Side, Starts};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -117,17 +117,17 @@ pub(crate) enum PeerRole {
 
 impl Quiesced {
     /// Its contribution to the sums for `host`.
-    pub(crate) fn summary_for(&self, host: HostId) -> Option<(Side, SilentGroup)> {
+    pub(crate) fn summary_for(&self, host: HostId) -> Option<(Side, QuiescedGroup)> {
         self.roles.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))
     }
 
-    pub(crate) fn told(&self, role: PeerRole) -> Option<(Side, SilentGroup)> {
+    pub(crate) fn told(&self, role: PeerRole) -> Option<(Side, QuiescedGroup)> {
         let Self { group, epoch, term, leader, replica, .. } = *self;
         let (side, member, lagging) = match role {
             PeerRole::Leads { member, lagging } => (Side::Led, member, lagging),
             PeerRole::Follows => (Side::Followed, replica, false),
             PeerRole::Misses => return None,
         };
-        Some((side, SilentGroup { group, epoch, member, term, leader, lagging }))
+        Some((side, QuiescedGroup { group, epoch, member, term, leader, lagging }))
     }
 }

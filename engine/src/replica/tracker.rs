@@ -9,7 +9,7 @@
 
 use crate::shared::group::queue::Deadlines;
 use crate::shared::mailbox::Waiter;
-use longboat_raft::spare::Emptied;
+use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};
 use std::collections::VecDeque;
@@ -120,7 +120,7 @@ impl Emptied for Tracker {
 
 impl Tracker {
     /// Frees unused capacity.
-    pub(crate) fn shed(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.local.shrink_to_fit();
         self.forwarded.shrink_to_fit();
         self.handed.shrink_to_fit();

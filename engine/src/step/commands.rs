@@ -42,7 +42,7 @@ impl StepWorker {
             Command::StorageClosed(shared) => self.teardown.storage_closed(&mut self.cx, &shared),
             Command::MachineHangs(group) => self.teardown.refuse_if_stalled(&self.host, group),
             Command::MachineStalled(shared, stalled) => {
-                self.with_replica(&shared, |replica, _| replica.core.set_machine_hangs(now, stalled))
+                self.with_replica(&shared, |replica, _| replica.core.set_machine_stalled(now, stalled))
             }
             Command::Peer(news) => self.on_peer_event(now, news),
             Command::Fetched { shared, ticket, lo, runs } => {

@@ -14,7 +14,7 @@
 use crate::events::ReplicaEvent;
 use crate::step::StepWorker;
 use longboat_logdb::ReadError;
-use longboat_raft::{Index, Run, Unread, sometimes};
+use longboat_raft::{FetchError, Index, Run, sometimes};
 
 impl StepWorker {
     /// Handles the result of a cold read starting at `lo`.
@@ -25,11 +25,11 @@ impl StepWorker {
             ReadError::Damaged(why) => {
                 sometimes!("entry-damaged-when-read");
                 tracing::error!(%group, replica = %id, index = %lo, why, "corrupt log entry; falling back to a snapshot");
-                Unread::Damaged
+                FetchError::Damaged
             }
             error => {
                 tracing::debug!(%group, replica = %id, index = %lo, %error, "cold read failed");
-                Unread::Gone
+                FetchError::Gone
             }
         };
         replica.core.fetched(ticket, runs.map_err(unread));

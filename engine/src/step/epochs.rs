@@ -8,7 +8,7 @@ use crate::events::ReplicaEvent;
 use crate::step::StepWorker;
 use longboat_raft::{GroupEpoch, HostId, Message, ReplicaId, Time, sometimes};
 use longboat_rsm::RequestError;
-use longboat_transport::wire::GoneReplica;
+use longboat_transport::wire::StoppedReplica;
 use std::sync::Arc;
 
 impl StepWorker {
@@ -39,7 +39,7 @@ impl StepWorker {
         // A replica without members supersedes nothing: its import was interrupted, or it has not been contacted yet.
         let has_history = !own.core.membership().hosts.is_empty();
         if epoch < own.epoch && has_history {
-            let superseded = GoneReplica { group: own.config.group, epoch: own.epoch, replica, as_of };
+            let superseded = StoppedReplica { group: own.config.group, epoch: own.epoch, replica, as_of };
             self.cx.outbound.push_gone(host, superseded);
         }
     }

@@ -43,7 +43,7 @@ impl Inbound {
         self.control.is_empty() && self.bulk.is_empty()
     }
 
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.taken.shrink_to_fit();
         self.ahead.shrink_to_fit();
     }
@@ -78,7 +78,7 @@ impl StepWorker {
         let mut good = true;
         while good {
             good = self.look_ahead(frame.from, &mut messages, &mut ahead);
-            self.table.warm(ahead.iter().map(|(at, _)| at.slot));
+            self.table.prefetch(ahead.iter().map(|(at, _)| at.slot));
             if ahead.is_empty() {
                 break;
             }

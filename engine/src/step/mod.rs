@@ -91,8 +91,8 @@ impl Worker for StepWorker {
         self.run_deferred();
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
         self.flush(now);
-        if self.host.shed.is_new(&mut self.shrink_seen) {
-            self.shed();
+        if self.host.shrink.is_new(&mut self.shrink_seen) {
+            self.shrink();
         }
         Work {
             did: busy,
@@ -186,7 +186,7 @@ impl StepWorker {
         let mut expired = std::mem::take(&mut self.expired);
         self.wheel.expire(now, &mut expired);
         for slots in expired.chunks(PREFETCH_AHEAD) {
-            self.table.warm(slots.iter().copied());
+            self.table.prefetch(slots.iter().copied());
             for &slot in slots {
                 if self.table.get(slot).is_some() {
                     self.guarded(slot, |w| w.expire_one(now, slot));
@@ -218,7 +218,7 @@ impl StepWorker {
         for _ in 0..READY_PASSES_MAX {
             self.table.swap_active(&mut active);
             for slots in active.chunks(PREFETCH_AHEAD) {
-                self.table.warm(slots.iter().copied());
+                self.table.prefetch(slots.iter().copied());
                 for &slot in slots {
                     self.table.deactivate(slot);
                     if self.table.get(slot).is_some() {
@@ -294,13 +294,13 @@ impl StepWorker {
     }
 
     /// Releases unused buffer capacity.
-    fn shed(&mut self) {
-        self.cx.shed();
-        self.table.shed();
-        self.inbound.shed();
+    fn shrink(&mut self) {
+        self.cx.shrink();
+        self.table.shrink();
+        self.inbound.shrink();
         self.ready.shrink_to_fit();
         self.expired.shrink_to_fit();
-        self.inbox().shed();
+        self.inbox().shrink();
     }
 }
 

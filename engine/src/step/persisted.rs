@@ -22,7 +22,7 @@ impl StepWorker {
         let mut tokens = tokens.into_iter();
         while !tokens.as_slice().is_empty() {
             let ahead = tokens.as_slice().iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot);
-            let mix = ahead.filter_map(|slot| self.table.get(slot)).fold(0, |mix, r| mix ^ r.core.warm_durable());
+            let mix = ahead.filter_map(|slot| self.table.get(slot)).fold(0, |mix, r| mix ^ r.core.prefetch_durable());
             std::hint::black_box(mix);
             for (at, token) in tokens.by_ref().take(PREFETCH_AHEAD) {
                 // The tokens of an unloaded replica are dropped.

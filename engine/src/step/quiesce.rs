@@ -14,7 +14,7 @@ use crate::step::quiesce_index::QuiesceIndex;
 use crate::util::ready::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId, ReplicaId, Role, Time, plant, sometimes};
-use longboat_transport::wire::{GoneReplica, HOST_ITEMS_MAX, HostMessage, Incoming, Side, SilentGroup, Starts};
+use longboat_transport::wire::{HOST_ITEMS_MAX, HostMessage, Incoming, QuiescedGroup, Side, Starts, StoppedReplica};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 
@@ -135,7 +135,7 @@ impl StepWorker {
         }
     }
 
-    fn on_replica_stopped(&mut self, now: Time, from: HostId, gone: &GoneReplica) {
+    fn on_replica_stopped(&mut self, now: Time, from: HostId, gone: &StoppedReplica) {
         let Some(slot) = self.table.find(gone.group) else { return };
         let replica = self.table.replica(slot);
         if replica.shared.epoch() < gone.epoch && replica.config.replica == gone.replica {
@@ -159,19 +159,19 @@ impl StepWorker {
             let quiesced = self.table.get(*slot)?.quiesced.as_deref()?;
             quiesced.summary_for(to).filter(|t| t.0 == side).map(|t| t.1)
         };
-        let list: Vec<SilentGroup> = slots[from..].iter().take(HOST_ITEMS_MAX).filter_map(told).collect();
-        self.cx.outbound.send_to_host(to, &HostMessage::Silent(side, list));
+        let list: Vec<QuiescedGroup> = slots[from..].iter().take(HOST_ITEMS_MAX).filter_map(told).collect();
+        self.cx.outbound.send_to_host(to, &HostMessage::Quiesced(side, list));
     }
 
     /// Compares a peer's quiesced groups with the local ones, and wakes those that differ on both hosts.
-    fn check(&mut self, from: HostId, side: Side, list: &[SilentGroup]) {
+    fn check(&mut self, from: HostId, side: Side, list: &[QuiescedGroup]) {
         let mut differing: Vec<GroupId> = Vec::new();
         for theirs in list {
             let Some(slot) = self.table.find(theirs.group) else { continue };
             let replica = self.table.replica(slot);
             // A leader that is still negotiating will soon quiesce or wake its followers.
             let asking = side == Side::Followed
-                && replica.core.is_falling_quiet()
+                && replica.core.is_quiescing()
                 && replica.core.role() == Role::Leader
                 && replica.core.term() == theirs.term;
             let ours = replica.quiesced.as_deref().and_then(|s| s.summary_for(from));
@@ -226,11 +226,11 @@ impl StepWorker {
     /// Updates the index and the sums after ready handling.
     pub(super) fn update_quiesce_index(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
-        if replica.quiesced.is_none() && !replica.core.is_quiet() {
+        if replica.quiesced.is_none() && !replica.core.is_quiesced() {
             return;
         }
-        let quiesced = if replica.core.is_quiet() { replica.quiesced_state(&self.host.peers) } else { None };
-        if replica.core.is_quiet() && quiesced.is_none() {
+        let quiesced = if replica.core.is_quiesced() { replica.quiesced_state(&self.host.peers) } else { None };
+        if replica.core.is_quiesced() && quiesced.is_none() {
             // A mismatch with a member whose host is unknown could never be detected.
             replica.core.wake(now);
             self.table.activate(slot);
@@ -245,7 +245,7 @@ impl StepWorker {
             self.wakeups.index.remove(&self.host.peers, slot, &stale);
         }
         if let Some(fresh) = fresh {
-            replica.shed();
+            replica.shrink();
             self.backpressure.charge(now, &self.host.budgets, replica);
             self.wakeups.index.insert(&self.host.peers, slot, &fresh);
             self.wake_if_suspected(slot, &fresh);
@@ -283,7 +283,7 @@ impl StepWorker {
             return;
         }
         let (group, epoch) = (replica.config.group, replica.epoch);
-        let gone = GoneReplica { group, epoch, replica: replica.config.replica, as_of: self.host.starts() };
+        let gone = StoppedReplica { group, epoch, replica: replica.config.replica, as_of: self.host.starts() };
         for host in hosts_of(self.host.config.host, replica.core.membership()) {
             self.cx.outbound.push_gone(host, gone);
         }

@@ -117,15 +117,15 @@ impl ReplicaTable {
         self.slots[slot as usize].active = false;
     }
 
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.active.shrink_to_fit();
     }
 
     /// Prefetches the memory that these replicas' ready handling uses.
-    pub(super) fn warm(&self, slots: impl Iterator<Item = u32> + Clone) {
+    pub(super) fn prefetch(&self, slots: impl Iterator<Item = u32> + Clone) {
         let replica = |slot: u32| self.get(slot);
-        let near = slots.clone().filter_map(replica).map(Replica::warm).fold(0, |a, b| a ^ b);
-        let far = slots.filter_map(replica).map(Replica::warm_deep).fold(0, |a, b| a ^ b);
+        let near = slots.clone().filter_map(replica).map(Replica::prefetch).fold(0, |a, b| a ^ b);
+        let far = slots.filter_map(replica).map(Replica::prefetch_deep).fold(0, |a, b| a ^ b);
         std::hint::black_box(near ^ far);
     }
 }

@@ -81,7 +81,7 @@ struct HeapTrimJob;
 
 impl Job for HeapTrimJob {
     fn step(&mut self, _budget: usize) -> JobState {
-        heap::give_back();
+        heap::trim();
         JobState::Done
     }
 }

@@ -19,8 +19,8 @@ use longboat_raft::{
 use longboat_rsm::{MachineError, StateMachine};
 use longboat_transport::Lane;
 use longboat_transport::wire::{
-    Beat, Chunk, ChunkOutcome, ChunkStatus, Digest, FrameBuilder, GoneReplica, HostMessage, Side, SilentGroup,
-    SilentSum, Starts,
+    Chunk, ChunkOutcome, ChunkStatus, Digest, FrameBuilder, HostHeartbeat, HostMessage, QuiescedGroup, QuiescedSum,
+    Side, Starts, StoppedReplica,
 };
 use std::io::{Read, Write};
 use std::path::Path;
@@ -226,9 +226,9 @@ fn frame(b: &mut Input<'_>) -> Bytes {
 }
 
 fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
-    let sum = |b: &mut Input<'_>| SilentSum { count: b.near(1), sum: b.near(0) };
+    let sum = |b: &mut Input<'_>| QuiescedSum { count: b.near(1), sum: b.near(0) };
     match b.roll(8) {
-        0 | 1 => HostMessage::Beat(Beat {
+        0 | 1 => HostMessage::Heartbeat(HostHeartbeat {
             incarnation: b.near(1),
             interval_nanos: b.near(25 * MILLI),
             writing_nanos: b.near(0),
@@ -245,7 +245,7 @@ fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
             }))
         }
         3 => {
-            let silent = |b: &mut Input<'_>| SilentGroup {
+            let silent = |b: &mut Input<'_>| QuiescedGroup {
                 group: GroupId(b.roll(5)),
                 epoch: GroupEpoch(b.near(1)),
                 member: ReplicaId(b.roll(5)),
@@ -254,11 +254,11 @@ fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
                 lagging: b.flag(),
             };
             let side = b.pick(&[Side::Led, Side::Followed]);
-            HostMessage::Silent(side, (0..b.roll(4)).map(|_| silent(b)).collect())
+            HostMessage::Quiesced(side, (0..b.roll(4)).map(|_| silent(b)).collect())
         }
         4 => HostMessage::Differing((0..b.roll(4)).map(|_| GroupId(b.roll(5))).collect()),
         5 => {
-            let gone = |b: &mut Input<'_>| GoneReplica {
+            let gone = |b: &mut Input<'_>| StoppedReplica {
                 group: GroupId(b.roll(5)),
                 epoch: GroupEpoch(b.near(1)),
                 replica: ReplicaId(b.roll(5)),
@@ -266,8 +266,10 @@ fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
             };
             HostMessage::Gone((0..b.roll(4)).map(|_| gone(b)).collect())
         }
-        6 => HostMessage::Asked { store: StoreId(b.near(3).into()), incarnation: b.near(1), place: b.near(1) },
-        _ => HostMessage::Answered { asked: b.near(1), place: b.near(1), incarnation: b.near(1), follows: b.flag() },
+        6 => HostMessage::RollbackCheck { store: StoreId(b.near(3).into()), incarnation: b.near(1), place: b.near(1) },
+        _ => {
+            HostMessage::RollbackReply { asked: b.near(1), place: b.near(1), incarnation: b.near(1), follows: b.flag() }
+        }
     }
 }
 
@@ -333,7 +335,10 @@ pub fn peers(data: &[u8]) {
     let incarnation = known[0].map_or(1, |standing| standing.incarnation);
     alone.connect_as(2, before, incarnation);
     alone.connect_as(3, StoreId(77), 1);
-    alone.arrive(2, HostMessage::Beat(Beat { incarnation, place: 9, ..Beat::default() }).encode());
+    alone.arrive(
+        2,
+        HostMessage::Heartbeat(HostHeartbeat { incarnation, place: 9, ..HostHeartbeat::default() }).encode(),
+    );
     alone.listen(2);
     alone.run_jobs();
     disk.kill();

@@ -8,7 +8,7 @@ use longboat_raft::{
     RunBuilder, StoreId, Term, TransferAnswer, TransferOutcome, TransferRefused,
 };
 use longboat_rsm::{Pending, RequestError};
-use longboat_transport::wire::{Beat, GoneReplica, HostMessage, SilentSum, Starts};
+use longboat_transport::wire::{HostHeartbeat, HostMessage, QuiescedSum, Starts, StoppedReplica};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -126,14 +126,14 @@ fn a_host_whose_store_has_failed_gives_no_sign_of_life() {
         lone.listen(5);
         lone.said_to_hosts();
         // Other replicas are silent there than here.
-        let led = SilentSum { count: 7, sum: 77 };
+        let led = QuiescedSum { count: 7, sum: 77 };
         for _ in 0..10 {
-            let beat = Beat { incarnation: 1, interval_nanos: 25 * MILLI, led, ..Beat::default() };
-            lone.arrive(2, HostMessage::Beat(beat).encode());
+            let beat = HostHeartbeat { incarnation: 1, interval_nanos: 25 * MILLI, led, ..HostHeartbeat::default() };
+            lone.arrive(2, HostMessage::Heartbeat(beat).encode());
             lone.listen(25);
         }
         assert_eq!(lone.said_to_hosts(), []);
-        lone.arrive(2, HostMessage::Asked { store: lone.store, incarnation: 1, place: 0 }.encode());
+        lone.arrive(2, HostMessage::RollbackCheck { store: lone.store, incarnation: 1, place: 0 }.encode());
         lone.poll();
         assert_eq!(lone.said_to_hosts().len(), 1, "nobody would believe its next life");
     });
@@ -167,7 +167,7 @@ fn a_host_that_lost_its_directory_is_heard_whatever_its_clock_says() {
         lone.connect_as(2, StoreId(21), 6);
         let known = lone.host.shared.stores.standing(HostId(2)).expect("it is known");
         let answer =
-            HostMessage::Answered { asked: known.incarnation, place: known.place, incarnation: 6, follows: true };
+            HostMessage::RollbackReply { asked: known.incarnation, place: known.place, incarnation: 6, follows: true };
         lone.arrive(2, answer.encode());
         // A replica that is new there.
         let last = LogPos::new(Term(5), Index(100));
@@ -268,7 +268,7 @@ fn a_replica_that_stops_as_a_change_has_its_turn_starts_again() {
 /// A host's word that a replica does not run there, when it has started so many.
 fn gone(epoch: GroupEpoch, replica: u64, count: u64) -> bytes::Bytes {
     let as_of = Starts { incarnation: 1, count };
-    HostMessage::Gone(vec![GoneReplica { group: GROUP, epoch, replica: ReplicaId(replica), as_of }]).encode()
+    HostMessage::Gone(vec![StoppedReplica { group: GROUP, epoch, replica: ReplicaId(replica), as_of }]).encode()
 }
 
 /// A follower of replica 2 that has fallen silent with it.
@@ -305,8 +305,8 @@ fn only_a_replicas_own_host_is_believed_that_it_has_stopped() {
 
 /// What host 2 says of its life: it has started so many replicas, and none is silent.
 fn beat(count: u64) -> bytes::Bytes {
-    let beat = Beat { incarnation: 1, interval_nanos: 25 * MILLI, starts: count, ..Beat::default() };
-    HostMessage::Beat(beat).encode()
+    let beat = HostHeartbeat { incarnation: 1, interval_nanos: 25 * MILLI, starts: count, ..HostHeartbeat::default() };
+    HostMessage::Heartbeat(beat).encode()
 }
 
 /// Lets time pass in which host 2 beats. Returns what was said to it.
@@ -368,7 +368,7 @@ fn a_leader_does_not_fall_silent_for_good_without_a_member_that_was_started_mean
         assert!(!is_silent(&lone) || asks(&said), "a late word is believed");
         // A host that has started anew may have started fewer.
         let as_of = Starts { incarnation: 2, count: 0 };
-        let word = GoneReplica { group: GROUP, epoch, replica: ReplicaId(7), as_of };
+        let word = StoppedReplica { group: GROUP, epoch, replica: ReplicaId(7), as_of };
         tell(&mut lone, HostMessage::Gone(vec![word]).encode());
         assert!(!asks(&beaten(&mut lone, 7, 300)) && is_silent(&lone), "the word of its next life is newer");
     });

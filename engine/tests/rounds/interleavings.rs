@@ -311,12 +311,12 @@ impl World {
         for _ in 0..REST_MS / 100 {
             self.trio.pass(100);
             self.look();
-            if self.is_quiet() {
+            if self.is_quiesced() {
                 break;
             }
         }
         let (context, first) = (self.context.clone(), self.trio.state(1));
-        if !self.is_quiet() {
+        if !self.is_quiesced() {
             let hosts: Vec<_> = (1..=hosts).map(|id| self.describe(id)).collect();
             panic!("{context}: something is never answered, or replicas differ for ever:\n{}", hosts.join("\n"));
         }
@@ -351,7 +351,7 @@ impl World {
         )
     }
 
-    fn is_quiet(&mut self) -> bool {
+    fn is_quiesced(&mut self) -> bool {
         let open = |l: &Life| !l.proposals.is_empty() || !l.snapshots.is_empty() || !l.compactions.is_empty();
         if self.lives.iter().any(open) {
             return false;

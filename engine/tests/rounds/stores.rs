@@ -3,7 +3,7 @@
 use crate::alone::{Alone, voters};
 use longboat_engine::{HostEvent, STORE_NOT_KNOWN, Start};
 use longboat_raft::{Body, GroupEpoch, HostId, Index, LogPos, Member, Membership, ReplicaId, StoreId, Term};
-use longboat_transport::wire::{Beat, HostMessage};
+use longboat_transport::wire::{HostHeartbeat, HostMessage};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -172,8 +172,8 @@ fn a_host_is_not_opened_with_a_damaged_byte_in_peers_or_openings() {
 }
 
 fn beat(alone: &Alone, from: u64, incarnation: u64, place: u64) {
-    let beat = Beat { incarnation, interval_nanos: 1_000_000, place, ..Beat::default() };
-    alone.arrive(from, HostMessage::Beat(beat).encode());
+    let beat = HostHeartbeat { incarnation, interval_nanos: 1_000_000, place, ..HostHeartbeat::default() };
+    alone.arrive(from, HostMessage::Heartbeat(beat).encode());
 }
 
 fn told(alone: &Alone) -> Vec<HostEvent> {
@@ -195,13 +195,13 @@ fn a_host_that_was_rolled_back_is_not_believed() {
     alone.said_to_hosts();
     alone.host.shared.events.listen();
     alone.connect_as(2, BEFORE, 9);
-    let asked = HostMessage::Asked { store: BEFORE, incarnation: 7, place: 50 };
+    let asked = HostMessage::RollbackCheck { store: BEFORE, incarnation: 7, place: 50 };
     assert!(alone.said_to_hosts().contains(&asked));
     hear_candidate(&mut alone, 2);
     assert!(term(&alone) < Term(6), "it heard a host of which nobody knows what it has");
     let dropped = |alone: &Alone| alone.host.shared.counters.dropped_doubted.load(Ordering::Relaxed);
     assert_eq!(dropped(&alone), 0);
-    let answer = |follows| HostMessage::Answered { asked: 7, place: 50, incarnation: 9, follows };
+    let answer = |follows| HostMessage::RollbackReply { asked: 7, place: 50, incarnation: 9, follows };
     // A lost question is put again.
     alone.sleep(60);
     alone.poll();
@@ -220,7 +220,7 @@ fn a_host_that_was_rolled_back_is_not_believed() {
     beat(&alone, 2, 9, 60);
     beat(&alone, 2, 9, 40);
     alone.poll();
-    assert!(alone.said_to_hosts().contains(&HostMessage::Asked { store: BEFORE, incarnation: 9, place: 60 }));
+    assert!(alone.said_to_hosts().contains(&HostMessage::RollbackCheck { store: BEFORE, incarnation: 9, place: 60 }));
     alone.host.shared.events.close();
     let event = HostEvent::StoreRolledBack { host: HostId(2) };
     assert_eq!(told(&alone).into_iter().filter(|e| *e == event).count(), 1);
@@ -246,7 +246,8 @@ fn what_a_restarted_host_says_is_held_until_it_is_believed() {
     alone.poll();
     let answer = |alone: &mut Alone, incarnation| {
         let known = alone.host.shared.stores.standing(HostId(2)).expect("it is known");
-        let answer = HostMessage::Answered { asked: known.incarnation, place: known.place, incarnation, follows: true };
+        let answer =
+            HostMessage::RollbackReply { asked: known.incarnation, place: known.place, incarnation, follows: true };
         alone.arrive(2, answer.encode());
         alone.poll();
     };
@@ -283,7 +284,7 @@ fn what_a_host_had_is_remembered() {
 
     let mut alone = Alone::open(dir.path());
     alone.connect_as(2, BEFORE, 9);
-    assert!(alone.said_to_hosts().contains(&HostMessage::Asked { store: BEFORE, incarnation: 7, place: 50 }));
+    assert!(alone.said_to_hosts().contains(&HostMessage::RollbackCheck { store: BEFORE, incarnation: 7, place: 50 }));
 }
 
 /// A host learns that others have seen more of its store than it has: it serves no more, and is not opened again. Whoever knows
@@ -300,11 +301,11 @@ fn a_host_that_was_rolled_back_serves_no_more() {
     alone.said_to_hosts();
     let own = alone.store;
     let ask = |alone: &mut Alone, store, place| {
-        alone.arrive(2, HostMessage::Asked { store, incarnation: 1, place }.encode());
+        alone.arrive(2, HostMessage::RollbackCheck { store, incarnation: 1, place }.encode());
         alone.poll();
         let answered = alone.said_to_hosts().into_iter();
         answered
-            .filter_map(|m| if let HostMessage::Answered { follows, .. } = m { Some(follows) } else { None })
+            .filter_map(|m| if let HostMessage::RollbackReply { follows, .. } = m { Some(follows) } else { None })
             .next_back()
     };
     assert_eq!(ask(&mut alone, own, place), Some(true));

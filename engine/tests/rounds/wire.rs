@@ -127,7 +127,7 @@ impl Alone {
     pub fn beats(&self) -> usize {
         let frames = std::mem::take(&mut *self.wire.sent.lock());
         let is_beat = |(_, frame): &&(HostId, Bytes)| {
-            HostMessage::is_one(frame) && matches!(HostMessage::decode(frame), Ok(HostMessage::Beat(_)))
+            HostMessage::is_one(frame) && matches!(HostMessage::decode(frame), Ok(HostMessage::Heartbeat(_)))
         };
         frames.iter().filter(is_beat).count()
     }

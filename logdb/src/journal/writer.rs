@@ -224,7 +224,7 @@ impl Writer {
     }
 
     /// Frees the buffers, unless a write is in flight.
-    pub(crate) fn shed(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         if self.in_flight() {
             return;
         }

@@ -36,7 +36,7 @@ pub struct CoreConfig {
     pub check_quorum: bool,
     /// The disk timeout, in nanoseconds; 0 disables it. A replica with a write pending this long does not campaign, and
     /// steps down as leader if the others can elect one.
-    pub disk_patience_nanos: u64,
+    pub disk_timeout_nanos: u64,
     /// The idle time after which a leader quiesces its group, in nanoseconds; 0 disables quiescing.
     pub quiesce_after_nanos: u64,
     /// A leader steps down when a change that removes it, or makes it non-voting, takes effect.
@@ -75,7 +75,7 @@ impl Default for CoreConfig {
             log_cache_bytes_max: 1 << 20,
             pre_vote: true,
             check_quorum: true,
-            disk_patience_nanos: 0,
+            disk_timeout_nanos: 0,
             quiesce_after_nanos: 0,
             step_down_on_removal: true,
             see_off_removed: true,

@@ -92,12 +92,12 @@ impl Durability {
     }
 
     /// Prefetches the oldest in-flight batch.
-    pub(super) fn warm(&self) -> u64 {
+    pub(super) fn prefetch(&self) -> u64 {
         self.batches.first().map_or(0, |batch| batch.sequence) ^ self.durable.0
     }
 
     /// Releases unused capacity.
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.batches.shrink_to_fit();
     }
 

@@ -8,11 +8,11 @@ use super::progress::{Progress, ProgressState};
 use super::quiesce::Phase;
 use super::{Core, Guard, Role};
 use crate::ids::{LogPos, ReplicaId, Term, Time};
+use crate::lazy_box::{Emptied, LazyBox};
 use crate::membership::quorum::{self, VoteResult};
 use crate::message::{Body, TransferOutcome};
 use crate::plant;
 use crate::sometimes;
-use crate::spare::{Emptied, Spare};
 
 /// The vote responses received by a candidate. Empty in other roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -30,7 +30,7 @@ impl Core {
     /// Acts on deadlines that have passed.
     pub fn advance(&mut self, now: Time) {
         self.set_time(now);
-        if self.is_quiet() {
+        if self.is_quiesced() {
             return;
         }
         if self.role == Role::Leader {
@@ -143,7 +143,7 @@ impl Core {
 
     /// Whether the oldest in-flight batch has exceeded the disk timeout.
     fn disk_stalled(&self) -> bool {
-        let timeout = self.config.disk_patience_nanos;
+        let timeout = self.config.disk_timeout_nanos;
         let since = self.durability.oldest_sealed();
         timeout > 0 && since.is_some_and(|since| self.now.nanos_since(since) >= timeout)
     }
@@ -239,7 +239,7 @@ impl Core {
         self.role = Role::PreCandidate;
         self.leader = None;
         self.fail_reads();
-        self.votes = Spare::default();
+        self.votes = LazyBox::default();
         self.ask_for_votes(true, false);
         self.count_vote(self.id, true);
     }
@@ -338,9 +338,9 @@ impl Core {
         self.fail_reads();
         drop(self.fences.take());
         self.leader = None;
-        self.votes = Spare::default();
+        self.votes = LazyBox::default();
         self.peers = Vec::new();
-        self.rounds = Spare::default();
+        self.rounds = LazyBox::default();
         self.dirty = false;
         self.helps_out = false;
         self.asked_to_help = false;

@@ -6,12 +6,12 @@
 use super::{Core, Guard, Role};
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, ReplicaId, Term};
+use crate::lazy_box::LazyBox;
 use crate::log::configs_decode;
 use crate::log::run::Run;
 use crate::membership::ReplicaKind;
 use crate::message::{Body, SnapshotMeta};
 use crate::sometimes;
-use crate::spare::Spare;
 use std::sync::Arc;
 
 impl Core {
@@ -269,7 +269,7 @@ impl Core {
     fn hand_out_after(&mut self, index: Index, meta: &SnapshotMeta) {
         self.guard = Guard::None;
         self.apply.handed = index;
-        self.apply.cold = Spare::default();
+        self.apply.cold = LazyBox::default();
         self.membership = Arc::new(meta.membership.clone());
         self.is_voter = self.membership.is_voter(self.id);
         self.outbox.cold.events.push(crate::Event::MembershipChanged(self.membership.change_id));

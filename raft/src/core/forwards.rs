@@ -24,11 +24,11 @@
 use super::output::ClosedForwards;
 use super::{Core, Role};
 use crate::ids::{ReplicaId, Term, Time};
+use crate::lazy_box::Emptied;
 use crate::log::run::{Origin, Run};
 use crate::message::{Body, Forwards};
 use crate::plant;
 use crate::sometimes;
-use crate::spare::Emptied;
 
 /// The most proposer incarnations that a leader keeps fences for, well above any group's size. Further ones get no
 /// reply in this term.

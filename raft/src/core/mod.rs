@@ -30,13 +30,13 @@ mod transfer;
 
 use crate::error::Violation;
 use crate::ids::{HardState, Index, LogPos, ReplicaId, Term, Time};
+use crate::lazy_box::{Emptied, LazyBox};
 use crate::log::Log;
 use crate::log::run::Run;
 use crate::membership::Membership;
 use crate::message::{Body, Message, SnapshotMeta};
 use crate::plant;
 use crate::rng::Rng;
-use crate::spare::{Emptied, Spare};
 use config::CoreConfig;
 use durability::{Ballot, Durability, PersistToken};
 use election::Votes;
@@ -129,7 +129,7 @@ fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
 struct Outbox {
     early: Vec<Message>,
     held: Vec<Message>,
-    cold: Spare<ColdOutput>,
+    cold: LazyBox<ColdOutput>,
 }
 
 /// Infrequent output, allocated on demand.
@@ -173,7 +173,7 @@ struct ApplyCursor {
     applied: Index,
     /// The first index of the last cold read.
     cold_from: Index,
-    cold: Spare<ColdRead>,
+    cold: LazyBox<ColdRead>,
 }
 
 /// The protocol state of one replica.
@@ -212,7 +212,7 @@ pub struct Core {
     election_base: Time,
     election_timeout_nanos: u64,
     heartbeat_base: Time,
-    votes: Spare<Votes>,
+    votes: LazyBox<Votes>,
     /// Follower: the last index at which the log is known to be the leader's, in this term.
     verified: Index,
     /// Follower: the highest commit index received from the leader in this term.
@@ -227,16 +227,16 @@ pub struct Core {
     helps_out: bool,
     /// Leader: the target of the leader transfer in progress.
     transferee: Option<ReplicaId>,
-    transfer: Spare<TransferState>,
-    removal: Spare<Removal>,
+    transfer: LazyBox<TransferState>,
+    removal: LazyBox<Removal>,
     /// Leader: the progress of learners that await promotion.
-    rounds: Spare<CatchUpRounds>,
+    rounds: LazyBox<CatchUpRounds>,
     /// Leader: bytes of entries sent in this round, and the member that comes first in it.
     round_bytes: usize,
     first_peer: usize,
-    reads: Spare<Reads>,
+    reads: LazyBox<Reads>,
     /// Leader: forwarded proposals that must no longer be appended.
-    fences: Spare<Fences>,
+    fences: LazyBox<Fences>,
     quiesce: QuiesceState,
     last_ticket: u64,
     outbox: Outbox,
@@ -298,7 +298,7 @@ impl Core {
             election_base: now,
             election_timeout_nanos: 0,
             heartbeat_base: now,
-            votes: Spare::default(),
+            votes: LazyBox::default(),
             verified: Index::ZERO,
             leader_commit: Index::ZERO,
             peers: Vec::new(),
@@ -306,13 +306,13 @@ impl Core {
             asked_to_help: false,
             helps_out: false,
             transferee: None,
-            transfer: Spare::default(),
-            removal: Spare::default(),
-            rounds: Spare::default(),
+            transfer: LazyBox::default(),
+            removal: LazyBox::default(),
+            rounds: LazyBox::default(),
             round_bytes: 0,
             first_peer: 0,
-            reads: Spare::default(),
-            fences: Spare::default(),
+            reads: LazyBox::default(),
+            fences: LazyBox::default(),
             quiesce: QuiesceState::restored(hard_state.commit),
             last_ticket: 0,
             outbox: Outbox::default(),
@@ -457,20 +457,20 @@ impl Core {
 
     /// Prefetches this core into the CPU cache by reading a few of its fields. The result is meaningless. Calling it on
     /// several cores in a row overlaps their cache misses.
-    pub fn warm(&self) -> u64 {
+    pub fn prefetch(&self) -> u64 {
         let ids = self.id.0 ^ self.term.0 ^ self.commit.0 ^ self.log.last().index.0 ^ self.last_ticket;
         let times = self.election_base.0 ^ self.heartbeat_base.0 ^ self.announced.2.0 ^ self.apply.handed.0;
         let lens = self.outbox.early.len() ^ self.log.cached_bytes();
         ids ^ times ^ lens as u64 ^ self.durability.durable().0
     }
 
-    /// Like [`Core::warm`], for the fields that [`Core::persisted`] reads.
-    pub fn warm_durable(&self) -> u64 {
-        self.durability.warm() ^ self.log.last().index.0 ^ self.commit.0 ^ self.term.0
+    /// Like [`Core::prefetch`], for the fields that [`Core::persisted`] reads.
+    pub fn prefetch_durable(&self) -> u64 {
+        self.durability.prefetch() ^ self.log.last().index.0 ^ self.commit.0 ^ self.term.0
     }
 
-    /// Like [`Core::warm`], for data behind a pointer: the peers and the newest run.
-    pub fn warm_deep(&self) -> u64 {
+    /// Like [`Core::prefetch`], for data behind a pointer: the peers and the newest run.
+    pub fn prefetch_deep(&self) -> u64 {
         let peers = self.peers.iter().map(|p| p.matched.0 ^ p.read_round).fold(0, |a, b| a ^ b);
         peers ^ self.log.newest_run_count() as u64
     }
@@ -510,7 +510,7 @@ impl Core {
 
     /// Sets whether the state machine is stalled in a call. A stalled leader cannot answer clients or apply membership
     /// changes, so it transfers leadership to any eligible voter. A stalled follower declines transfers.
-    pub fn set_machine_hangs(&mut self, now: Time, hangs: bool) {
+    pub fn set_machine_stalled(&mut self, now: Time, hangs: bool) {
         self.set_time(now);
         self.machine_stalled = hangs;
     }
@@ -539,7 +539,7 @@ impl Core {
             Role::PreCandidate | Role::Candidate => true,
             Role::Leader => self.own_log_decides(),
         };
-        self.durability.in_flight() && (self.commit > self.durability.durable() || self.is_falling_quiet() || acts())
+        self.durability.in_flight() && (self.commit > self.durability.durable() || self.is_quiescing() || acts())
     }
 
     /// Whether this replica is a witness or has lost data, and so cannot lead in any configuration.

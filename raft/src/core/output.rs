@@ -125,7 +125,7 @@ pub struct Fetch {
 
 /// The reason why a cold read failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unread {
+pub enum FetchError {
     /// The entries were compacted meanwhile, or cannot be read at present.
     Gone,
     /// The entries are corrupt on disk and cannot be recovered locally.

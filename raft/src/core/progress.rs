@@ -180,7 +180,7 @@ impl Progress {
     }
 
     /// Releases unused capacity.
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.inflights.sent.shrink_to_fit();
     }
 

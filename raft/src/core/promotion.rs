@@ -10,10 +10,10 @@
 use super::Core;
 use super::progress::ProgressState;
 use crate::ids::{Index, ReplicaId, Time};
+use crate::lazy_box::{Emptied, LazyBox};
 use crate::log::run::{EntryKind, Origin, RunBuilder};
 use crate::membership::changer::{Change, ChangeKind, ConfigChange, Promotion};
 use crate::sometimes;
-use crate::spare::{Emptied, Spare};
 
 /// A catch-up round: the learner must reach `target`, the leader's last index at `since`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Core {
     /// Proposes at most one promotion. Called once per heartbeat.
     pub(super) fn promote_caught_up_learner(&mut self) {
         if self.membership.promotions.is_empty() {
-            self.rounds = Spare::default();
+            self.rounds = LazyBox::default();
             return;
         }
         let promotions = &self.membership.promotions;

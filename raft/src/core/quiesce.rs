@@ -35,11 +35,11 @@ use super::progress::ProgressState;
 use super::{Core, Guard, Role};
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, ReplicaId, Time};
+use crate::lazy_box::{Emptied, LazyBox};
 use crate::membership::quorum::{self, VoteResult};
 use crate::message::Body;
 use crate::plant;
 use crate::sometimes;
-use crate::spare::{Emptied, Spare};
 
 /// A replica's phase in quiescing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub(super) struct QuiesceState {
     activity: Activity,
     /// Leader: when `activity` last changed.
     idle_since: Time,
-    lists: Spare<PeerLists>,
+    lists: LazyBox<PeerLists>,
     /// The commit index of the newest sealed hard state.
     sealed_commit: Index,
     /// The commit index is to be made durable, even if nothing else is.
@@ -127,7 +127,7 @@ impl QuiesceState {
     fn end_round(&mut self) {
         if let Some(lists) = self.lists.get_mut() {
             (lists.asked, lists.lagging) = (Vec::new(), Vec::new());
-            self.lists.shed();
+            self.lists.shrink();
         }
     }
 
@@ -139,12 +139,12 @@ impl QuiesceState {
 /// The caller's interface.
 impl Core {
     /// Whether it is quiesced: it has no deadline and sends nothing until a message or request wakes it.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_quiesced(&self) -> bool {
         self.quiesce.phase == Phase::Quiesced
     }
 
     /// Whether it has requested or agreed to quiesce, but has not quiesced yet.
-    pub fn is_falling_quiet(&self) -> bool {
+    pub fn is_quiescing(&self) -> bool {
         matches!(self.quiesce.phase, Phase::Asking { .. } | Phase::Agreeing)
     }
 
@@ -171,7 +171,7 @@ impl Core {
         if self.role != Role::Follower {
             return;
         }
-        sometimes!(self.is_quiet(), "leaders-host-suspected-in-silence");
+        sometimes!(self.is_quiesced(), "leaders-host-suspected-in-silence");
         self.unquiesce();
         if !plant::is("suspected-leader-kept") {
             self.forget_leader();
@@ -445,30 +445,30 @@ impl Core {
             if let Some(lists) = self.quiesce.lists.get_mut() {
                 lists.asked = Vec::new();
             }
-            self.shed();
+            self.shrink();
         }
     }
 
     /// Releases memory that only an awake replica needs. Runs on quiescing; call it again to evict entries that were
     /// reported applied later.
-    pub fn shed(&mut self) {
+    pub fn shrink(&mut self) {
         self.trim_to(0);
-        self.log.shed();
-        self.durability.shed();
+        self.log.shrink();
+        self.durability.shrink();
         if let Some(reads) = self.reads.get_mut() {
-            reads.shed();
+            reads.shrink();
         }
-        self.reads.shed();
-        self.transfer.shed();
-        self.removal.shed();
-        self.votes = Spare::default();
-        self.peers.iter_mut().for_each(crate::Progress::shed);
+        self.reads.shrink();
+        self.transfer.shrink();
+        self.removal.shrink();
+        self.votes = LazyBox::default();
+        self.peers.iter_mut().for_each(crate::Progress::shrink);
         self.peers.shrink_to_fit();
         let outbox = &mut self.outbox;
         outbox.early.shrink_to_fit();
         outbox.held.shrink_to_fit();
-        outbox.cold.shed();
-        self.quiesce.lists.shed();
+        outbox.cold.shrink();
+        self.quiesce.lists.shrink();
     }
 }
 

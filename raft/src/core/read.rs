@@ -11,11 +11,11 @@
 use super::output::ReadReady;
 use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term, Time};
+use crate::lazy_box::Emptied;
 use crate::membership::quorum;
 use crate::message::Body;
 use crate::plant;
 use crate::sometimes;
-use crate::spare::Emptied;
 use std::collections::VecDeque;
 
 /// The most reads that a leader batches or a follower has pending. Further reads are told to retry.
@@ -65,7 +65,7 @@ impl Reads {
     }
 
     /// Releases unused capacity.
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.gathered.shrink_to_fit();
         self.rounds.shrink_to_fit();
         self.sent.shrink_to_fit();

@@ -8,6 +8,7 @@
 use super::output::{Event, Fetch, Output, Persist};
 use super::{ApplyCursor, ColdOutput, Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Time};
+use crate::lazy_box::Emptied;
 use crate::log::Slice;
 use crate::log::run::{EntryKind, Run};
 use crate::membership::changer::ConfigChange;
@@ -16,7 +17,6 @@ use crate::message::Body;
 use crate::message::Message;
 use crate::plant;
 use crate::sometimes;
-use crate::spare::Emptied;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -80,7 +80,7 @@ impl Core {
             out.events.append(&mut cold.events);
             // Keep the allocation if there were reads, since more are likely.
             if cold.reads.capacity() == 0 {
-                self.outbox.cold.shed();
+                self.outbox.cold.shrink();
             }
         }
         self.maybe_quiesce();
@@ -142,7 +142,7 @@ impl Core {
     /// must be read first.
     fn next_committed(&mut self, lo: Index, hi: Index, bytes_max: usize) -> Option<SmallVec<[Run; 1]>> {
         let fetched = self.apply.cold.get_mut().map(|cold| std::mem::take(&mut cold.fetched)).unwrap_or_default();
-        self.apply.cold.shed();
+        self.apply.cold.shrink();
         if fetched.first().is_some_and(|r| r.first() <= lo && r.last() >= lo) {
             self.apply.cold_from = lo;
             let within = fetched.iter().filter(|r| r.first() <= hi && r.last() >= lo);

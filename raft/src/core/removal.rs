@@ -21,10 +21,10 @@
 use super::output::Event;
 use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term};
+use crate::lazy_box::Emptied;
 use crate::log::run::{EntryKind, Origin, Run, RunBuilder};
 use crate::message::Body;
 use crate::sometimes;
-use crate::spare::Emptied;
 
 /// The most removed replicas that are notified unprompted. Others must ask.
 const LEAVING_MAX: usize = 64;

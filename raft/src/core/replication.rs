@@ -7,7 +7,7 @@
 //! committed. An append with change n + 1 therefore commits change n, so no log holds two changes that are not known to
 //! be committed.
 
-use super::output::{Fetch, Unread};
+use super::output::{Fetch, FetchError};
 use super::progress::{Progress, ProgressState};
 use super::ready::ColdRead;
 use super::{Core, Role};
@@ -90,8 +90,8 @@ impl Core {
     }
 
     /// Completes a cold read. Stale tickets are ignored.
-    pub fn fetched(&mut self, ticket: u64, runs: Result<Vec<Run>, Unread>) {
-        let damaged = runs == Err(Unread::Damaged);
+    pub fn fetched(&mut self, ticket: u64, runs: Result<Vec<Run>, FetchError>) {
+        let damaged = runs == Err(FetchError::Damaged);
         let runs = runs.ok().filter(|runs| self.is_of_this_log(runs));
         if self.apply.cold.ticket == Some(ticket) {
             self.apply.cold = ColdRead { ticket: None, fetched: runs.unwrap_or_default() }.into();

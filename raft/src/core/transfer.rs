@@ -10,10 +10,10 @@ use super::output::Event;
 use super::progress::{Progress, ProgressState};
 use super::{Core, Role};
 use crate::ids::{ReplicaId, Time};
+use crate::lazy_box::Emptied;
 use crate::message::{Body, TransferOutcome, TransferRefused};
 use crate::plant;
 use crate::sometimes;
-use crate::spare::Emptied;
 
 /// The most entries by which the target of an automatic transfer may lag. Small, because proposals wait while it
 /// catches up.

@@ -230,7 +230,7 @@ impl Log {
     }
 
     /// Releases unused capacity.
-    pub(crate) fn shed(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.runs.shrink_to_fit();
         self.terms.shrink_to_fit();
     }

@@ -304,7 +304,7 @@ fn no_append_goes_without_its_predecessor() {
     let fetch = c.node(1).fetches.pop().expect("what left memory is read");
     // The read fails, because what it was for is compacted.
     c.core(1).compact(Index(9));
-    c.core(1).fetched(fetch.ticket, Err(Unread::Gone));
+    c.core(1).fetched(fetch.ticket, Err(FetchError::Gone));
     c.core(1).snapshot_finished(id(3), false);
     for _ in 0..5 {
         c.now = c.now.plus_nanos(HEARTBEAT);

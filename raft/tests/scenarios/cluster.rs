@@ -442,7 +442,7 @@ impl Cluster {
             let within = node.disk.runs.iter().filter(|r| r.last() >= fetch.lo && r.first() <= fetch.hi);
             let runs: Vec<Run> = within.map(|r| r.slice(r.first().max(fetch.lo)..=r.last().min(fetch.hi))).collect();
             let found = runs.first().is_some_and(|r| r.first() == fetch.lo);
-            node.core.fetched(fetch.ticket, if found { Ok(runs) } else { Err(Unread::Gone) });
+            node.core.fetched(fetch.ticket, if found { Ok(runs) } else { Err(FetchError::Gone) });
             self.end_round(n);
         }
     }

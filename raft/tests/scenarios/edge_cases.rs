@@ -76,7 +76,7 @@ fn a_follower_that_has_stopped_makes_nobody_doubt_the_leader() {
     let mut c = silent_group(&[1, 2, 3]);
     let now = c.now;
     c.core(2).replica_gone(now, id(3));
-    assert_eq!((c.core(2).leader(), c.core(2).is_quiet()), (Some(id(1)), true));
+    assert_eq!((c.core(2).leader(), c.core(2).is_quiesced()), (Some(id(1)), true));
     assert!(c.core(2).is_gone(id(3)));
 }
 

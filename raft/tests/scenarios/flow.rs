@@ -255,7 +255,7 @@ fn a_member_is_sent_no_snapshot_that_ends_before_what_is_damaged() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
-    c.core(1).fetched(fetch.ticket, Err(Unread::Damaged));
+    c.core(1).fetched(fetch.ticket, Err(FetchError::Damaged));
     c.settle();
     assert_eq!((&c.node(1).snapshots_wanted[..], fetch.lo), (&[id(3)][..], Index(2)));
     assert_eq!(c.core(1).snapshot_floor(id(3)), Index(2));
@@ -267,7 +267,7 @@ fn what_was_compacted_while_it_was_fetched_needs_a_snapshot() {
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
     c.core(1).compact(Index(5));
-    c.core(1).fetched(fetch.ticket, Err(Unread::Gone));
+    c.core(1).fetched(fetch.ticket, Err(FetchError::Gone));
     c.settle();
     assert_eq!(c.node(1).snapshots_wanted, [id(3)]);
 }

@@ -62,7 +62,7 @@ fn act(b: &mut Input<'_>, c: &mut Cluster, n: u64) -> Result<(), Violation> {
         19 if b.flag() => c.serve_fetches(n),
         19 => {
             let (ticket, term, first) = (b.near(1), b.near(1), 1 + b.roll(8));
-            let runs = if b.flag() { Err(Unread::Gone) } else { Ok(vec![any_run(b, term, first)]) };
+            let runs = if b.flag() { Err(FetchError::Gone) } else { Ok(vec![any_run(b, term, first)]) };
             c.core(n).fetched(ticket, runs);
         }
         20 => drop(c.complete(n)),

@@ -114,10 +114,10 @@ fn only_another_member_can_be_gone() {
     let now = c.now;
     for replica in [id(1), id(9)] {
         c.core(1).replica_gone(now, replica);
-        assert!(!c.core(1).is_gone(replica) && c.core(1).is_quiet(), "{replica}");
+        assert!(!c.core(1).is_gone(replica) && c.core(1).is_quiesced(), "{replica}");
     }
     c.core(1).replica_gone(now, id(2));
-    assert!(c.core(1).is_gone(id(2)) && !c.core(1).is_quiet());
+    assert!(c.core(1).is_gone(id(2)) && !c.core(1).is_quiesced());
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn an_answer_about_silence_that_nobody_asked_for_is_counted_and_dropped() {
         let before = c.core(n).dropped();
         c.give(message(3, n, term, Body::QuiesceResponse { round: 77, agreed: true }));
         c.give(message(3, n, term, Body::QuiesceResponse { round: 77, agreed: false }));
-        assert_eq!((c.core(n).dropped() - before, c.core(n).is_quiet()), (2, true), "{n}");
+        assert_eq!((c.core(n).dropped() - before, c.core(n).is_quiesced()), (2, true), "{n}");
     }
 }
 
@@ -306,7 +306,7 @@ fn a_leader_whose_disk_hangs_stays_with_witnesses_that_are_a_majority() {
     let mut membership = voters(&[1, 2, 3]);
     membership.witnesses.extend([id(2), id(3)]);
     for n in [1, 2, 3] {
-        let config = CoreConfig { check_quorum: true, disk_patience_nanos: 2 * ELECTION, ..config(n) };
+        let config = CoreConfig { check_quorum: true, disk_timeout_nanos: 2 * ELECTION, ..config(n) };
         c.add(config, Disk { membership: membership.clone(), ..Disk::default() });
     }
     c.elect(1);

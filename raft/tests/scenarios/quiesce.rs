@@ -27,7 +27,7 @@ pub fn silent_group(members: &[u64]) -> Cluster {
 }
 
 pub fn silent(c: &mut Cluster) -> Vec<u64> {
-    c.nodes.iter().filter(|(_, n)| n.core.is_quiet()).map(|(n, _)| *n).collect()
+    c.nodes.iter().filter(|(_, n)| n.core.is_quiesced()).map(|(n, _)| *n).collect()
 }
 
 pub fn question(c: &Cluster, to: u64) -> Message {
@@ -240,13 +240,13 @@ fn an_answer_to_an_earlier_round_does_not_count() {
         Message { from: id(3), to: id(1), term: Term(1), body: Body::QuiesceResponse { round: 1, agreed: true } };
     c.net.clear();
     c.pass(ELECTION / 2);
-    assert!(!c.core(1).is_falling_quiet(), "the round was given up");
+    assert!(!c.core(1).is_quiescing(), "the round was given up");
     until_asked(&mut c);
     assert!(matches!(question(&c, 2).body, Body::Quiesce { round: 2.., .. }));
     c.net.retain(|m| m.to != id(3));
     c.settle();
     c.give(early);
-    assert!(!c.core(1).is_quiet(), "3 has not agreed to this round");
+    assert!(!c.core(1).is_quiesced(), "3 has not agreed to this round");
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn a_follower_that_campaigns_without_asking_does_not_fall_silent_either() {
     c.give(asked);
     c.campaign(2);
     c.complete_all(2);
-    assert_eq!((c.core(2).role(), c.core(2).is_quiet()), (Role::Candidate, false));
+    assert_eq!((c.core(2).role(), c.core(2).is_quiesced()), (Role::Candidate, false));
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn a_leader_that_is_deposed_while_it_asks_waits_for_its_successor() {
     until_asked(&mut c);
     c.net.clear();
     c.give(message(2, 1, 7, Body::HeartbeatResponse { read_round: 0, overloaded: false }));
-    assert_eq!((c.core(1).role(), c.core(1).is_falling_quiet()), (Role::Follower, false));
+    assert_eq!((c.core(1).role(), c.core(1).is_quiescing()), (Role::Follower, false));
     assert!(c.core(1).deadline() >= c.now.plus_nanos(ELECTION));
 }
 
@@ -316,7 +316,7 @@ fn a_refusal_ends_the_round() {
     c.net.clear();
     c.give(message(3, 1, 1, Body::QuiesceResponse { round: 1, agreed: false }));
     assert_eq!(c.flying(|m| matches!(m.body, Body::Heartbeat { .. })), 2);
-    assert!(!c.core(1).is_falling_quiet());
+    assert!(!c.core(1).is_quiescing());
 }
 
 #[test]
@@ -351,13 +351,13 @@ fn members_on_suspected_hosts_are_left_out_and_listed() {
     let now = c.now;
     c.core(1).set_suspected(now, id(3), true);
     c.pass(5 * IDLE);
-    assert!(c.core(1).is_quiet() && c.core(2).is_quiet());
+    assert!(c.core(1).is_quiesced() && c.core(2).is_quiesced());
     assert_eq!(c.core(1).lagging(), [id(3)]);
     // Back: the leader wakes and brings it up to date.
     c.heal();
     let now = c.now;
     c.core(1).set_suspected(now, id(3), false);
-    assert!(!c.core(1).is_quiet());
+    assert!(!c.core(1).is_quiesced());
     // What it lacks is not in memory any more.
     c.pass(3 * HEARTBEAT);
     c.serve_fetches(1);
@@ -383,7 +383,7 @@ fn a_group_does_without_a_replica_that_has_stopped_until_it_is_heard_of() {
     c.isolate(3);
     let now = c.now;
     c.core(1).replica_gone(now, id(3));
-    assert!(!c.core(1).is_quiet() && c.core(1).is_gone(id(3)));
+    assert!(!c.core(1).is_quiesced() && c.core(1).is_gone(id(3)));
     c.pass(5 * IDLE);
     assert_eq!(silent(&mut c), [1, 2, 3]);
     assert_eq!(c.core(1).lagging(), [id(3)]);
@@ -392,7 +392,7 @@ fn a_group_does_without_a_replica_that_has_stopped_until_it_is_heard_of() {
     c.pass(3 * ELECTION);
     assert!(!c.core(1).is_gone(id(3)));
     c.pass(5 * IDLE);
-    assert!(c.core(1).is_quiet() && c.core(1).lagging().is_empty());
+    assert!(c.core(1).is_quiesced() && c.core(1).lagging().is_empty());
 }
 
 #[test]
@@ -413,7 +413,7 @@ fn a_restarted_replica_is_awake_and_wakes_the_others() {
     for n in 1..=3 {
         let mut c = silent_group(&[1, 2, 3]);
         c.restart(n);
-        assert!(!c.core(n).is_quiet() && c.core(n).deadline() < NEVER);
+        assert!(!c.core(n).is_quiesced() && c.core(n).deadline() < NEVER);
         c.pass(3 * ELECTION);
         assert_eq!(c.leaders().len(), 1);
         c.write(2, &["b"]);
@@ -457,7 +457,7 @@ fn a_question_of_an_earlier_term_is_answered_with_the_term() {
     let term = c.core(3).term();
     assert!(term > Term(1));
     c.give(late);
-    assert!(!c.core(3).is_quiet());
+    assert!(!c.core(3).is_quiesced());
     assert!(c.net.iter().any(|m| m.to == id(1) && m.term == term));
 }
 
@@ -473,7 +473,7 @@ fn a_leader_of_a_joint_configuration_does_not_ask() {
     c.change(1, ConfigChange::leave_joint()).unwrap();
     c.settle();
     c.pass(10 * IDLE);
-    assert!(c.core(1).is_quiet() && c.core(2).is_quiet());
+    assert!(c.core(1).is_quiesced() && c.core(2).is_quiesced());
 }
 
 #[test]
@@ -539,7 +539,7 @@ fn nobody_is_silent_before_its_commit_index_is_durable() {
         }
         c.settle();
         for n in 1..=3 {
-            let (quiet, saved) = (c.core(n).is_quiet(), c.node(n).disk.hard_state.commit);
+            let (quiet, saved) = (c.core(n).is_quiesced(), c.node(n).disk.hard_state.commit);
             assert!(!quiet || saved == c.core(n).commit(), "{n} is silent with a durable commit index of {saved}");
         }
         (1..=3).for_each(|n| c.complete_all(n));
@@ -563,7 +563,7 @@ fn a_follower_that_campaigns_takes_its_agreement_back() {
     c.core(2).advance(now);
     assert_eq!(c.core(2).role(), Role::PreCandidate);
     c.complete_all(2);
-    assert!(!c.core(2).is_quiet(), "it would be silent without a leader");
+    assert!(!c.core(2).is_quiesced(), "it would be silent without a leader");
     assert_ne!(c.core(2).deadline(), Time(u64::MAX), "it asks again");
 }
 
@@ -581,8 +581,8 @@ fn nobody_is_silent_with_another_log_than_the_leaders() {
         c.end_round(1);
         c.net.retain(|m| m.to != id(3) || matches!(m.body, Body::Quiesce { .. }));
         c.settle();
-        assert!(!c.core(3).is_quiet(), "3 lacks what is committed, and falls silent");
-        assert!(!c.core(1).is_quiet(), "3 lacks what is committed, and the leader falls silent");
+        assert!(!c.core(3).is_quiesced(), "3 lacks what is committed, and falls silent");
+        assert!(!c.core(1).is_quiesced(), "3 lacks what is committed, and the leader falls silent");
     }
 }
 

@@ -119,7 +119,7 @@ fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
         fetch.lo
     };
     assert_eq!(read(&mut c, Ok(vec![first])), Index(1));
-    assert_eq!(read(&mut c, Err(Unread::Damaged)), Index(2));
+    assert_eq!(read(&mut c, Err(FetchError::Damaged)), Index(2));
     assert!(c.node(2).fetches.is_empty(), "it is read again and again");
     assert_eq!((c.core(2).guard(), c.core(2).handed()), (Guard::NeedsSnapshot { through: Index(2) }, Index(1)));
     c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0 }));

@@ -5,7 +5,7 @@ use longboat_raft::*;
 
 fn careful(config: &mut CoreConfig) {
     (config.pre_vote, config.check_quorum, config.see_off_removed) = (true, true, true);
-    config.disk_patience_nanos = 2 * ELECTION;
+    config.disk_timeout_nanos = 2 * ELECTION;
 }
 
 /// A full voter and a witness.
@@ -70,7 +70,7 @@ fn a_leader_whose_disk_hangs_makes_way() {
 fn a_leader_whose_state_machine_hangs_hands_over() {
     let mut c = three();
     let now = c.now;
-    c.core(1).set_machine_hangs(now, true);
+    c.core(1).set_machine_stalled(now, true);
     c.pass(ELECTION);
     let leaders = c.leaders();
     assert!(leaders == [2] || leaders == [3], "{leaders:?}");
@@ -81,7 +81,7 @@ fn a_leader_whose_state_machine_hangs_hands_over() {
     c.pass(3 * ELECTION);
     assert_eq!(c.leaders(), leaders);
     let now = c.now;
-    c.core(1).set_machine_hangs(now, false);
+    c.core(1).set_machine_stalled(now, false);
     c.core(leaders[0]).transfer_leader(now, id(1)).expect("a voter");
     c.pass(ELECTION);
     assert_eq!(c.leaders(), [1]);
@@ -94,7 +94,7 @@ fn leadership_goes_past_those_whose_state_machines_hang_as_well() {
     c.write(1, &["a"]);
     let now = c.now;
     for hung in 1..=3 {
-        c.core(hung).set_machine_hangs(now, true);
+        c.core(hung).set_machine_stalled(now, true);
     }
     // An attempt takes an election timeout, and each waits longer than the one before.
     c.pass(20 * ELECTION);

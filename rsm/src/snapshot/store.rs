@@ -81,7 +81,7 @@ impl SnapshotStore {
     /// Makes saves and incoming transfers fail and remove their files while `no_room` is set. Exports are exempt,
     /// because they may be on another disk.
     #[must_use]
-    pub fn with_room(self, no_room: Arc<AtomicBool>) -> Self {
+    pub fn with_disk_full_flag(self, no_room: Arc<AtomicBool>) -> Self {
         Self { no_room, ..self }
     }
 

@@ -322,7 +322,7 @@ fn who_hears_that_a_state_is_saved_finds_no_view_of_it() {
 #[test]
 fn a_full_disk_takes_small_snapshots_and_no_large_ones() {
     let dir = TempDir::new().unwrap();
-    let full = store(&dir).with_room(Arc::new(AtomicBool::new(true)));
+    let full = store(&dir).with_disk_full_flag(Arc::new(AtomicBool::new(true)));
     let save = |index, bytes: usize| {
         let mut writer = full.begin(header(index, Content::Full), REPLICA, Arc::default())?;
         // What its machine writes it may take for written: the end tells.

@@ -31,7 +31,7 @@ impl ReplicaSummary {
             commit: core.commit(),
             applied: replica.shared.published.applied.load(Ordering::Relaxed),
             members: core.membership().change_id,
-            silent: core.is_quiet(),
+            silent: core.is_quiesced(),
         }
     }
 }

@@ -54,8 +54,8 @@ impl<L: LogDb> LogDb for Recorder<L> {
         self.inner.idle()
     }
 
-    fn shed(&mut self) {
-        self.inner.shed();
+    fn shrink(&mut self) {
+        self.inner.shrink();
     }
 
     fn close(&mut self) -> Result<(), LogError> {

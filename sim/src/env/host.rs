@@ -457,7 +457,7 @@ impl Life {
     /// A group whose replica here is awake.
     pub fn awake(&self) -> Option<GroupId> {
         let mut replicas = self.host.steps.iter().flat_map(|s| s.replicas());
-        replicas.find(|r| !r.core.is_quiet()).map(|r| r.config.group)
+        replicas.find(|r| !r.core.is_quiesced()).map(|r| r.config.group)
     }
 
     /// What the replica of a group here is like.
@@ -468,7 +468,7 @@ impl Life {
         Some(format!(
             "{}{} {:?} of term {} led by {:?}: log {:?} to {:?}, durable {}, commit {}, handed {}, applied {applied}",
             core.replica(),
-            if core.is_quiet() { ", silent," } else { "" },
+            if core.is_quiesced() { ", silent," } else { "" },
             core.role(),
             core.term(),
             core.leader(),

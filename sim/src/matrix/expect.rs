@@ -129,7 +129,7 @@ fn replicas(world: &World, host: HostId) -> BTreeMap<GroupId, ReplicaId> {
 /// Whether the group's replica on this host runs and is not quiesced.
 fn is_awake(world: &World, host: HostId, group: GroupId) -> bool {
     let life = world.hosts[host.0 as usize - 1].life.as_ref();
-    life.and_then(|life| life.core(group)).is_some_and(|core| !core.is_quiet())
+    life.and_then(|life| life.core(group)).is_some_and(|core| !core.is_quiesced())
 }
 
 /// Who leads the group in the newest term that has a leader.

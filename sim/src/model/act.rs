@@ -233,15 +233,15 @@ impl Model {
             let others = (0..state.nodes.len() as u8).filter(|of| *of != node && view.leads);
             actions.extend(others.flat_map(|of| [true, false].map(|still| Action::Doubt { node, of, still })));
         }
-        let timed = timed && !here.core.is_quiet();
+        let timed = timed && !here.core.is_quiesced();
         if timed && left(Budget::Timeouts) {
             actions.extend(stalls.iter().map(|&stall| Action::Timeout { node, stall }));
         }
-        if left(Budget::Lapses) && !view.leads && !here.core.is_quiet() && here.core.leader().is_some() {
+        if left(Budget::Lapses) && !view.leads && !here.core.is_quiesced() && here.core.leader().is_some() {
             actions.push(Action::Lapse { node });
         }
         if view.leads {
-            if left(Budget::Heartbeats) && !here.core.is_quiet() {
+            if left(Budget::Heartbeats) && !here.core.is_quiesced() {
                 actions.push(Action::Heartbeat { node });
             }
             if left(Budget::Transfers) {

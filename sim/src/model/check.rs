@@ -33,7 +33,7 @@ impl Model {
         if handed > node.history.len() || core.commit().0 as usize > node.history.len() {
             return said.wrong(|| format!("replica {id} commits {} past its log", core.commit()));
         }
-        if core.is_quiet() && node.disk.hard.commit < core.commit() {
+        if core.is_quiesced() && node.disk.hard.commit < core.commit() {
             let saved = node.disk.hard.commit;
             said.wrong(|| {
                 format!("replica {id} quiesces with commit index {}, but {saved} on its disk", core.commit())
@@ -267,7 +267,7 @@ impl Model {
         if !self.config.silent {
             return Ok(());
         }
-        let silent = || now.nodes.iter().map(|id| self.nodes.at(*id)).filter(|n| n.core.is_quiet());
+        let silent = || now.nodes.iter().map(|id| self.nodes.at(*id)).filter(|n| n.core.is_quiesced());
         for leader in silent().filter(|n| n.core.role() == Role::Leader) {
             let term = leader.core.term();
             let follows = |n: &&Node| n.core.term() == term && n.core.leader() == Some(leader.id());

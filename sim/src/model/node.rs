@@ -10,8 +10,8 @@ use super::forwarded::Forwarded;
 use super::hash::Hash128;
 use super::state::Packet;
 use longboat_raft::{
-    Body, ConfigChange, Core, CoreConfig, EntryKind, Event, Fetch, HardState, Index, LogPos, Membership, Message,
-    Output, Persist, ReadReady, ReplicaId, Restored, Role, Run, SnapshotMeta, Term, Time, Unread,
+    Body, ConfigChange, Core, CoreConfig, EntryKind, Event, Fetch, FetchError, HardState, Index, LogPos, Membership,
+    Message, Output, Persist, ReadReady, ReplicaId, Restored, Role, Run, SnapshotMeta, Term, Time,
 };
 use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -390,7 +390,7 @@ impl Node {
         let within = self.disk.runs.iter().filter(|r| r.last() >= fetch.lo && r.first() <= fetch.hi);
         let runs: Vec<Run> = within.map(|r| r.slice(r.first().max(fetch.lo)..=r.last().min(fetch.hi))).collect();
         let found = runs.first().is_some_and(|r| r.first() == fetch.lo);
-        self.core.fetched(fetch.ticket, if found { Ok(runs) } else { Err(Unread::Gone) });
+        self.core.fetched(fetch.ticket, if found { Ok(runs) } else { Err(FetchError::Gone) });
     }
 }
 

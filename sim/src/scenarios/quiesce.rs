@@ -59,7 +59,7 @@ fn leader_of(world: &World, group: GroupId) -> Option<HostId> {
 
 fn silent_on(world: &World, host: HostId, group: GroupId) -> bool {
     let life = world.hosts[host.0 as usize - 1].life.as_ref();
-    life.and_then(|l| l.core(group)).is_some_and(|core| core.is_quiet())
+    life.and_then(|l| l.core(group)).is_some_and(|core| core.is_quiesced())
 }
 
 fn others(host: HostId) -> impl Iterator<Item = HostId> {
@@ -115,7 +115,7 @@ pub fn followers_whose_disks_hang_while_their_leader_dies_elect_another() {
         let (dead, led) = some_leader(&world);
         led.iter().for_each(|g| write(&mut world, *g, dead));
         until(&mut world, "written", 5 * SECOND, |w| w.clients.open() == 0);
-        let asking = |w: &World| led.iter().any(|g| core(w, dead, *g).is_some_and(Core::is_falling_quiet));
+        let asking = |w: &World| led.iter().any(|g| core(w, dead, *g).is_some_and(Core::is_quiescing));
         until(&mut world, "it asks", 5 * SECOND, asking);
         // Its followers agree, and their disks hang until after it was suspected.
         let timeout = world.around.swarm.election_timeout_nanos;

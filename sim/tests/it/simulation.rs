@@ -120,8 +120,8 @@ fn hang_for_a_minute(seed: u64, host: HostId) {
     let groups = swarm.groups.clone();
     let mut world = World::with(rng, swarm, Trace::default());
     let later = |world: &World, seconds: u64| world.now().plus_nanos(seconds * SECOND);
-    let warm = later(&world, 3);
-    world.run_until(warm, |_| false);
+    let prefetch = later(&world, 3);
+    world.run_until(prefetch, |_| false);
     let syncs_again: Time = later(&world, 60);
     world.hosts[host.0 as usize - 1].disk.stall_until(syncs_again);
     for tenth in 0..6 {

@@ -161,8 +161,8 @@ struct Slot {
 }
 
 impl Inbounds {
-    pub(super) fn shed(&mut self) {
-        self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()).for_each(|c| c.buffer.shed());
+    pub(super) fn shrink(&mut self) {
+        self.slots.iter_mut().filter_map(|slot| slot.connection.as_mut()).for_each(|c| c.buffer.shrink());
     }
 
     /// Takes a slot for a connection that is about to be put there.

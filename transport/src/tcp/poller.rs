@@ -84,8 +84,8 @@ impl Poller {
     }
 
     /// Frees empty receive buffers.
-    pub(super) fn shed(&mut self) {
-        self.inbound.shed();
+    pub(super) fn shrink(&mut self) {
+        self.inbound.shrink();
     }
 
     /// Blocks until there is something to do or `timeout` has passed.

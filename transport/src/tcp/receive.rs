@@ -41,7 +41,7 @@ impl ReceiveBuffer {
     }
 
     /// Frees the buffer, unless it holds a partial frame.
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shrink(&mut self) {
         if self.bytes.is_empty() {
             *self = Self::new();
         }
@@ -122,10 +122,10 @@ mod tests {
         far.write_all(b"head").expect("room in the socket");
         let mut buffer = ReceiveBuffer::new();
         assert_eq!(buffer.receive(&near, 0), Received::Drained(4));
-        buffer.shed();
+        buffer.shrink();
         assert_eq!(&buffer.bytes[..], b"head");
         buffer.bytes.clear();
-        buffer.shed();
+        buffer.shrink();
         assert_eq!(buffer.bytes.capacity(), 0);
     }
 

@@ -14,7 +14,7 @@ pub const HOST_ITEMS_MAX: usize = 4 << 10;
 
 /// The number of quiesced groups and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SilentSum {
+pub struct QuiescedSum {
     /// How many.
     pub count: u64,
     /// The wrapping sum of their hashes.
@@ -23,7 +23,7 @@ pub struct SilentSum {
 
 /// A host heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Beat {
+pub struct HostHeartbeat {
     /// Greater with every start of the sender.
     pub incarnation: u64,
     /// The sender's heartbeat interval, in nanoseconds.
@@ -35,9 +35,9 @@ pub struct Beat {
     /// The durable position of the sender's store.
     pub place: u64,
     /// The sender's quiesced leaders that have a member on the receiver.
-    pub led: SilentSum,
+    pub led: QuiescedSum,
     /// The sender's quiesced followers whose leader is on the receiver.
-    pub followed: SilentSum,
+    pub followed: QuiescedSum,
 }
 
 /// The sums of a heartbeat, by bucket.
@@ -61,7 +61,7 @@ pub enum Side {
 
 /// The sender's view of a quiesced group that it shares with the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SilentGroup {
+pub struct QuiescedGroup {
     /// The group.
     pub group: GroupId,
     /// The group's epoch.
@@ -87,7 +87,7 @@ pub struct Starts {
 
 /// A replica that does not run at the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GoneReplica {
+pub struct StoppedReplica {
     /// The group.
     pub group: GroupId,
     /// The group's epoch.
@@ -102,17 +102,17 @@ pub struct GoneReplica {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostMessage {
     /// A heartbeat.
-    Beat(Beat),
+    Heartbeat(HostHeartbeat),
     /// Per-bucket sums, sent when heartbeat sums differ.
     Digest(Box<Digest>),
     /// The quiesced replicas in the differing buckets, at most [`HOST_ITEMS_MAX`].
-    Silent(Side, Vec<SilentGroup>),
+    Quiesced(Side, Vec<QuiescedGroup>),
     /// The groups in such a list whose state differs on the sender, at most [`HOST_ITEMS_MAX`].
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host lives, at most [`HOST_ITEMS_MAX`].
-    Gone(Vec<GoneReplica>),
+    Gone(Vec<StoppedReplica>),
     /// A rollback check: does the history of the receiver's store include this incarnation and position?
-    Asked {
+    RollbackCheck {
         /// The store.
         store: StoreId,
         /// The incarnation.
@@ -121,7 +121,7 @@ pub enum HostMessage {
         place: u64,
     },
     /// The reply to a rollback check.
-    Answered {
+    RollbackReply {
         /// The incarnation that was asked about.
         asked: u64,
         /// The position that was asked about.
@@ -158,13 +158,13 @@ impl HostMessage {
     /// The frame. Panics on a list of more than [`HOST_ITEMS_MAX`] items: a caller's mistake.
     pub fn encode(&self) -> Bytes {
         let (kind, side, count, item_bytes) = match self {
-            Self::Beat(_) => (BEAT, 0, 0, BEAT_BYTES),
+            Self::Heartbeat(_) => (BEAT, 0, 0, BEAT_BYTES),
             Self::Digest(_) => (DIGEST, 0, 0, DIGEST_BYTES),
-            Self::Silent(side, list) => (SILENT, *side as u8, list.len(), SILENT_BYTES),
+            Self::Quiesced(side, list) => (SILENT, *side as u8, list.len(), SILENT_BYTES),
             Self::Differing(list) => (DIFFERING, 0, list.len(), DIFFERING_BYTES),
             Self::Gone(list) => (GONE, 0, list.len(), GONE_BYTES),
-            Self::Asked { .. } => (ASKED, 0, 0, ASKED_BYTES),
-            Self::Answered { .. } => (ANSWERED, 0, 0, ANSWERED_BYTES),
+            Self::RollbackCheck { .. } => (ASKED, 0, 0, ASKED_BYTES),
+            Self::RollbackReply { .. } => (ANSWERED, 0, 0, ANSWERED_BYTES),
         };
         assert!(count <= HOST_ITEMS_MAX, "list of {count} items");
         let mut out = BytesMut::with_capacity(BODY_HEADER_BYTES + count.max(1) * item_bytes);
@@ -173,7 +173,7 @@ impl HostMessage {
         out.put_u64_le(0);
         let mut put = |values: &[u64]| values.iter().for_each(|v| out.put_u64_le(*v));
         match self {
-            Self::Beat(b) => {
+            Self::Heartbeat(b) => {
                 put(&[b.incarnation, b.interval_nanos, b.writing_nanos, b.starts, b.place]);
                 put(&[b.led.count, b.led.sum, b.followed.count, b.followed.sum]);
             }
@@ -181,7 +181,7 @@ impl HostMessage {
                 put(&d.led);
                 put(&d.followed);
             }
-            Self::Silent(_, list) => {
+            Self::Quiesced(_, list) => {
                 for s in list {
                     put(&[s.group.0, s.epoch.0, s.member.0, s.term.0, s.leader.0, u64::from(s.lagging)]);
                 }
@@ -192,10 +192,10 @@ impl HostMessage {
                     put(&[g.group.0, g.epoch.0, g.replica.0, g.as_of.incarnation, g.as_of.count]);
                 }
             }
-            Self::Asked { store, incarnation, place } => {
+            Self::RollbackCheck { store, incarnation, place } => {
                 put(&[store.0 as u64, (store.0 >> 64) as u64, *incarnation, *place])
             }
-            Self::Answered { asked, place, incarnation, follows } => {
+            Self::RollbackReply { asked, place, incarnation, follows } => {
                 put(&[*asked, *place, *incarnation, u64::from(*follows)]);
             }
         }
@@ -235,14 +235,14 @@ impl HostMessage {
         let mut words = fields.0.chunks_exact(8).map(|w| u64::from_le_bytes(w.try_into().expect("eight bytes")));
         let mut word = || words.next().expect("as many as were checked");
         Ok(match kind {
-            BEAT => Self::Beat(Beat {
+            BEAT => Self::Heartbeat(HostHeartbeat {
                 incarnation: word(),
                 interval_nanos: word(),
                 writing_nanos: word(),
                 starts: word(),
                 place: word(),
-                led: SilentSum { count: word(), sum: word() },
-                followed: SilentSum { count: word(), sum: word() },
+                led: QuiescedSum { count: word(), sum: word() },
+                followed: QuiescedSum { count: word(), sum: word() },
             }),
             DIGEST => {
                 let led = std::array::from_fn(|_| word());
@@ -254,7 +254,7 @@ impl HostMessage {
                     1 => Side::Followed,
                     _ => return Err(WireError::Malformed("unknown side in a list of quiesced groups")),
                 };
-                let item = |_| SilentGroup {
+                let item = |_| QuiescedGroup {
                     group: GroupId(word()),
                     epoch: GroupEpoch(word()),
                     member: ReplicaId(word()),
@@ -262,17 +262,17 @@ impl HostMessage {
                     leader: ReplicaId(word()),
                     lagging: word() != 0,
                 };
-                Self::Silent(side, (0..items).map(item).collect())
+                Self::Quiesced(side, (0..items).map(item).collect())
             }
             DIFFERING => Self::Differing((0..items).map(|_| GroupId(word())).collect()),
             ASKED => {
                 let (low, high) = (word(), word());
                 let store = StoreId(u128::from(high) << 64 | u128::from(low));
-                Self::Asked { store, incarnation: word(), place: word() }
+                Self::RollbackCheck { store, incarnation: word(), place: word() }
             }
-            ANSWERED => Self::Answered { asked: word(), place: word(), incarnation: word(), follows: word() != 0 },
+            ANSWERED => Self::RollbackReply { asked: word(), place: word(), incarnation: word(), follows: word() != 0 },
             _ => {
-                let item = |_| GoneReplica {
+                let item = |_| StoppedReplica {
                     group: GroupId(word()),
                     epoch: GroupEpoch(word()),
                     replica: ReplicaId(word()),
@@ -290,13 +290,13 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    fn any_sum() -> impl Strategy<Value = SilentSum> {
-        any::<(u64, u64)>().prop_map(|(count, sum)| SilentSum { count, sum })
+    fn any_sum() -> impl Strategy<Value = QuiescedSum> {
+        any::<(u64, u64)>().prop_map(|(count, sum)| QuiescedSum { count, sum })
     }
 
     fn any_message() -> impl Strategy<Value = HostMessage> {
         let silent =
-            any::<([u64; 5], bool)>().prop_map(|([group, epoch, member, term, leader], lagging)| SilentGroup {
+            any::<([u64; 5], bool)>().prop_map(|([group, epoch, member, term, leader], lagging)| QuiescedGroup {
                 group: GroupId(group),
                 epoch: GroupEpoch(epoch),
                 member: ReplicaId(member),
@@ -304,36 +304,38 @@ mod tests {
                 leader: ReplicaId(leader),
                 lagging,
             });
-        let gone = any::<[u64; 5]>().prop_map(|[group, epoch, replica, incarnation, count]| GoneReplica {
+        let gone = any::<[u64; 5]>().prop_map(|[group, epoch, replica, incarnation, count]| StoppedReplica {
             group: GroupId(group),
             epoch: GroupEpoch(epoch),
             replica: ReplicaId(replica),
             as_of: Starts { incarnation, count },
         });
         prop_oneof![
-            (any::<[u64; 5]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Beat(Beat {
-                incarnation: n[0],
-                interval_nanos: n[1],
-                writing_nanos: n[2],
-                starts: n[3],
-                place: n[4],
-                led,
-                followed
-            })),
+            (any::<[u64; 5]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Heartbeat(
+                HostHeartbeat {
+                    incarnation: n[0],
+                    interval_nanos: n[1],
+                    writing_nanos: n[2],
+                    starts: n[3],
+                    place: n[4],
+                    led,
+                    followed
+                }
+            )),
             (vec(any::<u64>(), DIGEST_BUCKETS), vec(any::<u64>(), DIGEST_BUCKETS)).prop_map(|(led, followed)| {
                 let array = |v: Vec<u64>| v.try_into().expect("as many as buckets");
                 HostMessage::Digest(Box::new(Digest { led: array(led), followed: array(followed) }))
             }),
             (prop_oneof![Just(Side::Led), Just(Side::Followed)], vec(silent, 0..9))
-                .prop_map(|(side, list)| HostMessage::Silent(side, list)),
+                .prop_map(|(side, list)| HostMessage::Quiesced(side, list)),
             vec(any::<u64>().prop_map(GroupId), 0..9).prop_map(HostMessage::Differing),
             vec(gone, 0..9).prop_map(HostMessage::Gone),
-            any::<(u128, [u64; 2])>().prop_map(|(store, [incarnation, place])| HostMessage::Asked {
+            any::<(u128, [u64; 2])>().prop_map(|(store, [incarnation, place])| HostMessage::RollbackCheck {
                 store: StoreId(store),
                 incarnation,
                 place
             }),
-            any::<([u64; 3], bool)>().prop_map(|([asked, place, incarnation], follows)| HostMessage::Answered {
+            any::<([u64; 3], bool)>().prop_map(|([asked, place, incarnation], follows)| HostMessage::RollbackReply {
                 asked,
                 place,
                 incarnation,

@@ -27,7 +27,8 @@ use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{Body, GroupId, HostId, StoreId, Time, plant};
 use longboat_transport::wire::{
-    Beat, Digest, GoneReplica, HOST_ITEMS_MAX, HostMessage, Incoming, Side, SilentGroup, SilentSum, Starts,
+    Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, Incoming, QuiescedGroup, QuiescedSum, Side, Starts,
+    StoppedReplica,
 };
 use longboat_transport::{Transport, wire};
 use std::collections::BTreeMap;
@@ -142,7 +143,7 @@ impl FailureDetector {
 
     fn beat(&self, now: Time, peer: &Peer, interval_nanos: u64) {
         let since = self.host.peers.writing_since.load(Ordering::Relaxed);
-        let beat = Beat {
+        let beat = HostHeartbeat {
             incarnation: self.host.config.incarnation,
             interval_nanos,
             writing_nanos: if since == 0 { 0 } else { now.nanos_since(Time(since)) },
@@ -151,7 +152,7 @@ impl FailureDetector {
             led: peer.led.total(),
             followed: peer.followed.total(),
         };
-        HostMessage::Beat(beat).send(&*self.transport, peer.host);
+        HostMessage::Heartbeat(beat).send(&*self.transport, peer.host);
     }
 
     fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
@@ -253,13 +254,13 @@ impl FailureDetector {
         // A failed host must not respond: any frame proves liveness, and the quiesced groups that it led would keep
         // waiting for it. It does answer questions about its store, or its next incarnation would be trusted.
         let has_failed = self.host.health.has_failed();
-        if has_failed && !matches!(message, HostMessage::Asked { .. }) {
+        if has_failed && !matches!(message, HostMessage::RollbackCheck { .. }) {
             return;
         }
         match message {
-            HostMessage::Beat(beat) => self.on_heartbeat(now, from, &beat),
+            HostMessage::Heartbeat(beat) => self.on_heartbeat(now, from, &beat),
             HostMessage::Digest(digest) => self.on_digest(from, &digest),
-            HostMessage::Silent(side, list) => self.on_silent(from, side, list),
+            HostMessage::Quiesced(side, list) => self.on_quiesced(from, side, list),
             HostMessage::Differing(groups) => {
                 let news = |list| PeerEvent::Differing(Arc::new(list));
                 self.give(groups, |group| *group, news);
@@ -268,16 +269,16 @@ impl FailureDetector {
                 let news = |list| PeerEvent::Gone(from, Arc::new(list));
                 self.give(list, |gone| gone.group, news);
             }
-            HostMessage::Asked { store, incarnation, place } => {
+            HostMessage::RollbackCheck { store, incarnation, place } => {
                 self.on_asked(from, StorePosition { store, incarnation, place });
             }
-            HostMessage::Answered { asked, place, incarnation, follows } => {
+            HostMessage::RollbackReply { asked, place, incarnation, follows } => {
                 self.on_answered(from, (asked, place), incarnation, follows);
             }
         }
     }
 
-    fn on_heartbeat(&mut self, now: Time, from: HostId, beat: &Beat) {
+    fn on_heartbeat(&mut self, now: Time, from: HostId, beat: &HostHeartbeat) {
         if self.watches.get(&from).is_none_or(|w| w.incarnation < beat.incarnation) {
             self.shown(now, from, beat.incarnation);
         }
@@ -331,10 +332,10 @@ impl FailureDetector {
     }
 
     /// Has the workers check the peer's quiesced groups, and reports those that do not run here as stopped.
-    fn on_silent(&mut self, from: HostId, side: Side, list: Vec<SilentGroup>) {
+    fn on_quiesced(&mut self, from: HostId, side: Side, list: Vec<QuiescedGroup>) {
         let as_of = self.host.starts();
         let absent = self.give(list, |s| s.group, |list| PeerEvent::Check(from, side, Arc::new(list)));
-        let gone = absent.into_iter().map(|s| GoneReplica {
+        let gone = absent.into_iter().map(|s| StoppedReplica {
             group: s.group,
             epoch: s.epoch,
             replica: if side == Side::Led { s.member } else { s.leader },
@@ -395,7 +396,7 @@ impl Watch {
 }
 
 /// Whether the peer's sums match the opposite sides here.
-fn equal(peer: &Peer, led: SilentSum, followed: SilentSum) -> bool {
+fn equal(peer: &Peer, led: QuiescedSum, followed: QuiescedSum) -> bool {
     peer.followed.total() == led && peer.led.total() == followed
 }
 
@@ -406,7 +407,7 @@ fn mask(own: &QuiesceSums, other: &[u64]) -> u64 {
 }
 
 /// Notifies a peer of replicas that do not run here.
-pub(crate) fn send_gone(transport: &dyn Transport, to: HostId, mut gone: Vec<GoneReplica>) {
+pub(crate) fn send_gone(transport: &dyn Transport, to: HostId, mut gone: Vec<StoppedReplica>) {
     while !gone.is_empty() {
         let rest = gone.split_off(gone.len().min(HOST_ITEMS_MAX));
         HostMessage::Gone(gone).send(transport, to);
@@ -415,16 +416,16 @@ pub(crate) fn send_gone(transport: &dyn Transport, to: HostId, mut gone: Vec<Gon
 }
 
 /// The stop notice that answers a message for a group that once ran here.
-pub(crate) fn gone_of(host: &HostShared, incoming: &Incoming) -> Option<GoneReplica> {
+pub(crate) fn gone_of(host: &HostShared, incoming: &Incoming) -> Option<StoppedReplica> {
     let Incoming { group, epoch, message } = incoming;
     let counts_on_it = matches!(message.body, Body::Heartbeat { .. } | Body::Quiesce { .. });
-    let gone = GoneReplica { group: *group, epoch: *epoch, replica: message.to, as_of: host.starts() };
+    let gone = StoppedReplica { group: *group, epoch: *epoch, replica: message.to, as_of: host.starts() };
     (counts_on_it && host.registry.was_here(*group)).then_some(gone)
 }
 
 /// Sends the notices grouped by host, in ID order.
-pub(crate) fn send_gone_to_all(transport: &dyn Transport, gone: Vec<(HostId, GoneReplica)>) {
-    let mut by_host: AHashMap<HostId, Vec<GoneReplica>> = AHashMap::new();
+pub(crate) fn send_gone_to_all(transport: &dyn Transport, gone: Vec<(HostId, StoppedReplica)>) {
+    let mut by_host: AHashMap<HostId, Vec<StoppedReplica>> = AHashMap::new();
     gone.into_iter().for_each(|(host, gone)| by_host.entry(host).or_default().push(gone));
     let mut by_host: Vec<_> = by_host.into_iter().collect();
     if !plant::is("hash-order-on-the-wire") {

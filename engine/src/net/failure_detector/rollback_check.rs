@@ -118,7 +118,7 @@ impl FailureDetector {
         let (openings, incarnation) = (&self.host.openings, self.host.openings.incarnation());
         let Some(follows) = openings.follows(heard) else { return };
         let StorePosition { incarnation: asked, place, .. } = heard;
-        HostMessage::Answered { asked, place, incarnation, follows }.send(&*self.transport, from);
+        HostMessage::RollbackReply { asked, place, incarnation, follows }.send(&*self.transport, from);
         if !follows && !self.host.health.has_failed() {
             self.host.events.emit(HostEvent::RolledBack { told_by: from });
             self.host.fail("a peer has seen a later state of this store: the data directory is an older copy; remove it and replace its replicas");
@@ -157,5 +157,5 @@ impl FailureDetector {
 /// Asks a peer whether its store has reached the `known` position.
 fn ask(transport: &dyn Transport, host: HostId, known: StorePosition) {
     let StorePosition { store, incarnation, place } = known;
-    HostMessage::Asked { store, incarnation, place }.send(transport, host);
+    HostMessage::RollbackCheck { store, incarnation, place }.send(transport, host);
 }

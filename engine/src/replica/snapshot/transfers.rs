@@ -4,7 +4,7 @@
 //! another snapshot. If they grow too large, the transfer is aborted and a newer snapshot is sent. A transfer that
 //! outpaces the log is never aborted, since a newer one would take as long.
 
-use longboat_raft::spare::{Emptied, Spare};
+use longboat_raft::lazy_box::{Emptied, LazyBox};
 use longboat_raft::{Index, ReplicaId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +35,7 @@ impl RetainedLog {
 pub(crate) struct OutgoingSnapshots {
     /// The bytes appended to the log in this incarnation.
     log_bytes: u64,
-    transfers: Spare<Transfers>,
+    transfers: LazyBox<Transfers>,
 }
 
 /// Kept separate because most groups have no transfers.
@@ -81,7 +81,7 @@ impl OutgoingSnapshots {
     pub(crate) fn take_turn(&mut self) -> Option<Vec<ReplicaId>> {
         let transfers = self.transfers.get_mut()?;
         let waited = std::mem::take(&mut transfers.has_turn).then(|| std::mem::take(&mut transfers.waiting));
-        self.transfers.shed();
+        self.transfers.shrink();
         waited
     }
 
@@ -145,7 +145,7 @@ impl OutgoingSnapshots {
             }
             !is_over && !too_much
         });
-        self.transfers.shed();
+        self.transfers.shrink();
         late
     }
 

@@ -275,7 +275,7 @@ impl GroupShared {
     }
 
     /// Drops a quiesced group's check hashes, and all cold state unless a snapshot needs it.
-    pub(crate) fn shed(&self) {
+    pub(crate) fn shrink(&self) {
         let mut cold = self.cold.lock();
         let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();

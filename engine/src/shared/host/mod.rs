@@ -74,7 +74,7 @@ pub struct HostShared {
     /// The watch over state machine calls on the snapshot pool.
     pub snapshot_stalls: SnapshotStalls,
     /// Asks the workers to shrink their buffers.
-    pub shed: ShrinkSignal,
+    pub shrink: ShrinkSignal,
 }
 
 impl HostShared {

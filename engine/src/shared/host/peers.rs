@@ -5,7 +5,7 @@
 //! incrementally and never recomputed.
 
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
-use longboat_transport::wire::{DIGEST_BUCKETS, Side, SilentGroup, SilentSum, Starts};
+use longboat_transport::wire::{DIGEST_BUCKETS, QuiescedGroup, QuiescedSum, Side, Starts};
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,12 +28,12 @@ impl Default for QuiesceSums {
 }
 
 impl QuiesceSums {
-    pub(crate) fn add(&self, silent: &SilentGroup) {
+    pub(crate) fn add(&self, silent: &QuiescedGroup) {
         self.buckets[bucket_of(silent.group)].fetch_add(hash_of(silent), Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn remove(&self, silent: &SilentGroup) {
+    pub(crate) fn remove(&self, silent: &QuiescedGroup) {
         self.buckets[bucket_of(silent.group)].fetch_sub(hash_of(silent), Ordering::Relaxed);
         self.count.fetch_sub(1, Ordering::Relaxed);
     }
@@ -44,9 +44,9 @@ impl QuiesceSums {
     }
 
     /// The total over all buckets.
-    pub fn total(&self) -> SilentSum {
+    pub fn total(&self) -> QuiescedSum {
         let sum = self.buckets().iter().fold(0u64, |sum, bucket| sum.wrapping_add(*bucket));
-        SilentSum { count: self.count.load(Ordering::Relaxed), sum }
+        QuiescedSum { count: self.count.load(Ordering::Relaxed), sum }
     }
 }
 
@@ -234,8 +234,8 @@ pub(crate) fn bucket_of(group: GroupId) -> usize {
 }
 
 /// Hashes everything that two hosts must agree on about a quiesced group.
-pub(crate) fn hash_of(silent: &SilentGroup) -> u64 {
-    let SilentGroup { group, epoch, member, term, leader, lagging } = *silent;
+pub(crate) fn hash_of(silent: &QuiescedGroup) -> u64 {
+    let QuiescedGroup { group, epoch, member, term, leader, lagging } = *silent;
     let ReplicaId(member) = member;
     let words = [group.0, epoch.0, member, term.0, leader.0, u64::from(lagging)];
     words.iter().fold(0x6C6F_6E67_626F_6174, |hash, word| mixed(hash ^ word).rotate_left(23))
@@ -254,8 +254,8 @@ mod tests {
     use super::*;
     use longboat_raft::{GroupEpoch, Member, Term};
 
-    fn silent(group: u64) -> SilentGroup {
-        SilentGroup {
+    fn silent(group: u64) -> QuiescedGroup {
+        QuiescedGroup {
             group: GroupId(group),
             epoch: GroupEpoch(1),
             member: ReplicaId(2),
@@ -280,12 +280,12 @@ mod tests {
     fn whatever_two_hosts_may_differ_in_is_in_the_hash() {
         let base = silent(1);
         let others = [
-            SilentGroup { group: GroupId(2), ..base },
-            SilentGroup { epoch: GroupEpoch(2), ..base },
-            SilentGroup { member: ReplicaId(3), ..base },
-            SilentGroup { term: Term(4), ..base },
-            SilentGroup { leader: ReplicaId(3), ..base },
-            SilentGroup { lagging: true, ..base },
+            QuiescedGroup { group: GroupId(2), ..base },
+            QuiescedGroup { epoch: GroupEpoch(2), ..base },
+            QuiescedGroup { member: ReplicaId(3), ..base },
+            QuiescedGroup { term: Term(4), ..base },
+            QuiescedGroup { leader: ReplicaId(3), ..base },
+            QuiescedGroup { lagging: true, ..base },
         ];
         assert!(others.iter().all(|o| hash_of(o) != hash_of(&base)));
     }

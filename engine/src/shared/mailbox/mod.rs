@@ -12,7 +12,7 @@ use bytes::Bytes;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
-use longboat_transport::wire::{GoneReplica, Side, SilentGroup};
+use longboat_transport::wire::{QuiescedGroup, Side, StoppedReplica};
 use std::sync::Arc;
 
 /// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
@@ -106,11 +106,11 @@ pub enum PeerEvent {
         turn: u64,
     },
     /// The peer's quiesced groups, to compare.
-    Check(HostId, Side, Arc<Vec<SilentGroup>>),
+    Check(HostId, Side, Arc<Vec<QuiescedGroup>>),
     /// Groups whose state differs on the peer.
     Differing(Arc<Vec<GroupId>>),
     /// Replicas that are not running on the peer.
-    Gone(HostId, Arc<Vec<GoneReplica>>),
+    Gone(HostId, Arc<Vec<StoppedReplica>>),
 }
 
 /// How a recovery ended.

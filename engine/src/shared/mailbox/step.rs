@@ -110,7 +110,7 @@ impl WorkerInbox {
     }
 
     /// Frees unused capacity.
-    pub fn shed(&self) {
+    pub fn shrink(&self) {
         self.ready.lock().shrink_to_fit();
         self.frames.lock().shrink_to_fit();
     }

@@ -25,7 +25,7 @@ impl Group {
                 "host {host} has commit index {commit}, but leaders have committed only through {known}"
             ));
         }
-        if core.is_quiet()
+        if core.is_quiesced()
             && let Some(durable) = self.shadows.get(&host).map(|s| &s.durable)
             && (durable.hard.commit != commit || durable.last() != core.last() || durable.last().index != commit)
         {

@@ -217,8 +217,8 @@ impl Transport for ShippedTransport {
         self.tcp.wake();
     }
 
-    fn shed(&self) {
-        self.tcp.shed();
+    fn shrink(&self) {
+        self.tcp.shrink();
     }
 
     fn stats(&self) -> TransportStats {

@@ -1,6 +1,6 @@
 //! Lazily allocated storage for state that is usually empty.
 //!
-//! Invariant: a [`Spare`] behaves like the value that it holds. Reading never allocates, but mutable access does, so
+//! Invariant: a [`LazyBox`] behaves like the value that it holds. Reading never allocates, but mutable access does, so
 //! hot paths check before they write.
 
 use std::hash::{Hash, Hasher};
@@ -16,16 +16,16 @@ pub trait Emptied: Default + Sized + 'static {
 }
 
 /// A `T` that is allocated on the first write.
-pub struct Spare<T: Emptied>(Option<Box<T>>);
+pub struct LazyBox<T: Emptied>(Option<Box<T>>);
 
-impl<T: Emptied> Spare<T> {
+impl<T: Emptied> LazyBox<T> {
     /// The value, if it is allocated.
     pub fn get_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
     /// Frees the allocation if the value is empty.
-    pub fn shed(&mut self) {
+    pub fn shrink(&mut self) {
         if self.0.as_deref().is_some_and(T::is_emptied) {
             self.0 = None;
         }
@@ -37,19 +37,19 @@ impl<T: Emptied> Spare<T> {
     }
 }
 
-impl<T: Emptied> Default for Spare<T> {
+impl<T: Emptied> Default for LazyBox<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T: Emptied> From<T> for Spare<T> {
+impl<T: Emptied> From<T> for LazyBox<T> {
     fn from(value: T) -> Self {
         if value.is_emptied() { Self(None) } else { Self(Some(Box::new(value))) }
     }
 }
 
-impl<T: Emptied> Deref for Spare<T> {
+impl<T: Emptied> Deref for LazyBox<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -57,34 +57,34 @@ impl<T: Emptied> Deref for Spare<T> {
     }
 }
 
-impl<T: Emptied> DerefMut for Spare<T> {
+impl<T: Emptied> DerefMut for LazyBox<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
 }
 
-impl<T: Emptied + Clone> Clone for Spare<T> {
+impl<T: Emptied + Clone> Clone for LazyBox<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T: Emptied + std::fmt::Debug> std::fmt::Debug for Spare<T> {
+impl<T: Emptied + std::fmt::Debug> std::fmt::Debug for LazyBox<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         (**self).fmt(f)
     }
 }
 
 /// Whether the memory is there makes no difference.
-impl<T: Emptied + PartialEq> PartialEq for Spare<T> {
+impl<T: Emptied + PartialEq> PartialEq for LazyBox<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
 }
 
-impl<T: Emptied + Eq> Eq for Spare<T> {}
+impl<T: Emptied + Eq> Eq for LazyBox<T> {}
 
-impl<T: Emptied + Hash> Hash for Spare<T> {
+impl<T: Emptied + Hash> Hash for LazyBox<T> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (**self).hash(state);
     }
@@ -117,23 +117,23 @@ mod tests {
 
     #[test]
     fn a_spare_takes_memory_only_while_it_differs_from_empty() {
-        let mut spare = Spare::<Numbers>::default();
+        let mut spare = LazyBox::<Numbers>::default();
         assert!(Numbers::is_empty(&spare) && spare.get_mut().is_none(), "reading allocates nothing");
         Numbers::push(&mut spare, 7);
         assert_eq!(*spare, Numbers(vec![7]));
-        spare.shed();
+        spare.shrink();
         assert!(spare.get_mut().is_some(), "what is not empty is kept");
         let written = spare.clone();
         spare.get_mut().expect("kept").0.clear();
         assert_ne!(spare, written);
-        assert_eq!(spare, Spare::default());
-        spare.shed();
+        assert_eq!(spare, LazyBox::default());
+        spare.shrink();
         assert!(spare.get_mut().is_none());
     }
 
     #[test]
     fn taking_a_spare_leaves_it_empty() {
-        let mut spare = Spare::from(Numbers(vec![1]));
+        let mut spare = LazyBox::from(Numbers(vec![1]));
         assert_eq!(spare.take(), Numbers(vec![1]));
         assert_eq!(spare.take(), Numbers::default());
     }
