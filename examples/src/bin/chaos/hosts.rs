@@ -24,7 +24,7 @@ const ADMIN_WITHIN: Duration = Duration::from_secs(2);
 /// Error logs expected from a process that ran out of disk space or file descriptors.
 const EXHAUSTION_ERRORS: &[&str] = &["log store failed", "journal write failed", "log store housekeeping failed"];
 /// The error that peers log about a host that lost its directory, followed by that host's ID.
-const STORE_CHANGED_ERROR: &str = "host has another store: its former replicas are not believed any more host=";
+const STORE_CHANGED_ERROR: &str = "peer's store ID changed; its old replicas are fenced and must be replaced host=";
 
 /// One process lifetime of a host.
 #[derive(Clone, Copy, Debug)]
