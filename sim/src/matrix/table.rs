@@ -413,16 +413,13 @@ pub fn missing(root: &Path) -> Vec<String> {
     missing
 }
 
-/// Whether there is a function of this name that is run: as a test, or out of a list of scenarios that one goes through.
+/// Whether there is a `#[test]` of this name that is not ignored.
 fn is_run(sources: &str, name: &str) -> bool {
     let is_test = |at: usize| {
         let above = || sources[..at].rsplit('\n').skip(1).map(str::trim).take_while(|line| line.starts_with("#["));
         above().any(|line| line == "#[test]") && !above().any(|line| line.starts_with("#[ignore"))
     };
-    let head = format!("fn {name}(");
-    let mut places = sources.match_indices(&head).map(|(at, _)| at).peekable();
-    let listed = places.peek().is_some() && sources.contains(&format!("\", {name}),"));
-    listed || places.any(is_test)
+    sources.match_indices(&format!("fn {name}(")).any(|(at, _)| is_test(at))
 }
 
 fn read_sources(dir: &Path, out: &mut String) {
@@ -443,6 +440,6 @@ fn a_function_that_nobody_runs_is_no_test() {
     let sources = "#[test]\nfn one() {}\n#[test]\n#[ignore = \"slow\"]\nfn two() {}\nfn three() {}\n    (\"a bug\", four),\nfn four() {}\n";
     assert_eq!(
         ["one", "two", "three", "four", "five"].map(|name| is_run(sources, name)),
-        [true, false, false, true, false]
+        [true, false, false, false, false]
     );
 }
