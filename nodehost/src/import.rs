@@ -121,7 +121,8 @@ pub enum ImportError {
     /// If the group has been running since an earlier import, omit it. Importing it again in a later epoch loses all
     /// writes acknowledged since then.
     #[error(
-        "group {group} cannot be imported in epoch {asked}: it has already reached epoch {found}; omit it if it has run since an earlier import, or use a later epoch on every host{}",
+        "group {group} cannot be imported in epoch {asked}: it has already reached epoch {found}; \
+         omit it if it has run since an earlier import, or use a later epoch on every host{}",
         also(others)
     )]
     EpochTaken {

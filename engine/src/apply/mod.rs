@@ -12,16 +12,13 @@
 //! - `published.applied` advances only after the state machine has returned.
 
 use crate::events::ReplicaEvent;
-use crate::shared::group::snapshot::{NotSaved, SaveTask};
-use crate::shared::group::{GroupShared, reason};
-use crate::shared::host::HostShared;
-use crate::shared::host::send_permits::SendTicket;
-use crate::shared::host::stalls::Stalled;
-use crate::shared::mailbox::apply_queue::{ApplyQueue, Next, ReplicaKey};
-use crate::shared::mailbox::{ApplyItem, Command, Recovery, Waiter};
+use crate::shared::{
+    ApplyItem, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Recovery, ReplicaKey, SaveTask,
+    SendTicket, Stalled, Waiter, reason,
+};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
-use crate::util::worker::{Work, Worker};
+use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::snapshot::{Content, LiveSnapshot, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, panic_text};

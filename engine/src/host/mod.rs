@@ -15,22 +15,13 @@ use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
-use crate::shared::host::budgets::Budgets;
-use crate::shared::host::fencing::PeerStores;
-use crate::shared::host::health::Health;
-use crate::shared::host::incarnations::Incarnations;
-use crate::shared::host::peers::PeerTable;
-use crate::shared::host::registry::ReplicaRegistry;
-use crate::shared::host::snapshot_stalls::SnapshotStalls;
-use crate::shared::host::stalls::Stalls;
-use crate::shared::host::transfers::Transfers;
-use crate::shared::host::{HostCounters, HostShared};
-use crate::shared::mailbox::apply::ApplyInbox;
-use crate::shared::mailbox::step::WorkerInbox;
+use crate::shared::{
+    ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, PeerStores, PeerTable, ReplicaRegistry,
+    SnapshotStalls, Stalls, Transfers, WorkerInbox,
+};
 use crate::snapshot::SnapshotIo;
 use crate::step::StepWorker;
-use crate::util::intern::Interner;
-use crate::util::notify::Notifier;
+use crate::util::{Interner, Notifier};
 use longboat_io::{Clock, Spawner};
 use longboat_logdb::{LogDb, Opened};
 use longboat_rsm::snapshot::SnapshotStore;

@@ -1,10 +1,9 @@
 //! The transport poller: reads sockets and hands each frame to the workers that it concerns.
 
 use crate::net::failure_detector::FailureDetector;
-use crate::shared::host::HostShared;
-use crate::shared::mailbox::InFrame;
+use crate::shared::{HostShared, InFrame};
 use crate::snapshot::SnapshotIo;
-use crate::util::worker::{Work, Worker};
+use crate::util::{Work, Worker};
 use bytes::Bytes;
 use longboat_raft::{HostId, StoreId, Time};
 use longboat_transport::wire::HostMessage;

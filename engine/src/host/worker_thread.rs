@@ -6,11 +6,9 @@
 //! - A replaced thread only finishes the tasks of its stalled group, then exits.
 
 use crate::apply::ApplyWorker;
-use crate::shared::host::HostShared;
-use crate::shared::host::stalls::{StallWatch, Stalled};
+use crate::shared::{HostShared, StallWatch, Stalled};
 use crate::snapshot::SnapshotIo;
-use crate::util::notify::Notifier;
-use crate::util::worker::{Work, Worker};
+use crate::util::{Notifier, Work, Worker};
 use crossbeam_channel::bounded;
 use longboat_io::Clock;
 use longboat_raft::Time;

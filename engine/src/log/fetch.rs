@@ -1,6 +1,6 @@
 //! Cold reads: fetches uncached entries for a lagging follower or the local state machine, off the step workers.
 
-use crate::util::backoff::Backoff;
+use crate::util::Backoff;
 use longboat_io::{Clock, Job, JobState};
 use longboat_logdb::{LogReader, ReadError};
 use longboat_raft::{Fetch, GroupId, Index, Run};

@@ -11,12 +11,8 @@
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
 use crate::net::outbox::Outbox;
-use crate::shared::group::admin::Reply;
-use crate::shared::group::log::Compacted;
-use crate::shared::group::snapshot::SnapshotRequest;
-use crate::shared::host::HostShared;
-use crate::shared::host::budgets::Budgets;
-use crate::util::ready::SlotRef;
+use crate::shared::{Budgets, Compacted, HostShared, Reply, SnapshotRequest};
+use crate::util::SlotRef;
 use longboat_logdb::{GroupState, Update};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};
 use std::collections::VecDeque;

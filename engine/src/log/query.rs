@@ -1,8 +1,6 @@
 //! Reads a range of a group's log for a client, off the step workers.
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::Reply;
-use crate::shared::group::log::{EntryLimits, LogEntries, LogEntry};
+use crate::shared::{EntryLimits, GroupShared, LogEntries, LogEntry, Reply};
 use longboat_io::{Job, JobState};
 use longboat_logdb::{LogReader, ReadError};
 use longboat_raft::{GroupId, Index, Run};

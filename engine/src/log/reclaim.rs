@@ -1,8 +1,6 @@
 //! Completes a compaction request once the log store has reclaimed the space.
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::Reply;
-use crate::shared::group::log::Compacted;
+use crate::shared::{Compacted, GroupShared, Reply};
 use longboat_io::{Job, JobState};
 use longboat_logdb::LogReader;
 use longboat_rsm::{RequestError, Stage};

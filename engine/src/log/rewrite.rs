@@ -11,7 +11,7 @@
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
-use crate::shared::host::HostShared;
+use crate::shared::HostShared;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, LogReader, Update};
 use longboat_raft::{GroupId, HardState, Index};

@@ -3,7 +3,7 @@
 //! Invariant: empty cold state is freed when the replica quiesces, and then costs one pointer.
 
 use crate::replica::verify::Comparison;
-use crate::shared::group::snapshot::SnapshotRequest;
+use crate::shared::SnapshotRequest;
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{HostId, Index, ReplicaId, SnapshotMeta};
 use longboat_transport::wire::Starts;

@@ -7,12 +7,9 @@
 use crate::log::pipeline::WritePipeline;
 use crate::net::outbound::Outbound;
 use crate::replica::Replica;
-use crate::shared::group::GroupShared;
-use crate::shared::group::log::LogRequest;
-use crate::shared::group::snapshot::{SaveOutcome, SnapshotRequest};
-use crate::shared::mailbox::{ApplyItem, ApplyTask};
+use crate::shared::{ApplyItem, ApplyTask, GroupShared, LogRequest, SaveOutcome, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
-use crate::util::ready::SlotRef;
+use crate::util::SlotRef;
 use std::sync::Arc;
 
 /// Where a replica puts its writes, messages and apply tasks. The worker flushes it once per round.

@@ -3,8 +3,7 @@
 //! Invariant: each request is in one of these queues, and is resolved when it leaves the last one.
 
 use crate::replica::wait_applied::AppliedWaiters;
-use crate::shared::group::admin::Timeout;
-use crate::shared::group::queue::{Chunk, ReadChunk};
+use crate::shared::{Chunk, ReadChunk, Timeout};
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{Core, Index, Time};
 use longboat_rsm::{RequestError, Stage};

@@ -3,9 +3,7 @@
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::tracker::Ticket;
-use crate::shared::group::queue::{Chunk, Inbox};
-use crate::shared::group::reason;
-use crate::shared::group::snapshot::SnapshotRequest;
+use crate::shared::{Chunk, Inbox, SnapshotRequest, reason};
 use crate::util::NEVER;
 use longboat_raft::{Proposed, RefusedReason, RefusedWhy, ReplicaId, Time};
 use longboat_rsm::RequestError;

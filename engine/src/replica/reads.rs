@@ -2,7 +2,7 @@
 
 use crate::replica::Replica;
 use crate::replica::pending::Asked;
-use crate::shared::mailbox::ApplyItem;
+use crate::shared::ApplyItem;
 use crate::util::NEVER;
 use longboat_raft::{Guard, Index, Time};
 

@@ -7,7 +7,7 @@ use crate::events::ReplicaEvent;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::proposals::forward_refusal_of;
-use crate::shared::mailbox::ApplyItem;
+use crate::shared::ApplyItem;
 use longboat_logdb::Update;
 use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
 use std::sync::Arc;

@@ -7,8 +7,7 @@
 //! - A forwarded chunk is identified by its sequence numbers. An applied entry completes only its own slot; earlier
 //!   slots stay open until they are applied, refused, found lost or timed out.
 
-use crate::shared::group::queue::Deadlines;
-use crate::shared::mailbox::Waiter;
+use crate::shared::{Deadlines, Waiter};
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};

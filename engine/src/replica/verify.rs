@@ -8,9 +8,7 @@
 //! committed check always yields a report, which lists every member that was not compared.
 
 use crate::replica::Replica;
-use crate::shared::group::admin::Reply;
-use crate::shared::group::client::typed;
-use crate::shared::group::verify::{CHECKS_MAX, NotCompared, Verdict};
+use crate::shared::{CHECKS_MAX, NotCompared, Reply, Verdict, typed};
 use crate::util::NEVER;
 use longboat_raft::{Body, CheckAnswer, Index, Membership, Message, ReplicaId, Run, Term, Time, sometimes};
 use longboat_rsm::RequestError;

@@ -3,11 +3,9 @@
 //!
 //! Invariant: orphan removal keeps the recorded snapshot, and older ones that the log still continues from.
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::Reply;
-use crate::shared::host::HostShared;
+use crate::shared::{GroupShared, HostShared, Reply};
 use crate::snapshot::SnapshotIo;
-use crate::util::backoff::Backoff;
+use crate::util::Backoff;
 use ahash::{AHashMap, AHashSet};
 use longboat_io::{Clock, Job, JobState};
 use longboat_logdb::GroupState;

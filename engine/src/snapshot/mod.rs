@@ -10,11 +10,7 @@ mod recover;
 pub(crate) mod save;
 pub(crate) mod send;
 
-use crate::shared::group::GroupShared;
-use crate::shared::host::HostShared;
-use crate::shared::host::save_permits::SavePermits;
-use crate::shared::host::send_permits::SendPermits;
-use crate::shared::host::snapshot_stalls::HeldPermit;
+use crate::shared::{GroupShared, HeldPermit, HostShared, SavePermits, SendPermits};
 use crate::snapshot::receive::Receives;
 use crate::snapshot::send::Sends;
 use ahash::{AHashMap, AHashSet};

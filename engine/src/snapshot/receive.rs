@@ -10,12 +10,10 @@
 
 use crate::config::SNAPSHOT_WINDOW_BYTES;
 use crate::events::{Direction, TransferInfo};
-use crate::shared::group::GroupShared;
-use crate::shared::host::transfers::TransferProgress;
-use crate::shared::mailbox::Command;
+use crate::shared::{Command, GroupShared, TransferProgress};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
-use crate::util::rate_limit::RateLimit;
+use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
@@ -361,7 +359,8 @@ impl ReceiveJob {
     fn hand_over(&mut self) -> JobState {
         let meta = self.stream.meta.clone();
         if !self.is_as_announced() {
-            tracing::warn!(group = %self.key.group, replica = %self.shared.replica, index = %meta.pos.index, from = %self.from, "snapshot file does not match the announced metadata");
+            let (group, replica, index) = (self.key.group, self.shared.replica, meta.pos.index);
+            tracing::warn!(%group, %replica, %index, from = %self.from, "snapshot file does not match the announced metadata");
             return self.end(ChunkOutcome::Refused);
         }
         let bytes = self.file.as_ref().map_or(0, IncomingSnapshot::received);

@@ -6,9 +6,7 @@
 //! Invariant: a state machine is used only when it is at the index that the replica reports.
 
 use crate::log::fetch::RetryingReader;
-use crate::shared::group::GroupShared;
-use crate::shared::host::snapshot_stalls::HeldPermit;
-use crate::shared::mailbox::{Command, MachineJob, Recovery};
+use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, Recovery};
 use crate::snapshot::SnapshotIo;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, Run, SnapshotMeta, sometimes};

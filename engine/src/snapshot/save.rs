@@ -1,10 +1,7 @@
 //! Saves or exports a prepared state machine on the snapshot pool, and reports the outcome to the replica's step
 //! worker.
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::snapshot::{NotSaved, SaveTask};
-use crate::shared::host::snapshot_stalls::HeldPermit;
-use crate::shared::mailbox::{Command, MachineJob};
+use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, NotSaved, SaveTask};
 use crate::snapshot::SnapshotIo;
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader};
 use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};

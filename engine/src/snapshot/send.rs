@@ -9,12 +9,9 @@
 
 use crate::config::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, TransferInfo};
-use crate::shared::host::send_permits::{Failed, SendTicket};
-use crate::shared::host::snapshot_stalls::HeldPermit;
-use crate::shared::host::transfers::TransferProgress;
-use crate::shared::mailbox::{Command, MachineJob};
+use crate::shared::{Command, Failed, HeldPermit, MachineJob, SendTicket, TransferProgress};
 use crate::snapshot::SnapshotIo;
-use crate::util::rate_limit::RateLimit;
+use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState, Progress};

@@ -5,11 +5,9 @@
 //! round that sees it.
 
 use crate::replica::Replica;
-use crate::shared::host::budgets::Budgets;
-use crate::shared::host::disk_space::DiskLevel;
-use crate::shared::host::memory::LogMemory;
+use crate::shared::{Budgets, DiskLevel, LogMemory};
 use crate::step::table::ReplicaTable;
-use crate::util::ready::SlotRef;
+use crate::util::SlotRef;
 use longboat_raft::{Role, Time, plant, sometimes};
 use std::collections::VecDeque;
 

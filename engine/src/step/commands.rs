@@ -3,8 +3,7 @@
 
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::group::GroupShared;
-use crate::shared::mailbox::Command;
+use crate::shared::{Command, GroupShared};
 use crate::step::StepWorker;
 use longboat_raft::{Body, Time};
 use longboat_rsm::RequestError;

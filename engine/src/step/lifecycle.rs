@@ -5,7 +5,7 @@
 use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
-use crate::shared::mailbox::ApplyItem;
+use crate::shared::ApplyItem;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Time, sometimes};

@@ -5,11 +5,10 @@
 
 use crate::config::ROUND_NANOS_MAX;
 use crate::replica::admin::leader_transfer::TransferRequester;
-use crate::shared::mailbox::InFrame;
-use crate::shared::mailbox::step::WorkerInbox;
+use crate::shared::{InFrame, WorkerInbox};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
-use crate::util::ready::SlotRef;
+use crate::util::SlotRef;
 use longboat_raft::{Body, GroupEpoch, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
 use std::collections::VecDeque;

@@ -5,7 +5,7 @@ use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
-use crate::util::ready::SlotRef;
+use crate::util::SlotRef;
 use longboat_raft::PersistToken;
 
 impl StepWorker {

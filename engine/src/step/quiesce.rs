@@ -7,11 +7,10 @@
 use crate::net::failure_detector::gone_of;
 use crate::replica::Replica;
 use crate::replica::quiesce::{PeerRole, Quiesced};
-use crate::shared::host::peers::hosts_of;
-use crate::shared::mailbox::PeerEvent;
+use crate::shared::{PeerEvent, hosts_of};
 use crate::step::StepWorker;
 use crate::step::quiesce_index::QuiesceIndex;
-use crate::util::ready::SlotRef;
+use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId, ReplicaId, Role, Time, plant, sometimes};
 use longboat_transport::wire::{HOST_ITEMS_MAX, HostMessage, Incoming, QuiescedGroup, Side, Starts, StoppedReplica};

@@ -4,7 +4,7 @@
 //! heartbeat sums match its [`Quiesced`]. It costs four bytes per follower, and per member of a leader.
 
 use crate::replica::quiesce::{PeerRole, Quiesced};
-use crate::shared::host::peers::{Peer, PeerTable, bucket_of};
+use crate::shared::{Peer, PeerTable, bucket_of};
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId};
 use longboat_transport::wire::{DIGEST_BUCKETS, Side};

@@ -4,8 +4,8 @@
 //! replica. A slot is in the active list at most once.
 
 use crate::replica::Replica;
-use crate::shared::group::GroupShared;
-use crate::util::ready::SlotRef;
+use crate::shared::GroupShared;
+use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::GroupId;
 use std::ops::Range;

@@ -11,6 +11,16 @@ pub(crate) mod sync;
 pub mod wheel;
 pub mod worker;
 
+pub(crate) use backoff::Backoff;
+pub(crate) use client_queue::ClientQueue;
+pub(crate) use heap_trim::{HeapTrim, ShrinkSignal};
+pub(crate) use intern::Interner;
+pub(crate) use notify::Notifier;
+pub(crate) use rate_limit::RateLimit;
+pub(crate) use ready::{ReadyFlags, SlotRef};
+pub(crate) use wheel::TimingWheel;
+pub(crate) use worker::{Work, Worker};
+
 use longboat_raft::Time;
 
 /// A deadline that is never reached.

@@ -19,10 +19,7 @@
 pub(crate) mod rollback_check;
 
 use crate::net::failure_detector::rollback_check::RollbackCheck;
-use crate::shared::host::HostShared;
-use crate::shared::host::incarnations::StorePosition;
-use crate::shared::host::peers::{Peer, QuiesceSums};
-use crate::shared::mailbox::{Command, InFrame, PeerEvent};
+use crate::shared::{Command, HostShared, InFrame, Peer, PeerEvent, QuiesceSums, StorePosition};
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{Body, GroupId, HostId, StoreId, Time, plant};

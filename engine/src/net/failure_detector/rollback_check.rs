@@ -8,8 +8,7 @@
 
 use crate::events::HostEvent;
 use crate::net::failure_detector::{FailureDetector, SendToHost, Watch};
-use crate::shared::host::incarnations::StorePosition;
-use crate::shared::mailbox::InFrame;
+use crate::shared::{InFrame, StorePosition};
 use longboat_raft::{HostId, Time, sometimes};
 use longboat_transport::Transport;
 use longboat_transport::wire::HostMessage;

@@ -2,7 +2,7 @@
 
 use crate::replica::Replica;
 use crate::replica::admin::AdminState;
-use crate::shared::group::admin::{Reply, Transferred};
+use crate::shared::{Reply, Transferred};
 use crate::util::NEVER;
 use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
 use longboat_rsm::{RequestError, Stage};

@@ -6,7 +6,7 @@ use crate::replica::Replica;
 use crate::replica::admin::AdminState;
 use crate::replica::admin::replace::Replace;
 use crate::replica::proposals::{Refusal, forward_refusal_of, refusal_of};
-use crate::shared::group::admin::{Changed, Reply};
+use crate::shared::{Changed, Reply};
 use crate::util::NEVER;
 use longboat_raft::{
     ConfigChange, EntryKind, Index, LogPos, ProposeOptions, Proposed, RefusedForward, Run, Term, Time,

@@ -15,7 +15,7 @@ use crate::replica::admin::leader_transfer::{Transfer, TransferRequester};
 use crate::replica::admin::membership::Change;
 use crate::replica::admin::replace::Replace;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::group::admin::AdminRequest;
+use crate::shared::AdminRequest;
 use crate::util::NEVER;
 use longboat_raft::{Message, Time};
 use longboat_rsm::RequestError;

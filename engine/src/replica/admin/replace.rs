@@ -9,7 +9,7 @@
 use crate::replica::Replica;
 use crate::replica::admin::membership::{ChangeOutcome, ChangeState};
 use crate::replica::proposals::Refusal;
-use crate::shared::group::admin::{Changed, Replacement, Reply};
+use crate::shared::{Changed, Replacement, Reply};
 use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
 use longboat_rsm::{RequestError, Stage};
 

@@ -7,7 +7,7 @@ use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::snapshot::state::SnapshotState;
-use crate::shared::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
+use crate::shared::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::{Record, SnapshotRecord, Update};
 use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};

@@ -2,8 +2,7 @@
 
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::group::snapshot::{SaveTask, SnapshotOutcome, SnapshotRequest};
-use crate::shared::mailbox::ApplyItem;
+use crate::shared::{ApplyItem, SaveTask, SnapshotOutcome, SnapshotRequest};
 use longboat_raft::{Guard, Index, LogPos, SnapshotMeta};
 use longboat_rsm::{RequestError, SnapshotRefusal};
 

@@ -5,9 +5,7 @@
 use crate::events::ReplicaEvent;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::group::snapshot::SnapshotRequest;
-use crate::shared::host::send_permits::SendTicket;
-use crate::shared::mailbox::ApplyItem;
+use crate::shared::{ApplyItem, SendTicket, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use longboat_raft::{Guard, HostId, Index, LogPos, Output, Progress, ReplicaId, SnapshotMeta};
 use longboat_rsm::MachineKind;

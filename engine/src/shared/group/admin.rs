@@ -4,7 +4,7 @@
 //!
 //! Invariant: a [`Reply`] is resolved exactly once, explicitly or on drop.
 
-use crate::shared::group::log::LogRequest;
+use crate::shared::LogRequest;
 use longboat_raft::{ConfigChange, Index, Member, Membership, ReplicaId, Term, Time};
 use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError, Stage};
 use std::sync::Arc;

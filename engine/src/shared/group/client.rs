@@ -4,11 +4,10 @@
 //! whichever comes second: the worker draining the queue, or the client finding it closed.
 
 use crate::config::CHUNK_BYTES_MAX;
-use crate::shared::group::admin::{AdminRequest, Reply};
-use crate::shared::group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
-use crate::shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
-use crate::shared::group::{GroupShared, reason};
-use crate::shared::mailbox::Command;
+use crate::shared::{
+    AdminRequest, Chunk, Command, Deadlines, Extras, GroupShared, Inbox, ReadChunk, Reply, SnapshotOptions,
+    SnapshotOutcome, SnapshotRequest, reason,
+};
 use bytes::BytesMut;
 use longboat_raft::{EntryKind, Index, PayloadCodec, ProposeOptions, RunBuilder, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;

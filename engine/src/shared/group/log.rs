@@ -1,8 +1,6 @@
 //! Requests about a group's log (queries, pins, compaction) and their results.
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::{AdminRequest, Reply};
-use crate::shared::mailbox::Command;
+use crate::shared::{AdminRequest, Command, GroupShared, Reply};
 use bytes::Bytes;
 use longboat_raft::{EntryKind, Index, ReplicaId, Term, Time};
 use longboat_rsm::{Pending, RequestError};

@@ -1,7 +1,7 @@
 //! The handle through which threads share a replica's state machine, and the isolation of its failures.
 
 use crate::events::ReplicaEvent;
-use crate::shared::group::{GroupShared, reason};
+use crate::shared::{GroupShared, reason};
 use longboat_raft::Index;
 use longboat_rsm::snapshot::SharedMachine;
 use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, WitnessMachine, panic_text};

@@ -12,11 +12,8 @@ pub mod snapshot;
 pub mod verify;
 
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::shared::group::machine::MachineHandle;
-use crate::shared::group::queue::Inbox;
-use crate::shared::host::HostShared;
-use crate::util::client_queue::ClientQueue;
-use crate::util::ready::{ReadyFlags, SlotRef};
+use crate::shared::{HostShared, Inbox, MachineHandle};
+use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::{GroupEpoch, GroupId, Index, Membership, ReplicaId, Term};
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{DynMachine, RequestError};

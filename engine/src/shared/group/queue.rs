@@ -3,7 +3,7 @@
 //! Invariants: an empty queue costs one pointer, and capacity is never preallocated. A client sets the ready flag after
 //! enqueuing, so a worker that clears the flag and then drains misses nothing.
 
-use crate::shared::group::snapshot::SnapshotRequest;
+use crate::shared::SnapshotRequest;
 use crate::util::NEVER;
 use longboat_raft::{Index, ProposeOptions, RunBuilder, Time};
 use longboat_rsm::{AnyCompletion, AnyReads, RequestError, Stage};

@@ -3,8 +3,7 @@
 //! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
 
 use crate::config::FIRST_EPOCH;
-use crate::shared::group::GroupShared;
-use crate::shared::group::client::{CommandBody, Part};
+use crate::shared::{CommandBody, GroupShared, Part};
 use bytes::BytesMut;
 use longboat_raft::{ProposeOptions, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;

@@ -3,9 +3,7 @@
 //! Invariants: a request completes exactly once, even if its replica or host is gone. Aborting it sets a stop flag,
 //! which its job checks at every block.
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::Timeout;
-use crate::shared::host::save_permits::SavePermit;
+use crate::shared::{GroupShared, SavePermit, Timeout};
 use longboat_raft::{Index, SnapshotMeta, Time};
 use longboat_rsm::snapshot::SavedSnapshot;
 use longboat_rsm::{AnyCompletion, Completion, RequestError, SnapshotRefusal, Stage};

@@ -1,6 +1,6 @@
 //! The shared side of a consistency check: the request, the state hashes that the apply worker records, and the report.
 
-use crate::shared::group::GroupShared;
+use crate::shared::GroupShared;
 use crate::util::NEVER;
 use longboat_raft::{CheckAnswer, EntryKind, Index, ReplicaId, Time};
 use longboat_rsm::{DynMachine, Pending, RequestError, panic_text};

@@ -1,8 +1,7 @@
 //! The resource budgets of a host, from which its workers derive backpressure.
 
 use crate::config::{EngineConfig, UNSYNCED_BYTES_MAX};
-use crate::shared::host::disk_space::DiskSpace;
-use crate::shared::host::memory::LogMemory;
+use crate::shared::{DiskSpace, LogMemory};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// How much memory, disk space and journal capacity the host has left.

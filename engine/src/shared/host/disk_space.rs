@@ -9,7 +9,7 @@
 //! Invariants: proposals and appends resume automatically, well above the threshold that stopped them. A worker updates
 //! its replicas in the round that sees the change.
 
-use crate::shared::host::HostShared;
+use crate::shared::HostShared;
 use longboat_raft::plant;
 use longboat_rsm::RequestError;
 use std::sync::Arc;

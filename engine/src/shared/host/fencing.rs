@@ -15,8 +15,7 @@
 //! - A host's first store is trusted, since any predecessor is unknown.
 
 use crate::events::HostEvent;
-use crate::shared::host::HostShared;
-use crate::shared::host::incarnations::StorePosition;
+use crate::shared::{HostShared, StorePosition};
 use longboat_io::{Job, JobState, SharedDisk};
 use longboat_raft::{
     ChangeKind, ConfigChange, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId, crc, sometimes,

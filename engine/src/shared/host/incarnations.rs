@@ -17,7 +17,7 @@
 //!
 //! Invariants: incarnations increase regardless of the system clock. A marked directory never serves again.
 
-use crate::shared::host::fencing::PeerFile;
+use crate::shared::PeerFile;
 use longboat_logdb::OpenError;
 use longboat_raft::{StoreId, crc, sometimes};
 use parking_lot::Mutex;

@@ -15,7 +15,7 @@
 //! - Each refusal triggers an eviction round on every worker, so retrying clients are refused only while most entries
 //!   cannot be evicted.
 
-use crate::shared::host::HostShared;
+use crate::shared::HostShared;
 use longboat_raft::sometimes;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

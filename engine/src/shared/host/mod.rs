@@ -16,22 +16,11 @@ pub mod transfers;
 
 use crate::config::EngineConfig;
 use crate::events::{EventQueue, HostEvent};
-use crate::shared::group::GroupShared;
-use crate::shared::host::budgets::Budgets;
-use crate::shared::host::fencing::PeerStores;
-use crate::shared::host::health::Health;
-use crate::shared::host::incarnations::Incarnations;
-use crate::shared::host::peers::PeerTable;
-use crate::shared::host::registry::ReplicaRegistry;
-use crate::shared::host::snapshot_stalls::SnapshotStalls;
-use crate::shared::host::stalls::Stalls;
-use crate::shared::host::transfers::Transfers;
-use crate::shared::mailbox::Command;
-use crate::shared::mailbox::apply::ApplyInbox;
-use crate::shared::mailbox::step::WorkerInbox;
-use crate::util::heap_trim::ShrinkSignal;
-use crate::util::intern::Interner;
-use crate::util::notify::Notifier;
+use crate::shared::{
+    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, PeerStores, PeerTable, ReplicaRegistry,
+    SnapshotStalls, Stalls, Transfers, WorkerInbox,
+};
+use crate::util::{Interner, Notifier, ShrinkSignal};
 use longboat_io::Clock;
 use longboat_raft::GroupId;
 use longboat_rsm::RequestError;

@@ -9,9 +9,7 @@
 //! next map before it leaves the previous one, or with `stopped` locked, so a scan in lock order finds every replica.
 
 use crate::error::StartError;
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::Reply;
-use crate::shared::host::health::Health;
+use crate::shared::{GroupShared, Health, Reply};
 use ahash::AHashMap;
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};

@@ -3,7 +3,7 @@
 //! Invariant: a permit is held until its request ends in any way or its state machine stalls. User requests count
 //! towards the limit but never wait.
 
-use crate::shared::group::{GroupShared, reason};
+use crate::shared::{GroupShared, reason};
 use longboat_raft::plant;
 use parking_lot::Mutex;
 use std::cmp::Reverse;

@@ -2,8 +2,7 @@
 //!
 //! Invariant: however a transfer ends, its permit is released once and its leader is notified once.
 
-use crate::shared::group::{GroupShared, reason};
-use crate::shared::mailbox::Command;
+use crate::shared::{Command, GroupShared, reason};
 use longboat_raft::{HostId, ReplicaId, SnapshotMeta, Term};
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -8,12 +8,7 @@
 //! automatic ones wait, so that no group blocks on a save that cannot run.
 
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::shared::group::GroupShared;
-use crate::shared::host::HostShared;
-use crate::shared::host::save_permits::SaveSlot;
-use crate::shared::host::send_permits::SendPermit;
-use crate::shared::host::stalls::StalledMachine;
-use crate::shared::mailbox::apply_queue::ReplicaKey;
+use crate::shared::{GroupShared, HostShared, ReplicaKey, SaveSlot, SendPermit, StalledMachine};
 use longboat_io::{Job, JobState, Progress, Replaced, Spawner};
 use longboat_raft::Time;
 use parking_lot::Mutex;

@@ -9,11 +9,7 @@
 
 use crate::config::APPLY_SPARES_MAX;
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::shared::group::GroupShared;
-use crate::shared::host::HostShared;
-use crate::shared::mailbox::Command;
-use crate::shared::mailbox::apply::ApplyInbox;
-use crate::shared::mailbox::apply_queue::{Call, ReplicaKey};
+use crate::shared::{ApplyInbox, Call, Command, GroupShared, HostShared, ReplicaKey};
 use longboat_raft::{GroupId, ReplicaId, Time};
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! Invariant: a transfer is listed from its first chunk until it ends in any way.
 
 use crate::events::{ReplicaEvent, TransferInfo};
-use crate::shared::group::GroupShared;
+use crate::shared::GroupShared;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

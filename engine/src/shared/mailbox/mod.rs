@@ -4,10 +4,7 @@ pub mod apply;
 pub(crate) mod apply_queue;
 pub mod step;
 
-use crate::shared::group::GroupShared;
-use crate::shared::group::admin::{AdminRequest, Reply};
-use crate::shared::group::snapshot::{SaveOutcome, SaveTask};
-use crate::shared::host::send_permits::SendTicket;
+use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket};
 use bytes::Bytes;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
 use longboat_rsm::{AnyCompletion, AnyReads};
