@@ -4,7 +4,7 @@
 # Works on stable Rust: the compiler's coverage pass feeds libFuzzer, which libfuzzer-sys compiles. The instrumented build,
 # new inputs and crashes are kept in the user's cache. `fuzz/corpus` is the small selection that the tests replay.
 source "$(dirname "$0")/common.sh"
-mapfile -t targets < <(basename -s .rs fuzz/fuzz_targets/*.rs)
+mapfile -t targets < <(basename -s .rs fuzz/src/bin/*.rs)
 
 usage() { printf 'usage: scripts/fuzz.sh all|%s SECONDS [OPTIONS]\n' "$(IFS='|'; echo "${targets[*]}")" >&2; exit 2; }
 [ $# -ge 2 ] || usage

@@ -1,7 +1,7 @@
 //! Encoded runs of log entries: each is rejected or supports all operations on runs.
 #![no_main]
 
-#[path = "../../raft/tests/scenarios/decoding.rs"]
+#[path = "../../../raft/tests/scenarios/decoding.rs"]
 mod decoding;
 
 /// Bytes of memory: what a run is decoded from is a few kilobytes, and its parts share its memory.

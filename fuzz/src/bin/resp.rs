@@ -2,7 +2,7 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../examples/src/resp.rs"]
+#[path = "../../../examples/src/resp.rs"]
 mod resp;
 
 use bytes::{Bytes, BytesMut};
