@@ -30,9 +30,9 @@ step "clippy, fuzz targets"
 scripts/clippy.sh --locked --manifest-path fuzz/Cargo.toml --target-dir "$cache/fuzz/target"
 
 step "rustdoc"
-# Two runs, because some binaries have the name of a library and share its output directory.
-for targets in --bins --lib; do
-    RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps "$targets"
-done
+doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps "$@"; }
+# Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
+doc --bin longboat
+doc --lib --bin={chaos,demo,disk_kv,hello,sharded_kv}
 
 step "lints passed"
