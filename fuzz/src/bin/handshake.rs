@@ -3,4 +3,7 @@
 
 use longboat_transport::tcp::fuzzing;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(fuzzing::HANDSHAKE_MEMORY_MAX, || fuzzing::handshake(data)));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(
+    fuzzing::HANDSHAKE_MEMORY_MAX,
+    || fuzzing::handshake(data)
+));

@@ -11,4 +11,7 @@ mod fuzzing;
 #[path = "../../../raft/tests/scenarios/random.rs"]
 mod random;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(longboat_fuzz::GROUP_BYTES_MAX, || fuzzing::one_core(data)));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(
+    longboat_fuzz::GROUP_BYTES_MAX,
+    || fuzzing::one_core(data)
+));

@@ -11,4 +11,6 @@ mod hostile;
 #[path = "../../../engine/tests/rounds/wire.rs"]
 mod wire;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(longboat_fuzz::HOST_BYTES_MAX, || hostile::peers(data)));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(longboat_fuzz::HOST_BYTES_MAX, || hostile::peers(
+    data
+)));
