@@ -11,12 +11,13 @@ use longboat_bench::scenarios::create::CreateReport;
 use longboat_bench::scenarios::idle::IdleReport;
 use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
+use longboat_bench::scenarios::links::LinkReport;
 use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::RestartReport;
 use longboat_bench::scenarios::snapshot::SnapshotReport;
 use longboat_bench::scenarios::transfer::TransferReport;
 use longboat_bench::scenarios::{
-    all, contrast, create, idle, interference, journal, kill, replace, restart, snapshot, throughput, transfer,
+    all, contrast, create, idle, interference, journal, kill, links, replace, restart, snapshot, throughput, transfer,
 };
 use longboat_io::RealDisk;
 use longboat_logdb::{SharedLog, SharedLogConfig};
@@ -69,6 +70,9 @@ enum Command {
     Skewed(contrast::Options),
     /// Put one host behind a slow link and measure the effect on throughput.
     SlowFollower(contrast::Options),
+    /// Measure large commands, catch-up and a snapshot over a link with a finite rate and a delay.
+    #[command(after_long_help = LINKS_FIELDS)]
+    Links(links::Options),
     /// Close one host and measure the effect on throughput and memory.
     DeadFollower(contrast::Options),
     /// Transfer the leadership of all groups to another host under load (three host processes and a client).
@@ -110,6 +114,17 @@ Fields of the JSON line. Counts and times cover the measured interval unless not
   start_s                   from opening the first host until all replicas were started
   elected_s                 from opening the first host until all groups had leaders
   errors                    operations that failed or were refused; each was replaced by a new one";
+
+const LINKS_FIELDS: &str = "\
+Fields of the JSON lines, one per case.
+  system, scenario, case     longboat, links, as given
+  rate_kib, round_trip_ms    the link out of the leaders' host
+  needed_bytes               the commands or the snapshot, times the hosts that lack them
+  sent_bytes, bytes_ratio    everything that the link carried, and its ratio to needed_bytes
+  elapsed_s                  until all hosts have applied the data; excludes the time to reconnect
+  link_use                   needed_bytes over the link's capacity in elapsed_s
+  copy_s, copy_ratio         the time for a plain TCP copy of needed_bytes, and its ratio to elapsed_s
+  pause_ms                   the longest time for a small write of another group to be applied on all hosts";
 
 const JOURNAL_FIELDS: &str = "\
 Fields of the JSON line.
@@ -181,6 +196,12 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::Skewed(options) => contrast_in_dir(Scenario::Skewed, &options),
         Command::SlowFollower(options) => contrast_in_dir(Scenario::SlowFollower, &options),
         Command::DeadFollower(options) => contrast_in_dir(Scenario::DeadFollower, &options),
+        Command::Links(options) => in_dir(options.dir.clone(), |dir| {
+            options
+                .case
+                .iter()
+                .try_for_each(|&case| print(options.json, &links::run(case, &options, dir)?, LinkReport::table))
+        }),
         Command::Kill(options) => in_dir(options.dir.clone(), |dir| {
             if options.child {
                 return kill::child(dir);

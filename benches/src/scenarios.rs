@@ -7,6 +7,7 @@ pub mod idle;
 pub mod interference;
 pub mod journal;
 pub mod kill;
+pub mod links;
 pub mod replace;
 pub mod restart;
 pub mod snapshot;

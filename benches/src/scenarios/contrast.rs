@@ -4,13 +4,14 @@ use crate::harness::client::ClientConfig;
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig};
 use crate::harness::load::{Class, measure};
 use crate::harness::process;
-use crate::harness::slow_link::SlowLink;
+use crate::harness::slow_link::{Link, Relay};
 use crate::machines::counter::Counter;
 use crate::report::rows;
 use serde::Serialize;
 use std::path::PathBuf;
+use std::time::Duration;
 
-/// What the slow link carries on each connection, in bytes per second: far less than the load makes.
+/// The rate of the slow link, in bytes per second: far less than the load makes.
 const SLOW_BYTES_PER_S: u64 = 256 << 10;
 /// The host that is made worse.
 const WORSE_HOST: usize = 2;
@@ -141,7 +142,7 @@ pub fn run(scenario: Scenario, options: &Options, dir: PathBuf) -> Result<Contra
             vec![class(1..config.groups, half), class(0..1, half * (options.groups - 1))]
         }
         Scenario::SlowFollower => {
-            let slow = SlowLink::start(cluster.address(WORSE_HOST), SLOW_BYTES_PER_S)?;
+            let slow = Relay::start(cluster.address(WORSE_HOST), &Link::new(SLOW_BYTES_PER_S, Duration::ZERO))?;
             cluster.reroute(WORSE_HOST, slow.address());
             link = Some(slow);
             vec![class(all, options.inflight)]

@@ -269,7 +269,7 @@ fn start(host: &NodeHost, options: &Options, replica: u64, start: ReplicaStart) 
     Ok(host.start_replicas((1..=options.groups).map(spec))?)
 }
 
-fn wait(what: &str, mut done: impl FnMut() -> bool) -> Result<(), BoxError> {
+pub(crate) fn wait(what: &str, mut done: impl FnMut() -> bool) -> Result<(), BoxError> {
     let begun = Instant::now();
     while !done() {
         if begun.elapsed() > PATIENCE {
