@@ -32,6 +32,7 @@ pub use crate::core::output::{
     ClosedForwards, Event, Fetch, FetchError, Output, Persist, ProposeOptions, Proposed, ReadReady, Refused,
     RefusedForward, RefusedWhy,
 };
+pub use crate::core::pacing::Demand;
 pub use crate::core::progress::{Progress, ProgressState};
 pub use crate::core::{Core, Guard, Restored, Role};
 pub use error::Violation;

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 /// The timeout of every request.
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a host may take to close. No request is pending then.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between the small writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// The most bytes of proposals in flight, which the default queue limits accept.
@@ -161,7 +163,7 @@ pub fn run(case: Case, options: &Options, dir: &Path) -> Result<LinkReport, BoxE
     write_small(&hosts)?;
 
     if !is_live {
-        hosts[2].host.close(TIMEOUT)?;
+        hosts[2].host.close(CLOSE_TIMEOUT)?;
         relays.clear();
         match case {
             Case::Snapshot => hosts[0].save(total_bytes / groups)?,
@@ -185,7 +187,7 @@ pub fn run(case: Case, options: &Options, dir: &Path) -> Result<LinkReport, BoxE
     write_small(&hosts)?;
     let sent_bytes = link.carried_bytes() - before;
     for host in &hosts {
-        host.host.close(TIMEOUT)?;
+        host.host.close(CLOSE_TIMEOUT)?;
     }
     drop(relays);
 

@@ -357,6 +357,7 @@ impl Starter {
             append_runs_max: longboat_transport::wire::APPEND_RUNS_MAX,
             inflight_appends_max: INFLIGHT_APPENDS_MAX,
             inflight_bytes_max: INFLIGHT_BYTES_MAX,
+            paced: true,
             log_cache_bytes_max: self.host.config.log_cache_bytes_max,
             unapplied_bytes_max: config.unapplied_bytes_max,
             pre_vote: config.pre_vote,

@@ -1,32 +1,65 @@
 //! The messages of a step worker's round that do not wait for the disk.
 
 use crate::net::failure_detector::{SendToHost, send_gone_to_all};
-use crate::net::outbox::{Outbox, unsent};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Message, RefusedForward, Time};
+use crate::net::outbox::{Outbox, Unsent};
+use crate::shared::{HostShared, Peer};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Message, Time};
 use longboat_transport::Transport;
 use longboat_transport::wire::{HostMessage, StoppedReplica};
 use std::sync::Arc;
 
-/// Collects a round's early messages, and tracks the forwarded proposals that could not be sent.
+/// How often an append queue with waiting groups is checked. Room also appears without an acknowledgement: with time,
+/// and when a replica is unloaded.
+const QUEUE_POLL_NANOS: u64 = 20_000_000;
+
+/// Collects a round's early messages, and tracks the entries that could not be sent.
 pub(crate) struct Outbound {
     transport: Arc<dyn Transport>,
     early: Outbox,
-    unsent: Vec<(GroupId, RefusedForward)>,
+    unsent: Vec<(GroupId, Unsent)>,
+    /// The peers whose append queues may have waiting groups.
+    watched: Vec<Arc<Peer>>,
+    poll_at: Option<Time>,
     /// Notices that a replica is not running here.
     gone: Vec<(HostId, StoppedReplica)>,
 }
 
 impl Outbound {
     pub(crate) fn new(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, early: Outbox::default(), unsent: Vec::new(), gone: Vec::new() }
+        Self {
+            transport,
+            early: Outbox::default(),
+            unsent: Vec::new(),
+            watched: Vec::new(),
+            poll_at: None,
+            gone: Vec::new(),
+        }
     }
 
     /// Queues a message, or drops it if the recipient's host is unknown.
     pub(crate) fn push(&mut self, host: Option<HostId>, group: GroupId, epoch: GroupEpoch, message: &Message) {
         match host {
             Some(host) => self.early.push(host, group, epoch, message),
-            None => self.unsent.extend(unsent(message).map(|run| (group, run))),
+            None => self.unsent.extend(Unsent::of(message).map(|unsent| (group, unsent))),
         }
+    }
+
+    /// Finishes the bulk frame for `host` if it has reached `bytes`.
+    pub(crate) fn limit_frame(&mut self, host: HostId, bytes: usize) {
+        self.early.limit_frame(host, bytes);
+    }
+
+    /// Checks the peer's append queue after each round, until it is empty.
+    pub(crate) fn watch(&mut self, peer: &Arc<Peer>) {
+        if !self.watched.iter().any(|watched| Arc::ptr_eq(watched, peer)) {
+            self.watched.push(Arc::clone(peer));
+        }
+    }
+
+    /// Wakes the groups whose turn in a watched queue has come, on any worker.
+    pub(crate) fn wake_queued(&mut self, now: Time, host: &HostShared) {
+        self.watched.retain(|peer| peer.appends.lock().wake(now, |worker, at| host.workers[worker].ready(at)));
+        self.poll_at = (!self.watched.is_empty()).then(|| now.plus_nanos(QUEUE_POLL_NANOS));
     }
 
     pub(crate) fn push_gone(&mut self, host: HostId, gone: StoppedReplica) {
@@ -43,9 +76,9 @@ impl Outbound {
         message.send(&*self.transport, host);
     }
 
-    /// Sends the queued messages. Returns the forwarded proposals that did not leave this host.
-    pub(crate) fn flush(&mut self, now: Time) -> Vec<(GroupId, RefusedForward)> {
-        self.unsent.extend(self.early.send(now, &*self.transport));
+    /// Sends the queued messages. Returns the entries that did not leave this host.
+    pub(crate) fn flush(&mut self, now: Time) -> Vec<(GroupId, Unsent)> {
+        self.early.send(now, &*self.transport, &mut self.unsent);
         std::mem::take(&mut self.unsent)
     }
 
@@ -56,9 +89,9 @@ impl Outbound {
         }
     }
 
-    /// When the delayed commit indexes must be sent.
+    /// When the delayed commit indexes must be sent, or the append queues checked.
     pub(crate) fn due(&self) -> Option<Time> {
-        self.early.due()
+        self.early.due().into_iter().chain(self.poll_at).min()
     }
 
     pub(crate) fn shrink(&mut self) {

@@ -4,10 +4,14 @@
 //! sooner, so a single write wakes each follower once instead of twice. Hosts that forward proposals or request read
 //! indexes are exempt, so the delay never holds up a follower's own requests.
 //!
-//! Invariant: a delayed message is sent with the next frame to its host, or when the delay ends.
+//! Invariants: a delayed message is sent with the next frame to its host, or when the delay ends. Appends to a host
+//! leave in order and without gaps: after a dropped bulk frame the round's later ones are dropped too, and all are
+//! reported.
 
 use ahash::AHashMap;
-use longboat_raft::{Body, GroupEpoch, GroupId, HostId, Message, RefusedForward, RefusedReason, Time};
+use longboat_raft::{
+    Body, GroupEpoch, GroupId, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Time,
+};
 use longboat_transport::wire::{FrameBuilder, Parts};
 use longboat_transport::{Lane, Sent, Transport};
 
@@ -31,16 +35,41 @@ pub struct OutFrame {
     pub lane: Lane,
     /// The frame, in parts.
     pub parts: Parts,
-    /// The forwarded runs in the frame, as the refusals to report if it is not sent.
-    forwards: Vec<(GroupId, RefusedForward)>,
+    /// Where a bulk frame begins in its host's `entries`.
+    first_entry: usize,
+}
+
+/// What a replica is told when a message with entries does not leave this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unsent {
+    Forward(RefusedForward),
+    Append { to: ReplicaId, prev: Index },
+}
+
+impl Unsent {
+    pub(crate) fn of(message: &Message) -> Option<Self> {
+        match &message.body {
+            Body::Append { prev, runs, .. } if !runs.is_empty() => {
+                Some(Self::Append { to: message.to, prev: prev.index })
+            }
+            Body::Forward(run) => {
+                let (first_sequence, count) = (run.entries().next()?.sequence, run.count() as u32);
+                Some(Self::Forward(RefusedForward { first_sequence, count, reason: RefusedReason::NotLeader }))
+            }
+            _ => None,
+        }
+    }
 }
 
 struct HostOut {
     host: HostId,
     control: FrameBuilder,
     bulk: FrameBuilder,
-    /// Forwarded runs in `bulk`.
-    forwards: Vec<(GroupId, RefusedForward)>,
+    /// The round's messages with entries, of which the first `framed` are in finished frames.
+    entries: Vec<(GroupId, Unsent)>,
+    framed: usize,
+    /// The transport has dropped a bulk frame of this round.
+    dropped: bool,
     /// The delayed commit indexes of at most [`COMMITS_HELD_MAX`] groups.
     commits: Vec<(GroupId, GroupEpoch, Message)>,
     /// Their deadline, set by the first round that delayed one.
@@ -55,11 +84,29 @@ impl HostOut {
             host,
             control: FrameBuilder::new(),
             bulk: FrameBuilder::new(),
-            forwards: Vec::new(),
+            entries: Vec::new(),
+            framed: 0,
+            dropped: false,
             commits: Vec::new(),
             commits_due: None,
             prompt_until: Time::ZERO,
         }
+    }
+
+    fn builder(&mut self, lane: Lane) -> &mut FrameBuilder {
+        if lane == Lane::Bulk { &mut self.bulk } else { &mut self.control }
+    }
+
+    /// Finishes the lane's frame if it is not empty and has reached `bytes`.
+    fn finish(&mut self, lane: Lane, bytes: usize) -> Option<OutFrame> {
+        if self.builder(lane).len_bytes() < bytes.max(1) {
+            return None;
+        }
+        let first_entry = self.framed;
+        if lane == Lane::Bulk {
+            self.framed = self.entries.len();
+        }
+        Some(OutFrame { to: self.host, lane, parts: self.builder(lane).finish(), first_entry })
     }
 
     /// Delays a commit index if possible. It replaces one for the same member that it subsumes.
@@ -105,7 +152,8 @@ impl Outbox {
     /// The lane on which a message travels: bulk never delays control.
     fn lane(message: &Message) -> Lane {
         match &message.body {
-            Body::Append { runs, .. } if !runs.is_empty() => Lane::Bulk,
+            // An empty append that overtook entries would be rejected, and they would be sent again.
+            Body::Append { .. } => Lane::Bulk,
             // A query about forwarded runs must follow them.
             Body::Forward(_) | Body::CloseForwards { .. } => Lane::Bulk,
             _ => Lane::Control,
@@ -128,14 +176,17 @@ impl Outbox {
         if out.keeps(group, epoch, message) {
             return;
         }
-        let builder = if lane == Lane::Bulk { &mut out.bulk } else { &mut out.control };
-        builder.push(group, epoch, message);
-        out.forwards.extend(unsent(message).map(|run| (group, run)));
-        if builder.len_bytes() >= FRAME_FLUSH_BYTES {
-            let forwards = if lane == Lane::Bulk { std::mem::take(&mut out.forwards) } else { Vec::new() };
-            let frame = OutFrame { to: host, lane, parts: builder.finish(), forwards };
+        out.builder(lane).push(group, epoch, message);
+        out.entries.extend(Unsent::of(message).map(|unsent| (group, unsent)));
+        if let Some(frame) = out.finish(lane, FRAME_FLUSH_BYTES) {
             self.full.push(frame);
         }
+    }
+
+    /// Finishes the bulk frame for `host` if it has reached `bytes`.
+    pub(crate) fn limit_frame(&mut self, host: HostId, bytes: usize) {
+        let frame = self.host(host).finish(Lane::Bulk, bytes);
+        self.full.extend(frame);
     }
 
     /// Suspends the delay for a host that is waiting for a commit index.
@@ -156,7 +207,16 @@ impl Outbox {
 
     /// Takes all frames, control first.
     pub fn take(&mut self) -> Vec<OutFrame> {
-        self.take_due(Time(u64::MAX))
+        let frames = self.take_due(Time(u64::MAX));
+        self.end_round();
+        frames
+    }
+
+    fn end_round(&mut self) {
+        for h in &mut self.hosts {
+            h.entries.clear();
+            (h.framed, h.dropped) = (0, false);
+        }
     }
 
     /// Takes all frames except delayed commit indexes.
@@ -167,12 +227,7 @@ impl Outbox {
                 continue;
             }
             h.release();
-            for (lane, builder) in [(Lane::Control, &mut h.control), (Lane::Bulk, &mut h.bulk)] {
-                if !builder.is_empty() {
-                    let forwards = if lane == Lane::Bulk { std::mem::take(&mut h.forwards) } else { Vec::new() };
-                    frames.push(OutFrame { to: h.host, lane, parts: builder.finish(), forwards });
-                }
-            }
+            frames.extend([Lane::Control, Lane::Bulk].into_iter().filter_map(|lane| h.finish(lane, 0)));
         }
         frames
     }
@@ -184,23 +239,21 @@ impl Outbox {
         }
     }
 
-    /// Sends everything except delayed commit indexes. Returns the forwarded runs that the transport rejected.
-    pub fn send(&mut self, now: Time, transport: &dyn Transport) -> Vec<(GroupId, RefusedForward)> {
-        let mut unsent = Vec::new();
-        for frame in self.take_due(now) {
-            if transport.send(frame.to, frame.lane, &frame.parts) != Sent::Queued {
-                unsent.extend(frame.forwards);
+    /// Sends everything except delayed commit indexes, and adds the entries that were dropped to `unsent`.
+    pub(crate) fn send(&mut self, now: Time, transport: &dyn Transport, unsent: &mut Vec<(GroupId, Unsent)>) {
+        for OutFrame { to, lane, parts, first_entry } in self.take_due(now) {
+            if lane != Lane::Bulk {
+                transport.send(to, lane, &parts);
+                continue;
+            }
+            let out = self.host(to);
+            if !out.dropped && transport.send(to, lane, &parts) != Sent::Queued {
+                out.dropped = true;
+                unsent.extend(out.entries.drain(first_entry..));
             }
         }
-        unsent
+        self.end_round();
     }
-}
-
-/// The refusal to report if this message forwards a run and is not sent.
-pub(crate) fn unsent(message: &Message) -> Option<RefusedForward> {
-    let Body::Forward(run) = &message.body else { return None };
-    let first_sequence = run.entries().next()?.sequence;
-    Some(RefusedForward { first_sequence, count: run.count() as u32, reason: RefusedReason::NotLeader })
 }
 
 impl std::fmt::Debug for Outbox {
@@ -257,7 +310,7 @@ mod tests {
         assert_eq!(sent(&mut outbox, 10), []);
         let append = Body::Append { prev: LogPos::new(Term(1), Index(5)), commit: Index(5), runs: SmallVec::new() };
         outbox.push(HOST, GroupId(1), EPOCH, &message(2, append.clone()));
-        assert_eq!(sent(&mut outbox, 11), [append, Body::Commit { commit: Index(7) }]);
+        assert_eq!(sent(&mut outbox, 11), [Body::Commit { commit: Index(7) }, append]);
         assert!(outbox.is_empty() && outbox.due().is_none());
     }
 

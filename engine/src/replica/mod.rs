@@ -9,6 +9,7 @@ pub(crate) mod context;
 pub(crate) mod flow;
 mod forwarded;
 mod log;
+mod pacing;
 pub(crate) mod pending;
 pub(crate) mod proposals;
 pub(crate) mod quiesce;
@@ -26,6 +27,7 @@ use crate::replica::admin::AdminState;
 use crate::replica::cold::ColdState;
 use crate::replica::context::StepContext;
 use crate::replica::flow::FlowState;
+use crate::replica::pacing::PacedMembers;
 use crate::replica::pending::PendingRequests;
 use crate::replica::quiesce::Quiesced;
 use crate::replica::reads::ReadState;
@@ -84,6 +86,7 @@ pub struct Replica {
     snapshots: SnapshotState,
     retention: LogRetention,
     pub(crate) flow: FlowState,
+    paced: Option<Box<PacedMembers>>,
     /// Its slot in the worker's table, set when it is loaded.
     at: SlotRef,
     /// The membership that the replica began with on this host.
@@ -123,6 +126,7 @@ impl Replica {
             snapshots: SnapshotState::default(),
             retention: LogRetention::default(),
             flow: FlowState::default(),
+            paced: None,
             at: SlotRef { slot: 0, generation: 0 },
             initial_membership,
             sending: OutgoingSnapshots::default(),

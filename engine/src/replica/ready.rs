@@ -27,8 +27,9 @@ impl Replica {
         for message in out.early.drain(..) {
             cx.outbound.push(self.host_of(message.to), group, epoch, &message);
         }
+        let mut again = self.pace(cx, now, out);
         let mut items = Vec::with_capacity(out.committed.len());
-        let mut again = self.digest(now, out, &mut items);
+        again |= self.digest(now, out, &mut items);
         for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
             cx.outbound.push(self.host_of(message.to), group, epoch, &message);
         }
@@ -127,6 +128,10 @@ impl Replica {
                     self.admin_transfer_ended(to, outcome);
                     ended = true;
                 }
+                Event::ReplicationStalled { to, matched } => tracing::warn!(
+                    group = %self.config.group, replica = %to, host = ?self.host_of(to), %matched,
+                    "replica responds but makes no progress; retrying with backoff. Check its host's log, disk and link"
+                ),
                 Event::Removed { change } => self.cold.removed = Some(change),
                 Event::MembershipChanged { .. } => {
                     // The new members' hosts have not been checked for suspicion.

@@ -15,6 +15,8 @@ pub(crate) use group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
 pub(crate) use group::snapshot::{NotSaved, SaveOutcome, SaveTask, SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 pub(crate) use group::verify::{CHECKS_MAX, NotCompared, Verdict};
 pub(crate) use group::{GroupParts, GroupShared, reason};
+pub(crate) use host::append_queue::{AppendQueue, Position};
+pub(crate) use host::append_window::{AppendId, AppendWindow};
 pub(crate) use host::budgets::Budgets;
 pub(crate) use host::disk_space::{DiskLevel, DiskSpace};
 pub(crate) use host::fencing::{PeerFile, PeerStores};

@@ -185,7 +185,7 @@ impl StepWorker {
         let stepped = replica.core.step(now, message);
         // The quorum may now depend on this host's own pending write.
         let awaits_disk = may_pass && replica.core.awaits_disk();
-        let passes = may_pass && stepped.is_ok() && !replica.has_ready();
+        let passes = may_pass && stepped.is_ok() && !replica.has_ready() && !replica.is_pacing();
         self.cx.pipeline.wake_when_durable(awaits_disk);
         if passes {
             return;

@@ -18,6 +18,7 @@ mod teardown;
 
 use crate::log::inbox::WriterInbox;
 use crate::log::pipeline::WritePipeline;
+use crate::net::outbox::Unsent;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::shared::{HostShared, WorkerInbox, reason};
@@ -267,6 +268,7 @@ impl StepWorker {
 
     /// Hands the round's output to the transport, the log writer and the apply workers.
     fn flush(&mut self, now: Time) {
+        self.cx.outbound.wake_queued(now, &self.host);
         // A closing host has no later round in which to send delayed messages.
         let now = if self.host.health.is_closing() { NEVER } else { now };
         // A large batch is written while it is being sent. For a small one the network round trip takes longer, so it
@@ -276,9 +278,12 @@ impl StepWorker {
         }
         let unsent = self.cx.outbound.flush(now);
         self.cx.pipeline.seal(&self.host.budgets);
-        for (group, refused) in unsent {
+        for (group, unsent) in unsent {
             if let Some(slot) = self.table.find(group) {
-                self.guarded(slot, |w| w.table.replica(slot).forward_not_sent(&refused));
+                self.guarded(slot, |w| match unsent {
+                    Unsent::Forward(refused) => w.table.replica(slot).forward_not_sent(&refused),
+                    Unsent::Append { to, prev } => w.table.replica(slot).core.report_unsent(to, prev),
+                });
                 self.table.activate(slot);
             }
         }

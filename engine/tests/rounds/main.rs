@@ -17,6 +17,7 @@ mod hung_streams;
 mod interleavings;
 mod layers;
 mod life;
+mod links;
 mod list;
 mod log;
 mod memory;

@@ -56,6 +56,9 @@ pub struct CoreConfig {
     /// Sends a commit index update as an empty append, which also detects lost appends. Otherwise it is a cheaper
     /// `Commit` message, and the next heartbeat detects losses.
     pub commit_by_append: bool,
+    /// The caller paces all but small appends, through [`Core::demand`](crate::Core::demand). Repeated probes are then
+    /// empty, and a member that makes no progress is retried with backoff. Otherwise replication behaves as in etcd.
+    pub paced: bool,
 }
 
 impl Default for CoreConfig {
@@ -84,6 +87,7 @@ impl Default for CoreConfig {
             handout_bytes_max: usize::MAX,
             change_checks: ChangeChecks::Full,
             commit_by_append: false,
+            paced: false,
         }
     }
 }

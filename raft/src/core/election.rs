@@ -356,7 +356,7 @@ impl Core {
         for id in ids {
             let mut peer = match old.iter().position(|p| p.id == id) {
                 Some(at) => old.swap_remove(at),
-                None => Progress::new(id, next, recently_active),
+                None => Progress::new(id, next, recently_active, self.config.paced),
             };
             peer.incoming = self.membership.voters.contains(&id);
             peer.outgoing = self.membership.outgoing.contains(&id);

@@ -2,7 +2,7 @@
 //!
 //! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
 //! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
-//! `forwards`, `read`, `transfer`, `promotion`, `removal`, `quiesce`, and `ready` (building the output).
+//! `pacing`, `forwards`, `read`, `transfer`, `promotion`, `removal`, `quiesce`, and `ready` (building the output).
 //!
 //! An entry is *handed out* when it is returned to the caller to be applied.
 //!
@@ -17,6 +17,7 @@ mod forwards;
 #[cfg(feature = "model")]
 mod model;
 pub(crate) mod output;
+pub(crate) mod pacing;
 pub(crate) mod progress;
 mod promotion;
 mod proposals;

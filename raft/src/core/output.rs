@@ -152,6 +152,13 @@ pub enum Event {
     },
     /// A membership took effect: the config entry's index, or the snapshot's change id.
     MembershipChanged(Index),
+    /// A member responds, but repeated attempts to replicate to it have failed. Reported once until it advances.
+    ReplicationStalled {
+        /// The member.
+        to: ReplicaId,
+        /// The last index that it acknowledged.
+        matched: Index,
+    },
     /// A requested or automatic leader transfer ended; see [`crate::Core::transfer_leader`].
     TransferEnded {
         /// The replica that was to lead.

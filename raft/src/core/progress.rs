@@ -7,7 +7,9 @@
 //! Invariants: `matched < next`; `matched` never decreases under one leader; no snapshot index is pending outside
 //! `Snapshot`. This module must not depend on the log, the membership or messages.
 
+use super::ready::ColdRead;
 use crate::ids::{Index, ReplicaId, Time};
+use crate::lazy_box::LazyBox;
 use crate::sometimes;
 use smallvec::SmallVec;
 
@@ -23,6 +25,17 @@ pub enum ProgressState {
         /// The last index that the snapshot covers.
         pending: Index,
     },
+}
+
+/// Who decides when entries are sent to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Pacing {
+    /// The core, always.
+    Off,
+    /// The core, as long as the member is up to date and its appends are small.
+    Exempt,
+    /// The caller, until the member has been sent the whole log.
+    On,
 }
 
 /// The limits on in-flight appends to one member.
@@ -50,6 +63,11 @@ impl Inflights {
         let acknowledged = self.sent.iter().take_while(|(last, _)| *last <= index).count();
         let bytes: u64 = self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum();
         self.bytes -= bytes;
+    }
+
+    fn free_after(&mut self, index: Index) {
+        self.sent.retain(|(last, _)| *last <= index);
+        self.bytes = self.sent.iter().map(|(_, bytes)| u64::from(*bytes)).sum();
     }
 
     fn full(&self, bounds: InflightBounds) -> bool {
@@ -84,8 +102,8 @@ pub struct Progress {
     pub(super) owes_empty: bool,
     /// A snapshot for the member has been requested from the caller.
     pub(super) snapshot_wanted: bool,
-    /// The entries that it needs are being read.
-    pub(super) ticket: Option<u64>,
+    /// The read of the entries that it needs. The result stays here until the caller lets it be sent.
+    pub(super) cold: LazyBox<ColdRead>,
     /// The newest read round that it confirmed.
     pub(super) read_round: u64,
     /// A voter of the (incoming) configuration.
@@ -102,12 +120,19 @@ pub struct Progress {
     pub(super) keeps_log: bool,
     /// A snapshot is being sent to it.
     pub(super) is_sent_snapshot: bool,
+    /// The periodic heartbeats since its last response. Like the next two, counted only if replication is paced.
+    pub(super) unanswered: u16,
+    /// The failed attempts since `matched` last advanced.
+    pub(super) failures: u8,
+    /// The heartbeat intervals until the next attempt.
+    pub(super) backoff: u8,
+    pacing: Pacing,
     inflights: Inflights,
 }
 
 impl Progress {
     /// A member of which nothing is known yet.
-    pub(super) fn new(id: ReplicaId, next: Index, active: bool) -> Self {
+    pub(super) fn new(id: ReplicaId, next: Index, active: bool, paced: bool) -> Self {
         Self {
             id,
             matched: Index::ZERO,
@@ -121,7 +146,7 @@ impl Progress {
             heartbeat_pending: false,
             owes_empty: false,
             snapshot_wanted: false,
-            ticket: None,
+            cold: LazyBox::default(),
             read_round: 0,
             incoming: false,
             outgoing: false,
@@ -130,6 +155,10 @@ impl Progress {
             snapshot_floor: Index::ZERO,
             keeps_log: false,
             is_sent_snapshot: false,
+            unanswered: 0,
+            failures: 0,
+            backoff: 0,
+            pacing: if paced { Pacing::Exempt } else { Pacing::Off },
             inflights: Inflights::default(),
         }
     }
@@ -161,11 +190,38 @@ impl Progress {
 
     /// Whether nothing is sent at present.
     pub fn is_paused(&self) -> bool {
+        self.is_blocked() || self.cold.ticket.is_some()
+    }
+
+    /// Whether it is paused for another reason than a cold read.
+    pub(super) fn is_blocked(&self) -> bool {
         self.paused
+            || self.backoff > 0
             || self.overloaded
             || (self.snapshot_wanted && !self.keeps_log)
-            || self.ticket.is_some()
             || matches!(self.state, ProgressState::Snapshot { .. })
+    }
+
+    /// When the last append was sent and when it was acknowledged, if none is in flight.
+    pub fn last_round_trip(&self) -> Option<(Time, Time)> {
+        let is_known = self.inflight() == 0 && !self.sent_at.is_zero() && self.sent_at <= self.acked_at;
+        is_known.then_some((self.sent_at, self.acked_at))
+    }
+
+    pub(super) fn inflight_bytes(&self) -> u64 {
+        self.inflights.bytes
+    }
+
+    /// Whether its entries wait for the caller.
+    pub(super) fn is_paced(&self) -> bool {
+        self.pacing == Pacing::On
+    }
+
+    /// Has no effect unless replication is paced.
+    pub(super) fn set_paced(&mut self, paced: bool) {
+        if self.pacing != Pacing::Off {
+            self.pacing = if paced { Pacing::On } else { Pacing::Exempt };
+        }
     }
 
     /// Whether it has asked for a snapshot since it has no state, and does not have it yet.
@@ -182,6 +238,7 @@ impl Progress {
     /// Releases unused capacity.
     pub(super) fn shrink(&mut self) {
         self.inflights.sent.shrink_to_fit();
+        self.cold = LazyBox::default();
     }
 
     pub(super) fn is_full(&self, bounds: InflightBounds) -> bool {
@@ -194,7 +251,10 @@ impl Progress {
         self.snapshot_wanted = false;
         self.owes_empty = false;
         // Any pending read no longer starts at `next`.
-        self.ticket = None;
+        self.cold = LazyBox::default();
+        if state != ProgressState::Replicate {
+            self.set_paced(true);
+        }
         self.inflights.clear();
     }
 
@@ -238,10 +298,23 @@ impl Progress {
                 // flight was lost, its rejection starts over.
                 self.paused = self.inflights.full(bounds);
             }
-            ProgressState::Probe => self.paused |= entries > 0,
+            ProgressState::Probe => self.paused |= entries > 0 || self.pacing != Pacing::Off,
             ProgressState::Snapshot { .. } => unreachable!("nothing is appended while a snapshot is in progress"),
         }
         self.owes_empty = false;
+    }
+
+    /// Takes back the appends after `prev`, which never left this host, and pauses until the next response.
+    pub(super) fn unsent(&mut self, prev: Index) {
+        if self.state != ProgressState::Replicate || !(self.matched..self.next.prev()).contains(&prev) {
+            return;
+        }
+        self.next = prev.next();
+        self.inflights.free_after(prev);
+        self.sent_commit = self.sent_commit.min(self.matched);
+        self.cold = LazyBox::default();
+        self.paused = true;
+        self.set_paced(true);
     }
 
     /// Records a match through `index`. Returns whether `matched` advanced.
@@ -250,6 +323,7 @@ impl Progress {
             return false;
         }
         self.matched = index;
+        self.failures = 0;
         self.next = self.next.max(index.next());
         self.paused = false;
         // A member that lost its state acknowledges entries but still needs the snapshot.
@@ -283,6 +357,10 @@ impl Progress {
                 return false;
             }
             self.become_probe();
+            if self.is_paced() {
+                // Acknowledgements may have been lost too. The probe is empty, so a wrong guess costs little.
+                self.next = self.next.max(rejected.min(hint.next()));
+            }
             return true;
         }
         if self.next.prev() != rejected {
@@ -291,7 +369,8 @@ impl Progress {
         self.next = rejected.min(hint.next()).max(self.matched.next());
         self.sent_commit = self.sent_commit.min(self.next.prev());
         self.paused = false;
-        self.ticket = None;
+        self.cold = LazyBox::default();
+        self.set_paced(true);
         true
     }
 

@@ -8,6 +8,7 @@
 //! be committed.
 
 use super::output::{Fetch, FetchError};
+use super::pacing::EXEMPT_BYTES_MAX;
 use super::progress::{Progress, ProgressState};
 use super::ready::ColdRead;
 use super::{Core, Role};
@@ -73,10 +74,19 @@ impl Core {
             (ProgressState::Snapshot { .. }, true) => peer.become_probe(),
             (ProgressState::Snapshot { .. }, false) => peer.snapshot_failed(),
             // It was asked for and never begun: it may be asked for again.
-            _ if peer.snapshot_wanted => peer.snapshot_wanted = false,
+            // That is not the member's failure, so it causes no backoff.
+            _ if peer.snapshot_wanted => (peer.snapshot_wanted, peer.failures) = (false, 0),
             _ => return,
         }
         peer.paused = true;
+    }
+
+    /// Reports that the append after `prev` and all later ones to the member were dropped before they left this host.
+    /// They are sent again after its next response. Earlier appends stay in flight.
+    pub fn report_unsent(&mut self, to: ReplicaId, prev: Index) {
+        if let Some(at) = self.peer(to) {
+            self.peers[at].unsent(prev);
+        }
     }
 
     /// Reports that messages to the member were lost, so that it is probed again.
@@ -100,14 +110,15 @@ impl Core {
             }
             return;
         }
-        let Some(at) = self.peers.iter().position(|p| p.ticket == Some(ticket)) else {
+        let Some(at) = self.peers.iter().position(|p| p.cold.ticket == Some(ticket)) else {
             return;
         };
-        self.peers[at].ticket = None;
+        drop(self.peers[at].cold.take());
         self.dirty = true;
         match runs {
-            Some(runs) if runs[0].first() == self.peers[at].next => self.append_runs(at, SmallVec::from_vec(runs)),
-            Some(_) => sometimes!("fetched-what-is-no-longer-next"),
+            Some(runs) if runs[0].first() != self.peers[at].next => sometimes!("fetched-what-is-no-longer-next"),
+            Some(runs) if self.config.paced => self.peers[at].cold.fetched = runs,
+            Some(runs) => self.append_runs(at, SmallVec::from_vec(runs)),
             None => {
                 sometimes!("fetched-what-was-compacted");
                 // An older snapshot would lead to the same unreadable entry.
@@ -203,7 +214,12 @@ impl Core {
             if peer.is_paused() {
                 return;
             }
-            let wants_entries = peer.next <= last && !peer.is_full(bounds);
+            if peer.is_paced() && peer.next <= self.log.start().index && !peer.is_full(bounds) {
+                return self.want_snapshot(at);
+            }
+            let wants_entries = peer.next <= last && !peer.is_full(bounds) && !peer.is_paced();
+            // A paced probe is empty, so a rejection wastes nothing and a retry repeats nothing.
+            peer.owes_empty |= peer.is_paced() && peer.state == ProgressState::Probe && peer.next <= last;
             let has_entries = wants_entries && !spent;
             if wants_entries && spent {
                 if self.round_bytes == before {
@@ -238,12 +254,13 @@ impl Core {
     /// The last index that can be sent to the member. A witness gets only entries that are durable on the leader.
     /// Otherwise a leader crash could leave it with entries whose payloads exist nowhere, and it would refuse its vote
     /// to every candidate.
-    fn last_for(&self, at: usize) -> Index {
+    pub(super) fn last_for(&self, at: usize) -> Index {
         let last = self.log.last().index;
         if self.peers[at].witness { last.min(self.durability.durable()) } else { last }
     }
 
-    /// Sends one append, with entries or without. False when it could not be made now.
+    /// Sends one append, with entries or without, or leaves the entries to pacing. Returns false if the member must
+    /// wait for a read or a snapshot.
     fn append_to(&mut self, at: usize, with_entries: bool) -> bool {
         let next = self.peers[at].next;
         if self.log.term_at(next.prev()).is_none() {
@@ -252,19 +269,22 @@ impl Core {
         }
         let mut runs = SmallVec::new();
         if with_entries {
+            let is_small =
+                |runs: &[Run]| self.peers[at].inflight_bytes() + encoded_len(runs) as u64 <= EXEMPT_BYTES_MAX;
             match self.log.entries(next, self.last_for(at), self.config.append_bytes_max) {
-                Slice::Runs(found) => runs = found,
+                Slice::Runs(found) if !self.config.paced || is_small(&found) => runs = found,
                 Slice::Compacted => {
                     self.want_snapshot(at);
                     return false;
                 }
-                Slice::Cold { hi } => {
-                    sometimes!("follower-fed-from-disk");
-                    let ticket = self.next_ticket();
-                    self.peers[at].ticket = Some(ticket);
-                    let fetch = Fetch { ticket, lo: next, hi, bytes_max: self.config.append_bytes_max };
+                Slice::Cold { hi } if !self.config.paced => {
+                    let fetch = self.fetch_for(at, hi, self.config.append_bytes_max);
                     self.outbox.cold.fetches.push(fetch);
                     return false;
+                }
+                Slice::Runs(_) | Slice::Cold { .. } => {
+                    self.peers[at].set_paced(true);
+                    return true;
                 }
             }
         }
@@ -272,7 +292,15 @@ impl Core {
         true
     }
 
-    fn append_runs(&mut self, at: usize, mut runs: SmallVec<[Run; 1]>) {
+    /// Starts a cold read of the member's next entries.
+    pub(super) fn fetch_for(&mut self, at: usize, hi: Index, bytes_max: usize) -> Fetch {
+        sometimes!("follower-fed-from-disk");
+        let ticket = self.next_ticket();
+        self.peers[at].cold = ColdRead { ticket: Some(ticket), fetched: Vec::new() }.into();
+        Fetch { ticket, lo: self.peers[at].next, hi, bytes_max }
+    }
+
+    pub(super) fn append_runs(&mut self, at: usize, mut runs: SmallVec<[Run; 1]>) {
         let (commit, bounds) = (self.commit, self.bounds());
         let index = self.peers[at].next.prev();
         // An append without its predecessor's term could never be checked against the follower's log.
@@ -284,12 +312,13 @@ impl Core {
         if self.peers[at].witness && !plant::is("payload-to-witness") {
             runs.iter_mut().for_each(|run| *run = run.strip());
         }
-        let bytes = runs.iter().map(Run::encoded_len).sum();
+        let bytes = encoded_len(&runs);
         self.round_bytes = self.round_bytes.saturating_add(bytes);
         let peer = &mut self.peers[at];
         peer.sent(entries, bytes, bounds);
         peer.sent_commit = commit;
-        if entries > 0 {
+        // Timing a repeated probe could pair it with the response to an earlier one.
+        if entries > 0 || (peer.is_paced() && peer.state == ProgressState::Probe && peer.failures <= 1) {
             peer.sent_at = self.now;
         }
         let to = peer.id;
@@ -297,7 +326,7 @@ impl Core {
     }
 
     /// Requests a snapshot for a member that needs compacted entries: once, and only if the member is active.
-    fn want_snapshot(&mut self, at: usize) {
+    pub(super) fn want_snapshot(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         if peer.witness {
             return self.send_witness_snapshot(at);
@@ -357,6 +386,7 @@ impl Core {
         for at in 0..self.peers.len() {
             if !self.peers[at].flows(self.now, interval) {
                 self.peers[at].heartbeat_pending = true;
+                self.count_heartbeat(at);
                 self.send_heartbeat(at);
             }
         }
@@ -378,7 +408,7 @@ impl Core {
             self.dropped += 1;
             return;
         };
-        let last = self.log.last().index;
+        self.count_heartbeat_response(at);
         let peer = &mut self.peers[at];
         peer.active = true;
         if peer.overloaded && !overloaded {
@@ -387,17 +417,30 @@ impl Core {
             self.dirty = true;
         }
         peer.overloaded = overloaded;
-        // Once per periodic heartbeat (not per read round), assume that earlier appends were lost and send another,
-        // empty if there are no new entries.
-        if peer.heartbeat_pending {
-            peer.heartbeat_pending = false;
-            peer.paused = false;
-            if peer.matched < last || peer.state == ProgressState::Probe {
-                peer.owes_empty = true;
-                self.dirty = true;
-            }
+        // Once per periodic heartbeat, not per read round.
+        if std::mem::take(&mut peer.heartbeat_pending) {
+            self.check_for_loss(at);
         }
         self.confirm_read_round(at, read_round);
+    }
+
+    /// Follows unacknowledged appends with another, which may be empty. The member rejects it if they were lost. If the
+    /// caller delivers appends in order, those that are merely slow cause no rejection.
+    fn check_for_loss(&mut self, at: usize) {
+        let peer = &mut self.peers[at];
+        let probes = peer.state == ProgressState::Probe;
+        if std::mem::take(&mut peer.paused) && probes {
+            peer.set_paced(true);
+            self.attempt_failed(at);
+        } else {
+            peer.backoff = peer.backoff.saturating_sub(1);
+        }
+        let peer = &mut self.peers[at];
+        if probes || peer.matched < self.log.last().index {
+            // A member that only waits for its turn has nothing to lose.
+            peer.owes_empty |= probes || !peer.is_paced() || peer.inflight() > 0;
+            self.dirty = true;
+        }
     }
 
     pub(super) fn on_accepted(&mut self, from: ReplicaId, matched: Index) {
@@ -409,7 +452,8 @@ impl Core {
                 return;
             }
         };
-        let start = self.log.start().index;
+        let (start, last) = (self.log.start().index, self.log.last().index);
+        self.count_response(at);
         let peer = &mut self.peers[at];
         peer.active = true;
         // An unchanged match answers a probe only if the probe started right after it. Otherwise it responds to an
@@ -421,6 +465,11 @@ impl Core {
         }
         peer.acked_at = self.now;
         peer.settle(start);
+        peer.backoff = 0;
+        if matched == last {
+            peer.failures = 0;
+            peer.set_paced(false);
+        }
         self.maybe_commit();
         // The window may have opened or the commit index advanced. If nothing is due, avoid another round.
         self.dirty |= self.is_due(at);
@@ -453,15 +502,25 @@ impl Core {
         // log's term is higher the two cannot agree, so each side skips whole terms, not single entries.
         let guess =
             if hint.term > Term::ZERO { self.log.find_conflict(hint.index, hint.term).index } else { hint.index };
+        let guess = guess.min(self.log.last().index);
         let peer = &mut self.peers[at];
         peer.active = true;
         // All logs match at index 0, so only a joining replica without a membership rejects it.
         if rejected.is_zero() && peer.state == ProgressState::Probe && peer.matched.is_zero() {
             return self.want_snapshot(at);
         }
+        let (state, next) = (peer.state, peer.next);
         if peer.rejected(rejected, guess) {
             peer.owes_empty = true;
             self.dirty = true;
+            // A probe that moves back is still searching for the point where the logs agree.
+            if state == ProgressState::Replicate || peer.next == next {
+                self.attempt_failed(at);
+            }
         }
     }
+}
+
+pub(super) fn encoded_len(runs: &[Run]) -> usize {
+    runs.iter().map(Run::encoded_len).sum()
 }

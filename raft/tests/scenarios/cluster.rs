@@ -229,6 +229,12 @@ impl Cluster {
             let node = self.nodes.get_mut(&n).unwrap();
             let mut out = Output::default();
             node.core.take_output(now, &mut out);
+            for to in node.core.demanding().collect::<Vec<_>>() {
+                match node.core.demand(to).unwrap() {
+                    Demand::Read => out.fetches.extend(node.core.read_paced(to, usize::MAX)),
+                    Demand::Send => out.early.push(node.core.send_paced(to, usize::MAX).0),
+                }
+            }
             if out.is_empty() {
                 return;
             }

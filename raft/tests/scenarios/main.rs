@@ -14,6 +14,7 @@ mod fuzzing;
 mod limits;
 mod members;
 mod oracle;
+mod pacing;
 mod persistence;
 mod proposing;
 mod quiesce;

@@ -189,6 +189,7 @@ pub fn play(seed: u64, steps: u64, changes: bool) {
         config.check_quorum = flags & 2 != 0;
         // A removed leader that goes on takes no proposals: whoever runs it has to stop it.
         config.step_down_on_removal = changes || flags & 4 != 0;
+        config.paced = seed.is_multiple_of(2);
         config.inflight_appends_max = 4;
         config.append_bytes_max = 200;
         config.log_cache_bytes_max = 400;

@@ -1,5 +1,7 @@
 //! The state shared by all threads of a host.
 
+pub(crate) mod append_queue;
+pub(crate) mod append_window;
 pub mod budgets;
 pub mod disk_space;
 pub mod fencing;

@@ -4,6 +4,7 @@
 //! Invariant: except during an update, a peer's sums match the workers' quiesce indexes. They are maintained
 //! incrementally and never recomputed.
 
+use crate::shared::AppendQueue;
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
 use longboat_transport::wire::{DIGEST_BUCKETS, QuiescedGroup, QuiescedSum, Side, Starts};
 use parking_lot::{Mutex, RwLock};
@@ -63,6 +64,8 @@ pub struct Peer {
     pub followed: QuiesceSums,
     /// Nothing was received from it for an election timeout.
     pub suspected: AtomicBool,
+    /// Flow control for the appends to it.
+    pub(crate) appends: Mutex<AppendQueue>,
     started: Mutex<Starts>,
 }
 
@@ -122,6 +125,7 @@ impl PeerTable {
                 led: QuiesceSums::default(),
                 followed: QuiesceSums::default(),
                 suspected: AtomicBool::new(false),
+                appends: Mutex::default(),
                 started: Mutex::default(),
             })
         };
