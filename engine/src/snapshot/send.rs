@@ -277,7 +277,8 @@ impl SendJob {
             self.acked = acked;
             self.resend_within(now, STEPS_UNTIL_RESENT * now.nanos_since(self.advanced));
             self.advanced = now;
-            while self.in_flight.front().is_some_and(|f| f.end <= acked) {
+            // The last chunk stays: if the final response is lost, resending it prompts another.
+            while self.in_flight.len() > usize::from(self.all_made) && self.in_flight[0].end <= acked {
                 self.in_flight.pop_front();
                 self.given = self.given.saturating_sub(1);
             }
