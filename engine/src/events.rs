@@ -52,6 +52,31 @@ pub enum HostEvent {
     },
     /// The log store failed, and the host has stopped serving.
     LogFailed(String),
+    /// The free disk space is below the reserve. The host refuses proposals other than deletions, and moves its leaders
+    /// to hosts with space. Take snapshots and compact logs, or add space.
+    #[non_exhaustive]
+    DiskSpaceLow {
+        /// The free space.
+        free_bytes: u64,
+        /// The reserve in effect.
+        reserve_bytes: u64,
+    },
+    /// The free disk space is below half of the reserve. The host also refuses deletions and entries from other hosts.
+    #[non_exhaustive]
+    DiskFull {
+        /// The free space.
+        free_bytes: u64,
+        /// The reserve in effect.
+        reserve_bytes: u64,
+    },
+    /// There is enough disk space again, and the host accepts proposals.
+    #[non_exhaustive]
+    DiskSpaceRecovered {
+        /// The free space.
+        free_bytes: u64,
+        /// The reserve in effect.
+        reserve_bytes: u64,
+    },
 }
 
 /// An event of a replica on this host.

@@ -10,12 +10,17 @@
 //! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which the next open sweeps.
 //! Entries that the index shows as compacted, truncated or overwritten are not written.
 //!
+//! Checkpoints normally start when the journal is at half of its limit. When space is low or requested, every sealed
+//! segment is checkpointed *early*, and the freed files are deleted instead of kept for reuse.
+//!
 //! For an archived segment only the footer is read. Of the others, less than a quarter is read and rewritten.
 //! Checkpoints therefore take a small share of disk time under any load. Every step but the flush is bounded, and the
 //! index lock is held for a few hundred groups at a time.
 
 pub(crate) mod archive;
+pub(crate) mod compaction;
 pub(crate) mod gc;
+pub(crate) mod reclaim;
 
 use crate::codec::group_row;
 use crate::fold::Folded;
@@ -29,6 +34,7 @@ use crate::kv::{
 };
 use crate::reader::{Gather, read_footer};
 use crate::shared::{Pins, Shared};
+use crate::space::Urgency;
 use crate::{LogError, OpenError};
 use archive::{Changes, is_sparse};
 use bytes::Bytes;
@@ -49,6 +55,10 @@ const GROUP_COST_BYTES: usize = 1 << 10;
 /// Polls for background work between garbage collections while no checkpoint is due. Groups compact one at a time, and
 /// each collection may end with a flush.
 const POLLS_UNTIL_GC: u32 = 16;
+/// Pinning groups are reported again after this many records or idle polls, in case their rewrite was lost or failed.
+/// A host with a full disk writes no records.
+const RECORDS_UNTIL_RECHECK: u64 = 256;
+const POLLS_UNTIL_RECHECK: u32 = 50;
 
 /// A fatal error in a checkpoint or garbage collection.
 #[derive(Debug)]
@@ -81,6 +91,8 @@ impl From<io::Error> for Failed {
 /// The next step of a checkpoint.
 #[derive(Debug)]
 enum Phase {
+    /// Check that there is space to write.
+    Begin { gc: bool },
     /// Collect garbage.
     Gc(Gc),
     /// Choose the segments.
@@ -123,8 +135,7 @@ pub(crate) struct CheckpointJob {
     /// The keys of rows that nothing refers to yet.
     written: Vec<Vec<u8>>,
     entries: u64,
-    /// The last durable record when the pass was made.
-    last_seq: u64,
+    urgency: Urgency,
 }
 
 /// A group in a pass.
@@ -157,6 +168,9 @@ impl Job for CheckpointJob {
         if self.shared.is_closed() {
             return JobState::Done;
         }
+        if self.urgency != Urgency::Normal {
+            self.shared.row_garbage.refresh(&self.shared);
+        }
         match self.try_step(budget) {
             Ok(state) => state,
             Err(Failed(why)) => {
@@ -167,55 +181,49 @@ impl Job for CheckpointJob {
     }
 }
 
-/// A pass over the oldest segments, if enough of them wait for one and no other is running.
-pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64) -> Option<CheckpointJob> {
-    let due = is_behind(shared) && !is_pinned(shared, last_seq);
-    let gc = (due || shared.polls_until_gc.tick()) && Gc::is_due(shared);
-    if !(due || gc) || shared.job_running.swap(true, Ordering::AcqRel) {
+/// Returns a job if a checkpoint or garbage collection is due and none is running. `idle` means that no write is in
+/// flight.
+pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64, idle: bool) -> Option<CheckpointJob> {
+    expire_pins(shared, last_seq, idle);
+    if !shared.polls_until_retry.tick() {
         return None;
     }
-    let phase = if gc {
-        shared.polls_until_gc.set(POLLS_UNTIL_GC);
-        Phase::Gc(Gc::new())
-    } else {
-        Phase::Plan
-    };
-    Some(CheckpointJob {
-        shared: Arc::clone(shared),
-        phase,
-        segments: Vec::new(),
-        groups: BTreeMap::new(),
-        changes: Changes::default(),
-        written: Vec::new(),
-        entries: 0,
-        last_seq,
-    })
+    let urgency = shared.urgency();
+    let due = is_due(shared, urgency);
+    let gc = (due || shared.polls_until_gc.tick()) && Gc::is_due(shared, urgency);
+    if due || gc { CheckpointJob::start(shared, urgency, gc) } else { None }
 }
 
-/// The oldest sealed segments, if the journal is above half of its limit.
-fn candidates(shared: &Shared) -> Vec<Arc<Segment>> {
-    let index = shared.index.read();
-    let live: u64 = index.segments.iter().map(|s| s.file.capacity).sum();
-    if live <= shared.journal_bytes_max / 2 {
-        return Vec::new();
-    }
-    let sealed = index.segments.iter().filter(|s| s.sealed.get().is_some());
-    sealed.take(shared.checkpoint_segments).cloned().collect()
+/// The sealed segments, oldest first.
+fn sealed(shared: &Shared) -> Vec<Arc<Segment>> {
+    shared.index.read().segments.iter().filter(|s| s.sealed.get().is_some()).cloned().collect()
 }
 
-/// Whether segments wait for a pass.
+/// Whether the journal has sealed segments and is above half of its limit.
 pub(crate) fn is_behind(shared: &Shared) -> bool {
-    !candidates(shared).is_empty()
+    let segments = &shared.index.read().segments;
+    segments.len() > 1 && segments.iter().map(|s| s.file.capacity).sum::<u64>() > shared.journal_bytes_max / 2
 }
 
-/// Whether the oldest segment is still pinned by a reported group. Expires after many records, so that a lost report is
-/// repeated.
-fn is_pinned(shared: &Shared, last_seq: u64) -> bool {
-    const RECORDS_UNTIL_RECHECK: u64 = 256;
+/// Whether the oldest segment should be checkpointed, and is not known to be pinned.
+fn is_due(shared: &Shared, urgency: Urgency) -> bool {
+    let early = urgency != Urgency::Normal && shared.index.read().segments.len() > 1;
+    (early || is_behind(shared)) && !is_pinned(shared)
+}
+
+fn is_pinned(shared: &Shared) -> bool {
     let pins = shared.pins.lock();
     let index = shared.index.read();
-    let pinned = |id: &GroupId| index.group(*id).is_some_and(|g| g.pins(pins.segment));
-    last_seq < pins.checked_at + RECORDS_UNTIL_RECHECK && pins.groups.iter().any(pinned)
+    pins.groups.iter().any(|id| index.group(*id).is_some_and(|g| g.pins(pins.segment)))
+}
+
+fn expire_pins(shared: &Shared, last_seq: u64, idle: bool) {
+    let mut pins = shared.pins.lock();
+    pins.idle_polls = pins.idle_polls.saturating_add(idle.into());
+    let checked_at = *pins.checked_at.get_or_insert(last_seq);
+    if last_seq >= checked_at + RECORDS_UNTIL_RECHECK || pins.idle_polls >= POLLS_UNTIL_RECHECK {
+        pins.groups.clear();
+    }
 }
 
 /// The live contents of a sealed segment.
@@ -223,6 +231,8 @@ fn is_pinned(shared: &Shared, last_seq: u64) -> bool {
 struct Usage {
     /// The groups with uncommitted entries in it.
     pinned: Vec<GroupId>,
+    /// The bytes of frames with those entries.
+    pinned_bytes: u64,
     /// The bytes of frames with entries that are kept, and the groups that have any.
     live_bytes: u64,
     spans: u64,
@@ -241,8 +251,34 @@ fn span_bytes(segment: &Segment, footer: &Bytes, span: &Span) -> u64 {
 }
 
 impl CheckpointJob {
+    /// Returns `None` if another job is running or the store is closed.
+    fn start(shared: &Arc<Shared>, urgency: Urgency, gc: bool) -> Option<Self> {
+        (!shared.is_closed() && !shared.job_running.swap(true, Ordering::AcqRel)).then(|| Self {
+            shared: Arc::clone(shared),
+            phase: Phase::Begin { gc },
+            segments: Vec::new(),
+            groups: BTreeMap::new(),
+            changes: Changes::default(),
+            written: Vec::new(),
+            entries: 0,
+            urgency,
+        })
+    }
+
     fn try_step(&mut self, budget: usize) -> Result<JobState, Failed> {
         match &mut self.phase {
+            &mut Phase::Begin { gc } => {
+                if self.urgency != Urgency::Normal && !self.make_room() {
+                    self.shared.polls_until_retry.set(POLLS_UNTIL_GC);
+                    return Ok(JobState::Done);
+                }
+                self.phase = Phase::Plan;
+                if gc {
+                    self.shared.polls_until_gc.set(POLLS_UNTIL_GC);
+                    self.phase = Phase::Gc(Gc::new(self.urgency));
+                }
+                self.try_step(budget)
+            }
             Phase::Gc(gc) => {
                 if gc.step(&self.shared, budget)? {
                     self.phase = Phase::Plan;
@@ -256,22 +292,41 @@ impl CheckpointJob {
         }
     }
 
+    /// Deletes the surplus files, and the ballast if necessary. Returns whether a flush fits.
+    fn make_room(&self) -> bool {
+        self.shared.pool.trim();
+        if !self.shared.fits(0) {
+            self.shared.space.release_ballast();
+        }
+        self.shared.fits(0)
+    }
+
     /// Takes the oldest segments up to the first one that holds an uncommitted entry.
     fn plan(&mut self) -> Result<JobState, Failed> {
-        for segment in candidates(&self.shared) {
+        if !is_due(&self.shared, self.urgency) {
+            return Ok(JobState::Done);
+        }
+        let mut allowance = match self.urgency {
+            Urgency::Normal => u64::MAX,
+            _ => self.shared.allowance().unwrap_or(0),
+        };
+        for segment in sealed(&self.shared).into_iter().take(self.shared.checkpoint_segments) {
             // A group that is not recognised here would be checkpointed with entries that are not committed.
             let footer = segment.footer_body().map_err(|e| Failed(format!("checkpoint: {e}")))?;
             let usage = self.usage(&segment, &footer);
             if usage.pinned.is_empty() {
                 let large_spans = usage.live_bytes / usage.spans.max(1) >= self.shared.archive_span_bytes_min;
                 let keep = usage.spans > 0 && large_spans && !is_sparse(usage.live_bytes, &segment);
+                let keep =
+                    keep || !self.shared.row_garbage.may_copy(usage.live_bytes, segment.file.capacity, allowance);
+                allowance -= if keep { 0 } else { usage.live_bytes };
                 self.segments.push(Source { segment, footer, keep, referred: 0 });
                 continue;
             }
             if self.segments.is_empty() {
-                let (unreported, groups) = (usage.pinned.clone(), usage.pinned);
-                let (segment, checked_at) = (segment.use_number, self.last_seq);
-                *self.shared.pins.lock() = Pins { unreported, groups, segment, checked_at };
+                let unreported = if self.is_rewrite_useful() { usage.pinned.clone() } else { Vec::new() };
+                let (groups, segment) = (usage.pinned, segment.use_number);
+                *self.shared.pins.lock() = Pins { unreported, groups, segment, ..Pins::default() };
             }
             break;
         }
@@ -285,24 +340,40 @@ impl CheckpointJob {
         Ok(JobState::Again)
     }
 
+    /// Whether to have the uncommitted tails rewritten. For an early checkpoint they must fit, and free at least twice
+    /// their size: rewriting large tails seals new segments, which they would pin in turn, without end.
+    fn is_rewrite_useful(&self) -> bool {
+        if is_behind(&self.shared) && self.urgency != Urgency::LowSpace {
+            return true;
+        }
+        let (mut file_bytes, mut tail_bytes) = (0, 0);
+        for segment in sealed(&self.shared) {
+            file_bytes += segment.file.capacity;
+            tail_bytes += segment.footer_body().map_or(0, |footer| self.usage(&segment, &footer).pinned_bytes);
+        }
+        tail_bytes <= file_bytes / 2 && self.shared.pool.fits(tail_bytes)
+    }
+
     fn usage(&self, segment: &Segment, footer: &Bytes) -> Usage {
         let mut usage = Usage::default();
         let groups = segment.sealed.get().expect("only sealed segments are candidates").footer.groups as usize;
         for some in footer[..groups * FOOTER_ITEM_BYTES].chunks(GROUPS_AT_ONCE * FOOTER_ITEM_BYTES) {
             let ids = some.chunks_exact(FOOTER_ITEM_BYTES).map(|item| FooterGroup::decode(item).group);
-            let spans: Vec<(GroupId, Span, bool)> = {
+            let spans: Vec<(GroupId, Span, Option<Index>)> = {
                 let index = self.shared.index.read();
                 let found = ids.filter_map(|id| {
                     let group = index.group(id)?;
-                    Some((id, *group.span(segment.use_number)?, group.pins(segment.use_number)))
+                    let uncommitted = group.pins(segment.use_number).then(|| group.commit.next());
+                    Some((id, *group.span(segment.use_number)?, uncommitted))
                 });
                 found.collect()
             };
             // A group's frames may be very many: they are added up without the lock.
-            for (id, span, pins) in spans {
+            for (id, span, uncommitted) in spans {
                 usage.spans += 1;
                 usage.live_bytes += span_bytes(segment, footer, &span);
-                if pins {
+                if let Some(first) = uncommitted {
+                    usage.pinned_bytes += span_bytes(segment, footer, &Span { lo: first.max(span.lo), ..span });
                     usage.pinned.push(id);
                 }
             }
@@ -467,6 +538,9 @@ impl CheckpointJob {
             "checkpoint complete"
         );
         self.release(through);
+        if self.urgency == Urgency::Requested {
+            self.shared.pool.trim();
+        }
         Ok(JobState::Done)
     }
 

@@ -70,6 +70,8 @@ pub struct SharedLogConfig {
     /// Record size at which no more batches are added. Writes larger than the default add latency and are no cheaper
     /// per byte.
     pub record_bytes_max: usize,
+    /// Size of the file that is deleted to open the store or free space on a full disk. The default, 0, creates none.
+    pub ballast_bytes: u64,
     /// The key-value store to use.
     pub key_value: KeyValue,
     /// The I/O environment of RocksDB; the real file system by default. Set by power loss tests.
@@ -92,6 +94,7 @@ impl SharedLogConfig {
             settle_segments: CHECKPOINT_SEGMENTS_DEFAULT,
             archive_span_bytes_min: ARCHIVE_SPAN_BYTES_MIN_DEFAULT,
             record_bytes_max: RECORD_BYTES_MAX_DEFAULT,
+            ballast_bytes: 0,
             key_value: KeyValue::default(),
             #[cfg(feature = "rocksdb")]
             rocks_env: None,

@@ -18,7 +18,7 @@ const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
 
 /// Names allowed in a directory without an identity: leftovers of an interrupted creation, and file system entries.
-pub(crate) const LEFTOVERS: [&str; 5] = [LOCK, FILE_NEXT, "journal", "kv", LOST_AND_FOUND];
+pub(crate) const LEFTOVERS: [&str; 6] = [LOCK, FILE_NEXT, "journal", "kv", crate::space::BALLAST, LOST_AND_FOUND];
 /// The file that the real disk locks for its directory.
 pub(crate) const LOCK: &str = "LOCK";
 /// Where file systems put what they repaired. A directory may be the root of one.

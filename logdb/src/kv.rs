@@ -8,6 +8,7 @@ use crate::{OpenError, ReadError};
 use bytes::{Buf, BufMut, Bytes};
 use longboat_raft::run::RunError;
 use longboat_raft::{GroupId, Index, Run};
+use std::ops::Range;
 
 mod mem;
 #[cfg(feature = "rocksdb")]
@@ -87,6 +88,14 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     fn flush(&self) -> KvResult<()>;
     /// About how many bytes of rows there are.
     fn bytes(&self) -> u64;
+    /// About how many bytes of files these keys of [`Table::Log`] take, including deleted rows. Zero if the store
+    /// needs no [`Kv::compact_log`].
+    fn log_file_bytes(&self, _keys: &Range<Vec<u8>>) -> u64 {
+        0
+    }
+    /// Rewrites the files with these keys of [`Table::Log`] without their deleted rows. Blocks. A failure is handled
+    /// like that of a background compaction.
+    fn compact_log(&self, _keys: &Range<Vec<u8>>) {}
 }
 
 /// The store id, so that another host's key-value store is noticed.

@@ -27,6 +27,7 @@ mod plants;
 mod reader;
 mod recovery;
 mod shared;
+mod space;
 mod store;
 
 #[cfg(feature = "rocksdb")]
@@ -77,12 +78,12 @@ pub enum Record {
         /// The replica that is gone.
         replica: ReplicaId,
     },
-    /// Some of the group's durable state is unreadable. Only this tombstone remains. Written only by the store itself,
-    /// during recovery.
+    /// Some of the group's durable state is unreadable. Only this tombstone remains. Written by the store during
+    /// recovery, and by the host when it cannot rewrite a quarantined replica's log tail.
     Quarantined {
         /// The affected replica, or [`REPLICA_NOT_KNOWN`] if the corrupt frame may have changed it.
         replica: ReplicaId,
-        /// The sequence number of the corrupt journal record.
+        /// The sequence number of the corrupt journal record, or zero if it is not known.
         record: u64,
     },
 }
@@ -303,6 +304,9 @@ pub trait LogDb: Send + 'static {
     /// Returns the current statistics.
     fn stats(&self) -> LogStats;
 
+    /// Sets whether the disk is running out of space. While it is, background jobs free all the space that they can.
+    fn set_space_low(&mut self, _low: bool) {}
+
     /// Free bytes on the fullest disk that the store writes to, or `None` if unknown or not applicable.
     fn free_bytes(&self) -> Option<u64> {
         None
@@ -312,6 +316,8 @@ pub trait LogDb: Send + 'static {
 /// The durable range of a group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeptLog {
+    /// The replica that the log belongs to.
+    pub replica: ReplicaId,
     /// The entries through this one are gone.
     pub start: Index,
     /// The last entry; equals `start` when there is none.
@@ -331,11 +337,20 @@ pub trait LogReader: Send + Sync + 'static {
         None
     }
 
-    /// Frees the space of a group's durably compacted entries outside the journal, whose segments are recycled in
-    /// order. Returns false if a background job is running; retry shortly.
-    fn reclaim(&self, _group: GroupId) -> Result<bool, ReadError> {
-        Ok(true)
+    /// Returns a job that gives the space of all durably compacted entries back to the file system, or `None` if the
+    /// store needs none.
+    fn reclaim(&self) -> Option<Box<dyn Reclaim>> {
+        None
     }
+}
+
+/// A job that frees disk space.
+pub trait Reclaim: Send {
+    /// Does about `budget` bytes of work.
+    ///
+    /// # Errors
+    /// If the store has failed.
+    fn step(&mut self, budget: usize) -> Result<longboat_io::JobState, ReadError>;
 }
 
 /// An opened store and its recovered state.

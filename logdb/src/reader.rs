@@ -3,14 +3,14 @@
 //! Locations are looked up under the index lock and read without it. The data was durable at lookup, its checksums are
 //! verified, and its file is not recycled during the read.
 
-use crate::checkpoint::gc;
+use crate::checkpoint::reclaim::Reclaimer;
 use crate::index::{Location, Span};
 use crate::journal::format::{FOOTER_HEADER_BYTES, FOOTER_ITEM_BYTES, FrameAt};
 use crate::journal::frame::{self, Frame, FrameFault};
 use crate::journal::segment::Segment;
 use crate::kv::{Reference, Table, log_key, take_log_key, take_log_row};
 use crate::shared::Shared;
-use crate::{KeptLog, LogReader, ReadError};
+use crate::{KeptLog, LogReader, ReadError, Reclaim};
 use longboat_raft::{GroupId, Index, Run};
 use std::sync::Arc;
 
@@ -61,11 +61,11 @@ impl LogReader for SharedReader {
     fn kept(&self, group: GroupId) -> Option<KeptLog> {
         let index = self.shared.index.read();
         let of = index.group(group).filter(|of| !of.removed)?;
-        Some(KeptLog { start: of.start, last: of.last, commit: of.commit })
+        Some(KeptLog { replica: of.replica, start: of.start, last: of.last, commit: of.commit })
     }
 
-    fn reclaim(&self, group: GroupId) -> Result<bool, ReadError> {
-        gc::reclaim(&self.shared, group).map_err(|e| ReadError::Failed(e.to_string()))
+    fn reclaim(&self) -> Option<Box<dyn Reclaim>> {
+        Some(Box::new(Reclaimer::new(Arc::clone(&self.shared))))
     }
 }
 

@@ -4,10 +4,12 @@
 
 use crate::LogError;
 use crate::checkpoint::archive::Archive;
+use crate::checkpoint::compaction::RowGarbage;
 use crate::index::LogIndex;
 use crate::journal::pool::{Countdown, FilePool};
 use crate::journal::segment::Segment;
 use crate::kv::Kv;
+use crate::space::{Space, Urgency};
 use longboat_io::{DiskLock, SharedDisk};
 use longboat_raft::GroupId;
 use parking_lot::{Mutex, RwLock};
@@ -34,6 +36,12 @@ pub(crate) struct Shared {
     pub(crate) record_bytes_max: usize,
     pub(crate) archive: Archive,
     pub(crate) pool: FilePool,
+    pub(crate) space: Space,
+    pub(crate) row_garbage: RowGarbage,
+    /// The application has asked for the space of the segments before this use number.
+    pub(crate) reclaim_before: AtomicU64,
+    /// Backoff after a job found no space to write.
+    pub(crate) polls_until_retry: Countdown,
     pub(crate) checkpointed_entries: AtomicU64,
     /// Size of the rows at the last checkpoint. Cached, because statistics are read often and this sums over all files.
     pub(crate) row_bytes: AtomicU64,
@@ -58,8 +66,9 @@ pub(crate) struct Pins {
     /// All pinning groups at the last check, and the segment they pin.
     pub(crate) groups: Vec<GroupId>,
     pub(crate) segment: u64,
-    /// The last record at that check.
-    pub(crate) checked_at: u64,
+    /// The last record at the first poll after that check, and the polls since with no write in flight.
+    pub(crate) checked_at: Option<u64>,
+    pub(crate) idle_polls: u32,
 }
 
 impl Shared {
@@ -67,6 +76,28 @@ impl Shared {
     pub(crate) fn fail(&self, error: LogError) {
         tracing::error!(%error, "log store housekeeping failed");
         self.failure.lock().get_or_insert(error);
+    }
+
+    pub(crate) fn urgency(&self) -> Urgency {
+        let before = self.reclaim_before.load(Ordering::Relaxed);
+        if self.pool.is_space_low() {
+            Urgency::LowSpace
+        } else if self.index.read().segments.front().is_some_and(|s| s.use_number < before) {
+            Urgency::Requested
+        } else {
+            Urgency::Normal
+        }
+    }
+
+    /// See [`Space::allowance`].
+    pub(crate) fn allowance(&self) -> Option<u64> {
+        let groups = self.index.read().groups.len();
+        self.space.allowance(groups)
+    }
+
+    /// Whether a job may write this many bytes of entries.
+    pub(crate) fn fits(&self, bytes: u64) -> bool {
+        self.allowance().is_some_and(|allowance| bytes <= allowance)
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -1,6 +1,7 @@
 //! [`SharedLog`]: creating and opening the store, and its [`LogDb`] implementation.
 
 use crate::checkpoint::archive::{self, Archive};
+use crate::checkpoint::compaction::RowGarbage;
 use crate::config::JOURNAL;
 use crate::fold::Folded;
 use crate::identity::{self, Ids};
@@ -13,6 +14,7 @@ use crate::kv::{Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KEY_IDENTITY, Kv,
 use crate::reader::SharedReader;
 use crate::recovery::{self, LastWritten, Owner, Replayed};
 use crate::shared::{Pins, Shared};
+use crate::space::Space;
 use crate::{
     KeyValue, LogDb, LogError, LogReader, LogStats, OpenError, Opened, Progress, Seq, SharedLogConfig, Update,
     checkpoint,
@@ -48,6 +50,7 @@ impl SharedLog {
         let (store, kv) = match identity::read(&disk, dir, config.host_id)? {
             Some(store) => {
                 lock_journal(&disk, &config, &mut locks)?;
+                Space::new(Arc::clone(&disk), &config).prepare_open();
                 (store, open_kv(&disk, &config)?)
             }
             None => create(&disk, &config, ids, &mut locks)?,
@@ -100,7 +103,7 @@ impl LogDb for SharedLog {
             return None;
         }
         let last_seq = self.writer.last_seq;
-        if let Some(job) = checkpoint::job(&self.shared, last_seq) {
+        if let Some(job) = checkpoint::job(&self.shared, last_seq, !self.writer.in_flight()) {
             return Some(Box::new(job));
         }
         prealloc::job(&self.shared).map(|job| Box::new(job) as Box<dyn Job>)
@@ -143,6 +146,10 @@ impl LogDb for SharedLog {
     fn free_bytes(&self) -> Option<u64> {
         let free = |dir| self.shared.disk.free_bytes(dir).ok();
         Some(free(&self.shared.journal_dir)?.min(free(&self.shared.data_dir)?))
+    }
+
+    fn set_space_low(&mut self, low: bool) {
+        self.shared.pool.set_space_low(low);
     }
 
     fn stats(&self) -> LogStats {
@@ -380,6 +387,10 @@ fn share(
     Shared {
         index: RwLock::new(recovered.index),
         pool: FilePool::new(Arc::clone(&disk), config, recovered.files),
+        space: Space::new(Arc::clone(&disk), config),
+        row_garbage: RowGarbage::new(),
+        reclaim_before: AtomicU64::new(0),
+        polls_until_retry: Countdown::default(),
         disk,
         data_dir: config.data_dir.clone(),
         journal_dir: config.journal_dir(),

@@ -110,7 +110,8 @@ pub struct NodeHostConfig {
     pub log_memory_bytes_max: u64,
     /// The space to keep free on the log's disk. Below it, proposals fail with
     /// [`DiskFull`](crate::RequestError::DiskFull). Below half of it, entries from remote leaders are rejected too.
-    /// Reads, snapshots and membership changes continue.
+    /// Reads, snapshots and membership changes continue, leaders move to other hosts, and
+    /// [`propose_deletion`](crate::Group::propose_deletion) may use the upper half.
     ///
     /// Default: 256 MiB. Maximum: 1 PiB. A nonzero value is raised to at least four journal segments. 0 disables the
     /// reserve, so a full disk fails the host.

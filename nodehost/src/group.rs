@@ -88,6 +88,21 @@ impl<S: Machine> Group<S> {
         Ok(Pending::new(completion, slots.start))
     }
 
+    /// Proposes a command that frees space, such as a deletion.
+    ///
+    /// Unlike [`Group::propose`], it may use the upper half of
+    /// [`disk_reserve_bytes`](crate::NodeHostConfig::disk_reserve_bytes), so that an application can shrink its state
+    /// while other proposals fail with [`RequestError::DiskFull`].
+    ///
+    /// # Errors
+    /// Returns [`RequestError::DiskFull`] if less than half of the reserve is free. See also [`Group::propose`].
+    pub fn propose_deletion(&self, command: S::Command, timeout: Duration) -> Result<Pending<S::Output>, RequestError> {
+        let deadline = self.shared.deadline_after(timeout);
+        let mut parts = self.shared.enqueue_deletions::<S>(std::iter::once(command), deadline)?;
+        let (completion, slots) = parts.pop().expect("one command, one part");
+        Ok(Pending::new(completion, slots.start))
+    }
+
     /// Proposes several commands in order, with a single pending result. Either all are enqueued or none is.
     ///
     /// # Errors

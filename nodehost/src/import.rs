@@ -469,6 +469,7 @@ impl NodeHostConfig {
             journal_dir: self.journal_dir.clone(),
             segment_bytes: self.journal_segment_bytes,
             journal_bytes_max: self.journal_bytes_max,
+            ballast_bytes: if self.disk_reserve_bytes == 0 { 0 } else { self.journal_segment_bytes / 4 },
             ..SharedLogConfig::new(&self.data_dir, self.host_id)
         }
     }

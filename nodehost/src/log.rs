@@ -51,6 +51,10 @@ impl Replica {
     /// [`compaction_overhead`](crate::GroupConfig::compaction_overhead). Entries that a pin or an older retained
     /// snapshot needs are compacted later, when they are released.
     ///
+    /// All groups of a host share their files. A journal segment stays while it is being written or at least a quarter
+    /// of it is live, and RocksDB rewrites a file once about a sixteenth of it is garbage. Segments that another group's
+    /// uncommitted entries hold are freed in the background.
+    ///
     /// # Errors
     /// Resolves to [`RequestError::SnapshotRefused`] if the latest snapshot does not cover `through`. See also
     /// [`Replica::query_entries`].

@@ -8,12 +8,13 @@
 //!   leaves the stopped map before it is loaded, so its writes follow the rewrite.
 //! - A quarantined group cannot start until the host restarts. It is rewritten only once all its batches are durable,
 //!   and from the store instead of from memory.
+//! - If its tail is corrupt, its quarantine is made permanent, as the next recovery would do. That releases the segment.
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
 use crate::shared::HostShared;
 use longboat_io::{Job, JobState};
-use longboat_logdb::{GroupState, LogReader, Update};
+use longboat_logdb::{GroupState, LogReader, ReadError, Record, Update};
 use longboat_raft::{GroupId, HardState, Index};
 use std::sync::Arc;
 
@@ -28,34 +29,38 @@ pub(crate) struct RewriteJob {
 }
 
 impl RewriteJob {
-    /// The stored hard state, first possibly uncommitted index and last index of a quarantined group with no writes in
-    /// flight.
-    fn quarantined(&self) -> Option<(HardState, Index, Index)> {
+    /// The update that releases the segments of a quarantined group with no writes in flight.
+    fn quarantined(&self) -> Option<Update> {
         let (term, vote) = self.host.registry.quarantined_vote(self.group)?;
         let kept = self.reader.kept(self.group)?;
-        Some((HardState { term, vote, commit: kept.commit }, kept.commit.max(kept.start).next(), kept.last))
+        let hard_state = HardState { term, vote, commit: kept.commit };
+        let read = || self.read_tail(hard_state, kept.commit.max(kept.start).next(), kept.last);
+        // As in recovery, data counts as lost only after a second attempt.
+        match read().or_else(|_| read()) {
+            Err(ReadError::Damaged(why)) => {
+                tracing::error!(group = %self.group, why, "log tail of a quarantined replica is corrupt; replace the replica");
+                let record = Some(Box::new(Record::Quarantined { replica: kept.replica, record: 0 }));
+                Some(Update { group: self.group, record, ..Update::default() })
+            }
+            read => read.ok(),
+        }
     }
 
-    /// Builds the update from the stored log tail. Returns `None` if that cannot be read.
-    fn read_tail(&self, hard_state: HardState, first: Index, last: Index) -> Option<Update> {
+    /// Builds the update from the stored log tail.
+    fn read_tail(&self, hard_state: HardState, first: Index, last: Index) -> Result<Update, ReadError> {
         let mut update = Update { group: self.group, hard_state, ..Update::default() };
         let mut next = first;
         while next <= last {
-            match self.reader.entries(self.group, next, last, READ_BYTES) {
-                Ok(runs) => {
-                    next = runs.last().expect("a read returns at least one entry").last().next();
-                    update.runs.extend(runs);
-                }
-                Err(error) => {
-                    tracing::warn!(group = %self.group, %error, "cannot read the log tail of a stopped group");
-                    return None;
-                }
-            }
+            let runs = self.reader.entries(self.group, next, last, READ_BYTES).inspect_err(|error| {
+                tracing::warn!(group = %self.group, %error, "cannot read the log tail of a stopped group, which pins the journal; remove its data if this persists");
+            })?;
+            next = runs.last().expect("a read returns at least one entry").last().next();
+            update.runs.extend(runs);
         }
         if !update.runs.is_empty() {
             update.cut_tail = Some(first);
         }
-        Some(update)
+        Ok(update)
     }
 
     fn write(&self, update: Update) {
@@ -67,10 +72,10 @@ impl Job for RewriteJob {
     fn step(&mut self, _budget: usize) -> JobState {
         let read = |state: &GroupState| {
             let first = state.hard_state.commit.max(state.start.index).next();
-            self.read_tail(state.hard_state, first, state.last.index)
+            self.read_tail(state.hard_state, first, state.last.index).ok()
         };
         if !self.host.registry.rewrite_stopped(self.group, read, |update| self.write(update))
-            && let Some(update) = self.quarantined().and_then(|(hard, first, last)| self.read_tail(hard, first, last))
+            && let Some(update) = self.quarantined()
         {
             self.write(update);
         }

@@ -204,12 +204,16 @@ impl<L: LogDb> LogWriter<L> {
     }
 
     fn poll_disk_space(&mut self, now: Time) {
-        if now >= self.next_look {
-            self.next_look = now.plus_nanos(DISK_POLL_NANOS);
-            if let Some(free) = self.log.free_bytes() {
-                self.host.note_free_bytes(free);
-            }
+        if now < self.next_look {
+            return;
         }
+        if let Some(free) = self.log.free_bytes() {
+            self.host.note_free_bytes(now, free);
+        }
+        let low = self.host.budgets.disk().needs_reclaim();
+        self.log.set_space_low(low);
+        // A fast disk could use up half of the reserve in one normal interval.
+        self.next_look = now.plus_nanos(if low { HOUSEKEEPING_NANOS } else { DISK_POLL_NANOS });
     }
 
     fn round(&mut self, now: Time) -> Result<Work, LogError> {
@@ -217,8 +221,9 @@ impl<L: LogDb> LogWriter<L> {
         let progress = self.log.poll()?;
         self.host.openings.reached(progress.place);
         self.release(progress.durable_through);
-        self.housekeeping(now, progress.in_flight)?;
+        // First, so that no job starts on a full disk without knowing it.
         self.poll_disk_space(now);
+        self.housekeeping(now, progress.in_flight)?;
         let quiesced = || (self.host.peers.quiesced.load(Ordering::Relaxed), self.host.registry.running_count() as u64);
         self.heap_trim.look(now, quiesced, &self.host.shrink, &*self.spawner);
         if self.host.shrink.is_new(&mut self.shrink_seen) {

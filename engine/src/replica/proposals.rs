@@ -93,7 +93,11 @@ impl Replica {
             self.waiting.parked.push_back(chunk);
             return;
         }
-        let Chunk { builder, completion, first_sequence, deadlines, options, closed } = chunk;
+        // The disk may have filled up while the chunk was queued.
+        if self.core.is_full() && !chunk.deletes {
+            return chunk.fail(&RequestError::Busy);
+        }
+        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes } = chunk;
         let count = builder.count() as u32;
         match self.core.propose(now, builder, self.origin, options) {
             Ok(proposed) => {
@@ -107,7 +111,8 @@ impl Replica {
                 }
             }
             Err(refused) => {
-                let chunk = Chunk { builder: refused.chunk, completion, first_sequence, deadlines, options, closed };
+                let chunk =
+                    Chunk { builder: refused.chunk, completion, first_sequence, deadlines, options, closed, deletes };
                 match refusal_of(refused.reason, self.core.leader()) {
                     // Retried when a leader is known or the transfer ends.
                     Refusal::Later => self.waiting.parked.push_back(chunk),

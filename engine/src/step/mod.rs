@@ -93,7 +93,10 @@ impl Worker for StepWorker {
         Work {
             did: busy,
             again: more || self.table.has_active() || self.cx.pipeline.missed_wake(&self.host),
-            next: [self.wheel.next(), self.wakeups.next(), self.cx.outbound.due()].into_iter().flatten().min(),
+            next: [self.wheel.next(), self.wakeups.next(), self.cx.outbound.due(), self.backpressure.deadline()]
+                .into_iter()
+                .flatten()
+                .min(),
         }
     }
 }

@@ -106,6 +106,7 @@ pub fn parts(
     let store = SharedLogConfig {
         segment_bytes: 4 * config.payload_bytes_max as u64,
         journal_bytes_max: 64 * config.payload_bytes_max as u64,
+        ballast_bytes: config.disk_reserve_bytes / 4,
         key_value,
         ..SharedLogConfig::new(dir, HOST)
     };

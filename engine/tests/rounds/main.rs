@@ -9,6 +9,7 @@ mod crashes;
 mod damaged;
 mod drain;
 mod forwards;
+mod full_disk;
 mod guards;
 mod hostile;
 mod hosts;

@@ -125,3 +125,27 @@ fn a_replica_that_was_told_what_can_not_be_lets_the_journal_go_on() {
     drop(alone);
     has_forgotten_nothing(&dir, short(1));
 }
+
+#[test]
+fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
+    const PAYLOAD: &[u8] = b"an uncommitted command";
+    let dir = TempDir::new().unwrap();
+    let mut alone = Alone::open_set(dir.path(), short(1));
+    alone.start(1, voters(3)).unwrap();
+    alone.pass(5);
+    let mut entries = RunBuilder::new();
+    entries.push(EntryKind::Command, 0, PAYLOAD);
+    let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
+    hear(&mut alone, Body::Append { prev: LogPos::ZERO, commit: Index::ZERO, runs });
+    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0 });
+    assert!(alone.host.shared.registry.is_quarantined(GROUP));
+    let path = dir.path().join("journal/00000001.seg");
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(PAYLOAD.len()).position(|window| window == PAYLOAD).unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    write_much(&mut alone, GroupId(2));
+    drop(alone);
+    let refused = Alone::open_set(dir.path(), short(1)).start(1, voters(3)).expect_err("it has lost an entry");
+    assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), .. }), "{refused}");
+}

@@ -125,18 +125,22 @@ impl Archive {
 
     /// Returns a segment whose live entries are worth copying into rows.
     ///
-    /// Less than a quarter of it must be live, so copying writes at most a quarter of what it frees. The archive must
+    /// It must be `worth` copying, which normally means that less than a quarter of it is live. The archive must
     /// also have more than `dead_bytes_max` of garbage: logs are compacted oldest first, so most segments empty
     /// themselves in time. The archive is thus bounded by `dead_bytes_max` plus four times its live bytes, plus corrupt
     /// segments. Those are not counted here, so they do not force others to be copied.
-    pub(crate) fn gc_candidate(&self, dead_bytes_max: u64) -> Option<Arc<Segment>> {
+    pub(crate) fn gc_candidate(
+        &self,
+        dead_bytes_max: u64,
+        worth: impl Fn(u64, &Segment) -> bool,
+    ) -> Option<Arc<Segment>> {
         let segments = self.segments.read();
         let kept = || segments.values().filter(|a| a.live_bytes > 0 && !a.damaged);
         let dead_bytes: u64 = kept().map(|a| a.segment.file.capacity.saturating_sub(a.live_bytes)).sum();
         if dead_bytes <= dead_bytes_max {
             return None;
         }
-        let candidates = kept().filter(|a| is_sparse(a.live_bytes, &a.segment));
+        let candidates = kept().filter(|a| worth(a.live_bytes, &a.segment));
         candidates.min_by_key(|a| (a.live_bytes, a.segment.use_number)).map(|a| Arc::clone(&a.segment))
     }
 }

@@ -5,8 +5,7 @@
 //! before that record is checkpointed, because every replay applies it before any read. Each batch leaves the key-value
 //! store consistent, so a crash between batches loses and leaks nothing.
 
-use crate::LogError;
-use crate::checkpoint::archive::{Changes, free_dead};
+use crate::checkpoint::archive::{Changes, free_dead, is_sparse};
 use crate::checkpoint::{Failed, ROW_BYTES, is_behind, load};
 use crate::codec::{Rows, group_row};
 use crate::index::Span;
@@ -15,8 +14,10 @@ use crate::journal::segment::Segment;
 use crate::kv::{LogRow, Reference, Table, group_key, log_key, take_log_key};
 use crate::reader::{Gather, read_footer};
 use crate::shared::Shared;
+use crate::space::Urgency;
 use bytes::Bytes;
 use longboat_raft::{GroupId, Index};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -37,6 +38,8 @@ enum Stage {
     Move { segment: Arc<Segment>, footer: Bytes, group: u32, from: Index },
     /// Give back the files that are free.
     Free,
+    /// Compact these key ranges of the log table.
+    Compact(Vec<Range<Vec<u8>>>),
 }
 
 /// One round of garbage collection.
@@ -44,19 +47,25 @@ enum Stage {
 pub(crate) struct Gc {
     stage: Stage,
     changes: Changes,
+    urgency: Urgency,
 }
 
 impl Gc {
-    pub(crate) fn new() -> Self {
-        Self { stage: Stage::Dead, changes: Changes::default() }
+    pub(crate) fn new(urgency: Urgency) -> Self {
+        Self { stage: Stage::Dead, changes: Changes::default(), urgency }
     }
 
     /// Whether there may be something to do.
-    pub(crate) fn is_due(shared: &Shared) -> bool {
-        if shared.archive.is_empty() {
+    pub(crate) fn is_due(shared: &Shared, urgency: Urgency) -> bool {
+        let eager = urgency != Urgency::Normal;
+        if shared.archive.is_empty() && !eager {
             return false;
         }
-        shared.index.read().has_dead_rows() || shared.archive.has_dead() || candidate(shared).is_some()
+        let has_dead_rows = shared.index.read().has_dead_rows();
+        has_dead_rows
+            || shared.archive.has_dead()
+            || candidate(shared, urgency).is_some()
+            || (eager && shared.row_garbage.is_due(shared))
     }
 
     /// Does about `budget` bytes of work. Returns true when finished.
@@ -68,7 +77,7 @@ impl Gc {
                 }
             }
             Stage::Choose => {
-                self.stage = match candidate(shared) {
+                self.stage = match candidate(shared, self.urgency) {
                     Some(segment) => match footer_of(shared, &segment) {
                         Ok(footer) => Stage::Move { segment, footer, group: 0, from: Index::ZERO },
                         Err(why) => {
@@ -112,10 +121,20 @@ impl Gc {
             Stage::Free => {
                 free_dead(shared)?;
                 // Checkpoints have priority: only one segment is collected between two of them.
-                if is_behind(shared) || candidate(shared).is_none() {
+                self.stage = if !is_behind(shared) && candidate(shared, self.urgency).is_some() {
+                    Stage::Choose
+                } else if self.urgency != Urgency::Normal && shared.row_garbage.is_due(shared) {
+                    Stage::Compact(shared.row_garbage.plan(shared)?)
+                } else {
                     return Ok(true);
-                }
-                self.stage = Stage::Choose;
+                };
+            }
+            Stage::Compact(ranges) => {
+                let Some(range) = ranges.pop() else {
+                    shared.row_bytes.store(shared.kv.bytes(), Ordering::Relaxed);
+                    return Ok(true);
+                };
+                shared.kv.compact_log(&range);
             }
         }
         Ok(false)
@@ -194,20 +213,6 @@ impl Gc {
     }
 }
 
-/// Deletes one group's dead rows. Returns false while a checkpoint job is running.
-pub(crate) fn reclaim(shared: &Shared, group: GroupId) -> Result<bool, Failed> {
-    if shared.is_closed() || shared.job_running.swap(true, Ordering::AcqRel) {
-        return Ok(false);
-    }
-    let done = Gc::new().dead_rows_of(shared, &[group]).and_then(|()| Ok(free_dead(shared)?));
-    shared.job_running.store(false, Ordering::Release);
-    // The batch may be half done, so the store must stop.
-    if let Err(failed) = &done {
-        shared.fail(LogError::KeyValue(failed.to_string()));
-    }
-    done.map(|()| true)
-}
-
 /// The list of a segment that is about to be read.
 fn footer_of(shared: &Shared, segment: &Segment) -> Result<Bytes, String> {
     shared.archive.used(segment);
@@ -229,9 +234,17 @@ fn skip_segment(shared: &Shared, segment: &Segment, why: &str) {
     shared.archive.set_damaged(segment.use_number);
 }
 
-/// The archive may hold garbage up to half of the journal's size limit.
-fn candidate(shared: &Shared) -> Option<Arc<Segment>> {
-    shared.archive.gc_candidate(shared.journal_bytes_max / 2)
+/// The archive may normally hold garbage up to half of the journal's size limit.
+fn candidate(shared: &Shared, urgency: Urgency) -> Option<Arc<Segment>> {
+    if urgency == Urgency::Normal {
+        return shared.archive.gc_candidate(shared.journal_bytes_max / 2, is_sparse);
+    }
+    let allowance = shared.allowance()?;
+    shared.archive.gc_candidate(0, |live_bytes, segment| {
+        let halves = urgency == Urgency::LowSpace && live_bytes < segment.file.capacity / 2;
+        (halves || is_sparse(live_bytes, segment))
+            && shared.row_garbage.may_copy(live_bytes, segment.file.capacity, allowance)
+    })
 }
 
 /// Finds the reference to this segment, at or after `from`, of the group at position `at` in the footer.
@@ -323,6 +336,8 @@ pub(crate) fn drop_rows(
             break;
         }
     }
+    let deleted = log_key(group, rows.from)..log_key(group, from.unwrap_or(rows.to.next()));
+    shared.row_garbage.note_deleted(shared.kv.log_file_bytes(&deleted));
     *rows = from.map_or_else(Rows::default, |from| Rows { from, ..*rows });
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 /// Free files to keep ready, even above the journal's limit. Creating one takes longer than writing several megabytes,
 /// so the writer should never have to. On a full disk they are the reserve for votes, compactions and other essential
-/// writes.
+/// writes. While space is low, only one is kept.
 const FREE_FILES_READY: usize = 2;
 
 /// Average record size above which files are not zero-filled. Committing a write to reserved blocks takes as long as
@@ -36,6 +36,8 @@ pub(crate) struct FilePool {
     polls_until_prepare: Countdown,
     /// Whether the last attempt failed. May be stale, since there are no attempts while no file is needed.
     starved: AtomicBool,
+    /// Whether the disk is running out of space.
+    space_low: AtomicBool,
     /// Moving average of the record size.
     record_bytes: AtomicU64,
 }
@@ -62,8 +64,31 @@ impl FilePool {
             files: Mutex::new(files),
             polls_until_prepare: Countdown::default(),
             starved: AtomicBool::new(false),
+            space_low: AtomicBool::new(false),
             record_bytes: AtomicU64::new(0),
         }
+    }
+
+    pub(crate) fn set_space_low(&self, low: bool) {
+        self.space_low.store(low, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_space_low(&self) -> bool {
+        self.space_low.load(Ordering::Relaxed)
+    }
+
+    fn ready_count(&self) -> usize {
+        if self.is_space_low() { 1 } else { FREE_FILES_READY }
+    }
+
+    /// Whether the journal has space for this many more bytes.
+    pub(crate) fn fits(&self, bytes: u64) -> bool {
+        (bytes <= self.segment_bytes / 2 && self.free_count() > 0) || self.has_space_for(bytes + self.segment_bytes)
+    }
+
+    /// Whether files of this size would leave space for a checkpoint.
+    fn has_space_for(&self, bytes: u64) -> bool {
+        self.disk.free_bytes(&self.journal_dir).unwrap_or(u64::MAX) >= bytes + self.segment_bytes / 4
     }
 
     pub(crate) fn free_count(&self) -> usize {
@@ -89,11 +114,15 @@ impl FilePool {
 
     /// Makes one more free file if one is wanted.
     pub(crate) fn prepare_file(&self) {
-        let files = self.files.lock();
-        if !self.polls_until_prepare.is_over() || !self.wants_one(&files) {
+        if !self.polls_until_prepare.is_over() || !self.wants_file() {
             return;
         }
-        match self.create_file(files, self.segment_bytes) {
+        // Even a failed allocation takes all free space for a moment, which would fail a concurrent flush.
+        let created = match self.is_space_low() && !self.has_space_for(self.segment_bytes) {
+            true => Err(io::ErrorKind::StorageFull.into()),
+            false => self.create_file(self.files.lock(), self.segment_bytes),
+        };
+        match created {
             Ok(file) => {
                 self.files.lock().free.push(Arc::new(file));
                 self.starved.store(false, Ordering::Relaxed);
@@ -119,7 +148,7 @@ impl FilePool {
     /// One free file is kept even above the limit, or the writer would have to create it.
     fn wants_one(&self, files: &Files) -> bool {
         let is_within = files.bytes + self.segment_bytes <= self.journal_bytes_max;
-        let wanted = if is_within { FREE_FILES_READY } else { 1 };
+        let wanted = if is_within { self.ready_count() } else { 1 };
         files.free.is_empty() || files.free.len() + files.filling < wanted
     }
 
@@ -174,21 +203,50 @@ impl FilePool {
         files.free.push(Arc::new(file));
     }
 
-    /// Frees the files of checkpointed segments, and deletes those above the size limit.
+    /// Frees the files of checkpointed segments, and deletes those above the size limit or, while space is low, all
+    /// that need not be ready.
     pub(crate) fn recycle(&self, freed: Vec<Arc<SegmentFile>>) {
         for file in &freed {
             file.set_filled();
         }
         self.files.lock().free.extend(freed);
-        while let Some(file) = self.take_surplus() {
+        if self.is_space_low() {
+            self.trim();
+        } else {
+            self.shrink_to(self.journal_bytes_max);
+        }
+    }
+
+    /// Deletes the free files that need not be ready.
+    pub(crate) fn trim(&self) {
+        // A file system may reuse the blocks only once the deletion is durable.
+        if self.shrink_to(0)
+            && let Err(error) = self.disk.sync_dir(&self.journal_dir)
+        {
+            tracing::warn!(%error, "failed to sync the journal directory after deleting files");
+        }
+    }
+
+    /// Whether space is low and [`FilePool::trim`] would free some.
+    pub(crate) fn wants_trim(&self) -> bool {
+        self.is_space_low() && self.free_count() > self.ready_count()
+    }
+
+    /// Returns whether any file was deleted.
+    fn shrink_to(&self, bytes_max: u64) -> bool {
+        let mut deleted = false;
+        while let Some(file) = self.take_surplus(bytes_max) {
             if let Err(error) = self.disk.remove_file(&file.path) {
-                // The checkpoint succeeded and the file is usable. Retry after the next one.
+                // The file is still usable.
                 tracing::warn!(%error, path = %file.path.display(), "failed to remove a surplus journal file; will retry");
                 self.files.lock().free.push(file);
+                self.polls_until_prepare.set(POLLS_UNTIL_PREPARE);
                 break;
             }
             self.forget(file.capacity);
+            deleted = true;
         }
+        deleted
     }
 
     /// Files of these lengths are no longer the journal's: their segments are archived.
@@ -203,10 +261,10 @@ impl FilePool {
         self.recycle(freed);
     }
 
-    /// Takes a free file that exceeds the size limit.
-    fn take_surplus(&self) -> Option<Arc<SegmentFile>> {
+    /// Takes a free file that exceeds `bytes_max`.
+    fn take_surplus(&self, bytes_max: u64) -> Option<Arc<SegmentFile>> {
         let mut files = self.files.lock();
-        let beyond = files.bytes > self.journal_bytes_max && files.free.len() > FREE_FILES_READY;
+        let beyond = files.bytes > bytes_max && files.free.len() > self.ready_count();
         if beyond { files.free.pop() } else { None }
     }
 }

@@ -24,16 +24,19 @@ use std::sync::atomic::Ordering;
 pub(crate) struct PreallocJob {
     shared: Arc<Shared>,
     file: Option<SegmentFile>,
+    /// Whether the ballast is still to be restored.
+    ballast: bool,
 }
 
-/// Returns a job if a file needs creating or filling and no such job exists. Each call counts down the backoff after a
-/// failed attempt.
+/// Returns a job if a file needs creating, filling or deleting and no such job exists. Each call counts down the
+/// backoff after a failed attempt.
 pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
-    let due = (shared.pool.may_prepare() && shared.pool.wants_file()) || shared.pool.has_unfilled();
+    let (pool, ballast) = (&shared.pool, shared.space.wants_ballast());
+    let due = (pool.may_prepare() && (pool.wants_file() || pool.wants_trim())) || pool.has_unfilled() || ballast;
     if !due || shared.prealloc_running.swap(true, Ordering::AcqRel) {
         return None;
     }
-    Some(PreallocJob { shared: Arc::clone(shared), file: None })
+    Some(PreallocJob { shared: Arc::clone(shared), file: None, ballast })
 }
 
 impl Job for PreallocJob {
@@ -43,6 +46,12 @@ impl Job for PreallocJob {
         }
         // The writer must always find a file, so that comes first.
         self.shared.pool.prepare_file();
+        if self.shared.pool.wants_trim() {
+            self.shared.pool.trim();
+        }
+        if std::mem::take(&mut self.ballast) {
+            self.shared.space.restore_ballast();
+        }
         if self.file.is_none() {
             self.file = self.shared.pool.take_unfilled();
         }

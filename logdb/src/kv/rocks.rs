@@ -7,6 +7,7 @@ use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, FlushOptions,
     IteratorMode, Options, WriteBatch, WriteOptions,
 };
+use std::ops::Range;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -73,6 +74,8 @@ impl RocksKv {
         // options.
         let mut options = Options::default()
             .get_options_from_string("max_bgerror_resume_count=0;avoid_flush_during_shutdown=true")?;
+        // Each flush and compaction would reserve tens of megabytes, which may be all that the disk has left.
+        options = options.get_options_from_string("allow_fallocate=false")?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         // A checkpoint spans both column families, and there is no write-ahead log to repair either.
@@ -146,6 +149,14 @@ impl Kv for RocksKv {
         options.set_wait(true);
         let families = [self.family(Table::State), self.family(Table::Log)];
         self.latch(self.db.flush_cfs_opt(&families, &options))
+    }
+
+    fn log_file_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
+        self.db.get_approximate_sizes_cf(self.family(Table::Log), &[rocksdb::Range::new(&keys.start, &keys.end)])[0]
+    }
+
+    fn compact_log(&self, keys: &Range<Vec<u8>>) {
+        self.db.compact_range_cf(self.family(Table::Log), Some(&keys.start), Some(&keys.end));
     }
 
     fn bytes(&self) -> u64 {

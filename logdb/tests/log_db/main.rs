@@ -13,5 +13,6 @@ mod recovery;
 mod recycling;
 mod refusals;
 mod scenarios;
+mod space;
 mod support;
 mod workload;

@@ -497,6 +497,10 @@ impl Core {
     }
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
+        if self.full {
+            // Declining keeps leadership from circling between full hosts. The reply spares the leader its timeout.
+            return self.send_early(from, self.term, Body::HeartbeatResponse { read_round: 0, overloaded: true });
+        }
         // Only its leader, or one of a later term, can ask it to.
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_stalled {
             sometimes!("transfer-target-campaigns");

@@ -204,7 +204,7 @@ pub struct Core {
     catch_up_to: Index,
     /// The host has no capacity for entries.
     overloaded: bool,
-    /// The host currently rejects client commands.
+    /// The host is low on disk space, and should not lead.
     full: bool,
     machine_stalled: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
@@ -360,6 +360,9 @@ impl Core {
             Body::AppendPaused { matched } => self.on_paused(from, matched),
             Body::HeartbeatResponse { read_round, overloaded } => {
                 self.on_heartbeat_response(from, read_round, overloaded);
+                if overloaded {
+                    self.transfer_declined(from);
+                }
             }
             Body::Commit { commit } => self.on_commit(from, commit)?,
             Body::RequestVote { pre, last, .. } => self.on_request_vote(from, term, pre, last),
@@ -502,11 +505,16 @@ impl Core {
         self.overloaded = overloaded;
     }
 
-    /// Sets whether the host is reserving its remaining capacity for membership changes. While set, a leader rejects
-    /// local and forwarded commands as busy. A follower still accepts entries.
+    /// Sets whether the host is low on disk space. While set, a leader transfers leadership to any eligible voter, and
+    /// a follower declines transfers. Both still accept entries: each host limits its own clients' proposals.
     pub fn set_full(&mut self, now: Time, full: bool) {
         self.set_time(now);
         self.full = full;
+    }
+
+    /// Whether the host is low on disk space.
+    pub fn is_full(&self) -> bool {
+        self.full
     }
 
     /// Sets whether the state machine is stalled in a call. A stalled leader cannot answer clients or apply membership

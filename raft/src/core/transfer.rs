@@ -20,6 +20,8 @@ use crate::sometimes;
 const LAG_ENTRIES_MAX: u64 = 1024;
 /// The backoff between automatic transfers grows to 2^n election timeouts.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+/// The same for a leader that is low on disk space. Declined attempts are cheap, and any target may recover.
+const FULL_DOUBLINGS_MAX: u32 = 2;
 
 /// Leader transfer state, other than the target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,7 +40,7 @@ pub(super) struct TransferState {
     attempts: u32,
     /// When the last one began.
     last_attempt: Time,
-    /// The last target chosen because the local state machine was stalled.
+    /// The last target chosen because this replica was unfit to lead.
     last_successor: ReplicaId,
 }
 
@@ -139,6 +141,13 @@ impl Core {
         });
     }
 
+    /// Ends an automatic transfer whose target has reported that it has no capacity.
+    pub(super) fn transfer_declined(&mut self, from: ReplicaId) {
+        if self.transferee == Some(from) && self.transfer.by_preference {
+            self.transfer_times_out();
+        }
+    }
+
     /// Ends the transfer in progress, if any.
     pub(super) fn end_transfer(&mut self, outcome: TransferOutcome) {
         if let Some(to) = self.transferee.take() {
@@ -187,18 +196,18 @@ impl Core {
         self.membership.voters.contains(&to) && self.peers.iter().any(|p| p.id == to && is_able(p))
     }
 
-    /// Picks a target while the local state machine is stalled, round-robin because others may be stalled too.
+    /// Picks a target while this replica is unfit to lead, round-robin because others may be unfit too.
     fn successor(&self) -> Option<ReplicaId> {
         let last = self.transfer.last_successor;
         let able = self.peers.iter().map(|p| p.id).filter(|id| *id != self.id && self.can_take_over(*id));
         able.min_by_key(|id| (*id <= last, *id))
     }
 
-    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is stalled, provided that
-    /// the target is ready and nothing would be disrupted. Called once per heartbeat.
+    /// Starts a transfer to the preferred replica, or to any voter if the local state machine is stalled or the disk is
+    /// nearly full, provided that the target is ready and nothing would be disrupted. Called once per heartbeat.
     pub(super) fn maybe_transfer_automatically(&mut self) {
-        let to =
-            if self.machine_stalled { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
+        let unfit = self.machine_stalled || self.full;
+        let to = if unfit { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
         let idle = self.transferee.is_none()
             && self.now >= self.transfer.not_before
@@ -215,13 +224,14 @@ impl Core {
         if self.now.nanos_since(transfer.last_attempt) > timeout.saturating_mul(4 << BACKOFF_DOUBLINGS_MAX) {
             transfer.attempts = 0;
         }
-        transfer.attempts = (transfer.attempts + 1).min(BACKOFF_DOUBLINGS_MAX);
+        transfer.attempts =
+            (transfer.attempts + 1).min(if self.full { FULL_DOUBLINGS_MAX } else { BACKOFF_DOUBLINGS_MAX });
         transfer.last_attempt = self.now;
-        if self.machine_stalled {
+        if unfit {
             transfer.last_successor = to;
         }
         transfer.not_before = self.now.plus_nanos(timeout.saturating_mul(1 << transfer.attempts));
-        sometimes!(!self.machine_stalled, "preferred-replica-takes-over");
+        sometimes!(!unfit, "preferred-replica-takes-over");
         self.begin_transfer(to, true);
     }
 }

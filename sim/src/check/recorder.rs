@@ -74,6 +74,10 @@ impl<L: LogDb> LogDb for Recorder<L> {
         stats
     }
 
+    fn set_space_low(&mut self, low: bool) {
+        self.inner.set_space_low(low);
+    }
+
     fn free_bytes(&self) -> Option<u64> {
         self.inner.free_bytes()
     }

@@ -44,7 +44,7 @@ pub(crate) fn command(world: &World, host: HostId, group: GroupId) -> Result<(),
     shared.enqueue::<Ledger>(commands, ProposeOptions::default(), deadline).map(drop)
 }
 
-/// A host that is low on disk space refuses local and forwarded commands, but accepts other leaders' entries, serves
+/// A host that is low on disk space refuses local commands and hands over its leaders, but accepts entries, serves
 /// reads and does not fail. It accepts commands again once space is free.
 pub fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
     for seed in 1..=3 {
@@ -58,8 +58,8 @@ pub fn a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else() {
         for group in &groups {
             let refused = command(&world, tight, *group).expect_err("the disk is full");
             assert!(matches!(refused, RequestError::DiskFull { .. }), "{refused}");
-            let led_there = leads(&world, tight, *group);
-            assert_eq!(world.clients.has_progressed(*group), !led_there, "group {group}, led there: {led_there}");
+            assert!(!leads(&world, tight, *group), "group {group} is still led by the full host");
+            assert!(world.clients.has_progressed(*group), "group {group} makes no progress");
         }
         assert!(world.clients.outcomes.reads > reads || world.around.swarm.read_permille == 0, "reads are answered");
         world.hosts[tight.0 as usize - 1].make_room();

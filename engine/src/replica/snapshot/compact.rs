@@ -91,8 +91,8 @@ impl Replica {
         self.drop_compacted(compact_to);
         if let Some(reply) = reply {
             let done = Compacted { through: self.core.start().index, held_by: self.held_by() };
-            let (reader, shared) = (Arc::clone(&io.reader), Arc::clone(&self.shared));
-            io.housekeeping.spawn(Box::new(ReclaimJob { reader, shared, done, reply }));
+            let (reclaim, shared) = (io.reader.reclaim(), Arc::clone(&self.shared));
+            io.housekeeping.spawn(Box::new(ReclaimJob { reclaim, shared, done, reply }));
         }
         self.publish();
     }

@@ -83,6 +83,33 @@ impl GroupShared {
     ) -> Result<Vec<Part<S::Output>>, RequestError> {
         self.check_open()?;
         self.check_takes_commands()?;
+        self.enqueue_admitted::<S>(commands, options, deadline, false)
+    }
+
+    /// Like [`GroupShared::enqueue`], for commands that may use the upper half of the disk reserve.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue`].
+    pub fn enqueue_deletions<S: Machine>(
+        &self,
+        commands: impl ExactSizeIterator<Item = S::Command>,
+        deadline: Time,
+    ) -> Result<Vec<Part<S::Output>>, RequestError> {
+        self.check_open()?;
+        if self.host.is_out_of_memory() {
+            return Err(RequestError::Busy);
+        }
+        self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)?;
+        self.enqueue_admitted::<S>(commands, ProposeOptions::default(), deadline, true)
+    }
+
+    fn enqueue_admitted<S: Machine>(
+        &self,
+        commands: impl ExactSizeIterator<Item = S::Command>,
+        options: ProposeOptions,
+        deadline: Time,
+        deletes: bool,
+    ) -> Result<Vec<Part<S::Output>>, RequestError> {
         let mut parts = Vec::with_capacity(1);
         let mut commands = commands;
         let count = commands.len();
@@ -95,7 +122,7 @@ impl GroupShared {
             let inbox = slot.get_or_insert_with(Box::default);
             self.check_capacity(inbox, count)?;
             let mark = self.mark(inbox);
-            if count > 0 && inbox.chunks.back().is_some_and(|c| c.options != options) {
+            if count > 0 && inbox.chunks.back().is_some_and(|c| deletes || c.options != options) {
                 self.begin_chunk::<S>(inbox, options);
             }
             let mut left = count;
@@ -113,6 +140,9 @@ impl GroupShared {
             match std::panic::catch_unwind(AssertUnwindSafe(add_all)) {
                 Ok(added) => added?,
                 Err(panic) => self.take_back(inbox, &mark, panic),
+            }
+            if deletes {
+                inbox.chunks.range_mut(mark.chunks..).for_each(|chunk| (chunk.closed, chunk.deletes) = (true, true));
             }
         }
         if !parts.is_empty() {
@@ -158,6 +188,7 @@ impl GroupShared {
                 deadlines,
                 options: ProposeOptions::default(),
                 closed: true,
+                deletes: false,
             });
             inbox.entries += 1;
             self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -268,6 +299,7 @@ impl GroupShared {
             deadlines: Deadlines::default(),
             options,
             closed: false,
+            deletes: false,
         });
     }
 

@@ -78,8 +78,10 @@ pub struct Chunk {
     pub deadlines: Deadlines,
     /// The options shared by all proposals in the chunk.
     pub options: ProposeOptions,
-    /// No entry may be added, because its result type differs from that of commands.
+    /// No entry may be added, because it holds deletions or its result type differs from that of commands.
     pub closed: bool,
+    /// Whether it holds deletions, which may use the upper half of the disk reserve.
+    pub deletes: bool,
 }
 
 impl Chunk {

@@ -1,0 +1,225 @@
+//! Full disks: reclaiming space, restarting, draining leaders and proposing deletions.
+
+use crate::alone::{Alone, MILLI, outcome, voters};
+use crate::list::List;
+use crate::trio::Trio;
+use longboat_engine::{EngineConfig, GroupShared, HostEvent, ReplicaConfig, SnapshotOptions, Start};
+use longboat_io::sim::{SimDisk, SimDiskConfig};
+use longboat_logdb::KeyValue;
+use longboat_raft::{Index, ProposeOptions, ReplicaId, Time};
+use longboat_rsm::{MachineError, Pending, RequestError, StateMachine};
+use std::io::{Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+/// The default settings, scaled down by 256.
+const SEGMENT_BYTES: u64 = 256 << 10;
+const RESERVE_BYTES: u64 = 4 * SEGMENT_BYTES;
+const NEVER: Time = Time(u64::MAX - 1);
+
+fn disk(seed: u64) -> SimDisk {
+    let disk = SimDisk::new(seed, SimDiskConfig::default());
+    disk.process().create_dir_all(Path::new("/data")).unwrap();
+    disk.process().sync_dir(Path::new("/")).unwrap();
+    disk
+}
+
+/// Counts its commands.
+struct Count(usize);
+
+impl StateMachine for Count {
+    type Command = u64;
+    type Output = usize;
+    type Query = ();
+    type Answer = usize;
+
+    fn apply(&mut self, _: Index, _: u64) -> Result<usize, MachineError> {
+        self.0 += 1;
+        Ok(self.0)
+    }
+
+    fn lookup(&self, (): ()) -> Result<usize, MachineError> {
+        Ok(self.0)
+    }
+
+    fn save(&self, out: &mut dyn Write) -> Result<(), MachineError> {
+        Ok(out.write_all(&self.0.to_le_bytes())?)
+    }
+
+    fn recover(&mut self, input: &mut dyn Read) -> Result<(), MachineError> {
+        let mut bytes = [0; size_of::<usize>()];
+        input.read_exact(&mut bytes)?;
+        self.0 = usize::from_le_bytes(bytes);
+        Ok(())
+    }
+}
+
+/// A host with a one-member group on a small volume.
+struct Small {
+    alone: Alone,
+    group: Arc<GroupShared>,
+}
+
+impl Small {
+    fn open(disk: &SimDisk, start: Start) -> Self {
+        let (payload_bytes_max, disk_reserve_bytes) = (SEGMENT_BYTES as usize / 4, RESERVE_BYTES);
+        let config = EngineConfig { payload_bytes_max, disk_reserve_bytes, ..Alone::engine() };
+        let alone = Alone::open_with(disk.process(), Path::new("/data"), Some(disk.clone()), KeyValue::Memory, config);
+        let alone = alone.expect("the host opens");
+        let group = alone.start_machine(Alone::config(1), start, Count(0));
+        let mut small = Self { alone, group };
+        small.pass(300);
+        small
+    }
+
+    fn pass(&mut self, millis: u64) {
+        for _ in 0..millis {
+            self.alone.pass(1);
+            self.alone.run_jobs();
+        }
+        assert_eq!(self.alone.host.shared.health.failure(), None);
+    }
+
+    /// Writes about one journal block, and returns the number of values applied so far.
+    fn write(&mut self) -> Result<usize, RequestError> {
+        let mut parts = self.group.enqueue::<Count>([7; 96].into_iter(), ProposeOptions::default(), NEVER)?;
+        self.pass(3);
+        let (completion, slots) = parts.pop().unwrap();
+        outcome(Pending::new(completion, slots.end - 1))
+    }
+
+    /// Writes until the disk is full, and returns the number of values applied.
+    fn fill(&mut self) -> usize {
+        let applied = (0..5000).map_while(|_| self.write().ok()).last().unwrap();
+        self.pass(500);
+        assert!(matches!(self.write(), Err(RequestError::DiskFull { .. })));
+        applied
+    }
+
+    fn snapshot(&mut self) {
+        let saved = self.group.enqueue_snapshot(SnapshotOptions::default(), NEVER).unwrap();
+        self.pass(400);
+        outcome(saved).unwrap();
+    }
+}
+
+#[test]
+fn writes_resume_after_the_log_that_filled_the_disk_is_compacted() {
+    let disk = disk(1);
+    disk.fill_to(12 * SEGMENT_BYTES);
+    let mut small = Small::open(&disk, voters(1));
+    small.alone.host.shared.events.listen();
+    let applied = small.fill();
+    small.snapshot();
+    assert_eq!(small.write(), Ok(applied + 96));
+    let events = &small.alone.host.shared.events;
+    events.close();
+    let events: Vec<_> =
+        std::iter::from_fn(|| events.next()).filter(|e| !matches!(e, HostEvent::Replica { .. })).collect();
+    assert!(matches!(events[..], [HostEvent::DiskSpaceLow { .. }, HostEvent::DiskSpaceRecovered { .. }]), "{events:?}");
+}
+
+#[test]
+fn a_log_that_is_compacted_in_time_never_fills_a_volume_smaller_than_the_journal() {
+    let disk = disk(2);
+    disk.fill_to(12 * SEGMENT_BYTES);
+    let mut small = Small::open(&disk, voters(1));
+    for _ in 0..8 {
+        (0..64).for_each(|_| assert_eq!(small.write().map(drop), Ok(())));
+        small.snapshot();
+    }
+}
+
+#[test]
+fn a_host_restarts_without_free_space_and_frees_its_compacted_log() {
+    let disk = disk(3);
+    let mut small = Small::open(&disk, voters(1));
+    let applied = (0..420).map(|_| small.write().unwrap()).last().unwrap();
+    small.snapshot();
+    disk.kill();
+    drop(small);
+    disk.fill_to(0);
+    let mut small = Small::open(&disk, Start::Restart);
+    small.pass(1500);
+    assert_eq!(small.write(), Ok(applied + 96));
+    assert!(disk.process().list(Path::new("/data")).unwrap().contains(&"ballast".into()), "the ballast is restored");
+}
+
+/// Three voters, and the one that leads.
+fn cluster(change: fn(&mut ReplicaConfig)) -> (Trio, u64) {
+    let mut trio = Trio::down(3, change);
+    (trio.disks, trio.in_memory, trio.short) = ((1..=3).map(disk).collect(), true, true);
+    trio.engine = |config| config.disk_reserve_bytes = 8 * RESERVE_BYTES;
+    trio.bootstrap();
+    trio.pass(1500);
+    let leader = trio.leader();
+    (trio, leader)
+}
+
+/// Leaves a host this percentage of its reserve.
+fn leave(trio: &Trio, host: u64, percent: u64) {
+    trio.disks[host as usize - 1].fill_to(8 * RESERVE_BYTES * percent / 100);
+}
+
+#[test]
+fn a_leader_without_space_hands_over_even_if_quiesced() {
+    for percent in [80, 30] {
+        let (mut trio, full) = cluster(|config| config.quiesce_after_nanos = 500 * MILLI);
+        leave(&trio, full, percent);
+        trio.pass(1000);
+        let leader = trio.leader();
+        assert_ne!(leader, full);
+        trio.put_on(leader, 0..10);
+    }
+}
+
+#[test]
+fn leadership_stays_while_all_hosts_lack_space_and_moves_to_the_first_that_recovers() {
+    let (mut trio, leader) = cluster(|_| {});
+    let before = trio.one(leader).shared.leader();
+    (1..=3).for_each(|host| leave(&trio, host, 80));
+    trio.pass(3000);
+    assert_eq!(trio.one(leader).shared.leader(), before, "the term is unchanged");
+    let recovered = leader % 3 + 1;
+    leave(&trio, recovered, 200);
+    trio.pass(1500);
+    assert_eq!(trio.leader(), recovered);
+}
+
+#[test]
+fn a_preferred_leader_without_space_neither_leads_nor_delays_proposals() {
+    let (mut trio, preferred) = cluster(|config| config.preferred = Some(ReplicaId(1)));
+    assert_eq!(preferred, 1);
+    leave(&trio, 1, 80);
+    trio.pass(1000);
+    let leader = trio.leader();
+    assert_ne!(leader, 1);
+    let group = Arc::clone(&trio.one(leader).shared);
+    let before = group.leader();
+    for value in 0..200 {
+        group.enqueue::<List>([value].into_iter(), ProposeOptions::default(), NEVER).unwrap();
+        trio.pass(10);
+        assert_eq!(trio.state(leader).last(), Some(&value));
+    }
+    assert_eq!(group.leader(), before);
+    leave(&trio, 1, 200);
+    trio.until("transfer to the preferred leader", |trio| trio.leader() == 1);
+}
+
+#[test]
+fn deletions_use_the_upper_half_of_the_reserve_on_leaders_and_followers() {
+    let (mut trio, _) = cluster(|_| {});
+    (1..=3).for_each(|host| leave(&trio, host, 80));
+    trio.pass(150);
+    for host in 1..=3 {
+        let group = Arc::clone(&trio.one(host).shared);
+        let refused = group.enqueue::<List>([0].into_iter(), ProposeOptions::default(), NEVER);
+        assert!(matches!(refused, Err(RequestError::DiskFull { .. })));
+        group.enqueue_deletions::<List>([host].into_iter(), NEVER).unwrap();
+        trio.until("applied deletion", |trio| trio.state(host).last() == Some(&host));
+    }
+    leave(&trio, 1, 40);
+    trio.pass(150);
+    let refused = trio.one(1).shared.enqueue_deletions::<List>([0].into_iter(), NEVER);
+    assert!(matches!(refused, Err(RequestError::DiskFull { .. })));
+}
