@@ -4,6 +4,10 @@ use longboat_logdb::{LogError, ReadError};
 use longboat_raft::{GroupId, HostId, ReplicaId, ReplicaKind, Violation};
 use longboat_rsm::snapshot::SnapshotError;
 
+/// The remedy for a restart with the wrong members.
+pub(crate) const HOW_TO_GROW: &str = "restart with the group's initial or current members; to grow the group, start \
+    each new replica with Join and call add_voter";
+
 /// An error from starting a replica.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -58,6 +62,17 @@ pub enum StartError {
         group: GroupId,
         /// The replica.
         replica: ReplicaId,
+    },
+    /// A stored replica was restarted with a bootstrap list that is neither its group's initial nor current members.
+    #[error("group {group} already exists with members {stored:?}, not {given:?}; {HOW_TO_GROW}")]
+    #[non_exhaustive]
+    MembersMismatch {
+        /// The group.
+        group: GroupId,
+        /// The members in the bootstrap list.
+        given: Vec<(ReplicaId, HostId)>,
+        /// The group's members.
+        stored: Vec<(ReplicaId, HostId)>,
     },
     /// The state machine's storage cannot be opened. When several replicas are started together, the affected one stops
     /// with an event instead, and the others start.

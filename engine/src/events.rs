@@ -107,6 +107,27 @@ pub enum ReplicaEvent {
         /// The group's epoch.
         by: GroupEpoch,
     },
+    /// A peer's replica of this group was created from other members or another export, so the two ignore each other.
+    /// Both hosts report this, once per peer and start.
+    #[non_exhaustive]
+    OriginMismatch {
+        /// The peer's host.
+        host: HostId,
+        /// The peer's replica.
+        peer: ReplicaId,
+        /// Instructions for the operator.
+        remedy: &'static str,
+    },
+    /// The replica stopped after an [`OriginMismatch`](Self::OriginMismatch): too few voters share its origin for a
+    /// quorum, or it is empty and the peer has data. Its data is kept. Replace it under a new replica ID.
+    OriginRejected,
+    /// The replica was restarted with a bootstrap list that matches no membership it knows, and uses its stored
+    /// members. Either the list is wrong, or the replica has missed a membership change.
+    #[non_exhaustive]
+    BootstrapIgnored {
+        /// Instructions for the operator.
+        remedy: &'static str,
+    },
     /// The replica was stopped by an invariant violation in its input or its own state.
     Quarantined {
         /// The violation.

@@ -6,7 +6,8 @@
 use crate::{Bootstrap, GroupState, Record, SnapshotRecord};
 use bytes::{Buf, BufMut, TryGetError};
 use longboat_raft::{
-    GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Member, Membership, ReplicaId, SnapshotMeta, StoreId, Term,
+    Fingerprint, GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Member, Membership, ReplicaId, SnapshotMeta,
+    StoreId, Term, stable_hash,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,12 +151,28 @@ fn put_bootstrap(out: &mut Vec<u8>, b: &Bootstrap) {
     out.put_u64_le(b.replica.0);
     out.put_u64_le(b.epoch.0);
     put_membership(out, &b.membership);
-    put_ids(out, &b.gone);
+    let mut ids = b.gone.clone();
+    if b.fingerprint != Fingerprint::UNKNOWN {
+        ids.extend(fingerprint_ids(b.fingerprint, b.replica, b.epoch));
+    }
+    put_ids(out, &ids);
+}
+
+/// Encodes a fingerprint as two removed IDs, which a build without fingerprints accepts and preserves. That build also
+/// hands them on to the group's next replica or epoch, so the second is a check that holds only for this one.
+fn fingerprint_ids(fingerprint: Fingerprint, replica: ReplicaId, epoch: GroupEpoch) -> [ReplicaId; 2] {
+    let check = stable_hash([fingerprint.bits(), replica.0, epoch.0]) >> 16;
+    [ReplicaId(0xFFF0 << 48 | fingerprint.bits()), ReplicaId(0xFFF1 << 48 | check)]
 }
 
 fn take_bootstrap(input: &mut &[u8]) -> Decoded<Bootstrap> {
     let (replica, epoch) = (ReplicaId(input.try_get_u64_le()?), GroupEpoch(input.try_get_u64_le()?));
-    Ok(Bootstrap { replica, epoch, membership: take_membership(input)?, gone: take_ids(input)? })
+    let (membership, ids) = (take_membership(input)?, take_ids(input)?);
+    let encoded = |fingerprint| fingerprint_ids(fingerprint, replica, epoch);
+    let mut candidates = ids.iter().map(|id| Fingerprint::from_bits(id.0));
+    let found = candidates.find(|candidate| encoded(*candidate).iter().all(|id| ids.contains(id)));
+    let gone = ids.into_iter().filter(|id| found.is_none_or(|found| !encoded(found).contains(id))).collect();
+    Ok(Bootstrap { replica, epoch, fingerprint: found.unwrap_or_default(), membership, gone })
 }
 
 fn put_ids(out: &mut Vec<u8>, ids: &BTreeSet<ReplicaId>) {
@@ -273,6 +290,7 @@ mod tests {
             bootstrap: Bootstrap {
                 replica: ReplicaId(1),
                 epoch: GroupEpoch(2),
+                fingerprint: Fingerprint::from_bits(77),
                 membership: membership(),
                 gone: [40, 41].map(ReplicaId).into(),
             },
@@ -288,6 +306,19 @@ mod tests {
             removed: false,
             quarantined: None,
         }
+    }
+
+    #[test]
+    fn a_fingerprint_kept_by_an_older_build_holds_only_for_its_replica_and_epoch() {
+        let Bootstrap { fingerprint, replica, epoch, .. } = state().bootstrap;
+        let gone = BTreeSet::from(fingerprint_ids(fingerprint, replica, epoch));
+        let read = |replica, epoch| {
+            let mut bytes = Vec::new();
+            put_bootstrap(&mut bytes, &Bootstrap { replica, epoch, gone: gone.clone(), ..Bootstrap::default() });
+            take_bootstrap(&mut &bytes[..]).expect("valid").fingerprint
+        };
+        assert_eq!(read(replica, epoch), fingerprint);
+        assert_eq!([read(ReplicaId(9), epoch), read(replica, GroupEpoch(9))], [Fingerprint::UNKNOWN; 2]);
     }
 
     #[test]

@@ -39,7 +39,8 @@ pub use plants::PLANTS;
 pub use store::SharedLog;
 
 use longboat_raft::{
-    GroupEpoch, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, SnapshotMeta, StoreId,
+    Fingerprint, GroupEpoch, GroupId, HardState, History, HostId, Index, LogPos, Membership, ReplicaId, Run,
+    SnapshotMeta, StoreId,
 };
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -99,10 +100,19 @@ pub struct Bootstrap {
     pub replica: ReplicaId,
     /// The incarnation of the group's history.
     pub epoch: GroupEpoch,
+    /// The fingerprint of the group's origin.
+    pub fingerprint: Fingerprint,
     /// The initial membership; empty for a replica that joins.
     pub membership: Membership,
     /// Replicas of the group that were removed from this host. Their IDs cannot be reused.
     pub gone: BTreeSet<ReplicaId>,
+}
+
+impl Bootstrap {
+    /// The epoch and the fingerprint.
+    pub fn history(&self) -> History {
+        History::new(self.epoch, self.fingerprint)
+    }
 }
 
 /// A snapshot that is durable on this host.

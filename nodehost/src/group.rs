@@ -184,9 +184,13 @@ impl<S: Machine> Group<S> {
     /// [`OnDisk`](crate::OnDisk) state machines answer concurrently.
     ///
     /// # Errors
-    /// Fails if the lookup fails or the replica is not accepting requests.
+    /// Fails if the lookup fails or the replica is not accepting requests. Returns [`RequestError::NoLeader`] between
+    /// an [`OriginMismatch`](crate::ReplicaEvent::OriginMismatch) of a new replica and its first leader.
     pub fn stale_read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.shared.check_open()?;
+        if self.shared.published.origin_disputed.load(Ordering::Acquire) {
+            return Err(RequestError::NoLeader);
+        }
         let mut reads = Reads::<S>::new();
         let pending = reads.add(query);
         self.shared.lookup(None, Box::new(reads) as Box<dyn AnyReads>);

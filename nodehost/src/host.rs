@@ -13,10 +13,10 @@ use longboat_engine::{
     CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, QuarantinedReplica,
     ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
 };
-use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk};
+use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
 use longboat_logdb::{LogStats, SharedLog, SnapshotRecord};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
-use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, StagedImport};
+use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
+use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
 use longboat_transport::{StaticRegistry, TcpConfig, TcpTransport, Transport, TransportStats};
 use parking_lot::Mutex;
@@ -90,7 +90,8 @@ pub struct HostInfo {
     pub dropped_unknown: u64,
     /// The number of messages dropped because the sender is fenced: its host lost the store that held the replica.
     pub dropped_fenced: u64,
-    /// The number of messages dropped for a group epoch mismatch, which means that one of the hosts missed an import.
+    /// The number of messages dropped for a group epoch mismatch, which means that one of the hosts missed an import,
+    /// or for an [origin mismatch](crate::ReplicaEvent::OriginMismatch).
     pub dropped_epoch: u64,
     /// The number of malformed frames received.
     pub bad_frames: u64,
@@ -512,13 +513,15 @@ fn begin_from(
         header.epoch = GroupEpoch(1);
         header.meta.membership = members;
     };
-    let imported = snapshots.import(dir, replica, change);
-    let saved = imported.and_then(StagedImport::publish).map_err(|source| StartError::Snapshot {
-        group,
-        dir: dir.to_owned(),
-        source,
-    })?;
-    Ok(Start::Snapshot(Box::new(SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: true })))
+    let failed = |source| StartError::Snapshot { group, dir: dir.to_owned(), source };
+    let staged = snapshots.import(dir, replica, change).map_err(failed)?;
+    let digest = export_digest(&(Arc::new(RealDisk) as SharedDisk), dir).map_err(failed)?;
+    let saved = staged.publish().map_err(failed)?;
+    let fingerprint = Fingerprint::of(&saved.meta.membership, Some(digest));
+    Ok(Start::Snapshot(
+        Box::new(SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: true }),
+        fingerprint,
+    ))
 }
 
 impl std::fmt::Debug for NodeHost {

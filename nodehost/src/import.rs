@@ -16,9 +16,11 @@ use longboat_io::{RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
 };
-use longboat_raft::{GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta};
+use longboat_raft::{
+    Fingerprint, GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta,
+};
 use longboat_rsm::snapshot::{
-    SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, inspect_export, verify_export,
+    SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_digest, inspect_export,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -342,7 +344,7 @@ fn plan(
         return Err(ImportError::EpochTaken { group, found: header.epoch, asked: epoch, others: Vec::new() });
     }
     // With no members, the replica cannot elect a leader or commit before its snapshot record is written.
-    let bootstrap = Bootstrap { replica, epoch, membership: Membership::default(), gone };
+    let bootstrap = Bootstrap { replica, epoch, gone, ..Bootstrap::default() };
     let record = SnapshotRecord { meta, bytes: 0, resets_log: true };
     Ok(Planned { dir, record, bootstrap, promised, staged: None, group, witness, was_done, former })
 }
@@ -386,9 +388,10 @@ fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<
 /// Verifies and copies the snapshot file without publishing it.
 fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result<(), ImportError> {
     let failed = |source| ImportError::Snapshot { dir: plan.dir.clone(), source };
+    // This also verifies the export for a witness, which stores only the log position.
+    let digest = export_digest(disk, &plan.dir).map_err(failed)?;
+    plan.bootstrap.fingerprint = Fingerprint::of(&plan.record.meta.membership, Some(digest));
     if plan.witness {
-        // A witness stores only the log position, but must not vouch for a corrupt export.
-        verify_export(disk, &plan.dir).map_err(failed)?;
         return Ok(());
     }
     let (epoch, membership) = (plan.bootstrap.epoch, plan.record.meta.membership.clone());

@@ -33,6 +33,9 @@ pub(crate) fn infos(membership: &Membership) -> Vec<MemberInfo> {
 pub enum ReplicaStart {
     /// Creates a group with these members, which must be the same on all hosts. Restarts the replica if it exists.
     ///
+    /// On a restart, pass the initial or the current members. A longer list does not grow the group: see
+    /// [`StartError::MembersMismatch`](crate::StartError::MembersMismatch).
+    ///
     /// **Never bootstrap on a host that has lost its data directory.** The replica would start empty under an ID that
     /// has already voted, and a majority of such hosts would serve an empty group. Instead, [`Join`](Self::Join) under
     /// a new replica ID and call [`replace_replica`](crate::Replica::replace_replica).

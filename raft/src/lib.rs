@@ -22,6 +22,7 @@ pub mod message;
 
 mod core;
 mod error;
+mod history;
 mod log;
 mod rng;
 mod testing;
@@ -36,6 +37,7 @@ pub use crate::core::pacing::Demand;
 pub use crate::core::progress::{Progress, ProgressState};
 pub use crate::core::{Core, Guard, Restored, Role};
 pub use error::Violation;
+pub use history::{Fingerprint, History, stable_hash};
 pub use ids::{GroupEpoch, GroupId, HardState, HostId, Index, LogPos, ReplicaId, SessionId, StoreId, Term, Time};
 pub use log::payload::PayloadCodec;
 pub use log::run::{self, EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};

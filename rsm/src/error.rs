@@ -223,6 +223,12 @@ pub enum RequestError {
     /// its new members. A pending request may have been applied in the abandoned epoch.
     #[error("the replica was superseded by a snapshot import; use one of the group's new members")]
     Superseded,
+    /// The replica has stopped because it was created from other members or another export than its peers. Its data is
+    /// kept. A proposal that was in flight may be in its log.
+    #[error(
+        "the replica was created from other members or another export than its peers; remove its data and join the group under a new replica ID"
+    )]
+    OriginMismatch,
     /// The group is quarantined on this host and its replica ID is lost. The group cannot return to this host until the
     /// data directory is deleted. The other members can replace the replica with one on another host.
     #[error("group {0} is quarantined and its replica ID on this host is lost; replace the replica on another host")]
@@ -306,7 +312,7 @@ impl RequestError {
         match self {
             Self::Timeout { may_have_applied, .. } => *may_have_applied,
             Self::OutcomeUnknown | Self::StateLost | Self::HostFailed(_) | Self::MachineFailed { .. } => true,
-            Self::Removed | Self::Superseded | Self::ResultUnreadable(_) => true,
+            Self::Removed | Self::Superseded | Self::OriginMismatch | Self::ResultUnreadable(_) => true,
             _ => false,
         }
     }

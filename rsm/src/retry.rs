@@ -164,6 +164,7 @@ fn is_transient(error: &RequestError) -> bool {
             | RequestError::StateLost
             | RequestError::Removed
             | RequestError::Superseded
+            | RequestError::OriginMismatch
     )
 }
 

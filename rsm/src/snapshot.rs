@@ -8,6 +8,7 @@
 //! only then compacts the log or acknowledges an install.
 
 mod compression;
+mod digest;
 mod encoder;
 mod error;
 mod export;
@@ -28,6 +29,7 @@ mod verify;
 mod writeback;
 mod writer;
 
+pub use digest::export_digest;
 pub use error::SnapshotError;
 pub use export::{Inspection, export_path, inspect_export, open_export, verify_export};
 pub use format::{

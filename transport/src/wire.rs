@@ -10,6 +10,7 @@
 
 mod build;
 mod chunk;
+mod downgrade;
 mod host;
 mod meta;
 mod read;
@@ -18,9 +19,10 @@ pub use build::{FrameBuilder, Parts};
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
+pub(crate) use downgrade::to_level_zero;
 pub use host::{
-    DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, QuiescedGroup, QuiescedSum, Side, Starts,
-    StoppedReplica,
+    DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, OriginNotice, QuiescedGroup, QuiescedSum, Side,
+    Starts, StoppedReplica,
 };
 pub use read::{Incoming, Messages, for_each_group, messages, messages_for};
 
@@ -28,6 +30,9 @@ use longboat_raft::{DecodeError, RunError};
 
 /// The version of the layouts in this module, in every body's second byte.
 pub const WIRE_VERSION: u8 = 1;
+
+/// The additions to [`WIRE_VERSION`] that this build understands. A peer is sent only those of its own level.
+pub const FEATURE_LEVEL: u32 = 1;
 
 /// A [`FrameBuilder`] is full at this many bytes. Large enough that a round is one frame, small enough that the frames
 /// of one connection interleave with those of others at the receiver.
@@ -101,13 +106,13 @@ const BODY_HOST: u8 = 4;
 /// Bytes before the first record: kind, version, zero (2), length of the records (4), length of the tail (4), zero (4).
 const BODY_HEADER_BYTES: usize = 16;
 
-/// Bytes before a record's own fields: kind, flags, count (2), length after this header (4), group, epoch, from, to, term.
+/// Bytes before a record's own fields: kind, flags, count (2), length after this header (4), group, history, from, to, term.
 const RECORD_HEADER_BYTES: usize = 48;
 
 /// A record of packed commits: kind, zero (3), count of commits (4); then the commits.
 const COMMITS_HEADER_BYTES: usize = 8;
 
-/// A packed commit: group, epoch, from, to, term, commit.
+/// A packed commit: group, history, from, to, term, commit.
 const COMMIT_BYTES: usize = 48;
 
 /// The kinds of record.

@@ -5,7 +5,7 @@ use longboat_logdb::{GroupState, LogReader, ReadError};
 use longboat_raft::{GroupId, Index, Run, sometimes};
 
 /// Bytes per read.
-const READ_BYTES: usize = 4 << 20;
+pub(super) const READ_BYTES: usize = 4 << 20;
 
 /// Reads all entries that the state machine may need. If they exceed `bytes_max` or one is corrupt, reads only the
 /// uncommitted ones: the core fetches the rest incrementally, and finds any corruption then.

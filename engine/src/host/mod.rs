@@ -3,6 +3,7 @@
 pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
+mod restart_check;
 pub mod start;
 pub mod stored;
 pub mod threads;

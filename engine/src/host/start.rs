@@ -1,10 +1,11 @@
 //! Starting and stopping replicas. Never blocks on workers, and may be called from inside a state machine.
 
 use crate::config::{CHUNK_BYTES_MAX, FIRST_EPOCH, ReplicaConfig};
-use crate::error::StartError;
+use crate::error::{HOW_TO_GROW, StartError};
 use crate::events::ReplicaEvent;
 use crate::host::load_log::read_log;
 use crate::host::open_machine::{Opened, StartPoint};
+use crate::host::restart_check::check_members;
 use crate::host::stored::{QuarantinedReplica, is_blank};
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
@@ -17,8 +18,8 @@ use ahash::{AHashMap, AHashSet};
 use crossbeam_channel::Sender;
 use longboat_logdb::{Bootstrap, GroupState, LogReader, Record, SnapshotRecord, Update};
 use longboat_raft::{
-    Core, CoreConfig, GroupId, Guard, HardState, HostId, Index, LogPos, Membership, ReplicaId, ReplicaKind, Restored,
-    SnapshotMeta,
+    Core, CoreConfig, Fingerprint, GroupId, Guard, HardState, HostId, Index, LogPos, Membership, ReplicaId,
+    ReplicaKind, Restored, SnapshotMeta,
 };
 use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
@@ -40,7 +41,7 @@ pub enum Start {
     /// Restarts an existing replica.
     Restart,
     /// Begins a group's history from this locally durable snapshot, as every member's host does.
-    Snapshot(Box<SnapshotRecord>),
+    Snapshot(Box<SnapshotRecord>, Fingerprint),
 }
 
 /// One replica to start.
@@ -239,10 +240,11 @@ impl Starter {
         if let Some(corrupt) = state.as_ref().and_then(QuarantinedReplica::of) {
             return Err(corrupt.refusal());
         }
-        let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(_));
+        let from_elsewhere = matches!(start, Start::Join | Start::Snapshot(..));
+        let given = if let Start::Bootstrap(members) = &start { Some(Arc::clone(members)) } else { None };
         let (state, new) = match state {
             // A crash during a start from a snapshot may have left only the first record.
-            Some(state) if !(state.removed || matches!(start, Start::Snapshot(_)) && is_blank(&state)) => {
+            Some(state) if !(state.removed || matches!(start, Start::Snapshot(..)) && is_blank(&state)) => {
                 (state, false)
             }
             former => {
@@ -263,6 +265,7 @@ impl Starter {
         let applied = snapshot.as_ref().map_or(Index::ZERO, |s| s.pos.index);
         let membership = snapshot.as_ref().map_or_else(|| state.bootstrap.membership.clone(), |s| s.membership.clone());
         check_kind(&config, &membership)?;
+        let members_known = given.map_or(Ok(true), |given| check_members(&*self.reader, &state, &given))?;
         let membership = self.host.interner.membership(Arc::new(membership));
         let epoch = state.bootstrap.epoch;
         let start_point =
@@ -291,7 +294,7 @@ impl Starter {
         let parts = GroupParts {
             group,
             replica: id,
-            epoch,
+            history: state.bootstrap.history(),
             membership,
             machine: opened.machine,
             machine_type,
@@ -303,6 +306,10 @@ impl Starter {
             first_sequence,
         };
         let shared = GroupShared::new(&self.host, parts);
+        if !members_known {
+            tracing::warn!(%group, replica = %id, remedy = HOW_TO_GROW, "bootstrap list matches no known membership; using the stored members");
+            shared.emit(|| ReplicaEvent::BootstrapIgnored { remedy: HOW_TO_GROW });
+        }
         shared.published.snapshot.store(applied.0, Ordering::Relaxed);
         if snapshot_entries > 0 {
             shared.snapshot_due.store(applied.0.saturating_add(snapshot_entries), Ordering::Relaxed);
@@ -425,20 +432,22 @@ fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId)
             (*membership).clone()
         }
         Start::Join => Membership::default(),
-        Start::Snapshot(record) => return Ok(state_of(*record, group, replica)),
+        Start::Snapshot(record, fingerprint) => return Ok(state_of(*record, fingerprint, group, replica)),
         Start::Restart => return Err(StartError::NotFound(group)),
     };
-    let bootstrap = Bootstrap { replica, epoch: FIRST_EPOCH, membership, ..Bootstrap::default() };
+    let fingerprint =
+        if membership.hosts.is_empty() { Fingerprint::UNKNOWN } else { Fingerprint::of(&membership, None) };
+    let bootstrap = Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, membership, ..Bootstrap::default() };
     Ok(GroupState { group, bootstrap, ..GroupState::default() })
 }
 
 /// The state of a replica that starts from a snapshot. Only the snapshot holds the members, so an interrupted start
 /// leaves a joining replica, which decides nothing.
-fn state_of(record: SnapshotRecord, group: GroupId, replica: ReplicaId) -> GroupState {
+fn state_of(record: SnapshotRecord, fingerprint: Fingerprint, group: GroupId, replica: ReplicaId) -> GroupState {
     let pos = record.meta.pos;
     GroupState {
         group,
-        bootstrap: Bootstrap { replica, epoch: FIRST_EPOCH, ..Bootstrap::default() },
+        bootstrap: Bootstrap { replica, epoch: FIRST_EPOCH, fingerprint, ..Bootstrap::default() },
         hard_state: HardState { term: pos.term, commit: pos.index, ..HardState::default() },
         snapshot: Some(record),
         start: pos,

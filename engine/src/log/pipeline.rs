@@ -14,7 +14,7 @@ use crate::net::outbox::Outbox;
 use crate::shared::{Budgets, Compacted, HostShared, Reply, SnapshotRequest};
 use crate::util::SlotRef;
 use longboat_logdb::{GroupState, Update};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};
+use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -87,8 +87,8 @@ impl WritePipeline {
     }
 
     /// Holds a message until the open batch is durable.
-    pub(crate) fn hold(&mut self, host: HostId, group: GroupId, epoch: GroupEpoch, message: &Message) {
-        self.held.push(host, group, epoch, message);
+    pub(crate) fn hold(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
+        self.held.push(host, group, history, message);
     }
 
     /// Has the worker woken for the batches sealed up to the end of this round, if `wanted`.

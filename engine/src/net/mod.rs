@@ -1,5 +1,6 @@
 //! Traffic between hosts: batching of outgoing messages, host heartbeats and failure detection.
 
 pub(crate) mod failure_detector;
+pub(crate) mod origin;
 pub(crate) mod outbound;
 pub mod outbox;

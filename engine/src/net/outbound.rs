@@ -1,11 +1,13 @@
 //! The messages of a step worker's round that do not wait for the disk.
 
 use crate::net::failure_detector::{SendToHost, send_gone_to_all};
+use crate::net::origin::send_notices;
 use crate::net::outbox::{Outbox, Unsent};
 use crate::shared::{HostShared, Peer};
-use longboat_raft::{GroupEpoch, GroupId, HostId, Message, Time};
+use longboat_raft::{GroupId, History, HostId, Message, Time};
 use longboat_transport::Transport;
-use longboat_transport::wire::{HostMessage, StoppedReplica};
+use longboat_transport::wire::{HostMessage, OriginNotice, StoppedReplica};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// How often an append queue with waiting groups is checked. Room also appears without an acknowledgement: with time,
@@ -22,6 +24,7 @@ pub(crate) struct Outbound {
     poll_at: Option<Time>,
     /// Notices that a replica is not running here.
     gone: Vec<(HostId, StoppedReplica)>,
+    origins: BTreeMap<HostId, Vec<OriginNotice>>,
 }
 
 impl Outbound {
@@ -33,13 +36,14 @@ impl Outbound {
             watched: Vec::new(),
             poll_at: None,
             gone: Vec::new(),
+            origins: BTreeMap::new(),
         }
     }
 
     /// Queues a message, or drops it if the recipient's host is unknown.
-    pub(crate) fn push(&mut self, host: Option<HostId>, group: GroupId, epoch: GroupEpoch, message: &Message) {
+    pub(crate) fn push(&mut self, host: Option<HostId>, group: GroupId, history: History, message: &Message) {
         match host {
-            Some(host) => self.early.push(host, group, epoch, message),
+            Some(host) => self.early.push(host, group, history, message),
             None => self.unsent.extend(Unsent::of(message).map(|unsent| (group, unsent))),
         }
     }
@@ -66,6 +70,10 @@ impl Outbound {
         self.gone.push((host, gone));
     }
 
+    pub(crate) fn push_origin(&mut self, host: HostId, notice: OriginNotice) {
+        self.origins.entry(host).or_default().push(notice);
+    }
+
     /// Stops delaying commit indexes for a host that is waiting for one.
     pub(crate) fn expedite(&mut self, now: Time, host: HostId) {
         self.early.expedite(now, host);
@@ -84,6 +92,9 @@ impl Outbound {
 
     /// Sends the queued notices.
     pub(crate) fn flush_gone(&mut self) {
+        while let Some((host, notices)) = self.origins.pop_first() {
+            send_notices(&*self.transport, host, &notices);
+        }
         if !self.gone.is_empty() {
             send_gone_to_all(&*self.transport, std::mem::take(&mut self.gone));
         }

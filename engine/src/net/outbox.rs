@@ -9,9 +9,7 @@
 //! reported.
 
 use ahash::AHashMap;
-use longboat_raft::{
-    Body, GroupEpoch, GroupId, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Time,
-};
+use longboat_raft::{Body, GroupId, History, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Time};
 use longboat_transport::wire::{FrameBuilder, Parts};
 use longboat_transport::{Lane, Sent, Transport};
 
@@ -71,7 +69,7 @@ struct HostOut {
     /// The transport has dropped a bulk frame of this round.
     dropped: bool,
     /// The delayed commit indexes of at most [`COMMITS_HELD_MAX`] groups.
-    commits: Vec<(GroupId, GroupEpoch, Message)>,
+    commits: Vec<(GroupId, History, Message)>,
     /// Their deadline, set by the first round that delayed one.
     commits_due: Option<Time>,
     /// Nothing is delayed until this time.
@@ -110,14 +108,14 @@ impl HostOut {
     }
 
     /// Delays a commit index if possible. It replaces one for the same member that it subsumes.
-    fn keeps(&mut self, group: GroupId, epoch: GroupEpoch, message: &Message) -> bool {
+    fn keeps(&mut self, group: GroupId, history: History, message: &Message) -> bool {
         let is_commit = matches!(message.body, Body::Commit { .. });
         if is_commit || matches!(message.body, Body::Append { .. }) {
             self.commits.retain(|(kept, _, of)| (*kept, of.to) != (group, message.to));
         }
         let keeps = is_commit && self.commits.len() < COMMITS_HELD_MAX;
         if keeps {
-            self.commits.push((group, epoch, message.clone()));
+            self.commits.push((group, history, message.clone()));
         }
         keeps
     }
@@ -134,8 +132,8 @@ impl HostOut {
     /// Releases the delayed commit indexes for sending.
     fn release(&mut self) {
         self.commits_due = None;
-        for (group, epoch, message) in self.commits.drain(..) {
-            self.control.push(group, epoch, &message);
+        for (group, history, message) in self.commits.drain(..) {
+            self.control.push(group, history, &message);
         }
     }
 }
@@ -170,13 +168,13 @@ impl Outbox {
     }
 
     /// Adds a message for `host`.
-    pub fn push(&mut self, host: HostId, group: GroupId, epoch: GroupEpoch, message: &Message) {
+    pub fn push(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
         let lane = Self::lane(message);
         let out = self.host(host);
-        if out.keeps(group, epoch, message) {
+        if out.keeps(group, history, message) {
             return;
         }
-        out.builder(lane).push(group, epoch, message);
+        out.builder(lane).push(group, history, message);
         out.entries.extend(Unsent::of(message).map(|unsent| (group, unsent)));
         if let Some(frame) = out.finish(lane, FRAME_FLUSH_BYTES) {
             self.full.push(frame);
@@ -270,7 +268,7 @@ mod tests {
     use smallvec::SmallVec;
 
     const HOST: HostId = HostId(2);
-    const EPOCH: GroupEpoch = GroupEpoch(0);
+    const HISTORY: History = History(0);
 
     fn message(to: u64, body: Body) -> Message {
         Message { from: ReplicaId(1), to: ReplicaId(to), term: Term(1), body }
@@ -292,11 +290,11 @@ mod tests {
     #[test]
     fn a_commit_index_waits_for_a_while_and_leaves_alone_then() {
         let mut outbox = Outbox::default();
-        outbox.push(HOST, GroupId(1), EPOCH, &commit(5));
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
         assert_eq!(sent(&mut outbox, 10), []);
         assert_eq!(outbox.due(), Some(Time(10 + COMMIT_HOLD_NANOS)));
         assert!(!outbox.is_empty());
-        outbox.push(HOST, GroupId(1), EPOCH, &commit(6));
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(6));
         assert_eq!(sent(&mut outbox, 9 + COMMIT_HOLD_NANOS), []);
         assert_eq!(sent(&mut outbox, 10 + COMMIT_HOLD_NANOS), [Body::Commit { commit: Index(6) }]);
         assert!(outbox.is_empty() && outbox.due().is_none());
@@ -305,11 +303,11 @@ mod tests {
     #[test]
     fn an_append_takes_its_place_and_others_go_with_it() {
         let mut outbox = Outbox::default();
-        outbox.push(HOST, GroupId(1), EPOCH, &commit(5));
-        outbox.push(HOST, GroupId(2), EPOCH, &commit(7));
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
+        outbox.push(HOST, GroupId(2), HISTORY, &commit(7));
         assert_eq!(sent(&mut outbox, 10), []);
         let append = Body::Append { prev: LogPos::new(Term(1), Index(5)), commit: Index(5), runs: SmallVec::new() };
-        outbox.push(HOST, GroupId(1), EPOCH, &message(2, append.clone()));
+        outbox.push(HOST, GroupId(1), HISTORY, &message(2, append.clone()));
         assert_eq!(sent(&mut outbox, 11), [Body::Commit { commit: Index(7) }, append]);
         assert!(outbox.is_empty() && outbox.due().is_none());
     }
@@ -318,9 +316,9 @@ mod tests {
     fn a_host_that_asked_for_something_is_told_at_once() {
         let mut outbox = Outbox::default();
         outbox.expedite(Time(10), HOST);
-        outbox.push(HOST, GroupId(1), EPOCH, &commit(5));
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
         assert_eq!(sent(&mut outbox, 10), [Body::Commit { commit: Index(5) }]);
-        outbox.push(HOST, GroupId(1), EPOCH, &commit(6));
+        outbox.push(HOST, GroupId(1), HISTORY, &commit(6));
         assert_eq!(sent(&mut outbox, 10 + PROMPT_NANOS), []);
         outbox.expedite(Time(11 + PROMPT_NANOS), HOST);
         assert_eq!(sent(&mut outbox, 11 + PROMPT_NANOS), [Body::Commit { commit: Index(6) }]);
@@ -329,7 +327,7 @@ mod tests {
     #[test]
     fn of_many_groups_none_waits() {
         let mut outbox = Outbox::default();
-        (0..=COMMITS_HELD_MAX as u64).for_each(|group| outbox.push(HOST, GroupId(group), EPOCH, &commit(group)));
+        (0..=COMMITS_HELD_MAX as u64).for_each(|group| outbox.push(HOST, GroupId(group), HISTORY, &commit(group)));
         assert_eq!(sent(&mut outbox, 10).len(), COMMITS_HELD_MAX + 1);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: empty cold state is freed when the replica quiesces, and then costs one pointer.
 
+use crate::replica::origin::Mismatch;
 use crate::replica::verify::Comparison;
 use crate::shared::SnapshotRequest;
 use longboat_raft::lazy_box::Emptied;
@@ -31,6 +32,8 @@ pub(crate) struct ColdState {
     pub(crate) installing: Option<Index>,
     /// Members whose hosts have lost their stores.
     pub(crate) fenced: Vec<ReplicaId>,
+    /// Peers with another origin.
+    pub(crate) mismatches: Vec<Mismatch>,
     /// Stopped members, with their host's start count at the time of the notice.
     pub(crate) missed: Vec<(ReplicaId, Starts)>,
     /// Locally requested consistency checks.
@@ -48,15 +51,16 @@ impl Emptied for ColdState {
         recover_first: None,
         installing: None,
         fenced: Vec::new(),
+        mismatches: Vec::new(),
         missed: Vec::new(),
         comparisons: Vec::new(),
     };
 
     fn is_emptied(&self) -> bool {
         let Self { removed, gone, next_save, older, routes, delivered, recover_first, installing, .. } = self;
-        let Self { fenced, missed, comparisons, .. } = self;
+        let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
-        none && no_list && missed.is_empty() && installing.is_none() && comparisons.is_empty()
+        none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }
 }

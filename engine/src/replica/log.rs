@@ -100,7 +100,8 @@ impl Replica {
             group: self.config.group,
             bootstrap: Bootstrap {
                 replica: self.config.replica,
-                epoch: self.epoch,
+                epoch: self.history.epoch(),
+                fingerprint: self.history.fingerprint(),
                 membership: (*self.initial_membership).clone(),
                 gone: self.cold.gone.clone(),
             },

@@ -9,6 +9,7 @@ pub(crate) mod context;
 pub(crate) mod flow;
 mod forwarded;
 mod log;
+mod origin;
 mod pacing;
 pub(crate) mod pending;
 pub(crate) mod proposals;
@@ -39,7 +40,7 @@ use crate::shared::{ApplyItem, GroupShared, reason};
 use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
-use longboat_raft::{ClosedForwards, Core, GroupEpoch, Guard, Index, Membership, Origin, ReplicaId, Term, Time};
+use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, ReplicaId, Term, Time};
 use longboat_rsm::RequestError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,8 +62,8 @@ struct LastPublished {
 pub struct Replica {
     /// The state visible to other threads.
     pub shared: Arc<GroupShared>,
-    /// The group's epoch, which every message must carry.
-    pub epoch: GroupEpoch,
+    /// The group's epoch and fingerprint, which every message must carry.
+    pub history: History,
     told: Option<LastPublished>,
     /// The Raft core.
     pub core: Core,
@@ -109,7 +110,7 @@ impl Replica {
             _ => Arc::new(bootstrap.membership),
         };
         Self {
-            epoch: shared.epoch(),
+            history: shared.history(),
             told: None,
             shared,
             core,

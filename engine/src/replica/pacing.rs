@@ -101,7 +101,7 @@ impl Replica {
                 return false;
             };
             let (append, bytes) = self.core.send_paced(*id, bytes_max);
-            cx.outbound.push(Some(peer.host), self.config.group, self.epoch, &append);
+            cx.outbound.push(Some(peer.host), self.config.group, self.history, &append);
             cx.outbound.limit_frame(peer.host, queue.window.frame_bytes());
             let last = self.core.progress(*id).expect("only members have a demand").next().prev();
             in_flight.push((last, queue.sent(now, position, bytes)));

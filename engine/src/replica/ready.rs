@@ -23,15 +23,15 @@ impl Replica {
         // First, so that a panic further down cannot separate acknowledgements and votes from the writes that they
         // depend on.
         self.persist(cx, now, out);
-        let (group, epoch) = (self.config.group, self.epoch);
+        let (group, history) = (self.config.group, self.history);
         for message in out.early.drain(..) {
-            cx.outbound.push(self.host_of(message.to), group, epoch, &message);
+            cx.outbound.push(self.host_of(message.to), group, history, &message);
         }
         let mut again = self.pace(cx, now, out);
         let mut items = Vec::with_capacity(out.committed.len());
         again |= self.digest(now, out, &mut items);
         for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
-            cx.outbound.push(self.host_of(message.to), group, epoch, &message);
+            cx.outbound.push(self.host_of(message.to), group, history, &message);
         }
         self.discard_uninstalled(&cx.io);
         self.serve_snapshots(cx, out, &mut items);
@@ -77,7 +77,7 @@ impl Replica {
                 // The target should know the latest commit index when it campaigns.
                 cx.outbound.expedite(now, host);
             }
-            cx.pipeline.hold(host, group, self.epoch, &message);
+            cx.pipeline.hold(host, group, self.history, &message);
         }
     }
 
@@ -141,13 +141,16 @@ impl Replica {
                     let config = Arc::clone(self.core.shared_config());
                     self.core.share(&after, &config);
                     let before = std::mem::replace(&mut *self.shared.membership.lock(), Arc::clone(&after));
-                    self.shared.host.stores.bind(self.config.group, self.epoch, &after);
+                    self.shared.host.stores.bind(self.config.group, self.history.epoch(), &after);
                     let host = &self.shared.host;
                     host.peers.members_changed(host.config.host, &before, &after);
                     self.shared.emit(|| ReplicaEvent::MembershipChanged(after));
                 }
                 Event::LeaderChanged { leader, term } => {
                     moved = true;
+                    if leader.is_some() {
+                        self.shared.published.origin_disputed.store(false, Ordering::Release);
+                    }
                     self.shared.emit(|| ReplicaEvent::LeaderChanged { leader, term });
                 }
                 _ => {}

@@ -1,10 +1,9 @@
 //! Where a replica's peers are, and whose messages it accepts.
 
-use crate::log::writer::SealedBatch;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use longboat_logdb::{Record, Update};
-use longboat_raft::{Event, GroupEpoch, HostId, Output, ReplicaId};
+use longboat_raft::{Event, History, HostId, Output, ReplicaId};
 use std::sync::Arc;
 
 /// The most routes kept to future and former members.
@@ -35,7 +34,7 @@ impl Replica {
         let version = stores.version();
         if self.fences != version {
             self.fences = version;
-            let fenced = stores.fenced(self.config.group, self.epoch, self.core.membership());
+            let fenced = stores.fenced(self.config.group, self.history.epoch(), self.core.membership());
             if fenced != self.cold.fenced {
                 self.cold.fenced = fenced;
             }
@@ -70,18 +69,17 @@ impl Replica {
         }
     }
 
-    /// Moves a joining replica, which has neither members nor a log yet, to its group's current epoch.
-    pub(crate) fn adopt_epoch(&mut self, cx: &StepContext, epoch: GroupEpoch) {
-        self.epoch = epoch;
-        // In the new epoch a replica ID may be on another host, and this term may have another leader.
+    /// Moves a joining replica, which has neither members nor a log yet, to its group's current history.
+    pub(crate) fn adopt_history(&mut self, cx: &mut StepContext, history: History) {
+        self.history = history;
+        // In the new history a replica ID may be on another host, and this term may have another leader.
         if let Some(cold) = self.cold.get_mut() {
             cold.routes.clear();
         }
         self.core.forget_leader();
-        self.shared.set_epoch(epoch);
-        // Submitted at once, ahead of everything that the replica writes in the new epoch.
+        self.shared.set_history(history);
+        // Precedes the replica's first write in the new history, and shares its sync.
         let record = Some(Box::new(Record::Bootstrap(self.stored_state().bootstrap)));
-        let updates = vec![Update { record, ..self.empty_update() }];
-        cx.pipeline.writer().push(SealedBatch { updates, ..SealedBatch::default() });
+        cx.pipeline.push(Update { record, ..self.empty_update() });
     }
 }

@@ -17,7 +17,7 @@ use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
-use longboat_raft::{Body, GroupEpoch, GroupId, HostId, Message, ReplicaId, SnapshotMeta, Term, Time, sometimes};
+use longboat_raft::{Body, GroupId, History, HostId, Message, ReplicaId, SnapshotMeta, Term, Time, sometimes};
 use longboat_rsm::snapshot::{Content, IncomingSnapshot, SnapshotError, TransferKey};
 use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
@@ -100,7 +100,7 @@ impl SnapshotIo {
     fn answer(&self, to_host: HostId, chunk: &ChunkKey, offset: u64, outcome: ChunkOutcome) {
         let status = ChunkStatus {
             group: chunk.group,
-            epoch: chunk.epoch,
+            epoch: chunk.history.epoch(),
             from: chunk.to,
             to: chunk.from,
             term: Term::ZERO,
@@ -113,8 +113,8 @@ impl SnapshotIo {
 
     fn chunk(self: &Arc<Self>, from: HostId, mut chunk: Chunk) {
         let key = ChunkKey::of(&chunk);
-        let Some(shared) = self.host.group(chunk.group).filter(|s| s.replica == chunk.to && s.epoch() == chunk.epoch)
-        else {
+        let fits = |own: History| own.epoch() == chunk.history.epoch() && !own.conflicts_with(chunk.history);
+        let Some(shared) = self.host.group(chunk.group).filter(|s| s.replica == chunk.to && fits(s.history())) else {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
             self.answer(from, &key, 0, ChunkOutcome::Refused);
             return;
@@ -157,7 +157,7 @@ impl SnapshotIo {
         let body = Body::Snapshot(Box::new(meta));
         let message = Box::new(Message { from: key.from, to: key.to, term, body });
         let worker = shared.worker();
-        self.host.workers[worker].command(Command::Deliver { shared, epoch: key.epoch, from, message });
+        self.host.workers[worker].command(Command::Deliver { shared, history: key.history, from, message });
     }
 
     /// Whether a snapshot of this size fits. One that does not would fill the disk on every attempt, and block
@@ -261,7 +261,7 @@ fn is_of_use(shared: &GroupShared, meta: &SnapshotMeta) -> bool {
 #[derive(Clone, Copy, Debug)]
 struct ChunkKey {
     group: GroupId,
-    epoch: GroupEpoch,
+    history: History,
     from: ReplicaId,
     to: ReplicaId,
     stream_id: u64,
@@ -269,7 +269,7 @@ struct ChunkKey {
 
 impl ChunkKey {
     fn of(chunk: &Chunk) -> Self {
-        Self { group: chunk.group, epoch: chunk.epoch, from: chunk.from, to: chunk.to, stream_id: chunk.stream_id }
+        Self { group: chunk.group, history: chunk.history, from: chunk.from, to: chunk.to, stream_id: chunk.stream_id }
     }
 }
 
@@ -350,7 +350,7 @@ impl ReceiveJob {
     /// Whether the file matches the announced metadata, and this replica can recover from it.
     fn is_as_announced(&self) -> bool {
         let Some(header) = self.file.as_ref().and_then(|f| f.header()) else { return false };
-        let announced = (self.key.group, self.key.epoch, &self.stream.meta);
+        let announced = (self.key.group, self.key.history.epoch(), &self.stream.meta);
         let same = (header.group, header.epoch, &header.meta) == announced;
         same && header.content == Content::Full && header.kind == self.shared.machine.kind()
     }

@@ -353,7 +353,7 @@ impl SendJob {
         let SendTicket { shared, to, term, meta, .. } = &self.ticket;
         Chunk {
             group: shared.group,
-            epoch: shared.epoch(),
+            history: shared.history(),
             from: shared.replica,
             to: *to,
             term: *term,

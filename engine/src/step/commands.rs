@@ -31,9 +31,9 @@ impl StepWorker {
             Command::SnapshotSent { shared, to, number, ok } => {
                 self.with_replica(&shared, |replica, _| replica.snapshot_sent(to, number, ok))
             }
-            Command::Deliver { shared, epoch, from, message } => match (self.table.slot_of(&shared), &message.body) {
+            Command::Deliver { shared, history, from, message } => match (self.table.slot_of(&shared), &message.body) {
                 (None, Body::Snapshot(meta)) => self.cx.io.stray(&shared, meta.pos.index),
-                _ => self.with_slot(&shared, |w, slot| w.deliver_snapshot(now, slot, epoch, from, *message)),
+                _ => self.with_slot(&shared, |w, slot| w.deliver_snapshot(now, slot, history, from, *message)),
             },
             Command::Recovered(shared, index, how) => {
                 self.with_replica(&shared, |replica, cx| replica.recovery_ended(cx, index, how))

@@ -1,34 +1,66 @@
-//! Handles messages from another *epoch* of a group. Each import starts an epoch, and every group message carries one.
+//! Handles messages from another *history* of a group: another epoch, which each import starts, or another origin.
 //!
-//! Invariants: a message from another epoch reaches no core. A replica changes its epoch only while it has no members
-//! and hence no log, and records the new epoch before it writes or sends anything in it.
+//! Invariants: such a message reaches no core. A replica changes its history only while it has no members and hence no
+//! log, and records the new one before it writes or promises anything in it.
 
-use crate::config::EPOCH_MAX;
 use crate::events::ReplicaEvent;
 use crate::step::StepWorker;
-use longboat_raft::{GroupEpoch, HostId, Message, ReplicaId, Time, sometimes};
+use longboat_raft::{GroupEpoch, History, HostId, Message, ReplicaId, Time, sometimes};
 use longboat_rsm::RequestError;
-use longboat_transport::wire::StoppedReplica;
+use longboat_transport::wire::{OriginNotice, StoppedReplica};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 impl StepWorker {
-    /// Handles a message from another epoch. Returns whether to step it anyway.
+    /// Handles a message whose history is not exactly the replica's. Returns whether to step it anyway.
     ///
-    /// A joining replica cannot know its group's epoch, so it adopts that of the members that contact it. The epoch is
-    /// fixed once a snapshot brings it members. It keeps its term and vote, which only restrict it.
-    pub(super) fn on_epoch_mismatch(&mut self, slot: u32, epoch: GroupEpoch, from: HostId, message: &Message) -> bool {
+    /// A joining replica cannot know its group's history, so it adopts that of the members that contact it. The history
+    /// is fixed once a snapshot brings it members. It keeps its term and vote, which only restrict it.
+    pub(super) fn on_other_history(
+        &mut self,
+        now: Time,
+        slot: u32,
+        history: History,
+        from: HostId,
+        message: &Message,
+    ) -> bool {
         let replica = self.table.replica(slot);
-        let core = &replica.core;
-        let knows_nothing = core.membership().hosts.is_empty() && core.last().index.is_zero();
-        // No import exceeds `EPOCH_MAX`: such a sender is faulty, and its epoch would be persisted.
-        let joins = knows_nothing && epoch <= EPOCH_MAX;
-        if epoch < replica.epoch || message.to != replica.config.replica || !joins {
+        if replica.conflicts_with(history) {
+            let group = replica.config.group;
+            let theirs = OriginNotice { group, history, replica: message.from, has_data: false, wants_reply: true };
+            self.on_origin_mismatch(now, slot, from, &theirs, true);
+            return false;
+        }
+        let (epoch, own) = (history.epoch(), replica.history.epoch());
+        let is_news = epoch > own || (epoch == own && history.has_fingerprint());
+        if is_news && replica.is_blank() && message.to == replica.config.replica {
+            sometimes!(epoch > own, "joined-after-an-import");
+            replica.adopt_history(&mut self.cx, history);
+        } else if epoch != own {
             self.reject_stale_epoch(slot, epoch, from, message.from);
             return false;
         }
-        sometimes!("joined-after-an-import");
-        replica.adopt_epoch(&self.cx, epoch);
         true
+    }
+
+    pub(super) fn on_origin_notice(&mut self, now: Time, from: HostId, theirs: &OriginNotice) {
+        if let Some(slot) = self.table.find(theirs.group)
+            && self.table.replica(slot).conflicts_with(theirs.history)
+        {
+            self.guarded(slot, |w| w.on_origin_mismatch(now, slot, from, theirs, false));
+        }
+    }
+
+    fn on_origin_mismatch(&mut self, now: Time, slot: u32, from: HostId, theirs: &OriginNotice, is_message: bool) {
+        let replica = self.table.replica(slot);
+        let must_stop = replica.on_origin_mismatch(&mut self.cx, now, from, theirs, is_message);
+        if !must_stop || replica.shared.stopping.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let (shared, error) = (Arc::clone(&replica.shared), RequestError::OriginMismatch);
+        tracing::error!(group = %shared.group, replica = %shared.replica, %error, "stopping the replica and keeping its data");
+        self.stop(now, slot, &error, &error);
+        shared.emit(|| ReplicaEvent::OriginRejected);
     }
 
     /// Notifies a sender that an import has ended its epoch. A sender in a later epoch will notify this replica
@@ -38,8 +70,8 @@ impl StepWorker {
         let own = self.table.replica(slot);
         // A replica without members supersedes nothing: its import was interrupted, or it has not been contacted yet.
         let has_history = !own.core.membership().hosts.is_empty();
-        if epoch < own.epoch && has_history {
-            let superseded = StoppedReplica { group: own.config.group, epoch: own.epoch, replica, as_of };
+        if epoch < own.history.epoch() && has_history {
+            let superseded = StoppedReplica { group: own.config.group, epoch: own.history.epoch(), replica, as_of };
             self.cx.outbound.push_gone(host, superseded);
         }
     }
@@ -48,7 +80,7 @@ impl StepWorker {
     pub(super) fn on_superseded(&mut self, now: Time, slot: u32, from: HostId, by: GroupEpoch) {
         let replica = self.table.replica(slot);
         let known = replica.core.membership().hosts.values().any(|m| m.host == from);
-        if !known || replica.shared.stopping.swap(true, std::sync::atomic::Ordering::SeqCst) {
+        if !known || replica.shared.stopping.swap(true, Ordering::SeqCst) {
             return;
         }
         let shared = Arc::clone(&replica.shared);

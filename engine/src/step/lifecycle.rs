@@ -88,7 +88,7 @@ impl StepWorker {
         tracing::error!(%group, replica = %id, why, "replica quarantined");
         replica.shared.emit(|| ReplicaEvent::Quarantined { reason: why.to_owned() });
         self.host.counters.violations.fetch_add(1, Ordering::Relaxed);
-        self.host.registry.quarantine(group, replica.epoch, members);
+        self.host.registry.quarantine(group, replica.history.epoch(), members);
         self.cx.pipeline.after_durable(AfterDurable::Quarantined { group, term, vote });
         self.unload(slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
         // No further unload follows, so answer the waiting removals now.

@@ -1,7 +1,7 @@
 //! Steps received frames into a worker's replicas.
 //!
 //! Invariants: a round steps control frames before bulk frames, and some of each. A message reaches a core only if its
-//! group, epoch, recipient and sending host match. A frame counts against the mailbox bound until it is stepped.
+//! group, history, recipient and sending host match. A frame counts against the mailbox bound until it is stepped.
 
 use crate::config::ROUND_NANOS_MAX;
 use crate::replica::admin::leader_transfer::TransferRequester;
@@ -9,7 +9,7 @@ use crate::shared::{InFrame, WorkerInbox};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
-use longboat_raft::{Body, GroupEpoch, HostId, Message, Term, Time};
+use longboat_raft::{Body, History, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -84,7 +84,7 @@ impl StepWorker {
             for (at, incoming) in ahead.drain(..) {
                 // An earlier message may have stopped the replica.
                 if self.table.replica_at(at).is_some() {
-                    self.guarded(at.slot, |w| w.deliver(now, at.slot, incoming.epoch, frame.from, incoming.message));
+                    self.guarded(at.slot, |w| w.deliver(now, at.slot, incoming.history, frame.from, incoming.message));
                 }
             }
         }
@@ -126,18 +126,18 @@ impl StepWorker {
     }
 
     /// Delivers a snapshot message from the snapshot receiver.
-    pub(super) fn deliver_snapshot(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
+    pub(super) fn deliver_snapshot(&mut self, now: Time, slot: u32, history: History, from: HostId, message: Message) {
         if let Body::Snapshot(meta) = &message.body
             && !self.table.replica(slot).admit_snapshot(&self.cx.io, meta.pos.index)
         {
             return;
         }
-        self.deliver(now, slot, epoch, from, message);
+        self.deliver(now, slot, history, from, message);
     }
 
-    fn deliver(&mut self, now: Time, slot: u32, epoch: GroupEpoch, from: HostId, message: Message) {
+    fn deliver(&mut self, now: Time, slot: u32, history: History, from: HostId, message: Message) {
         let replica = self.table.replica(slot);
-        if epoch != replica.epoch && !self.on_epoch_mismatch(slot, epoch, from, &message) {
+        if history != replica.history && !self.on_other_history(now, slot, history, from, &message) {
             self.host.counters.dropped_epoch.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -172,7 +172,7 @@ impl StepWorker {
                 let body = Body::CheckAnswer { index, answer: replica.shared.check_at(index) };
                 let answer = Message { from: message.to, to: message.from, term: Term::ZERO, body };
                 let group = replica.config.group;
-                return self.cx.outbound.push(Some(from), group, epoch, &answer);
+                return self.cx.outbound.push(Some(from), group, replica.history, &answer);
             }
             Body::CheckAnswer { index, answer } => {
                 replica.check_answered(message.from, index, answer);

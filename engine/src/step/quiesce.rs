@@ -5,6 +5,7 @@
 //! them.
 
 use crate::net::failure_detector::gone_of;
+use crate::net::origin::stored_notice;
 use crate::replica::Replica;
 use crate::replica::quiesce::{PeerRole, Quiesced};
 use crate::shared::{PeerEvent, hosts_of};
@@ -115,6 +116,7 @@ impl StepWorker {
                 let slots: Vec<u32> = groups.iter().filter_map(|group| self.table.find(*group)).collect();
                 self.wake_later(slots, WakeReason::Differs);
             }
+            PeerEvent::Origins(from, list) => list.iter().for_each(|notice| self.on_origin_notice(now, from, notice)),
             PeerEvent::Gone(from, list) => {
                 for gone in &*list {
                     self.on_replica_stopped(now, from, gone);
@@ -264,6 +266,9 @@ impl StepWorker {
 
     /// Handles a message for a group that does not run here.
     pub(super) fn on_unknown_group(&mut self, from: HostId, incoming: &Incoming) {
+        if let Some(notice) = stored_notice(&self.host, incoming.group, incoming.history) {
+            self.cx.outbound.push_origin(from, notice);
+        }
         if let Some(gone) = gone_of(&self.host, incoming) {
             self.cx.outbound.push_gone(from, gone);
         }
@@ -281,7 +286,7 @@ impl StepWorker {
         if plant::is("gone-notice-dropped") {
             return;
         }
-        let (group, epoch) = (replica.config.group, replica.epoch);
+        let (group, epoch) = (replica.config.group, replica.history.epoch());
         let gone = StoppedReplica { group, epoch, replica: replica.config.replica, as_of: self.host.starts() };
         for host in hosts_of(self.host.config.host, replica.core.membership()) {
             self.cx.outbound.push_gone(host, gone);

@@ -100,11 +100,11 @@ fn end<T: std::fmt::Debug + Send + 'static>(pending: Pending<T>) -> Result<Resul
 fn of_all_commands(frame: &Frame) -> Frame {
     let mut builder = FrameBuilder::new();
     for incoming in wire::messages(frame.bytes.clone()) {
-        let wire::Incoming { group, epoch, mut message } = incoming.unwrap();
+        let wire::Incoming { group, history, mut message } = incoming.unwrap();
         if let Body::ForwardsClosed { forwards, .. } = &mut message.body {
             forwards.commands = 1 << 63;
         }
-        builder.push(group, epoch, &message);
+        builder.push(group, history, &message);
     }
     Frame { bytes: builder.finish().concat().into(), ..frame.clone() }
 }

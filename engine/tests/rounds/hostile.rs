@@ -14,7 +14,7 @@ use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
 use longboat_logdb::KeyValue;
 use longboat_raft::{
-    GroupEpoch, GroupId, HostId, ProposeOptions, ReplicaId, Run, SnapshotMeta, StoreId, Term, Time, crc,
+    GroupEpoch, GroupId, History, HostId, ProposeOptions, ReplicaId, Run, SnapshotMeta, StoreId, Term, Time, crc,
 };
 use longboat_rsm::{MachineError, StateMachine};
 use longboat_transport::Lane;
@@ -204,7 +204,7 @@ fn speak(alone: &Alone, from: u64, b: &mut Input<'_>) {
     let which = b.roll(3) as usize;
     let Some(replica) = alone.host.steps[0].replicas().nth(which) else { return };
     let message = any_message(b, &replica.core);
-    let epoch = if b.byte() < 240 { replica.epoch } else { GroupEpoch(b.near(1)) };
+    let epoch = if b.byte() < 240 { replica.history } else { History(b.near(1)) };
     let mut builder = FrameBuilder::new();
     builder.push(replica.config.group, epoch, &message);
     // Members live on the hosts that have their numbers.
@@ -292,7 +292,7 @@ fn chunk(b: &mut Input<'_>) -> Bytes {
     let offset = if b.byte() < 230 { range.start as u64 } else { b.near(0) };
     let chunk = Chunk {
         group,
-        epoch,
+        history: epoch.into(),
         from,
         to,
         term,

@@ -238,11 +238,10 @@ fn a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it() {
         };
         assert_eq!(shared.registration(), Err(RequestError::NoLeader), "its id would be one of before an import");
         let led = |epoch, term| (GroupEpoch(epoch), Some((Term(term), ReplicaId(epoch + 1))));
-        let (no_history, nobody) = (shared.epoch(), None);
-        assert_eq!(hear(&mut lone, u64::MAX, 5), (no_history, nobody), "after it no import could be told from it");
         assert_eq!(hear(&mut lone, 1, 5), led(1, 5), "the group of before its quorum was lost");
         assert_eq!(hear(&mut lone, 3, 5), led(3, 5));
         assert_eq!(hear(&mut lone, 2, 7), led(3, 5), "a history that has ended");
+        assert_eq!(hear(&mut lone, u64::MAX, 8).0, longboat_engine::EPOCH_MAX, "no message carries a higher epoch");
     });
 }
 

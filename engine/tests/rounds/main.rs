@@ -137,7 +137,7 @@ fn a_follower_is_woken_for_a_disk_only_when_it_has_something_to_apply() {
         alone
             .host
             .shared
-            .command(0, Command::Deliver { shared: Arc::clone(&shared), epoch: shared.epoch(), from, message });
+            .command(0, Command::Deliver { shared: Arc::clone(&shared), history: shared.history(), from, message });
         alone.step();
         notifier.take();
         alone.write();

@@ -181,7 +181,7 @@ fn a_snapshot_without_files_brings_no_state_back() {
     let installed = || watched.published.counters.installed.load(Ordering::Relaxed);
     let before = installed();
     trio.one(2).host.shared.workers[0].command(Command::Deliver {
-        epoch: shared.epoch(),
+        history: shared.history(),
         shared,
         from: HostId(1),
         message,

@@ -129,7 +129,7 @@ fn a_stream_comes_from_where_its_sender_lives() {
     let pos = LogPos::new(Term(1), Index(1000));
     let chunk = Chunk {
         group: GROUP,
-        epoch: trio.one(other).shared.epoch(),
+        history: trio.one(other).shared.history(),
         from: ReplicaId(leader),
         to: ReplicaId(other),
         term: Term(9),

@@ -62,7 +62,8 @@ pub fn hold_chunks(trio: &Trio, from: usize) -> Arc<Mutex<Vec<Frame>>> {
 
 /// Says this of a chunk, in the name of its receiver.
 pub fn answered(frame: &Frame, chunk: &Chunk, outcome: ChunkOutcome) -> Frame {
-    let Chunk { group, epoch, from, to, term, stream_id, .. } = *chunk;
+    let Chunk { group, history, from, to, term, stream_id, .. } = *chunk;
+    let epoch = history.epoch();
     let status = ChunkStatus { group, epoch, from: to, to: from, term, stream_id, offset: 0, outcome };
     let mut bytes = BytesMut::new();
     status.encode().iter().for_each(|part: &Bytes| bytes.extend_from_slice(part));

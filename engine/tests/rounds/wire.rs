@@ -105,7 +105,7 @@ impl Alone {
     pub fn hear(&self, from: u64, epoch: GroupEpoch, replica: u64, term: u64, body: Body) {
         let message = Message { from: ReplicaId(replica), to: ReplicaId(1), term: Term(term), body };
         let mut frame = FrameBuilder::new();
-        frame.push(GROUP, epoch, &message);
+        frame.push(GROUP, longboat_raft::History(epoch.0), &message);
         self.arrive(from, joined(&frame.finish()));
     }
 

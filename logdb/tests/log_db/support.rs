@@ -191,6 +191,7 @@ pub(crate) fn bootstrap(group: u64, replica: u64) -> Update {
     let record = Record::Bootstrap(Bootstrap {
         replica: ReplicaId(replica),
         epoch: GroupEpoch(1),
+        fingerprint: longboat_raft::Fingerprint::from_bits(group),
         membership,
         ..Bootstrap::default()
     });

@@ -16,6 +16,7 @@ mod leaders;
 mod lifecycle;
 mod machine;
 mod members;
+mod origins;
 mod reclaim;
 mod refusals;
 mod replication;

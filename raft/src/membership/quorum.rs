@@ -3,7 +3,8 @@
 //! All functions are pure. A joint configuration needs a majority of both voter sets. An empty set agrees to
 //! everything, so a simple configuration can be passed as a joint one with an empty second half.
 
-use crate::ids::Index;
+use crate::ids::{Index, ReplicaId};
+use crate::membership::Membership;
 use crate::plant;
 use smallvec::SmallVec;
 
@@ -39,6 +40,12 @@ pub fn joint_index(incoming: impl IntoIterator<Item = Index>, outgoing: impl Int
         return majority_index(incoming);
     }
     majority_index(incoming).min(majority_index(outgoing))
+}
+
+/// Whether no quorum exists without the voters that are `excluded`.
+pub fn is_blocked(members: &Membership, excluded: impl Fn(ReplicaId) -> bool) -> bool {
+    let mut halves = [&members.voters, &members.outgoing].into_iter();
+    halves.any(|half| majority_vote(half.iter().map(|voter| Some(!excluded(*voter)))) == VoteResult::Lost)
 }
 
 /// Tallies the votes of one voter set. `None` is a voter that has not responded.

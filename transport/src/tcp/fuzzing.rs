@@ -114,7 +114,7 @@ fn read_by_group(frame: &Bytes, all: &[Incoming]) {
     let wanted: Result<Vec<Incoming>, _> = wire::messages_for(frame.clone(), |group| group == first.group).collect();
     assert!(wanted.expect("it was understood").iter().eq(all.iter().filter(|i| i.group == first.group)));
     let mut builder = FrameBuilder::new();
-    all.iter().for_each(|i| builder.push(i.group, i.epoch, &i.message));
+    all.iter().for_each(|i| builder.push(i.group, i.history, &i.message));
     assert_eq!(messages(&whole(&builder.finish())).as_deref(), Ok(all));
 }
 
@@ -125,7 +125,8 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
     let lane = Lane::ALL[usize::from(mode >> 1) % Lane::ALL.len()];
     let stream = if mode & 1 == 0 { framed(lane, bytes.to_vec()) } else { bytes.to_vec() };
     let (mut far, near) = Socket::pair(Domain::UNIX, Type::STREAM, None).expect("a socket pair");
-    let greeting = Greeting { host: HostId(1), store: StoreId(1), incarnation: 1, lane, version: WIRE_VERSION };
+    let greeting =
+        Greeting { host: HostId(1), store: StoreId(1), incarnation: 1, lane, version: WIRE_VERSION, level: 0 };
     static SYSTEM: LazyLock<System> = LazyLock::new(|| System::new().expect("descriptors"));
     let mut connection = Inbound::new(Box::new(SYSTEM.adopt(near)), None, Instant::now());
     connection.phase = Phase::Open(greeting);

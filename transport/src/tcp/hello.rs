@@ -5,7 +5,7 @@
 
 use crate::Lane;
 use crate::tcp::TcpConfig;
-use crate::wire::WIRE_VERSION;
+use crate::wire::{FEATURE_LEVEL, WIRE_VERSION};
 use bytes::{Buf, BytesMut};
 use longboat_raft::{HostId, StoreId};
 use prost::Message as _;
@@ -44,6 +44,8 @@ pub(super) struct Hello {
     /// Why the answering side ends the connection; empty when it does not.
     #[prost(string, tag = "10")]
     refusal: String,
+    #[prost(uint32, tag = "11")]
+    feature_level: u32,
 }
 
 /// The peer's identity, from a validated handshake.
@@ -55,6 +57,8 @@ pub(super) struct Greeting {
     pub(super) lane: Lane,
     /// The highest version that both sides speak.
     pub(super) version: u8,
+    /// The peer's feature level.
+    pub(super) level: u32,
 }
 
 /// Why a handshake failed.
@@ -106,6 +110,7 @@ impl Hello {
             lane: lane as u32,
             expected_host_id: other.0,
             refusal: String::new(),
+            feature_level: FEATURE_LEVEL,
         }
     }
 
@@ -179,6 +184,7 @@ impl Hello {
             incarnation: self.incarnation,
             lane,
             version: version as u8,
+            level: self.feature_level,
         })
     }
 
@@ -256,7 +262,14 @@ mod tests {
         let asked = Hello::take(&mut wire).expect("valid").expect("whole");
         let asker = asked.check_request(&two, |host| host == HostId(1)).expect("welcome");
         let store = StoreId(u128::MAX - 3);
-        let expected = Greeting { host: HostId(1), store, incarnation: 5, lane: Lane::Bulk, version: WIRE_VERSION };
+        let expected = Greeting {
+            host: HostId(1),
+            store,
+            incarnation: 5,
+            lane: Lane::Bulk,
+            version: WIRE_VERSION,
+            level: FEATURE_LEVEL,
+        };
         assert_eq!(asker, expected);
         let answer = Hello::answer(&two, &asked, None);
         let answerer = answer.check_answer(&one, HostId(2), Lane::Bulk).expect("the host that was expected");

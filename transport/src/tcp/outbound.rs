@@ -137,6 +137,9 @@ impl Outbound {
             bump(&shared.counters.dropped_full);
             return Sent::Full;
         }
+        // Decided per connection, because the peer may have been rolled back since the frame was built.
+        let downgraded = (greeting.level == 0).then(|| crate::wire::to_level_zero(parts));
+        let Some(parts) = downgraded.as_ref().map_or(Some(parts), Option::as_deref) else { return Sent::Unreachable };
         let header = FrameHeader::encode(greeting.version, &parts[0], len);
         let mut written = 0;
         if self.queue.is_empty() {

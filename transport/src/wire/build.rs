@@ -2,7 +2,7 @@
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
-use longboat_raft::{Body, GroupEpoch, GroupId, Message, RefusedReason, Run};
+use longboat_raft::{Body, GroupId, History, Message, RefusedReason, Run};
 use smallvec::SmallVec;
 
 /// The parts of one frame, for [`crate::Transport::send`].
@@ -48,7 +48,8 @@ impl FrameBuilder {
     /// Adds a message.
     ///
     /// Panics when the frame is full already or the message is larger than [`MESSAGE_BYTES_MAX`]: a caller's mistake.
-    pub fn push(&mut self, group: GroupId, epoch: GroupEpoch, message: &Message) {
+    pub fn push(&mut self, group: GroupId, history: impl Into<History>, message: &Message) {
+        let history = history.into();
         assert!(!self.is_full(), "message pushed on a full frame of {} bytes", self.len_bytes());
         let before = self.len_bytes();
         if self.head.is_empty() {
@@ -57,10 +58,10 @@ impl FrameBuilder {
             self.head.put_slice(&[BODY_MESSAGES, WIRE_VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         }
         if let Body::Commit { commit } = message.body {
-            self.push_commit(group, epoch, message, commit.0);
+            self.push_commit(group, history, message, commit.0);
         } else {
             self.open_commits = None;
-            self.push_record(group, epoch, message);
+            self.push_record(group, history, message);
         }
         let len = self.len_bytes() - before;
         assert!(len <= MESSAGE_BYTES_MAX, "message of {len} bytes from {} of group {group}", message.from);
@@ -82,7 +83,7 @@ impl FrameBuilder {
         parts
     }
 
-    fn push_commit(&mut self, group: GroupId, epoch: GroupEpoch, message: &Message, commit: u64) {
+    fn push_commit(&mut self, group: GroupId, history: History, message: &Message, commit: u64) {
         let at = *self.open_commits.get_or_insert_with(|| {
             let at = self.head.len();
             self.head.put_slice(&[kind::COMMITS, 0, 0, 0, 0, 0, 0, 0]);
@@ -92,14 +93,14 @@ impl FrameBuilder {
         let n = u32::from_le_bytes(count.try_into().expect("four bytes"));
         count.copy_from_slice(&(n + 1).to_le_bytes());
         let mut record = [0u8; COMMIT_BYTES];
-        put_u64s(&mut record, [group.0, epoch.0, message.from.0, message.to.0, message.term.0, commit]);
+        put_u64s(&mut record, [group.0, history.0, message.from.0, message.to.0, message.term.0, commit]);
         self.head.put_slice(&record);
     }
 
-    fn push_record(&mut self, group: GroupId, epoch: GroupEpoch, message: &Message) {
+    fn push_record(&mut self, group: GroupId, history: History, message: &Message) {
         let start = self.head.len();
         let mut header = [0u8; RECORD_HEADER_BYTES];
-        put_u64s(&mut header[8..], [group.0, epoch.0, message.from.0, message.to.0, message.term.0]);
+        put_u64s(&mut header[8..], [group.0, history.0, message.from.0, message.to.0, message.term.0]);
         self.head.put_slice(&header);
         let (kind, flags, count) = self.push_body(&message.body);
         let len = (self.head.len() - start - RECORD_HEADER_BYTES) as u32;

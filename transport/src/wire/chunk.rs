@@ -2,10 +2,10 @@
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
-use longboat_raft::{GroupEpoch, GroupId, ReplicaId, SnapshotMeta, Term};
+use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId, SnapshotMeta, Term};
 use smallvec::smallvec;
 
-/// The fixed fields of a chunk: kind, version, flags, zero, checksum of the data (4), group, epoch, from, to, term, stream,
+/// The fixed fields of a chunk: kind, version, flags, zero, checksum of the data (4), group, history, from, to, term, stream,
 /// offset, total, length of the metadata (4), length of the data (4).
 const CHUNK_FIXED_BYTES: usize = 80;
 /// The fixed fields of a status: kind, version, outcome, zero (5), group, epoch, from, to, term, stream, offset.
@@ -19,8 +19,8 @@ const CHUNK_META: u8 = 2;
 pub struct Chunk {
     /// The group that the snapshot is of.
     pub group: GroupId,
-    /// The epoch that the sender's group is in.
-    pub epoch: GroupEpoch,
+    /// The sender's epoch and fingerprint.
+    pub history: History,
     /// The replica that sends.
     pub from: ReplicaId,
     /// The replica that it is for.
@@ -117,7 +117,7 @@ impl Chunk {
         let has_meta = if meta.is_some() { CHUNK_META } else { 0 };
         head.put_slice(&[BODY_CHUNK, WIRE_VERSION, last | has_meta, 0]);
         head.put_u32_le(crc32fast::hash(&self.data));
-        let ids = [self.group.0, self.epoch.0, self.from.0, self.to.0, self.term.0];
+        let ids = [self.group.0, self.history.0, self.from.0, self.to.0, self.term.0];
         for field in ids.into_iter().chain([self.stream_id, self.offset, self.total]) {
             head.put_u64_le(field);
         }
@@ -134,7 +134,7 @@ fn decode_chunk(frame: Bytes) -> Result<Chunk, WireError> {
     let flags = fields.u8()?;
     fields.u8()?;
     let crc = fields.u32()?;
-    let (group, epoch) = (GroupId(fields.u64()?), GroupEpoch(fields.u64()?));
+    let (group, history) = (GroupId(fields.u64()?), History(fields.u64()?));
     let (from, to, term) = (ReplicaId(fields.u64()?), ReplicaId(fields.u64()?), Term(fields.u64()?));
     let (stream_id, offset, total) = (fields.u64()?, fields.u64()?, fields.u64()?);
     let (meta_len, data_len) = (fields.u32()? as usize, fields.u32()? as usize);
@@ -157,7 +157,7 @@ fn decode_chunk(frame: Bytes) -> Result<Chunk, WireError> {
         return Err(WireError::ChunkChecksum);
     }
     let last = flags & CHUNK_LAST != 0;
-    Ok(Chunk { group, epoch, from, to, term, meta, stream_id, offset, total, data, last })
+    Ok(Chunk { group, history, from, to, term, meta, stream_id, offset, total, data, last })
 }
 
 /// Repairs the checksum of a chunk's data.

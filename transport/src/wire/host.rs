@@ -4,7 +4,7 @@
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};
-use longboat_raft::{GroupEpoch, GroupId, ReplicaId, StoreId, Term};
+use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId, StoreId, Term};
 
 /// The number of buckets that quiesced groups are hashed into, to narrow down a mismatch.
 pub const DIGEST_BUCKETS: usize = 64;
@@ -98,6 +98,21 @@ pub struct StoppedReplica {
     pub as_of: Starts,
 }
 
+/// The origin of one of the sender's replicas, which may conflict with the receiver's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OriginNotice {
+    /// The group.
+    pub group: GroupId,
+    /// The replica's epoch and fingerprint.
+    pub history: History,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Whether the replica has been part of a working group and holds data.
+    pub has_data: bool,
+    /// Whether a receiver with a conflicting origin should reply with its own.
+    pub wants_reply: bool,
+}
+
 /// A message between hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostMessage {
@@ -111,6 +126,8 @@ pub enum HostMessage {
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host lives, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<StoppedReplica>),
+    /// Origins to compare, at most [`HOST_ITEMS_MAX`]. Needs feature level 1.
+    Origins(Vec<OriginNotice>),
     /// A rollback check: does the history of the receiver's store include this incarnation and position?
     RollbackCheck {
         /// The store.
@@ -140,6 +157,9 @@ const DIFFERING: u8 = 4;
 const GONE: u8 = 5;
 const ASKED: u8 = 6;
 const ANSWERED: u8 = 7;
+const ORIGINS: u8 = 8;
+/// Later kinds are not sent to a peer at feature level 0.
+pub(super) const LEVEL_ZERO_KIND_MAX: u8 = ANSWERED;
 
 const BEAT_BYTES: usize = 72;
 const DIGEST_BYTES: usize = 2 * DIGEST_BUCKETS * 8;
@@ -148,6 +168,7 @@ const DIFFERING_BYTES: usize = 8;
 const GONE_BYTES: usize = 40;
 const ASKED_BYTES: usize = 32;
 const ANSWERED_BYTES: usize = 32;
+const ORIGIN_BYTES: usize = 32;
 
 impl HostMessage {
     /// Whether a frame body has the kind of a host message. Does not validate it.
@@ -163,6 +184,7 @@ impl HostMessage {
             Self::Quiesced(side, list) => (SILENT, *side as u8, list.len(), SILENT_BYTES),
             Self::Differing(list) => (DIFFERING, 0, list.len(), DIFFERING_BYTES),
             Self::Gone(list) => (GONE, 0, list.len(), GONE_BYTES),
+            Self::Origins(list) => (ORIGINS, 0, list.len(), ORIGIN_BYTES),
             Self::RollbackCheck { .. } => (ASKED, 0, 0, ASKED_BYTES),
             Self::RollbackReply { .. } => (ANSWERED, 0, 0, ANSWERED_BYTES),
         };
@@ -190,6 +212,11 @@ impl HostMessage {
             Self::Gone(list) => {
                 for g in list {
                     put(&[g.group.0, g.epoch.0, g.replica.0, g.as_of.incarnation, g.as_of.count]);
+                }
+            }
+            Self::Origins(list) => {
+                for n in list {
+                    put(&[n.group.0, n.history.0, n.replica.0, u64::from(n.has_data) | u64::from(n.wants_reply) << 1]);
                 }
             }
             Self::RollbackCheck { store, incarnation, place } => {
@@ -220,6 +247,7 @@ impl HostMessage {
             SILENT => SILENT_BYTES,
             DIFFERING => DIFFERING_BYTES,
             GONE => GONE_BYTES,
+            ORIGINS => ORIGIN_BYTES,
             ASKED => ASKED_BYTES,
             ANSWERED => ANSWERED_BYTES,
             kind => return Err(WireError::Kind { what: "host message", kind }),
@@ -265,6 +293,14 @@ impl HostMessage {
                 Self::Quiesced(side, (0..items).map(item).collect())
             }
             DIFFERING => Self::Differing((0..items).map(|_| GroupId(word())).collect()),
+            ORIGINS => {
+                let item = |_| {
+                    let (group, history, replica, flags) =
+                        (GroupId(word()), History(word()), ReplicaId(word()), word());
+                    OriginNotice { group, history, replica, has_data: flags & 1 != 0, wants_reply: flags & 2 != 0 }
+                };
+                Self::Origins((0..items).map(item).collect())
+            }
             ASKED => {
                 let (low, high) = (word(), word());
                 let store = StoreId(u128::from(high) << 64 | u128::from(low));
@@ -310,7 +346,12 @@ mod tests {
             replica: ReplicaId(replica),
             as_of: Starts { incarnation, count },
         });
+        let origin = any::<([u64; 3], bool, bool)>().prop_map(|([group, history, replica], has_data, wants_reply)| {
+            let (group, history, replica) = (GroupId(group), History(history), ReplicaId(replica));
+            OriginNotice { group, history, replica, has_data, wants_reply }
+        });
         prop_oneof![
+            vec(origin, 0..20).prop_map(HostMessage::Origins),
             (any::<[u64; 5]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Heartbeat(
                 HostHeartbeat {
                     incarnation: n[0],

@@ -3,18 +3,18 @@
 use super::*;
 use bytes::Bytes;
 use longboat_raft::{
-    Body, ChangeError, CheckAnswer, Forwards, GroupEpoch, GroupId, Index, LogPos, Message, RefusedReason, ReplicaId,
-    Run, Term, TransferAnswer,
+    Body, ChangeError, CheckAnswer, Forwards, GroupId, History, Index, LogPos, Message, RefusedReason, ReplicaId, Run,
+    Term, TransferAnswer,
 };
 use smallvec::SmallVec;
 
-/// A received message with its group and epoch.
+/// A received message with its group and history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incoming {
     /// The group that it belongs to.
     pub group: GroupId,
-    /// The epoch that the sender's group is in.
-    pub epoch: GroupEpoch,
+    /// The sender's epoch and fingerprint.
+    pub history: History,
     /// The message.
     pub message: Message,
 }
@@ -119,7 +119,7 @@ struct Header {
     count: u16,
     len: usize,
     group: GroupId,
-    epoch: GroupEpoch,
+    history: History,
     from: ReplicaId,
     to: ReplicaId,
     term: Term,
@@ -134,7 +134,7 @@ impl Header {
             count: fields.u16()?,
             len: fields.u32()? as usize,
             group: GroupId(fields.u64()?),
-            epoch: GroupEpoch(fields.u64()?),
+            history: History(fields.u64()?),
             from: ReplicaId(fields.u64()?),
             to: ReplicaId(fields.u64()?),
             term: Term(fields.u64()?),
@@ -191,11 +191,11 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         if !(self.wanted)(group) {
             return Ok(None);
         }
-        let epoch = GroupEpoch(fields.u64()?);
+        let history = History(fields.u64()?);
         let (from, to) = (ReplicaId(fields.u64()?), ReplicaId(fields.u64()?));
         let term = Term(fields.u64()?);
         let body = Body::Commit { commit: Index(fields.u64()?) };
-        Ok(Some(Incoming { group, epoch, message: Message { from, to, term, body } }))
+        Ok(Some(Incoming { group, history, message: Message { from, to, term, body } }))
     }
 
     fn record(&mut self) -> Result<Option<Incoming>, WireError> {
@@ -210,7 +210,7 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
         }
         let body = self.body(&header, start)?;
         let message = Message { from: header.from, to: header.to, term: header.term, body };
-        Ok(Some(Incoming { group: header.group, epoch: header.epoch, message }))
+        Ok(Some(Incoming { group: header.group, history: header.history, message }))
     }
 
     fn body(&mut self, header: &Header, start: usize) -> Result<Body, WireError> {

@@ -1,7 +1,7 @@
 use super::*;
 use bytes::Bytes;
 use longboat_raft::{
-    Body, ChangeError, CheckAnswer, EntryKind, Forwards, GroupEpoch, GroupId, HostId, Index, LogPos, Member,
+    Body, ChangeError, CheckAnswer, EntryKind, Forwards, GroupEpoch, GroupId, History, HostId, Index, LogPos, Member,
     Membership, Message, Origin, RefusedReason, ReplicaId, Run, RunBuilder, SnapshotMeta, StoreId, Term,
     TransferAnswer,
 };
@@ -15,7 +15,7 @@ fn whole(parts: &[Bytes]) -> Bytes {
 fn frame_of(messages: &[Incoming]) -> Bytes {
     let mut builder = FrameBuilder::new();
     for m in messages {
-        builder.push(m.group, m.epoch, &m.message);
+        builder.push(m.group, m.history, &m.message);
     }
     whole(&builder.finish())
 }
@@ -144,9 +144,9 @@ fn any_body() -> impl Strategy<Value = Body> {
 }
 
 fn any_incoming() -> impl Strategy<Value = Incoming> {
-    (any::<[u64; 5]>(), any_body()).prop_map(|([group, epoch, from, to, term], body)| Incoming {
+    (any::<[u64; 5]>(), any_body()).prop_map(|([group, history, from, to, term], body)| Incoming {
         group: GroupId(group % 5),
-        epoch: GroupEpoch(epoch),
+        history: History(history),
         message: Message { from: ReplicaId(from), to: ReplicaId(to), term: Term(term), body },
     })
 }
@@ -154,9 +154,9 @@ fn any_incoming() -> impl Strategy<Value = Incoming> {
 fn any_chunk() -> impl Strategy<Value = Chunk> {
     let ids = any::<[u64; 7]>();
     (ids, 0..u64::MAX / 2, proptest::option::of(any_meta()), vec(any::<u8>(), 0..300), any::<bool>()).prop_map(
-        |([group, epoch, from, to, term, stream_id, total], offset, meta, data, last)| Chunk {
+        |([group, history, from, to, term, stream_id, total], offset, meta, data, last)| Chunk {
             group: GroupId(group),
-            epoch: GroupEpoch(epoch),
+            history: History(history),
             from: ReplicaId(from),
             to: ReplicaId(to),
             term: Term(term),
@@ -200,12 +200,23 @@ proptest! {
     }
 
     #[test]
+    fn level_zero_gets_everything_but_origins(mut sent in vec(any_incoming(), 1..12), mut chunk in any_chunk()) {
+        let mut builder = FrameBuilder::new();
+        sent.iter().for_each(|m| builder.push(m.group, m.history, &m.message));
+        let downgraded = [builder.finish(), chunk.encode()].map(|parts| whole(&to_level_zero(&parts).expect("sent")));
+        sent.iter_mut().for_each(|m| m.history = m.history.epoch().into());
+        chunk.history = chunk.history.epoch().into();
+        prop_assert_eq!(downgraded, [frame_of(&sent), whole(&chunk.encode())]);
+        prop_assert_eq!(to_level_zero(&[HostMessage::Origins(Vec::new()).encode()]), None);
+    }
+
+    #[test]
     fn chunks_and_statuses_come_back_equal(chunk in any_chunk(), outcome in 0usize..4) {
         let frame = whole(&chunk.encode());
         prop_assert_eq!(SnapshotFrame::decode(frame), Ok(SnapshotFrame::Chunk(chunk.clone())));
-        let Chunk { group, epoch, from, to, term, stream_id, offset, .. } = chunk;
+        let Chunk { group, history, from, to, term, stream_id, offset, .. } = chunk;
         let outcome = [ChunkOutcome::Accepted, ChunkOutcome::Refused, ChunkOutcome::Done, ChunkOutcome::Busy][outcome];
-        let status = ChunkStatus { group, epoch, from, to, term, stream_id, offset, outcome };
+        let status = ChunkStatus { group, epoch: history.epoch(), from, to, term, stream_id, offset, outcome };
         prop_assert_eq!(SnapshotFrame::decode(whole(&status.encode())), Ok(SnapshotFrame::Status(status)));
     }
 
@@ -286,7 +297,7 @@ fn a_large_run_is_passed_on_without_a_copy() {
 
 #[test]
 fn a_decoded_run_shares_the_frames_memory() {
-    let frame = frame_of(&[Incoming { group: GroupId(1), epoch: GroupEpoch(0), message: append_of(run_of(9_000)) }]);
+    let frame = frame_of(&[Incoming { group: GroupId(1), history: History(0), message: append_of(run_of(9_000)) }]);
     let memory = frame.as_ptr_range();
     let incoming = messages(frame.clone()).next().expect("one message").expect("valid");
     let Body::Append { runs, .. } = incoming.message.body else { panic!("an append") };
@@ -331,7 +342,7 @@ fn a_builder_uses_its_buffer_again_once_the_frame_is_gone() {
 #[test]
 fn another_version_is_refused_by_name() {
     let mut bytes =
-        frame_of(&[Incoming { group: GroupId(1), epoch: GroupEpoch(0), message: message(Body::TimeoutNow) }]).to_vec();
+        frame_of(&[Incoming { group: GroupId(1), history: History(0), message: message(Body::TimeoutNow) }]).to_vec();
     bytes[1] = 9;
     let frame = Bytes::from(bytes);
     assert_eq!(messages(frame.clone()).next(), Some(Err(WireError::Version { found: 9 })));

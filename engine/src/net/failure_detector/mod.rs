@@ -19,6 +19,7 @@
 pub(crate) mod rollback_check;
 
 use crate::net::failure_detector::rollback_check::RollbackCheck;
+use crate::net::origin::{send_notices, stored_notice};
 use crate::shared::{Command, HostShared, InFrame, Peer, PeerEvent, QuiesceSums, StorePosition};
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -266,6 +267,12 @@ impl FailureDetector {
                 let news = |list| PeerEvent::Gone(from, Arc::new(list));
                 self.give(list, |gone| gone.group, news);
             }
+            HostMessage::Origins(list) => {
+                let absent = self.give(list, |notice| notice.group, |list| PeerEvent::Origins(from, Arc::new(list)));
+                let asked = absent.iter().filter(|notice| notice.wants_reply);
+                let replies: Vec<_> = asked.filter_map(|n| stored_notice(&self.host, n.group, n.history)).collect();
+                send_notices(&*self.transport, from, &replies);
+            }
             HostMessage::RollbackCheck { store, incarnation, place } => {
                 self.on_asked(from, StorePosition { store, incarnation, place });
             }
@@ -350,8 +357,13 @@ impl FailureDetector {
         let mut groups = groups.to_vec();
         groups.sort_unstable();
         let messages = wire::messages_for(frame.clone(), |group| groups.binary_search(&group).is_ok());
-        let gone = messages.flatten().filter_map(|incoming| gone_of(&self.host, &incoming));
-        send_gone(&*self.transport, from, gone.collect());
+        let (mut notices, mut gone) = (Vec::new(), Vec::new());
+        for incoming in messages.flatten() {
+            notices.extend(stored_notice(&self.host, incoming.group, incoming.history));
+            gone.extend(gone_of(&self.host, &incoming));
+        }
+        send_notices(&*self.transport, from, &notices);
+        send_gone(&*self.transport, from, gone);
     }
 
     /// Routes items to their groups' workers. Returns those whose group does not run here.
@@ -414,9 +426,9 @@ pub(crate) fn send_gone(transport: &dyn Transport, to: HostId, mut gone: Vec<Sto
 
 /// The stop notice that answers a message for a group that once ran here.
 pub(crate) fn gone_of(host: &HostShared, incoming: &Incoming) -> Option<StoppedReplica> {
-    let Incoming { group, epoch, message } = incoming;
+    let Incoming { group, history, message } = incoming;
     let counts_on_it = matches!(message.body, Body::Heartbeat { .. } | Body::Quiesce { .. });
-    let gone = StoppedReplica { group: *group, epoch: *epoch, replica: message.to, as_of: host.starts() };
+    let gone = StoppedReplica { group: *group, epoch: history.epoch(), replica: message.to, as_of: host.starts() };
     (counts_on_it && host.registry.was_here(*group)).then_some(gone)
 }
 

@@ -14,7 +14,7 @@ pub mod verify;
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::shared::{HostShared, Inbox, MachineHandle};
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
-use longboat_raft::{GroupEpoch, GroupId, Index, Membership, ReplicaId, Term};
+use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{DynMachine, RequestError};
 use parking_lot::Mutex;
@@ -63,6 +63,8 @@ pub struct Published {
     pub under_way: AtomicU64,
     /// The replica cannot continue without a leader's snapshot.
     pub needs_snapshot: AtomicBool,
+    /// A member has another origin, and no leader has confirmed this replica's yet.
+    pub origin_disputed: AtomicBool,
     /// The read chunks dequeued by the step worker, as of the last ready handling.
     pub reads_taken: AtomicU64,
     /// The read chunks answered by the apply worker.
@@ -88,7 +90,7 @@ pub struct GroupShared {
     pub group: GroupId,
     /// The replica on this host.
     pub replica: ReplicaId,
-    epoch: AtomicU64,
+    history: AtomicU64,
     /// The index of its apply worker.
     pub apply_worker: usize,
     flags: ReadyFlags,
@@ -155,8 +157,8 @@ pub struct GroupParts {
     pub group: GroupId,
     /// The replica on this host.
     pub replica: ReplicaId,
-    /// The group's epoch.
-    pub epoch: GroupEpoch,
+    /// The group's epoch and fingerprint.
+    pub history: History,
     /// The effective membership.
     pub membership: Arc<Membership>,
     /// The state machine.
@@ -180,12 +182,17 @@ pub struct GroupParts {
 impl GroupShared {
     /// The group's epoch.
     pub fn epoch(&self) -> GroupEpoch {
-        GroupEpoch(self.epoch.load(Ordering::Acquire))
+        self.history().epoch()
     }
 
-    /// Called by the worker when a joining replica learns its group's epoch.
-    pub(crate) fn set_epoch(&self, epoch: GroupEpoch) {
-        self.epoch.store(epoch.0, Ordering::Release);
+    /// The group's epoch and fingerprint.
+    pub fn history(&self) -> History {
+        History(self.history.load(Ordering::Acquire))
+    }
+
+    /// Called by the worker when a joining replica learns its group's history.
+    pub(crate) fn set_history(&self, history: History) {
+        self.history.store(history.0, Ordering::Release);
     }
 
     /// The step worker that the group is assigned to.
@@ -199,7 +206,7 @@ impl GroupShared {
         Arc::new(Self {
             group: parts.group,
             replica: parts.replica,
-            epoch: AtomicU64::new(parts.epoch.0),
+            history: AtomicU64::new(parts.history.0),
             apply_worker: spread % host.apply.len(),
             flags: ReadyFlags::new(spread % host.workers.len()),
             inbox: ClientQueue::default(),

@@ -147,7 +147,7 @@ impl std::fmt::Debug for HostShared {
 pub struct HostCounters {
     /// Messages for groups or replicas that are not here, or from hosts that do not hold their sender.
     pub dropped_unknown: AtomicU64,
-    /// Messages of another epoch of their group.
+    /// Messages of another epoch or origin of their group.
     pub dropped_epoch: AtomicU64,
     /// Messages from fenced members.
     pub dropped_fenced: AtomicU64,

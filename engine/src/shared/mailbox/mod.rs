@@ -6,10 +6,10 @@ pub mod step;
 
 use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket};
 use bytes::Bytes;
-use longboat_raft::{GroupEpoch, GroupId, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
+use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
-use longboat_transport::wire::{QuiescedGroup, Side, StoppedReplica};
+use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
 use std::sync::Arc;
 
 /// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
@@ -41,8 +41,8 @@ pub enum Command {
     Deliver {
         /// The recipient.
         shared: Arc<GroupShared>,
-        /// The snapshot's epoch.
-        epoch: GroupEpoch,
+        /// The snapshot's history.
+        history: History,
         /// The host that it came from.
         from: HostId,
         /// The message.
@@ -108,6 +108,8 @@ pub enum PeerEvent {
     Differing(Arc<Vec<GroupId>>),
     /// Replicas that are not running on the peer.
     Gone(HostId, Arc<Vec<StoppedReplica>>),
+    /// The origins of the peer's replicas, to compare.
+    Origins(HostId, Arc<Vec<OriginNotice>>),
 }
 
 /// How a recovery ended.

@@ -1,0 +1,95 @@
+//! Tracks the peers whose replica of the group has another origin, and decides which side stops.
+//!
+//! Safety does not depend on the decision, since no message crosses origins. Invariant: a replica with data stops only
+//! if the voters that may share its origin are too few for a quorum.
+
+use crate::events::ReplicaEvent;
+use crate::net::origin::{expected_history, has_run, is_empty, notice};
+use crate::replica::Replica;
+use crate::replica::context::StepContext;
+use crate::shared::hosts_of;
+use longboat_raft::{History, HostId, ReplicaId, Time};
+use longboat_transport::wire::OriginNotice;
+use std::sync::atomic::Ordering;
+
+/// The election timeouts for which a mismatch counts against the quorum. The peer may have been replaced since.
+const MISMATCH_TIMEOUTS: u64 = 4;
+
+/// A peer's replica with another origin. There is at most one per host.
+#[derive(Debug)]
+pub(crate) struct Mismatch {
+    host: HostId,
+    replica: ReplicaId,
+    heard: Time,
+}
+
+impl Replica {
+    /// Whether it is joining and has neither members nor a log, so that it can adopt any history.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.core.membership().hosts.is_empty() && self.core.last().index.is_zero()
+    }
+
+    /// Whether a peer's history has the same epoch and another origin.
+    pub(crate) fn conflicts_with(&self, theirs: History) -> bool {
+        theirs.has_fingerprint()
+            && !self.is_blank()
+            && expected_history(self.history, &self.initial_membership).conflicts_with(theirs)
+    }
+
+    /// Reports and answers a conflicting replica on `host`. Returns whether this replica must stop.
+    ///
+    /// Only a Raft message (`is_message`) or a new mismatch causes notices that want a reply, so every exchange ends.
+    pub(crate) fn on_origin_mismatch(
+        &mut self,
+        cx: &mut StepContext,
+        now: Time,
+        host: HostId,
+        theirs: &OriginNotice,
+        is_message: bool,
+    ) -> bool {
+        let may_ask = self.record_mismatch(now, host, theirs.replica) || is_message;
+        let (state, leader, is_fenced) = (self.stored_state(), self.core.leader(), self.is_fenced(theirs.replica));
+        let (own, members) = (notice(&state), self.core.membership());
+        if theirs.wants_reply {
+            cx.outbound.push_origin(host, OriginNotice { wants_reply: is_message && is_empty(&state), ..own });
+        }
+        // A joined replica knows all members only from its first snapshot on.
+        let knows_members = state.snapshot.is_some() || !self.initial_membership.hosts.is_empty();
+        if !knows_members || leader.is_some_and(|leader| leader != self.config.replica) {
+            return false;
+        }
+        let has_member = members.hosts.values().any(|member| member.host == host);
+        if leader.is_none() && may_ask {
+            // A witness or non-voting member never campaigns, and would hear only from the other side's leader.
+            for other in hosts_of(self.shared.host.config.host, members).into_iter().filter(|other| *other != host) {
+                cx.outbound.push_origin(other, OriginNotice { wants_reply: true, ..own });
+            }
+        }
+        if leader.is_none() && has_member && !has_run(&state) {
+            self.shared.published.origin_disputed.store(true, Ordering::Release);
+        }
+        // Even a majority must not present an empty group in place of one that has data. It loses nothing by stopping.
+        let hides_data = is_empty(&state) && theirs.has_data && !is_fenced && (has_member || members.hosts.len() == 1);
+        let window = MISMATCH_TIMEOUTS * self.core.shared_config().election_timeout_nanos;
+        let differs = |voter| {
+            let mut recent = self.cold.mismatches.iter().filter(|m| now.nanos_since(m.heard) <= window);
+            recent.any(|m| m.replica == voter && members.host_of(voter) == Some(m.host))
+        };
+        hides_data || longboat_raft::quorum::is_blocked(members, differs)
+    }
+
+    /// Returns whether the mismatch is new, and reports it if so.
+    fn record_mismatch(&mut self, heard: Time, host: HostId, peer: ReplicaId) -> bool {
+        let is_new = !self.cold.mismatches.iter().any(|m| (m.host, m.replica) == (host, peer));
+        self.cold.mismatches.retain(|m| m.host != host);
+        self.cold.mismatches.push(Mismatch { host, replica: peer, heard });
+        if is_new {
+            let remedy = "create a group with the same members and the same export on every host; to grow a group or \
+                replace a mismatched replica, stop that replica, remove its data, start it with Join under a new replica \
+                ID, and call add_voter or replace_replica";
+            tracing::error!(group = %self.config.group, replica = %self.config.replica, %host, %peer, remedy, "peer's replica was created from other members or another export; ignoring its messages");
+            self.shared.emit(|| ReplicaEvent::OriginMismatch { host, peer, remedy });
+        }
+        is_new
+    }
+}
