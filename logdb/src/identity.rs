@@ -13,6 +13,10 @@ use std::path::Path;
 
 const MAGIC: [u8; 8] = *b"LONGBOAT";
 const VERSION: u32 = 3;
+/// The version after an upgrade is finalized, which builds at feature level 0 refuse to open.
+const VERSION_FINALIZED: u32 = 4;
+/// The low 32 bits of the ID of a store that was created at feature level 1. An older store's are random.
+const NEW_STORE_TAG: u32 = 0x4C42_0001;
 const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
@@ -24,8 +28,29 @@ pub(crate) const LOCK: &str = "LOCK";
 /// Where file systems put what they repaired. A directory may be the root of one.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// The directory's store; `None` when it has no identity yet.
-pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option<StoreId>, OpenError> {
+/// Whether a store was created at this build's feature level, rather than upgraded to it.
+pub fn is_new_store(store: StoreId) -> bool {
+    store.0 as u32 == NEW_STORE_TAG
+}
+
+/// Whether the upgrade of the store in `dir` is finalized.
+///
+/// # Errors
+/// Fails if the store's identity is unreadable or belongs to another host.
+pub fn is_finalized(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<bool, OpenError> {
+    Ok(read(disk, dir, host)?.is_some_and(|(_, version)| version == VERSION_FINALIZED))
+}
+
+/// Durably raises the version of the store in `dir`, which must be open, so that older builds refuse it.
+///
+/// # Errors
+/// After a failure or a crash, the store has either version.
+pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId) -> io::Result<()> {
+    write_version(disk, dir, host, store, VERSION_FINALIZED)
+}
+
+/// The directory's store and its version; `None` when it has no identity yet.
+pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option<(StoreId, u32)>, OpenError> {
     let path = dir.join(FILE);
     if !disk.exists(&path) {
         return Ok(None);
@@ -39,8 +64,10 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     file.read_exact_at(&mut bytes, 0)?;
     let Some(mut b) = bytes.strip_prefix(&MAGIC) else { return Err(foreign("wrong magic number".into())) };
     let (version, sum) = (b.get_u32_le(), b.get_u32_le());
-    if version != VERSION {
-        return Err(foreign(format!("format version is {version}, this build supports {VERSION}")));
+    if version != VERSION && version != VERSION_FINALIZED {
+        return Err(foreign(format!(
+            "format version is {version}, this build supports {VERSION} and {VERSION_FINALIZED}"
+        )));
     }
     if sum != crc32c(0, b) {
         return Err(OpenError::Corrupt(format!("{}: checksum mismatch", path.display())));
@@ -51,14 +78,18 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     }
     // The file may be visible but not durable, if the previous process died between rename and sync.
     disk.sync_dir(dir)?;
-    Ok(Some(store))
+    Ok(Some((store, version)))
 }
 
 /// Gives the directory its identity, durably.
 pub(crate) fn write(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId) -> io::Result<()> {
+    write_version(disk, dir, host, store, VERSION)
+}
+
+fn write_version(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, version: u32) -> io::Result<()> {
     let mut bytes = Vec::with_capacity(BYTES);
     bytes.put_slice(&MAGIC);
-    bytes.put_u32_le(VERSION);
+    bytes.put_u32_le(version);
     bytes.put_u32_le(0);
     bytes.put_u64_le(host.0);
     bytes.put_u128_le(store.0);
@@ -85,7 +116,7 @@ pub(crate) enum Ids {
 impl Ids {
     pub(crate) fn store(self) -> io::Result<StoreId> {
         match self {
-            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?))),
+            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << 32 | u128::from(NEW_STORE_TAG))),
             Self::Seeded(seed) => Ok(StoreId(u128::from(mix(seed, 1)) << 64 | u128::from(mix(seed, 2)))),
         }
     }

@@ -35,6 +35,7 @@ pub use config::RocksEnv;
 pub use config::{
     JOURNAL_BYTES_MAX_DEFAULT, KeyValue, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SharedLogConfig,
 };
+pub use identity::{finalize, is_finalized, is_new_store};
 pub use plants::PLANTS;
 pub use store::SharedLog;
 

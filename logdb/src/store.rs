@@ -48,7 +48,7 @@ impl SharedLog {
         disk.create_dir_all(dir)?;
         let mut locks = vec![lock(&disk, dir)?];
         let (store, kv) = match identity::read(&disk, dir, config.host_id)? {
-            Some(store) => {
+            Some((store, _)) => {
                 lock_journal(&disk, &config, &mut locks)?;
                 Space::new(Arc::clone(&disk), &config).prepare_open();
                 (store, open_kv(&disk, &config)?)

@@ -18,7 +18,7 @@ use longboat_logdb::{LogStats, SharedLog, SnapshotRecord};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
-use longboat_transport::{StaticRegistry, TcpConfig, TcpTransport, Transport, TransportStats};
+use longboat_transport::{StaticRegistry, TcpConfig, TcpTransport, Transport, TransportStats, UpgradeError};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::net::SocketAddr;
@@ -74,6 +74,8 @@ pub struct HostInfo {
     pub host: HostId,
     /// The store ID, which identifies the data directory.
     pub store: StoreId,
+    /// Whether this host refuses older builds. See [`NodeHost::finalize_upgrade`].
+    pub upgrade_finalized: bool,
     /// The number of running replicas.
     pub groups: usize,
     /// The number of running replicas that are leaders.
@@ -168,7 +170,7 @@ impl NodeHost {
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let disk = Arc::new(RealDisk);
+        let disk: SharedDisk = Arc::new(RealDisk);
         let log = SharedLog::open(disk.clone(), config.log())?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
@@ -185,6 +187,9 @@ impl NodeHost {
             },
             registry.clone(),
         )?;
+        let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
+        let finalized = longboat_logdb::is_finalized(&disk, &dir, id)?;
+        transport.attach_store(finalized, move || longboat_logdb::finalize(&store_disk, &dir, id, store));
         let engine = config.engine(incarnation ^ config.host_id.0.rotate_left(48), incarnation);
         let layout = layout(&config);
         let notifiers = layout.notifiers(&engine);
@@ -410,6 +415,20 @@ impl NodeHost {
         self.inner.registry.remove_peer(host);
     }
 
+    /// Ends a rolling upgrade. **Afterwards no host can be rolled back to an older build.**
+    ///
+    /// Call this on one host once all hosts run this build. It blocks until the store's new version is durable. The
+    /// other hosts follow with the next frame that they receive; see [`HostInfo::upgrade_finalized`]. Repeating the call
+    /// is harmless. A cluster whose data directories were all created by this build finalizes by itself.
+    ///
+    /// # Errors
+    /// Fails if a peer, or the host of a member of a running group, is not connected or runs an older build. Also fails
+    /// if the store cannot be written.
+    pub fn finalize_upgrade(&self) -> Result<(), UpgradeError> {
+        let _directory_lock = self.starter().ok_or(UpgradeError::Closed)?;
+        self.inner.transport.finalize_upgrade(&self.inner.shared.peers.sharing())
+    }
+
     /// Returns the last known store ID of a peer, or `None` if it has never connected.
     ///
     /// After a peer loses its data directory, call [`Replica::replace_replica`] or [`Replica::add_voter`] only on a
@@ -442,6 +461,7 @@ impl NodeHost {
         HostInfo {
             host: shared.config.host,
             store: self.inner.store,
+            upgrade_finalized: self.inner.transport.is_finalized(),
             groups: groups.len(),
             silent: shared.peers.quiesced.load(Ordering::Relaxed),
             suspected_hosts: shared.peers.suspected(),

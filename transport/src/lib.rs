@@ -23,7 +23,7 @@ pub mod wire;
 pub use in_process::{InProcessHub, InProcessTransport};
 pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
-pub use tcp::{BindError, TcpConfig, TcpTransport};
+pub use tcp::{BindError, TcpConfig, TcpTransport, UpgradeError};
 
 /// A traffic class. Each has its own connection, so bulk data never delays control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -77,6 +77,15 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
+
+    /// Finalizes the upgrade if `members` and all hosts in the registry are connected at this build's feature level.
+    /// Blocks on the disk. A transport that cannot reach another build has nothing to do.
+    ///
+    /// # Errors
+    /// Names the first host that is in the way, or the failed write.
+    fn finalize_upgrade(&self, _members: &[HostId]) -> Result<(), UpgradeError> {
+        Ok(())
+    }
 
     /// The current counters.
     fn stats(&self) -> TransportStats;

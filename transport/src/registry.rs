@@ -14,6 +14,9 @@ pub trait Registry: Send + Sync + 'static {
     /// The address that `host` listens on.
     fn resolve(&self, host: HostId) -> Option<SocketAddr>;
 
+    /// All hosts that have an address.
+    fn hosts(&self) -> Vec<HostId>;
+
     /// Subscribes to address changes. Optional: the transport also resolves the address on each connection attempt.
     fn watch(&self, watcher: AddressWatcher) {
         drop(watcher);
@@ -54,6 +57,10 @@ impl StaticRegistry {
 }
 
 impl Registry for StaticRegistry {
+    fn hosts(&self) -> Vec<HostId> {
+        self.addresses.read().keys().copied().collect()
+    }
+
     fn resolve(&self, host: HostId) -> Option<SocketAddr> {
         self.addresses.read().get(&host).copied()
     }

@@ -26,7 +26,10 @@ pub mod sockets;
 #[allow(unsafe_code)]
 mod system;
 mod token;
+mod upgrade;
 mod wake;
+
+pub use upgrade::UpgradeError;
 
 use crate::counters::{Counters, bump};
 use crate::registry::Registry;
@@ -164,6 +167,7 @@ struct Shared {
     registry: Arc<dyn Registry>,
     sockets: Arc<dyn Sockets>,
     counters: Counters,
+    upgrade: upgrade::Upgrade,
     peers: RwLock<Peers>,
     /// Hosts whose address has changed, for the polling thread.
     moved: Mutex<Vec<HostId>>,
@@ -272,6 +276,7 @@ impl TcpTransport {
             registry,
             sockets,
             counters: Counters::default(),
+            upgrade: upgrade::Upgrade::default(),
             peers: RwLock::default(),
             moved: Mutex::default(),
             attention: AtomicBool::new(false),
@@ -356,6 +361,10 @@ impl Transport for TcpTransport {
 
     fn wake(&self) {
         self.shared.sockets.wake();
+    }
+
+    fn finalize_upgrade(&self, members: &[HostId]) -> Result<(), UpgradeError> {
+        self.finalize_with(members)
     }
 
     fn stats(&self) -> TransportStats {

@@ -1,6 +1,7 @@
 //! The transport poller: reads sockets and hands each frame to the workers that it concerns.
 
 use crate::net::failure_detector::FailureDetector;
+use crate::net::upgrade::finalize_new_cluster;
 use crate::shared::{HostShared, InFrame};
 use crate::snapshot::SnapshotIo;
 use crate::util::{Work, Worker};
@@ -16,6 +17,8 @@ pub struct Poller {
     transport: Arc<dyn Transport>,
     sink: Sink,
     shrink_seen: u64,
+    /// When to check next whether this is a new cluster.
+    finalize_at: Option<Time>,
 }
 
 struct Sink {
@@ -33,7 +36,12 @@ impl Poller {
         let touched = vec![false; host.workers.len()];
         let detector = FailureDetector::new(Arc::clone(&host), Arc::clone(&transport));
         let now = host.clock.now();
-        Self { transport, sink: Sink { host, snapshots, touched, detector, now }, shrink_seen: 0 }
+        Self {
+            transport,
+            sink: Sink { host, snapshots, touched, detector, now },
+            shrink_seen: 0,
+            finalize_at: Some(now),
+        }
     }
 }
 
@@ -122,6 +130,9 @@ impl Worker for Poller {
         }
         // After delivery, so that a peer whose frames just arrived is not suspected.
         let next = self.sink.detector.round(now);
+        if self.finalize_at.is_some_and(|at| at <= now) {
+            self.finalize_at = finalize_new_cluster(&self.sink.host, &*self.transport, now);
+        }
         if self.sink.host.shrink.is_new(&mut self.shrink_seen) {
             self.transport.shrink();
         }

@@ -4,3 +4,4 @@ pub(crate) mod failure_detector;
 pub(crate) mod origin;
 pub(crate) mod outbound;
 pub mod outbox;
+pub(crate) mod upgrade;

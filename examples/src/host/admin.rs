@@ -92,6 +92,10 @@ impl KvHost {
                     }))
                 }))
             }
+            Admin::Finalize => {
+                self.host.finalize_upgrade().map_err(|error| format!("ERR {error}"))?;
+                Ok(at_once(Said::Line("OK".to_owned())))
+            }
             Admin::Store { host } => Ok(at_once(Said::Line(self.store(host)?))),
             Admin::Info { group: Some(group) } => Ok(at_once(Said::Text(self.figures(group)?))),
             Admin::Info { group: None } => {

@@ -21,6 +21,8 @@ pub enum Kind {
 /// An admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admin {
+    /// Finalizes a rolling upgrade.
+    Finalize,
     /// Lists a group's members.
     Members {
         /// The group.
@@ -125,7 +127,7 @@ impl Said {
 
 const USAGE: &str = "ERR LONGBOAT takes MEMBERS g, TRANSFER g to, ADD g id host [NONVOTING|WITNESS], \
                      JOIN g id [WITNESS], REMOVE g id, FORGET g, REPLACE g old new host, SNAPSHOT g, EXPORT g dir, \
-                     STORE host, or INFO [g]";
+                     STORE host, FINALIZE, or INFO [g]";
 
 /// Reads the arguments after `LONGBOAT`.
 ///
@@ -157,6 +159,7 @@ pub(crate) fn interpret(args: &[Bytes]) -> Result<Admin, String> {
             Ok(Admin::Snapshot { group: number(0)?, export_to: Some(PathBuf::from(dir)) })
         }
         (b"STORE", 1) => Ok(Admin::Store { host: number(0)? }),
+        (b"FINALIZE", 0) => Ok(Admin::Finalize),
         (b"INFO", 0) => Ok(Admin::Info { group: None }),
         (b"INFO", 1) => Ok(Admin::Info { group: Some(number(0)?) }),
         _ => Err(USAGE.to_owned()),

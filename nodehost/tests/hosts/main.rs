@@ -26,5 +26,6 @@ mod snapshots;
 mod stalls;
 mod stores;
 mod trap;
+mod upgrades;
 mod verify;
 mod witness;

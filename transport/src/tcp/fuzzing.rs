@@ -134,13 +134,13 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
     let (counters, mut reader, mut count) = (Counters::default(), Reader::default(), 0);
     for piece in [front, back] {
         far.write_all(piece).expect("a socket has room for little");
-        if connection.read(&counters, &mut reader, &mut count).is_err() {
+        if connection.read(&counters, &Default::default(), &mut reader, &mut count).is_err() {
             return reader.0;
         }
     }
     // A closed socket stays open while another process inspects it, as tools that list open files do.
     far.shutdown(Shutdown::Write).expect("a connected socket");
-    let ended = connection.read(&counters, &mut reader, &mut count);
+    let ended = connection.read(&counters, &Default::default(), &mut reader, &mut count);
     assert!(ended.is_err(), "the other side has closed");
     reader.0
 }
@@ -155,7 +155,7 @@ fn framed(lane: Lane, mut body: Vec<u8>) -> Vec<u8> {
             at += Run::make_sums(&mut body[at..]).unwrap_or(1);
         }
     }
-    [&FrameHeader::encode(WIRE_VERSION, &body, body.len())[..], &body].concat()
+    [&FrameHeader::encode(WIRE_VERSION, false, &body, body.len())[..], &body].concat()
 }
 
 #[cfg(test)]

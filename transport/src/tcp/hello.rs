@@ -92,6 +92,8 @@ pub(super) enum HelloError {
         "two processes are host {host}: another one is connected, this one has store {store}; each host needs an id of its own"
     )]
     Duplicate { host: HostId, store: StoreId },
+    #[error("host {0} runs an older build, and the cluster's upgrade is finalized; upgrade that host")]
+    OlderBuild(HostId),
     #[error("rejected by peer: {0}")]
     Refused(String),
 }

@@ -5,6 +5,7 @@ use super::hello::{Greeting, Hello, HelloError};
 use super::receive::{ReceiveBuffer, Received};
 use super::sockets::Connection;
 use super::token;
+use super::upgrade::Upgrade;
 use crate::counters::Counters;
 use crate::{FrameSink, Lane};
 use longboat_raft::HostId;
@@ -28,6 +29,8 @@ pub(super) enum CloseReason {
     Frame(#[from] FrameError),
     #[error(transparent)]
     Hello(#[from] HelloError),
+    #[error("the peer has finalized the upgrade, but the new store version cannot be written here: {0}")]
+    Finalize(std::io::Error),
     #[error("handshake timed out")]
     Late,
     #[error("evicted: too many connections are awaiting a handshake")]
@@ -39,10 +42,10 @@ pub(super) enum CloseReason {
 }
 
 impl CloseReason {
-    /// Whether the peer violated the protocol.
+    /// Whether the peer violated the protocol or cannot be served.
     pub(super) fn is_bad(&self) -> bool {
         match self {
-            Self::Truncated | Self::Frame(_) | Self::Hello(_) | Self::Late | Self::Evicted => true,
+            Self::Truncated | Self::Frame(_) | Self::Hello(_) | Self::Finalize(_) | Self::Late | Self::Evicted => true,
             Self::Closed | Self::Broken(_) | Self::Replaced | Self::Forgotten => false,
         }
     }
@@ -93,6 +96,7 @@ impl Inbound {
     pub(super) fn read(
         &mut self,
         counters: &Counters,
+        upgrade: &Upgrade,
         sink: &mut dyn FrameSink,
         frames: &mut usize,
     ) -> Result<Read, CloseReason> {
@@ -104,7 +108,7 @@ impl Inbound {
                     Some(hello) => return Ok(Read::Greeted(hello)),
                     None => 0,
                 },
-                Phase::Open(greeting) => self.deliver(greeting, counters, sink, frames)?,
+                Phase::Open(greeting) => self.deliver(greeting, counters, upgrade, sink, frames)?,
             };
             if drained || left == 0 {
                 return Ok(Read::Later);
@@ -127,9 +131,12 @@ impl Inbound {
         &mut self,
         from: Greeting,
         counters: &Counters,
+        upgrade: &Upgrade,
         sink: &mut dyn FrameSink,
         frames: &mut usize,
-    ) -> Result<usize, FrameError> {
+    ) -> Result<usize, CloseReason> {
+        // The connection may be older than the finalization.
+        upgrade.admit(from)?;
         let bytes = &mut self.buffer.bytes;
         while bytes.len() >= FRAME_HEADER_BYTES {
             let header = FrameHeader::decode(bytes, from.version)?;
@@ -139,6 +146,9 @@ impl Inbound {
             }
             let body = bytes.split_to(total).freeze().slice(FRAME_HEADER_BYTES..);
             header.check(&body)?;
+            if header.finalized {
+                upgrade.finalize().map_err(CloseReason::Finalize)?;
+            }
             counters.received(body.len());
             *frames += 1;
             sink.frame(from.host, from.lane, body);

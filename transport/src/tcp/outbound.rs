@@ -42,6 +42,14 @@ impl Peer {
         Self { host, lanes }
     }
 
+    /// The feature level of the host at the registered address, while it is connected.
+    pub(super) fn level(&self) -> Option<u32> {
+        match &self.lanes[Lane::Control as usize].lock().link {
+            Link::Up { greeting, .. } => Some(greeting.level),
+            _ => None,
+        }
+    }
+
     /// Whether the host at the registered address has reported `store` on a live connection.
     pub(super) fn shows(&self, store: StoreId) -> bool {
         let shows = |link: &Link| matches!(link, Link::Up { greeting, .. } if greeting.store == store);
@@ -140,7 +148,11 @@ impl Outbound {
         // Decided per connection, because the peer may have been rolled back since the frame was built.
         let downgraded = (greeting.level == 0).then(|| crate::wire::to_level_zero(parts));
         let Some(parts) = downgraded.as_ref().map_or(Some(parts), Option::as_deref) else { return Sent::Unreachable };
-        let header = FrameHeader::encode(greeting.version, &parts[0], len);
+        let finalized = shared.upgrade.is_finalized();
+        if finalized && downgraded.is_some() {
+            return Sent::Unreachable;
+        }
+        let header = FrameHeader::encode(greeting.version, finalized, &parts[0], len);
         let mut written = 0;
         if self.queue.is_empty() {
             let buffers = std::iter::once(&header[..]).chain(parts.iter().map(|part| &part[..]));
@@ -261,7 +273,7 @@ impl Outbound {
             Ok(Some(answer)) => answer.check_answer(&shared.config, self.host, self.lane),
             Err(error) => Err(error),
         };
-        match greeting {
+        match greeting.and_then(|greeting| shared.upgrade.admit(greeting)) {
             Ok(greeting) => {
                 let Link::Greeting { socket, .. } = std::mem::replace(&mut self.link, Link::Idle) else {
                     unreachable!("state checked by caller");

@@ -188,7 +188,7 @@ impl Poller {
         // Twice at most: the handshake, and the frames that came with it.
         while let Some(connection) = self.inbound.at(slot, generation) {
             connection.heard = Some(now);
-            match connection.read(&shared.counters, sink, frames) {
+            match connection.read(&shared.counters, &shared.upgrade, sink, frames) {
                 Ok(Read::Later) => return,
                 Ok(Read::Greeted(hello)) => match self.greeted(shared, sink, now, slot, &hello) {
                     Ok(()) => {}
@@ -209,7 +209,10 @@ impl Poller {
         hello: &Hello,
     ) -> Result<(), HelloError> {
         let known = |host| shared.registry.resolve(host).is_some();
-        let judged = hello.check_request(&shared.config, known).and_then(|greeting| self.admit(shared, greeting, now));
+        let judged = hello
+            .check_request(&shared.config, known)
+            .and_then(|greeting| shared.upgrade.admit(greeting))
+            .and_then(|greeting| self.admit(shared, greeting, now));
         let answer = Hello::answer(&shared.config, hello, judged.as_ref().err()).encode_enveloped();
         let generation = self.inbound.generation(slot);
         let connection = self.inbound.at(slot, generation).expect("the caller has just read from it");

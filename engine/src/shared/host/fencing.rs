@@ -309,6 +309,11 @@ impl PeerStores {
         }
     }
 
+    /// The latest store of every peer that has ever connected.
+    pub(crate) fn ids(&self) -> Vec<StoreId> {
+        self.table.read().values().map(|known| known.standing.store).collect()
+    }
+
     /// The last known position of a peer's store.
     pub fn standing(&self, host: HostId) -> Option<StorePosition> {
         self.table.read().get(&host).map(|known| known.standing)

@@ -99,6 +99,10 @@ impl Incarnations {
         self.place.store(place, Ordering::Release);
     }
 
+    pub(crate) fn store(&self) -> StoreId {
+        self.store
+    }
+
     /// Whether this store's history includes `heard`. Returns `None` for another store ID; the peer learns of that
     /// change separately.
     pub fn follows(&self, heard: StorePosition) -> Option<bool> {

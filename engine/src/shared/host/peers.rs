@@ -113,6 +113,11 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
+    /// The hosts with a member of a group that runs here.
+    pub fn sharing(&self) -> Vec<HostId> {
+        self.peers.read().values().filter(|p| p.shares.load(Ordering::Relaxed) > 0).map(|p| p.host).collect()
+    }
+
     /// Gets or creates a peer. There are as many as the memberships name hosts.
     pub fn peer(&self, host: HostId) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&host) {

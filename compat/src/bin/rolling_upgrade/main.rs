@@ -5,6 +5,8 @@
 //! each step, every acknowledged write is read through every host.
 #![forbid(unsafe_code)]
 
+mod finalization;
+
 use longboat_examples::client::{Client, Reply};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -26,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
     let outcome = match &args[1..] {
-        [old, new] => run(old, new),
+        [old, new] => run(old, new).and_then(|()| finalization::run(old, new)),
         _ => Err("usage: rolling_upgrade OLD_SHARDED_KV NEW_SHARDED_KV".into()),
     };
     outcome.inspect_err(|error| eprintln!("rolling_upgrade: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
@@ -38,8 +40,7 @@ fn run(old: &str, new: &str) -> Result {
         return Err(format!("{old} and {new} are the same binary").into());
     }
     let dir = tempfile::tempdir()?;
-    let listeners = (0..2 * HOSTS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-    let addresses = listeners.into_iter().map(|l| l.local_addr()).collect::<std::io::Result<Vec<_>>>()?;
+    let addresses = free_addresses()?;
     let (raft, resp) = addresses.split_at(HOSTS);
     let spawn = |host: usize, binary: &str| Process::spawn(binary, dir.path(), host, raft, resp[host]);
     let load = Load::default();
@@ -76,6 +77,12 @@ fn run(old: &str, new: &str) -> Result {
         load.stop.store(true, Ordering::Relaxed);
         outcome
     })
+}
+
+/// A Raft address for each host, then a client address for each.
+fn free_addresses() -> std::io::Result<Vec<SocketAddr>> {
+    let listeners = (0..2 * HOSTS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
+    listeners.into_iter().map(|l| l.local_addr()).collect()
 }
 
 /// A server process, killed with SIGKILL when dropped.

@@ -1,0 +1,153 @@
+//! Finalization and origin fingerprints in clusters that mix the two binaries.
+
+use super::{HOSTS, Process, Result, ask, counter, free_addresses, retry};
+use longboat_examples::client::Reply;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use tempfile::TempDir;
+
+/// Enough to put some in every group.
+const KEYS: usize = 40;
+const FINALIZE: [&str; 2] = ["LONGBOAT", "FINALIZE"];
+
+pub(super) fn run(old: &str, new: &str) -> Result {
+    finalize(old, new)?;
+    // A group that the old binary created has no fingerprint. One that it only ran has kept it.
+    [old, new].into_iter().try_for_each(|creator| extend_peers(creator, old, new))
+}
+
+fn finalize(old: &str, new: &str) -> Result {
+    let mut cluster = Cluster::new()?;
+    [old, new, new].into_iter().enumerate().try_for_each(|(host, binary)| cluster.start(host, binary, HOSTS))?;
+    cluster.write_and_read(1, 0)?;
+    cluster.expect_error(1, &FINALIZE, "host 1 runs an older build")?;
+    cluster.processes[0] = None;
+    cluster.expect_error(1, &FINALIZE, "host 1 is not connected")?;
+    println!("new hosts work with an old one, which blocks finalization whether it is up or down");
+
+    cluster.start(0, new, HOSTS)?;
+    cluster.write_and_read(0, 2)?;
+    fs::write(cluster.data(2).join("store.next"), b"LONGBOAT\x04")?;
+    cluster.start(2, old, HOSTS)?;
+    cluster.write_and_read(2, 1)?;
+    println!("a host rolls back after all were upgraded, with the leftover of a crash during finalization");
+
+    // A directory in place of the temporary file keeps the third host from finalizing with the others.
+    let obstacle = cluster.data(2).join("store.next");
+    fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle))?;
+    cluster.start(2, new, HOSTS)?;
+    retry("finalization", || ask(cluster.resp(0), &FINALIZE))?;
+    cluster.start(0, old, HOSTS)?;
+    let process = cluster.processes[0].as_mut().expect("started");
+    retry("the old binary to refuse the store", || {
+        Ok(process.0.try_wait()?.filter(|s| !s.success()).ok_or("it has not failed")?)
+    })?;
+    cluster.start(0, new, HOSTS)?;
+    cluster.expect_finalized(1)?;
+    println!("finalization survives a crash and spreads, and the old binary refuses the store");
+
+    cluster.start(2, old, HOSTS)?;
+    cluster.expect_refused(2)?;
+    cluster.processes[2] = None;
+    let aside = cluster.dir.path().join("aside");
+    fs::remove_dir(&obstacle).and_then(|()| fs::rename(cluster.data(2), &aside))?;
+    cluster.start(2, old, HOSTS)?;
+    cluster.expect_refused(2)?;
+    println!("the old binary is refused, both rolled back during finalization and wiped");
+
+    cluster.processes[2] = None;
+    fs::remove_dir_all(cluster.data(2)).and_then(|()| fs::rename(&aside, cluster.data(2)))?;
+    cluster.start(2, new, HOSTS)?;
+    cluster.write_and_read(0, 2)?;
+    cluster.expect_finalized(2)?;
+    println!("the refused host returns on the new binary, unfenced");
+    Ok(())
+}
+
+fn extend_peers(creator: &str, old: &str, new: &str) -> Result {
+    let mut cluster = Cluster::new()?;
+    for binary in [creator, old] {
+        cluster.start(0, binary, 1)?;
+        cluster.write_and_read(0, 0)?;
+    }
+    (0..HOSTS).try_for_each(|host| cluster.start(host, new, HOSTS))?;
+    for (host, key) in (1..HOSTS).flat_map(|host| (0..KEYS).map(move |key| (host, key.to_string()))) {
+        cluster.expect_error(host, &["GET", &key], "created from other members")?;
+    }
+    cluster.read(0)?;
+    println!("extending the peers of a host that ran the old binary loses no key, and the new hosts serve nothing");
+    Ok(())
+}
+
+struct Cluster {
+    processes: [Option<Process>; HOSTS],
+    addresses: Vec<SocketAddr>,
+    /// The value of every key.
+    value: u64,
+    dir: TempDir,
+}
+
+impl Cluster {
+    fn new() -> Result<Self> {
+        Ok(Self { processes: Default::default(), addresses: free_addresses()?, value: 0, dir: tempfile::tempdir()? })
+    }
+
+    fn resp(&self, host: usize) -> SocketAddr {
+        self.addresses[HOSTS + host]
+    }
+
+    fn data(&self, host: usize) -> PathBuf {
+        self.dir.path().join((host + 1).to_string())
+    }
+
+    /// Kills the host if it runs, and starts it with the first `peers` hosts as its peers.
+    fn start(&mut self, host: usize, binary: &str, peers: usize) -> Result {
+        self.processes[host] = None;
+        let process = Process::spawn(binary, self.dir.path(), host, &self.addresses[..peers], self.resp(host))?;
+        self.processes[host] = Some(process);
+        Ok(())
+    }
+
+    fn write_and_read(&mut self, writer: usize, reader: usize) -> Result {
+        self.value += 1;
+        for key in 0..KEYS {
+            retry("a write", || ask(self.resp(writer), &["SET", &key.to_string(), &self.value.to_string()]))?;
+        }
+        self.read(reader)
+    }
+
+    fn read(&self, host: usize) -> Result {
+        (0..KEYS).try_for_each(|key| match retry("a read", || ask(self.resp(host), &["GET", &key.to_string()]))? {
+            Reply::Bulk(Some(value)) if value == self.value.to_string().as_bytes() => Ok(()),
+            other => Err(format!("key {key} on host {} is {other:?}, expected {}", host + 1, self.value).into()),
+        })
+    }
+
+    fn expect_error(&self, host: usize, command: &[&str], text: &str) -> Result {
+        retry(&format!("the error \"{text}\""), || match ask(self.resp(host), command) {
+            Err(error) if error.to_string().contains(text) => Ok(()),
+            other => Err(format!("{other:?}").into()),
+        })
+    }
+
+    fn expect_finalized(&self, host: usize) -> Result {
+        retry("store version 4", || match fs::read(self.data(host).join("store"))?[8] {
+            4 => Ok(()),
+            version => Err(format!("host {} has version {version}", host + 1).into()),
+        })
+    }
+
+    /// Checks that the host's handshakes fail, and that it gets none of the entries that the first two hosts commit.
+    fn expect_refused(&mut self, host: usize) -> Result {
+        retry("refused handshakes", || match counter(self.resp(host), "frames_refused")? {
+            0..4 => Err("too few".into()),
+            _ => Ok(()),
+        })?;
+        self.write_and_read(0, 1)?;
+        match counter(self.resp(host), "log_entries")? {
+            0 => Ok(()),
+            count => Err(format!("the old binary received {count} entries after finalization").into()),
+        }
+    }
+}
