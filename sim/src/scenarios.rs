@@ -4,6 +4,7 @@
 //! tests and `longboat-sim mutants` run them.
 
 pub mod disk_full;
+pub mod origins;
 pub mod quiesce;
 pub mod replay;
 

@@ -89,6 +89,8 @@ struct Group {
     copies: BTreeMap<HostId, Shadow>,
     /// Where the replica is that an import has left out: what it has and does is of a history that has ended.
     straggler: Option<HostId>,
+    /// The group has several histories on purpose, and its scenario checks it.
+    exempt: bool,
     /// What was known when the group was exported.
     exported: Option<imports::Exported>,
 }
@@ -284,9 +286,17 @@ impl Oracle {
 
     fn with(&self, group: GroupId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
         let mut state = self.state.lock();
-        if let Err(what) = check(state.groups.entry(group).or_default()) {
+        let model = state.groups.entry(group).or_default();
+        if !model.exempt
+            && let Err(what) = check(model)
+        {
             self.found(&mut state, format!("group {group}: {what}"));
         }
+    }
+
+    /// Leaves the checks of a group with several histories to its scenario.
+    pub(crate) fn exempt(&self, group: GroupId) {
+        self.state.lock().groups.entry(group).or_default().exempt = true;
     }
 
     fn found(&self, state: &mut State, what: String) {
@@ -376,6 +386,9 @@ impl Oracle {
                 .word(hard.commit.0);
             state.hash.word(runs.first().map_or(0, |r| r.first().0)).word(runs.last().map_or(0, |r| r.last().0));
             let group = state.groups.entry(update.group).or_default();
+            if group.exempt {
+                continue;
+            }
             if group.leading.get(&host) == Some(&hard.term) {
                 // One that stops in the same round is not looked at any more, and begins again from there.
                 group.tells(hard.term, hard.commit);

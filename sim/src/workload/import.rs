@@ -288,7 +288,7 @@ impl World {
     }
 }
 
-fn poll(pending: &mut Pending<SnapshotOutcome>) -> Option<Result<SnapshotOutcome, RequestError>> {
+pub(crate) fn poll(pending: &mut Pending<SnapshotOutcome>) -> Option<Result<SnapshotOutcome, RequestError>> {
     match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => Some(done),
         Poll::Pending => None,

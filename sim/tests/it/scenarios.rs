@@ -12,6 +12,8 @@ macro_rules! scenario_tests {
 scenario_tests! {
     disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else,
     disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up,
+    origins::a_replica_restored_from_another_export_stops_and_the_majority_continues,
+    origins::new_hosts_with_an_extended_bootstrap_list_stop,
     quiesce::groups_of_a_dead_host_elect_within_two_election_timeouts,
     quiesce::followers_whose_disks_hang_while_their_leader_dies_elect_another,
     quiesce::a_host_that_is_back_before_its_groups_turn_came_goes_on_leading,
