@@ -3,8 +3,8 @@
 //! The requests of a chunk share one [`Completion`], which costs one allocation per chunk and one lock acquisition per
 //! batch of results. Each [`Pending`] refers to one of its slots.
 //!
-//! Invariants: the first outcome of a slot is final; dropping an unresolved `Pending` leaks nothing; waiters are woken
-//! outside the lock.
+//! Invariants: the first outcome of a slot is final; dropping an unresolved `Pending` releases its waker; wakers are
+//! woken and dropped outside the lock, and a panic in one does not reach the thread that resolves its slot.
 
 use crate::error::RequestError;
 use crate::sync::{Condvar, Mutex};
@@ -13,6 +13,7 @@ use std::any::Any;
 use std::fmt;
 use std::future::Future;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -85,7 +86,9 @@ impl<T: Send + 'static> Completion<T> {
             self.ready.notify_all();
         }
         for waker in wakers {
-            waker.wake();
+            if catch_unwind(AssertUnwindSafe(|| waker.wake())).is_err() {
+                tracing::error!("a request's waker panicked; its task may not be polled again");
+            }
         }
     }
 
@@ -117,7 +120,9 @@ impl<T: Send + 'static> Completion<T> {
         for slot in inner.range(range) {
             if let Slot::Waiting(w) = slot {
                 if !w.as_ref().is_some_and(|w| w.will_wake(waker)) {
-                    *w = Some(waker.clone());
+                    let replaced = w.replace(waker.clone());
+                    drop(inner);
+                    drop(replaced);
                 }
                 return true;
             }
@@ -132,6 +137,18 @@ impl<T: Send + 'static> Completion<T> {
     fn take_many(&self, range: Range<u32>) -> Vec<Result<T, RequestError>> {
         let mut inner = self.inner.lock();
         inner.range(range).iter_mut().map(Slot::take).collect()
+    }
+}
+
+impl<T> Completion<T> {
+    /// Releases the waker of `range`, which can only be on its first unresolved slot.
+    fn unregister(&self, range: Range<u32>) {
+        let waker = self.inner.lock().range(range).iter_mut().find_map(|slot| match slot {
+            Slot::Waiting(waker) => Some(waker.take()),
+            Slot::Ready(_) | Slot::Taken => None,
+        });
+        // It may own a task that holds another handle to this completion.
+        drop(waker);
     }
 }
 
@@ -175,18 +192,20 @@ impl<T: Send + 'static> AnyCompletion for Completion<T> {
 pub struct Pending<T> {
     completion: Arc<Completion<T>>,
     slot: u32,
+    /// The last poll left a waker. Other handles are dropped without taking the lock.
+    registered: bool,
 }
 
 impl<T: Send + 'static> Pending<T> {
     /// Creates a handle to one slot of `completion`. Used by the engine.
     pub fn new(completion: Arc<Completion<T>>, slot: u32) -> Self {
-        Self { completion, slot }
+        Self { completion, slot, registered: false }
     }
 
     /// Creates a handle and the completion whose slot 0 resolves it. Used by the engine.
     pub fn single() -> (Self, Arc<Completion<T>>) {
         let completion = Completion::new();
-        (Self { completion: Arc::clone(&completion), slot: 0 }, completion)
+        (Self::new(Arc::clone(&completion), 0), completion)
     }
 
     /// Blocks the current thread until the request resolves.
@@ -214,11 +233,20 @@ impl<T: Send + 'static> Pending<T> {
 impl<T: Send + 'static> Future for Pending<T> {
     type Output = Result<T, RequestError>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.completion.register(self.slot..self.slot + 1, cx.waker()) {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.registered = self.completion.register(self.slot..self.slot + 1, cx.waker());
+        if self.registered {
             return Poll::Pending;
         }
         Poll::Ready(self.completion.take(self.slot))
+    }
+}
+
+impl<T> Drop for Pending<T> {
+    fn drop(&mut self) {
+        if self.registered {
+            self.completion.unregister(self.slot..self.slot + 1);
+        }
     }
 }
 
@@ -233,12 +261,14 @@ impl<T> fmt::Debug for Pending<T> {
 pub struct PendingBatch<T> {
     /// A batch may have filled more than one chunk.
     parts: Vec<(Arc<Completion<T>>, Range<u32>)>,
+    /// The part on which the last poll left a waker.
+    registered: Option<usize>,
 }
 
 impl<T: Send + 'static> PendingBatch<T> {
     /// Creates a handle to the given ranges of slots. Used by the engine.
     pub fn new(parts: Vec<(Arc<Completion<T>>, Range<u32>)>) -> Self {
-        Self { parts }
+        Self { parts, registered: None }
     }
 
     /// The number of requests.
@@ -270,13 +300,21 @@ impl<T: Send + 'static> PendingBatch<T> {
 impl<T: Send + 'static> Future for PendingBatch<T> {
     type Output = Vec<Result<T, RequestError>>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        for (completion, range) in &self.parts {
-            if completion.register(range.clone(), cx.waker()) {
-                return Poll::Pending;
-            }
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.registered =
+            self.parts.iter().position(|(completion, range)| completion.register(range.clone(), cx.waker()));
+        if self.registered.is_some() {
+            return Poll::Pending;
         }
         Poll::Ready(self.take())
+    }
+}
+
+impl<T> Drop for PendingBatch<T> {
+    fn drop(&mut self) {
+        if let Some((completion, range)) = self.registered.map(|at| &self.parts[at]) {
+            completion.unregister(range.clone());
+        }
     }
 }
 
