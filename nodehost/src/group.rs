@@ -10,9 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How many times `local_read` yields while waiting for the apply worker to publish the applied index.
-const RESULT_YIELDS: usize = 100;
-
 /// A handle for proposing to and reading from a group whose state machine is `S`.
 ///
 /// The handle is cheap to clone and can be shared between threads. It dereferences to [`Replica`], which has the
@@ -158,19 +155,13 @@ impl<S: Machine> Group<S> {
 
     /// Queries the local state machine, provided that it has applied the log through `at`.
     ///
-    /// Pass an index from [`Replica::read_index`], or one that you have seen applied. The query runs on the calling
-    /// thread and may block like [`Group::stale_read`].
+    /// Pass an index from [`Replica::read_index`], or that of a write that has completed on this replica. The query
+    /// runs on the calling thread and may block like [`Group::stale_read`].
     ///
     /// # Errors
     /// Returns [`RequestError::NotApplied`] if `at` has not been applied yet. See also [`Group::stale_read`].
     pub fn local_read(&self, at: Index, query: S::Query) -> Result<S::Answer, RequestError> {
-        let applied = || Index(self.shared.published.applied.load(Ordering::Acquire));
-        // An entry's result is delivered just before the applied index is published.
-        let is_committed = || at.0 <= self.shared.published.commit.load(Ordering::Relaxed);
-        if applied() < at && is_committed() {
-            (0..RESULT_YIELDS).take_while(|_| applied() < at).for_each(|_| std::thread::yield_now());
-        }
-        let applied = applied();
+        let applied = Index(self.shared.published.applied.load(Ordering::Acquire));
         if applied < at {
             return Err(RequestError::NotApplied { asked: at, applied });
         }

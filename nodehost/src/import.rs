@@ -446,8 +446,13 @@ fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
     while log.poll()?.durable_through < seq {}
     // Run checkpoints inline: no host is driving this store.
     while let Some(mut job) = log.background_job() {
-        while job.step(usize::MAX) != longboat_io::JobState::Done {
-            std::thread::yield_now();
+        loop {
+            match job.step(usize::MAX) {
+                longboat_io::JobState::Again => {}
+                longboat_io::JobState::Done => break,
+                // The batch is durable, and the next host repeats the checkpoint.
+                longboat_io::JobState::Blocked => return Ok(()),
+            }
         }
     }
     Ok(())

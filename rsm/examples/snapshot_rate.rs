@@ -10,7 +10,7 @@ use longboat_raft::{GroupId, Index, LogPos, ReplicaId, Run, SnapshotMeta, Term};
 use longboat_rsm::snapshot::{
     Content, Prepared, RecoverJob, RecoverTask, SaveJob, SaveTask, SharedMachine, SnapshotHeader, SnapshotStore,
 };
-use longboat_rsm::{AnyCompletion, AnyReads, DynMachine, MachineError};
+use longboat_rsm::{AnyReads, DynMachine, MachineError, TimeSlice};
 use parking_lot::Mutex;
 use std::error::Error;
 use std::io::{Read, Write};
@@ -30,8 +30,8 @@ fn piece(number: u64, buffer: &mut [u8]) {
 }
 
 impl DynMachine for Pieces {
-    fn apply_run(&mut self, _: &Run, _: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
-        Ok(())
+    fn apply_slice(&mut self, _: &Run, _: Index, _: TimeSlice<'_>) -> Result<Index, MachineError> {
+        unreachable!("nothing is applied here")
     }
 
     fn lookup(&self, _: Box<dyn AnyReads>) {}

@@ -14,6 +14,7 @@ mod plants;
 pub mod reads;
 pub mod retry;
 pub mod session;
+mod slice;
 pub mod snapshot;
 mod sync;
 
@@ -28,3 +29,4 @@ pub use machine::{
 pub use plants::PLANTS;
 pub use reads::{AnyReads, IndexReads, Reads, panic_text};
 pub use session::{SessionAnswer, SessionTable};
+pub use slice::TimeSlice;

@@ -17,6 +17,7 @@ use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::AnyReads;
+use crate::slice::TimeSlice;
 use longboat_raft::{Index, Run};
 use std::io;
 use std::sync::Arc;
@@ -162,14 +163,31 @@ pub trait DynMachine: Send {
         MachineKind::Exclusive
     }
 
-    /// Applies the commands of `run` in order, resolving one slot of `results` per entry, from the given slot on.
+    /// Applies the entries of `run` that follow `after`, until `slice` ends. Returns the last one applied. Results are
+    /// held until [`DynMachine::deliver`], so that the caller can publish that index first.
     ///
     /// # Errors
-    /// Stops at the first error. The commands before it have been applied and their slots resolved.
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError>;
+    /// Stops at the first error. The commands before it have been applied and have results.
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError>;
+
+    /// Resolves one slot per entry of the last slice, from the given slot on, or discards its results.
+    fn deliver(&mut self, _results: Option<(&dyn AnyCompletion, u32)>) {}
+
+    /// Applies all of `run` and delivers its results.
+    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
+        let applied = self.apply_slice(run, run.first().prev(), TimeSlice::UNLIMITED);
+        self.deliver(results);
+        applied.map(drop)
+    }
 
     /// Answers queries while the caller holds the state machine's lock.
     fn lookup(&self, reads: Box<dyn AnyReads>);
+
+    /// Like [`DynMachine::lookup`], but returns the batch if `slice` ends before all of it is answered.
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, _slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
+        self.lookup(reads);
+        None
+    }
 
     /// A handle for concurrent lookups, if this kind supports them. Valid for the state machine's lifetime.
     fn lookups(&self) -> Option<Arc<dyn Lookups>> {

@@ -3,8 +3,10 @@
 use crate::completion::{AnyCompletion, Completion, Pending};
 use crate::error::RequestError;
 use crate::machine::Machine;
+use crate::slice::TimeSlice;
 use longboat_raft::Index;
 use std::any::Any;
+use std::collections::VecDeque;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -17,44 +19,56 @@ pub fn panic_text(panic: &(dyn Any + Send)) -> String {
 
 /// Queries of one group that are answered at one applied index.
 pub struct Reads<S: Machine> {
-    queries: Vec<S::Query>,
+    /// The unanswered queries.
+    queries: VecDeque<S::Query>,
+    answered: usize,
     completion: Arc<Completion<S::Answer>>,
 }
 
 impl<S: Machine> Reads<S> {
     /// Creates an empty batch.
     pub fn new() -> Self {
-        Self { queries: Vec::new(), completion: Completion::new() }
+        Self { queries: VecDeque::new(), answered: 0, completion: Completion::new() }
     }
 
     /// Adds a query.
     pub fn add(&mut self, query: S::Query) -> Pending<S::Answer> {
-        let slot = self.queries.len() as u32;
-        self.queries.push(query);
+        let slot = self.len() as u32;
+        self.queries.push_back(query);
         Pending::new(Arc::clone(&self.completion), slot)
     }
 
     /// Adds many queries; returns the completion and the number of the first slot.
     pub fn add_many(&mut self, queries: impl IntoIterator<Item = S::Query>) -> (Arc<Completion<S::Answer>>, u32) {
-        let first = self.queries.len() as u32;
+        let first = self.len() as u32;
         self.queries.extend(queries);
         (Arc::clone(&self.completion), first)
     }
 
-    /// Resolves each query in `reads` by calling `answer`.
+    /// Resolves queries by calling `answer` until `slice` ends. Returns the batch if any are left.
     pub(crate) fn answer(
-        mut reads: Box<dyn AnyReads>,
+        mut batch: Box<dyn AnyReads>,
+        mut slice: TimeSlice<'_>,
         mut answer: impl FnMut(S::Query) -> Result<S::Answer, RequestError>,
-    ) {
+    ) -> Option<Box<dyn AnyReads>> {
         let reads: &mut Self =
-            reads.as_any_mut().downcast_mut().expect("a group's reads are made by its own typed handle");
+            batch.as_any_mut().downcast_mut().expect("a group's reads are made by its own typed handle");
         // A panic fails only the query that caused it.
         let mut one = |query| {
             let answered = std::panic::catch_unwind(AssertUnwindSafe(|| answer(query)));
             answered.unwrap_or_else(|panic| Err(RequestError::LookupFailed(panic_text(&*panic))))
         };
-        let answers: Vec<_> = std::mem::take(&mut reads.queries).into_iter().map(&mut one).collect();
-        reads.completion.complete(0, answers.into_iter());
+        if reads.queries.len() > 1 {
+            slice.start();
+        }
+        let mut answers = Vec::with_capacity(reads.queries.len());
+        while !reads.queries.is_empty() && slice.admit() {
+            answers.push(one(reads.queries.pop_front().expect("the queue is not empty")));
+        }
+        let first = reads.answered as u32;
+        reads.answered += answers.len();
+        reads.completion.complete(first, answers.into_iter());
+        (!reads.queries.is_empty()).then_some(batch)
     }
 }
 
@@ -147,11 +161,11 @@ impl AnyReads for IndexReads {
 
 impl<S: Machine> AnyReads for Reads<S> {
     fn len(&self) -> usize {
-        self.queries.len()
+        self.answered + self.queries.len()
     }
 
     fn fail(&self, error: &RequestError) {
-        self.completion.fail(0, self.queries.len() as u32, error);
+        self.completion.fail(0, self.len() as u32, error);
     }
 
     fn results(&self) -> Arc<dyn AnyCompletion> {

@@ -9,7 +9,8 @@
 //! - An on-disk state machine's storage is closed after its last task.
 //! - A state machine error or panic, or a failed assertion about a replica's tasks, stops only that replica.
 //! - A full snapshot, saved or streamed, holds the state at exactly its index.
-//! - `published.applied` advances only after the state machine has returned.
+//! - `published.applied` advances only after the state machine has returned, and before any waiter is woken.
+//! - A task that outlasts its time slice is preempted between two commands or queries, and continues in a later round.
 
 use crate::events::ReplicaEvent;
 use crate::shared::{
@@ -21,14 +22,37 @@ use crate::snapshot::save::content_of;
 use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::snapshot::{Content, LiveSnapshot, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
-use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, panic_text};
+use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The time limit of a round, even if tasks remain.
-const ROUND_NANOS: u64 = 2_000_000;
+/// The time limit of a state machine call, of a round's queued tasks, and of a preempted group's turn.
+const SLICE_NANOS: u64 = 2_000_000;
+/// A task of this length that ends a round preempts its group, whose backlog may consist of many such tasks.
+const SLOW_TASK_NANOS: u64 = 100_000;
+
+/// The times of a round. The clock is read once per item.
+struct Round {
+    now: Time,
+    end: Time,
+}
+
+impl Round {
+    fn begin(now: Time) -> Self {
+        Self { now, end: now.plus_nanos(SLICE_NANOS) }
+    }
+
+    fn is_over(&self) -> bool {
+        self.now >= self.end
+    }
+
+    /// Whether the task that began at `start` must give way to other groups.
+    fn preempts(&self, start: Time) -> bool {
+        self.is_over() && self.now.nanos_since(start) >= SLOW_TASK_NANOS
+    }
+}
 
 /// The current runner of an apply queue, or a replaced one.
 pub struct ApplyWorker {
@@ -71,14 +95,14 @@ impl ApplyWorker {
     }
 
     /// Runs one group's items. A panic affects only that group.
-    fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
-        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items))) {
+    fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>, round: &mut Round) {
+        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items, round))) {
             shared.machine_failed(format!("invariant violation in an apply task: {}", panic_text(&*panic)));
         }
     }
 
-    fn run_items(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
-        let mut items = VecDeque::from(items);
+    fn run_items(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>, round: &mut Round) {
+        let (mut items, start) = (VecDeque::from(items), round.now);
         let machine = &shared.machine;
         let mut guard = Some(machine.lock());
         while let Some(mut item) = items.pop_front() {
@@ -89,47 +113,40 @@ impl ApplyWorker {
                 items = back;
                 item = items.pop_front().expect("the item was put back");
             }
+            let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
+            let applied = shared.published.applied.load(Ordering::Relaxed);
+            let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
+            let mut rest = None;
             let starts_job = match item {
                 ApplyItem::Run(run, waiter) => {
-                    match failed {
-                        None => self.apply(
-                            shared,
-                            &mut ***guard.as_mut().expect("the state machine is locked between jobs"),
-                            &run,
-                            waiter,
-                        ),
-                        Some(error) => fail_waiter(waiter, run.count() as u32, &under_way(error)),
-                    }
+                    let after = run.first().prev();
+                    rest = self.apply(shared, locked, (run, waiter, after), failed);
+                    false
+                }
+                ApplyItem::Resume(part) => {
+                    rest = self.apply(shared, locked, *part, failed);
                     false
                 }
                 ApplyItem::Reads(reads) => {
+                    let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
                     match failed {
-                        None => shared
-                            .lookup(Some(&***guard.as_ref().expect("the state machine is locked between jobs")), reads),
+                        None => rest = shared.lookup_slice(locked, reads, slice).map(ApplyItem::Reads),
                         Some(error) => reads.fail(&error),
                     }
-                    shared.published.reads_done.fetch_add(1, Ordering::Release);
+                    if rest.is_none() {
+                        shared.published.reads_done.fetch_add(1, Ordering::Release);
+                    }
                     false
                 }
                 ApplyItem::Save(task) => {
-                    let alone = self.save(
-                        shared,
-                        &mut ***guard.as_mut().expect("the state machine is locked between jobs"),
-                        *task,
-                        failed,
-                    );
+                    let alone = self.save(shared, locked, *task, failed);
                     if alone {
                         guard = None;
                     }
                     alone
                 }
                 ApplyItem::Stream(ticket) => {
-                    self.stream(
-                        shared,
-                        &mut ***guard.as_mut().expect("the state machine is locked between jobs"),
-                        *ticket,
-                        failed,
-                    );
+                    self.stream(shared, locked, *ticket, failed);
                     false
                 }
                 // Obsolete: recovering would roll the state machine back.
@@ -155,8 +172,20 @@ impl ApplyWorker {
                     false
                 }
             };
+            let began = std::mem::replace(&mut round.now, self.host.clock.now());
+            if applies {
+                let entries = shared.published.applied.load(Ordering::Relaxed) - applied;
+                machine.batch_size.record(entries as u32, round.now.nanos_since(began));
+            }
+            if let Some(rest) = rest {
+                items.push_front(rest);
+            }
             if starts_job {
                 let Some(back) = self.queue().wait_for_job(shared, items) else { return };
+                items = back;
+            }
+            if round.preempts(start) {
+                let Some(back) = self.queue().preempt(self.runner, shared, items) else { return };
                 items = back;
             }
             if guard.is_none() {
@@ -268,39 +297,46 @@ impl ApplyWorker {
         }
     }
 
-    fn apply(&self, shared: &Arc<GroupShared>, machine: &mut dyn DynMachine, run: &Run, waiter: Option<Waiter>) {
-        let applied = shared.published.applied.load(Ordering::Relaxed);
-        if run.first().0 != applied + 1 {
-            let text = format!("entry {} does not follow the applied index {applied}", run.first());
-            return self.apply_failed(shared, &text, waiter, run);
+    /// Applies one slice of the entries of `run` that follow `after`. Returns the item that continues it.
+    fn apply(
+        &self,
+        shared: &Arc<GroupShared>,
+        machine: &mut dyn DynMachine,
+        (run, waiter, after): (Run, Option<Waiter>, Index),
+        failed: Option<RequestError>,
+    ) -> Option<ApplyItem> {
+        if let Some(error) = failed {
+            fail_waiter(waiter, run.count() as u32, &under_way(error));
+            return None;
         }
-        let results = waiter.as_ref().map(|w| (&*w.results, w.first_slot));
+        let applied = shared.published.applied.load(Ordering::Relaxed);
+        if after.0 != applied {
+            let text = format!("entry {} does not follow the applied index {applied}", after.next());
+            self.apply_failed(shared, &text, waiter, &run);
+            return None;
+        }
+        // Amortises a large fixed cost, but stays below it in case it is really the cost of one command.
+        let size = &shared.machine.batch_size;
+        let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS.max(size.fixed_nanos() / 4 * 3), size.entries_max());
+        let resolved = (after.next().0 - run.first().0) as u32;
         let apply = || {
-            machine.apply_run(run, results)?;
-            if run.is_check() {
-                shared.note_check(machine, run.last());
+            let applied = machine.apply_slice(&run, after, slice);
+            if let Ok(last) = applied {
+                if run.is_check() {
+                    shared.note_check(machine, last);
+                }
+                publish_applied(shared, last, run.is_check());
             }
-            Ok::<_, MachineError>(())
+            machine.deliver(waiter.as_ref().map(|w| (&*w.results, w.first_slot + resolved)));
+            applied
         };
         match std::panic::catch_unwind(AssertUnwindSafe(apply)) {
-            Ok(Ok(())) => {
-                shared.published.applied.store(run.last().0, Ordering::SeqCst);
-                if run.is_check() {
-                    shared.ready(reason::CHECKED);
-                }
-                if run.last().0 >= shared.reads_on_at.load(Ordering::SeqCst) {
-                    shared.reads_on_at.store(u64::MAX, Ordering::Relaxed);
-                    shared.ready(reason::APPLIED);
-                }
-                if run.last().0 >= shared.snapshot_due.load(Ordering::Relaxed) {
-                    let next = run.last().0.saturating_add(shared.snapshot_entries);
-                    shared.snapshot_due.store(next, Ordering::Relaxed);
-                    shared.ready(reason::SNAPSHOT_DUE);
-                }
-            }
-            Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, run),
-            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, run),
+            Ok(Ok(last)) if last < run.last() => return Some(ApplyItem::Resume(Box::new((run, waiter, last)))),
+            Ok(Ok(last)) => check_snapshot_due(shared, last),
+            Ok(Err(error)) => self.apply_failed(shared, &error.to_string(), waiter, &run),
+            Err(panic) => self.apply_failed(shared, &panic_text(&*panic), waiter, &run),
         }
+        None
     }
 
     fn apply_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<Waiter>, run: &Run) {
@@ -311,6 +347,26 @@ impl ApplyWorker {
         shared.emit(|| ReplicaEvent::MachineFailed { reason: text.to_owned() });
         fail_waiter(waiter, run.count() as u32, &error);
         shared.ready(reason::MACHINE_FAILED);
+    }
+}
+
+/// Advances the applied index, and notifies the replica if it waits for that.
+fn publish_applied(shared: &GroupShared, last: Index, is_check: bool) {
+    shared.published.applied.store(last.0, Ordering::SeqCst);
+    if is_check {
+        shared.ready(reason::CHECKED);
+    }
+    if last.0 >= shared.reads_on_at.load(Ordering::SeqCst) {
+        shared.reads_on_at.store(u64::MAX, Ordering::Relaxed);
+        shared.ready(reason::APPLIED);
+    }
+}
+
+/// Requests a periodic snapshot if one is due at the end of a run.
+fn check_snapshot_due(shared: &GroupShared, last: Index) {
+    if last.0 >= shared.snapshot_due.load(Ordering::Relaxed) {
+        shared.snapshot_due.store(last.0.saturating_add(shared.snapshot_entries), Ordering::Relaxed);
+        shared.ready(reason::SNAPSHOT_DUE);
     }
 }
 
@@ -369,7 +425,7 @@ impl ApplyWorker {
     /// the group to the successor.
     fn finish_group(&self, shared: &Arc<GroupShared>) {
         while let Some(items) = self.queue().give_back(self.runner, shared) {
-            self.run(shared, items);
+            self.run(shared, items, &mut Round::begin(self.host.clock.now()));
         }
         self.host.stalls.returned(&self.host, ReplicaKey::of(shared));
     }
@@ -377,7 +433,7 @@ impl ApplyWorker {
 
 impl Worker for ApplyWorker {
     fn run_round(&mut self, _now: Time) -> Work {
-        let until = self.host.clock.now().plus_nanos(ROUND_NANOS);
+        let mut round = Round::begin(self.host.clock.now());
         let inbox = &self.host.apply[self.index];
         let Some(any) = inbox.refill(self.runner) else {
             self.replaced = true;
@@ -385,26 +441,29 @@ impl Worker for ApplyWorker {
         };
         // Held until the queue knows that the task is done.
         let mut before: Option<Arc<GroupShared>> = None;
-        loop {
-            match inbox.next(self.runner) {
-                Next::Task(task) => {
-                    self.run(&task.shared, task.items);
-                    before = Some(task.shared);
-                    // The thread may also have sockets to poll.
-                    if self.host.clock.now() >= until && inbox.rest(self.runner) {
-                        return Work { did: true, again: true, next: None };
-                    }
-                }
-                Next::Nothing => return Work { did: any, again: false, next: None },
-                Next::Replaced => {
-                    self.replaced = true;
-                    if let Some(shared) = before {
-                        self.finish_group(&shared);
-                    }
-                    return Work::idle();
-                }
-            }
+        // Bounded, because the thread may also have sockets to poll and groups to step.
+        while !round.is_over()
+            && let Next::Task(task) = inbox.next(self.runner)
+        {
+            self.run(&task.shared, task.items, &mut round);
+            before = Some(task.shared);
         }
+        match inbox.queue.next_preempted(self.runner) {
+            Next::Nothing => return Work { did: any, again: round.is_over(), next: None },
+            Next::Task(task) => {
+                self.run(&task.shared, task.items, &mut Round::begin(round.now));
+                if inbox.rest(self.runner) {
+                    return Work::again();
+                }
+                before = Some(task.shared);
+            }
+            Next::Replaced => {}
+        }
+        self.replaced = true;
+        if let Some(shared) = before {
+            self.finish_group(&shared);
+        }
+        Work::idle()
     }
 }
 

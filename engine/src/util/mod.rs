@@ -1,6 +1,7 @@
 //! Scheduling primitives and small helpers that know nothing of hosts or replicas.
 
 pub(crate) mod backoff;
+mod batch_size;
 pub mod client_queue;
 pub mod heap_trim;
 pub mod intern;
@@ -12,6 +13,7 @@ pub mod wheel;
 pub mod worker;
 
 pub(crate) use backoff::Backoff;
+pub(crate) use batch_size::BatchSize;
 pub(crate) use client_queue::ClientQueue;
 pub(crate) use heap_trim::{HeapTrim, ShrinkSignal};
 pub(crate) use intern::Interner;

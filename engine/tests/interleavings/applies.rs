@@ -16,6 +16,7 @@ pub const CASES: &[Case] = &[
         tasks_are_done_once_and_in_order,
         &["woken-before-it-is-left", "looked-before-it-sleeps"],
     ),
+    ("preempted_groups_keep_their_order", preempted_groups_keep_their_order, &["hanging-group-not-busy"]),
     ("what_follows_a_job_waits_for_it", what_follows_a_job_waits_for_it, &["task-during-recover"]),
     ("what_is_done_alone_waits_for_views", what_is_done_alone_waits_for_views, &["task-during-recover"]),
     (
@@ -94,10 +95,11 @@ impl World {
                 // A successor may sleep.
                 return self.inbox.notifier.notify();
             }
-            if ended == Round::Replaced {
-                return;
+            match ended {
+                Round::Replaced => return,
+                Round::Again => {}
+                Round::Done => self.inbox.notifier.park(LONG),
             }
-            self.inbox.notifier.park(LONG);
         }
     }
 
@@ -169,6 +171,11 @@ fn steps(count: u32) -> Vec<ApplyItem> {
 
 fn tasks_are_done_once_and_in_order() {
     World::live([steps(3), steps(2)], 0);
+}
+
+fn preempted_groups_keep_their_order() {
+    use ApplyItem::{Alone, Job, Slow, View};
+    World::live([vec![View(0), Slow(1), Job(2), Slow(3), Alone(4)], vec![Slow(0), Slow(1), Slow(2)]], 4);
 }
 
 fn what_follows_a_job_waits_for_it() {

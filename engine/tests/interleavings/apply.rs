@@ -19,6 +19,8 @@ use std::collections::VecDeque;
 pub enum ApplyItem {
     /// It has this number.
     Step(u32),
+    /// Likewise, and it uses up the time slice.
+    Slow(u32),
     /// Likewise, and a job of the pool does it.
     Job(u32),
     /// Likewise, and a job saves a view of what is there then.
@@ -50,6 +52,7 @@ pub struct ApplyTask {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Round {
     Done,
+    Again,
     Replaced,
 }
 
@@ -60,6 +63,11 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
         while let Some(item) = items.pop_front() {
             match item {
                 ApplyItem::Step(n) => machines.step(shared, n),
+                ApplyItem::Slow(n) => {
+                    machines.step(shared, n);
+                    let Some(back) = inbox.queue.preempt(runner, shared, items) else { return };
+                    items = back;
+                }
                 ApplyItem::View(n) => {
                     machines.step(shared, n);
                     inbox.queue.saves(shared);
@@ -85,23 +93,27 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
         return Round::Replaced;
     }
     let mut before: Option<Arc<GroupShared>> = None;
-    loop {
-        match inbox.next(runner) {
-            Next::Task(task) => {
-                run(&task.shared, task.items);
-                before = Some(task.shared);
+    while let Next::Task(task) = inbox.next(runner) {
+        run(&task.shared, task.items);
+        before = Some(task.shared);
+    }
+    match inbox.queue.next_preempted(runner) {
+        Next::Nothing => return Round::Done,
+        Next::Task(task) => {
+            run(&task.shared, task.items);
+            if inbox.rest(runner) {
+                return Round::Again;
             }
-            Next::Nothing => return Round::Done,
-            Next::Replaced => {
-                if let Some(shared) = before {
-                    while let Some(items) = inbox.queue.give_back(runner, &shared) {
-                        run(&shared, items);
-                    }
-                }
-                return Round::Replaced;
-            }
+            before = Some(task.shared);
+        }
+        Next::Replaced => {}
+    }
+    if let Some(shared) = before {
+        while let Some(items) = inbox.queue.give_back(runner, &shared) {
+            run(&shared, items);
         }
     }
+    Round::Replaced
 }
 
 /// Replaces the runner that is in this call, if it still is. Returns its successor.

@@ -29,6 +29,7 @@ mod reads;
 mod replace;
 mod rotten;
 mod shelf;
+mod slices;
 mod stalls;
 mod storage;
 mod stores;

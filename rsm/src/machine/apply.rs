@@ -9,6 +9,7 @@ use crate::completion::{AnyCompletion, Completion};
 use crate::error::RequestError;
 use crate::packed;
 use crate::session::{SessionAnswer, SessionTable, Verdict};
+use crate::slice::TimeSlice;
 use longboat_raft::run::Entries;
 use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, plant, sometimes};
 use std::any::Any;
@@ -16,7 +17,8 @@ use std::cell::Cell;
 
 /// An iterator over a batch of committed commands and their log indexes, in log order.
 ///
-/// Passed to `apply_batch`. It yields at least one command and must be consumed completely.
+/// Passed to `apply_batch`. It yields at least one command and must be consumed completely. It ends early when the
+/// group has used its time slice; the remaining commands come in later batches.
 #[derive(Debug)]
 pub struct Commands<'a, C> {
     run: &'a Run,
@@ -27,25 +29,32 @@ pub struct Commands<'a, C> {
     /// The entry of a session at which the batch ended.
     session: Option<EntryRef<'a>>,
     error: Option<MachineError>,
+    slice: TimeSlice<'a>,
     given: usize,
     last: Index,
 }
 
 impl<'a, C: Codec> Commands<'a, C> {
-    fn new(run: &'a Run, entries: Entries<'a>) -> Self {
-        let last = run.first().prev();
-        let mut commands =
-            Self { run, entries: Some(entries), ahead: None, session: None, error: None, given: 0, last };
-        commands.ahead = commands.advance();
-        commands
+    fn new(run: &'a Run, entries: Option<Entries<'a>>, slice: TimeSlice<'a>) -> Self {
+        Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last: run.first().prev() }
     }
 
     /// Creates a single-entry batch.
     fn only(run: &'a Run, entry: &EntryRef<'a>) -> Self {
-        let mut commands =
-            Self { run, entries: None, ahead: None, session: None, error: None, given: 0, last: entry.index };
+        let mut commands = Self::new(run, None, TimeSlice::UNLIMITED);
         commands.ahead = commands.decode(entry);
         commands
+    }
+
+    fn entries_left(&self) -> usize {
+        self.entries.as_ref().map_or(0, |entries| entries.size_hint().0)
+    }
+
+    /// Called as the first command begins. Counting the setup of a batch would cut every batch to one command.
+    fn start_slice(&mut self) {
+        if self.entries_left() > 0 {
+            self.slice.start();
+        }
     }
 
     fn decode(&mut self, entry: &EntryRef<'a>) -> Option<(Index, C)> {
@@ -73,7 +82,7 @@ impl<'a, C: Codec> Commands<'a, C> {
     }
 
     fn advance(&mut self) -> Option<(Index, C)> {
-        while self.session.is_none() && self.error.is_none() {
+        while self.session.is_none() && self.error.is_none() && self.entries_left() > 0 && self.slice.admit() {
             let entry = self.entries.as_mut()?.next()?;
             if entry.session.is_some() {
                 self.session = Some(entry);
@@ -90,6 +99,7 @@ impl<C: Codec> Iterator for Commands<'_, C> {
 
     fn next(&mut self) -> Option<(Index, C)> {
         if self.ahead.is_some() {
+            self.start_slice();
             return self.ahead.take();
         }
         self.advance()
@@ -102,9 +112,6 @@ fn decode_packed<C: Codec>(entry: &EntryRef<'_>) -> Result<C, CodecError> {
     sometimes!("payload-unpacked");
     C::decode(Payload::new(&unpacked, 0..unpacked.len()))
 }
-
-/// The entry of a session at which a batch ended, and the entries after that.
-type Left<'a> = Option<(EntryRef<'a>, Entries<'a>)>;
 
 /// The part of a state machine that [`Applier`] needs.
 pub(super) trait Applies {
@@ -181,73 +188,75 @@ impl<O: Send + 'static> Applier<O> {
         Self { results: None, codec, table: None }
     }
 
-    /// Applies the entries of `run` after `through`. Results are held until [`Applier::complete`].
-    pub(super) fn apply<M>(&mut self, machine: &mut M, run: &Run, through: Index) -> Result<(), MachineError>
+    /// See [`DynMachine::apply_slice`](super::DynMachine::apply_slice). Skips the entries through `stored`, which the
+    /// state machine already has. Results are held until [`Applier::complete`].
+    pub(super) fn apply<M>(
+        &mut self,
+        machine: &mut M,
+        run: &Run,
+        after: Index,
+        stored: Index,
+        slice: TimeSlice<'_>,
+    ) -> Result<Index, MachineError>
     where
         M: Applies<Output = O>,
     {
-        let mut results = Results::empty();
-        let applied = self.apply_to(machine, run, through, &mut results);
+        let (mut results, mut entries) = (Results::empty(), run.entries());
+        let skipped = stored.clamp(after, run.last());
+        if skipped >= run.first() {
+            entries.nth((skipped.0 - run.first().0) as usize);
+            results.mixed.extend((after.0..skipped.0).map(|_| Err(RequestError::OutcomeUnknown)));
+        }
+        let mut commands = Commands::new(run, Some(entries), slice);
+        let applied = self.apply_to(machine, &mut commands, &mut results);
         self.results = Some(results);
-        applied
+        applied.map(|()| Index(run.last().0 - commands.entries_left() as u64))
     }
 
     fn apply_to<M>(
         &mut self,
         machine: &mut M,
-        run: &Run,
-        through: Index,
+        commands: &mut Commands<'_, M::Command>,
         results: &mut Results<O>,
     ) -> Result<(), MachineError>
     where
         M: Applies<Output = O>,
     {
-        let mut entries = run.entries();
-        if through >= run.first() {
-            let skipped = (through.0.min(run.last().0) - run.first().0 + 1) as usize;
-            entries.nth(skipped - 1);
-            results.mixed.extend((0..skipped).map(|_| Err(RequestError::OutcomeUnknown)));
-        }
         loop {
-            let commands = Commands::new(run, entries);
-            let (left, applied) = Self::batch(machine, commands, results);
-            applied?;
-            let Some((entry, rest)) = left else { return Ok(()) };
-            entries = rest;
+            commands.given = 0;
+            commands.ahead = commands.advance();
+            Self::batch(machine, commands, results)?;
+            let Some(entry) = commands.session.take() else { return Ok(()) };
+            commands.start_slice();
             results.mixed.extend(results.outputs.drain(..).map(Ok));
-            let result = self.session_entry(machine, run, &entry, results)?;
+            let result = self.session_entry(machine, commands.run, &entry, results)?;
             results.mixed.push(result);
         }
     }
 
-    /// Applies one batch; returns the entry of a session at which it ended, and the entries after that.
-    fn batch<'a, M>(
+    /// Applies one batch, which ends at a session's entry or with the slice.
+    fn batch<M>(
         machine: &mut M,
-        mut commands: Commands<'a, M::Command>,
+        commands: &mut Commands<'_, M::Command>,
         results: &mut Results<O>,
-    ) -> (Left<'a>, Result<(), MachineError>)
+    ) -> Result<(), MachineError>
     where
         M: Applies<Output = O>,
     {
         let outputs = &mut results.outputs;
         let before = outputs.len();
-        if commands.ahead.is_some()
-            && let Err(error) = machine.apply_batch(&mut commands, outputs)
-        {
-            return (None, Err(error));
+        if commands.ahead.is_some() {
+            machine.apply_batch(commands, outputs)?;
         }
         // Replicas would diverge if a state machine skipped or miscounted commands.
         let results = outputs.len() - before;
         if results != commands.given || commands.ahead.is_some() || commands.next().is_some() {
-            let Commands { given, last, .. } = commands;
+            let Commands { given, last, .. } = *commands;
             // These outputs cannot be matched to commands.
             outputs.truncate(before);
-            return (None, Err(MachineError::Results { results, commands: given, last }));
+            return Err(MachineError::Results { results, commands: given, last });
         }
-        match commands.error {
-            Some(error) => (None, Err(error)),
-            None => (commands.session.zip(commands.entries), Ok(())),
-        }
+        commands.error.take().map_or(Ok(()), Err)
     }
 
     /// Applies one session entry.
@@ -293,16 +302,15 @@ impl<O: Send + 'static> Applier<O> {
                 return Ok(Err(RequestError::OutcomeUnknown));
             }
         };
-        let (_, applied) = Self::batch(machine, Commands::only(run, entry), results);
-        applied?;
+        Self::batch(machine, &mut Commands::only(run, entry), results)?;
         let output = results.outputs.pop().expect("a batch of one command has one result, that was checked");
         SessionTable::keep_result(&mut self.table, session, series, codec.encode(&output));
         Ok(Ok(output))
     }
 
-    /// Delivers the last run's results. Registrations and closes use a completion of their own type.
+    /// Delivers the last slice's results. Registrations and closes use a completion of their own type.
     pub(super) fn complete(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
-        let mut of_run = self.results.take().expect("a run was applied");
+        let Some(mut of_run) = self.results.take() else { return };
         if let Some((completion, first)) = results {
             of_run.complete(completion, first);
         }

@@ -9,6 +9,7 @@ use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
+use crate::slice::TimeSlice;
 use longboat_raft::{Index, Run};
 use parking_lot::RwLock;
 use std::io;
@@ -141,10 +142,16 @@ struct ViewCell<M: ConcurrentMachine>(RwLock<Arc<M::View>>);
 
 impl<M: ConcurrentMachine> Lookups for ViewCell<M> {
     fn lookup(&self, reads: Box<dyn AnyReads>) {
+        self.lookup_slice(reads, TimeSlice::UNLIMITED);
+    }
+}
+
+impl<M: ConcurrentMachine> ViewCell<M> {
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         let view = Arc::clone(&self.0.read());
-        Reads::<Concurrent<M>>::answer(reads, |query| {
+        Reads::<Concurrent<M>>::answer(reads, slice, |query| {
             M::lookup(&view, query).map_err(|e| RequestError::LookupFailed(e.to_string()))
-        });
+        })
     }
 }
 
@@ -173,15 +180,22 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
         MachineKind::Concurrent
     }
 
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
-        let applied = self.applier.apply(&mut self.machine, run, Index::ZERO);
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
+        let applied = self.applier.apply(&mut self.machine, run, after, Index::ZERO, slice);
         self.publish();
-        self.applier.complete(results);
         applied
+    }
+
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+        self.applier.complete(results);
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {
         self.newest.lookup(reads);
+    }
+
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
+        self.newest.lookup_slice(reads, slice)
     }
 
     fn lookups(&self) -> Option<Arc<dyn Lookups>> {

@@ -8,6 +8,7 @@ use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::reads::{AnyReads, Reads};
+use crate::slice::TimeSlice;
 use longboat_raft::{EntryKind, Index, Run};
 use parking_lot::RwLock;
 use std::io;
@@ -150,11 +151,17 @@ struct ReaderCell<M: DiskMachine>(RwLock<Option<Arc<M::Reader>>>);
 
 impl<M: DiskMachine> Lookups for ReaderCell<M> {
     fn lookup(&self, reads: Box<dyn AnyReads>) {
+        self.lookup_slice(reads, TimeSlice::UNLIMITED);
+    }
+}
+
+impl<M: DiskMachine> ReaderCell<M> {
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         let reader = self.0.read().clone();
-        Reads::<OnDisk<M>>::answer(reads, |query| {
+        Reads::<OnDisk<M>>::answer(reads, slice, |query| {
             let reader = reader.as_ref().ok_or_else(|| RequestError::LookupFailed("storage is not open".to_owned()))?;
             M::lookup(reader, query).map_err(|e| RequestError::LookupFailed(e.to_string()))
-        });
+        })
     }
 }
 
@@ -198,25 +205,33 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         MachineKind::OnDisk
     }
 
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
         self.check_open()?;
         let through = self.state.applied;
-        if run.first() > through.next() {
+        if after > through {
             return Err(MachineError::Behind { applied: through, needed: through.next() });
         }
-        let applied = self.applier.apply(&mut self.machine, run, through);
-        if applied.is_ok() {
-            self.state.applied = through.max(run.last());
-            if let Some(command) = run.entries().filter(|e| e.kind == EntryKind::Command).last() {
+        let applied = self.applier.apply(&mut self.machine, run, after, through, slice);
+        if let Ok(last) = applied {
+            self.state.applied = through.max(last);
+            let entries = run.entries().take_while(|e| e.index <= last);
+            if let Some(command) = entries.filter(|e| e.kind == EntryKind::Command).last() {
                 self.state.last_command = self.state.last_command.max(command.index);
             }
         }
-        self.applier.complete(results);
         applied
+    }
+
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+        self.applier.complete(results);
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {
         self.reader.lookup(reads);
+    }
+
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
+        self.reader.lookup_slice(reads, slice)
     }
 
     fn lookups(&self) -> Option<Arc<dyn Lookups>> {

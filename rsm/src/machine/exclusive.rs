@@ -7,6 +7,7 @@ use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
+use crate::slice::TimeSlice;
 use longboat_raft::{Index, Run};
 use std::io;
 
@@ -154,19 +155,26 @@ impl<S: StateMachine> Typed<S> {
 }
 
 impl<S: StateMachine> DynMachine for Typed<S> {
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
-        let applied = self.applier.apply(&mut self.machine, run, Index::ZERO);
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
+        self.applier.apply(&mut self.machine, run, after, Index::ZERO, slice)
+    }
+
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
         self.applier.complete(results);
-        applied
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {
+        self.lookup_slice(reads, TimeSlice::UNLIMITED);
+    }
+
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
         if self.half_recovered {
-            return reads.fail(&RequestError::StateLost);
+            reads.fail(&RequestError::StateLost);
+            return None;
         }
-        Reads::<S>::answer(reads, |query| {
+        Reads::<S>::answer(reads, slice, |query| {
             self.machine.lookup(query).map_err(|e| RequestError::LookupFailed(e.to_string()))
-        });
+        })
     }
 
     fn sessions(&self) -> Vec<u8> {

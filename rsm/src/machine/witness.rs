@@ -1,10 +1,10 @@
 //! The placeholder state machine of a witness.
 
 use super::{DynMachine, MachineError};
-use crate::completion::AnyCompletion;
 use crate::error::RequestError;
 use crate::reads::AnyReads;
-use longboat_raft::Run;
+use crate::slice::TimeSlice;
+use longboat_raft::{Index, Run};
 use std::io;
 
 /// A state machine without state: it ignores commands and rejects lookups, saves and recoveries.
@@ -12,8 +12,8 @@ use std::io;
 pub struct WitnessMachine;
 
 impl DynMachine for WitnessMachine {
-    fn apply_run(&mut self, _run: &Run, _results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
-        Ok(())
+    fn apply_slice(&mut self, run: &Run, _after: Index, _slice: TimeSlice<'_>) -> Result<Index, MachineError> {
+        Ok(run.last())
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {

@@ -120,18 +120,24 @@ impl Publication {
 
     /// Runs the steps before the rename, leaving the file durable, closed and unpublished.
     pub(super) fn write(&mut self) -> Result<(), SnapshotError> {
-        while self.stage < Stage::Rename {
-            if self.step()? == JobState::Blocked {
-                std::thread::yield_now();
-            }
-        }
-        Ok(())
+        self.run_until(Stage::Rename)
     }
 
     /// Runs all remaining steps.
     pub(super) fn complete(&mut self) -> Result<(), SnapshotError> {
-        while self.step()? != JobState::Done {
-            std::thread::yield_now();
+        self.run_until(Stage::Done)?;
+        // Reports the failure of an earlier step.
+        self.step().map(drop)
+    }
+
+    fn run_until(&mut self, stage: Stage) -> Result<(), SnapshotError> {
+        while self.stage < stage {
+            // A blocking sync forces an asynchronous disk to complete the pending write.
+            if self.step()? == JobState::Blocked
+                && let Some(file) = &mut self.file
+            {
+                file.sync_data().inspect_err(|_| self.fail())?;
+            }
         }
         Ok(())
     }

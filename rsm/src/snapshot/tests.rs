@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::TimeSlice;
 use crate::completion::AnyCompletion;
 use crate::machine::{DynMachine, MachineError};
 use crate::reads::AnyReads;
@@ -58,7 +59,7 @@ impl Heap {
 }
 
 impl DynMachine for Heap {
-    fn apply_run(&mut self, _: &Run, _: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
+    fn apply_slice(&mut self, _: &Run, _: Index, _: TimeSlice<'_>) -> Result<Index, MachineError> {
         unreachable!("nothing is applied here")
     }
 
@@ -160,8 +161,11 @@ fn recover(store: &SnapshotStore, index: u64, trouble: Trouble) -> Result<(Snaps
     let machine = Arc::new(Mutex::new(Heap { bytes: vec![1, 2, 3], trouble, stop: Arc::clone(&stop) }));
     struct Shared(Arc<Mutex<Heap>>);
     impl DynMachine for Shared {
-        fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
-            self.0.lock().apply_run(run, results)
+        fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
+            self.0.lock().apply_slice(run, after, slice)
+        }
+        fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+            self.0.lock().deliver(results);
         }
         fn lookup(&self, reads: Box<dyn AnyReads>) {
             self.0.lock().lookup(reads);

@@ -10,7 +10,7 @@ use bytes::{BufMut, BytesMut};
 use longboat_raft::{GroupId, HostId, Index, Run};
 use longboat_rsm::{
     AnyCompletion, AnyReads, Codec, CodecError, Concurrent, DynMachine, Lookups, Machine, MachineError, MachineKind,
-    OutputCodec, Payload, SaveView, StateMachine,
+    OutputCodec, Payload, SaveView, StateMachine, TimeSlice,
 };
 use std::io;
 use std::sync::Arc;
@@ -217,13 +217,22 @@ impl DynMachine for Watched {
         self.inner.kind()
     }
 
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
         self.oracle.planned.call(self.host, self.group)?;
-        self.oracle.applying(self.host, self.group, run);
         let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        call.ended(self.inner.apply_run(run, results))?;
+        let last = call.ended(self.inner.apply_slice(run, after, slice))?;
+        let run = &run.slice(after.next()..=last);
+        self.oracle.applying(self.host, self.group, run);
         self.oracle.applied(self.host, self.group, run.last(), self.inner.state_hash());
-        Ok(())
+        Ok(last)
+    }
+
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+        self.inner.deliver(results);
+    }
+
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
+        self.inner.lookup_slice(reads, slice)
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {

@@ -7,7 +7,7 @@ use crate::machines::in_memory::{Add, Call, Seen};
 use longboat_raft::{GroupId, HostId, Index, Run};
 use longboat_rsm::{
     AnyCompletion, AnyReads, Commands, DiskMachine, DynMachine, Lookups, Machine, MachineError, MachineKind, OnDisk,
-    SavePart, SaveView, StopSignal, StorageState,
+    SavePart, SaveView, StopSignal, StorageState, TimeSlice,
 };
 use parking_lot::Mutex;
 use std::io;
@@ -225,19 +225,28 @@ impl DynMachine for WatchedDisk {
         self.inner.kind()
     }
 
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
         self.oracle.planned.call(self.host, self.group)?;
-        self.oracle.applying(self.host, self.group, run);
         // What it has already is handed to it again after a restart. Its state is then that of a later index.
-        let ahead = self.inner.storage().is_some_and(|s| s.last_command > run.last());
+        let stored = self.inner.storage();
         let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
-        call.ended(self.inner.apply_run(run, results))?;
-        if ahead {
+        let last = call.ended(self.inner.apply_slice(run, after, slice))?;
+        let run = &run.slice(after.next()..=last);
+        self.oracle.applying(self.host, self.group, run);
+        if stored.is_some_and(|s| s.last_command > last) {
             self.oracle.passed(self.host, self.group, run.last());
         } else {
             self.oracle.applied(self.host, self.group, run.last(), self.inner.state_hash());
         }
-        Ok(())
+        Ok(last)
+    }
+
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+        self.inner.deliver(results);
+    }
+
+    fn lookup_slice(&self, reads: Box<dyn AnyReads>, slice: TimeSlice<'_>) -> Option<Box<dyn AnyReads>> {
+        self.inner.lookup_slice(reads, slice)
     }
 
     fn lookup(&self, reads: Box<dyn AnyReads>) {

@@ -2,9 +2,10 @@
 
 use crate::events::ReplicaEvent;
 use crate::shared::{GroupShared, reason};
+use crate::util::BatchSize;
 use longboat_raft::Index;
 use longboat_rsm::snapshot::SharedMachine;
-use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, WitnessMachine, panic_text};
+use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, TimeSlice, WitnessMachine, panic_text};
 use parking_lot::{Mutex, MutexGuard};
 use std::any::TypeId;
 use std::panic::AssertUnwindSafe;
@@ -19,6 +20,7 @@ pub struct MachineHandle {
     lookups: Option<Arc<dyn Lookups>>,
     machine_type: TypeId,
     kind: MachineKind,
+    pub(crate) batch_size: BatchSize,
     lost: AtomicBool,
     released: AtomicBool,
 }
@@ -30,6 +32,7 @@ impl MachineHandle {
             lookups: machine.lookups(),
             machine: Arc::new(Mutex::new(machine)),
             machine_type,
+            batch_size: BatchSize::new(),
             lost: AtomicBool::new(false),
             released: AtomicBool::new(false),
         }
@@ -78,14 +81,8 @@ impl MachineHandle {
 impl GroupShared {
     /// Answers reads without the lock if the kind allows, else with `machine`, else under the lock. A panic fails only
     /// the reads.
-    pub fn lookup(&self, machine: Option<&dyn DynMachine>, mut reads: Box<dyn AnyReads>) {
-        if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
-            return;
-        }
-        if self.machine.is_lost() {
-            return reads.fail(&RequestError::StateLost);
-        }
-        guarded(reads, |reads| match (&self.machine.lookups, machine) {
+    pub fn lookup(&self, machine: Option<&dyn DynMachine>, reads: Box<dyn AnyReads>) {
+        self.guarded(reads, |reads| match (&self.machine.lookups, machine) {
             (Some(lookups), _) => lookups.lookup(reads),
             (None, Some(machine)) => machine.lookup(reads),
             (None, None) => {
@@ -98,6 +95,32 @@ impl GroupShared {
                 }
             }
         });
+    }
+
+    /// Answers reads with the locked `machine` until `slice` ends. Returns the batch if any are left.
+    pub(crate) fn lookup_slice(
+        &self,
+        machine: &dyn DynMachine,
+        reads: Box<dyn AnyReads>,
+        slice: TimeSlice<'_>,
+    ) -> Option<Box<dyn AnyReads>> {
+        self.guarded(reads, |reads| machine.lookup_slice(reads, slice))?
+    }
+
+    /// Calls `lookup` if the reads need the state machine and it has its state. A lookup changes no replicated state,
+    /// so a panic fails only its reads.
+    fn guarded<T>(&self, mut reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>) -> T) -> Option<T> {
+        if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
+            return None;
+        }
+        if self.machine.is_lost() {
+            reads.fail(&RequestError::StateLost);
+            return None;
+        }
+        let (results, count) = (reads.results(), reads.len() as u32);
+        std::panic::catch_unwind(AssertUnwindSafe(|| lookup(reads)))
+            .map_err(|panic| results.fail(0, count, &RequestError::LookupFailed(panic_text(&*panic))))
+            .ok()
     }
 
     /// Stops this replica, and nothing else, because its state machine returned an error or panicked.
@@ -126,13 +149,5 @@ impl Drop for GroupShared {
         if Arc::get_mut(&mut self.machine.machine).is_some() {
             self.release_machine(self.machine.lock());
         }
-    }
-}
-
-/// A lookup changes no replicated state, so a panic fails only its reads.
-fn guarded(reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>)) {
-    let (results, count) = (reads.results(), reads.len() as u32);
-    if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| lookup(reads))) {
-        results.fail(0, count, &RequestError::LookupFailed(panic_text(&*panic)));
     }
 }

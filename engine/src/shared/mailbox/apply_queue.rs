@@ -8,6 +8,8 @@
 //! - A group has one holder. Replacing a runner atomically marks its group as busy; the group's new tasks wait for the
 //!   replaced runner, which takes them when its call returns.
 //! - A group's order is preserved: items that a runner puts back to wait for a pool job precede those queued meanwhile.
+//! - A preempted group leaves the task queue with all of its items. Such groups take turns, one per round, so the other
+//!   groups wait for one time slice however long the backlogs are.
 //! - The lock is never held while a state machine is called or dropped.
 //!
 //! The normal path reads no clock and takes one lock per task, contended only by the watchdog twice a second.
@@ -41,6 +43,8 @@ enum Holder {
     Job(Arc<GroupShared>),
     /// Open views, which must end before the next item.
     Views(Arc<GroupShared>),
+    /// Nobody: the group has used its time slice and waits for its turn.
+    Preempted(Arc<GroupShared>),
     /// A runner that was replaced while it called the state machine. It holds the replica.
     Runner {
         /// The runner's number.
@@ -66,6 +70,8 @@ struct State {
     current: Option<ReplicaKey>,
     tasks: VecDeque<ApplyTask>,
     busy: Vec<Busy>,
+    /// The preempted groups, in the order of their turns.
+    preempted: VecDeque<ReplicaKey>,
     /// Replicas of which a view is being saved.
     saving: Vec<Arc<GroupShared>>,
     /// Replicas with a view being streamed, and the streams' stop flags.
@@ -109,7 +115,7 @@ impl State {
     fn resume(&mut self, at: usize) {
         let Busy { holder, waiting, who } = self.busy.swap_remove(at);
         match holder {
-            Holder::Job(shared) | Holder::Views(shared) => {
+            Holder::Job(shared) | Holder::Views(shared) | Holder::Preempted(shared) => {
                 self.tasks.push_front(ApplyTask { shared, items: waiting.into() });
             }
             Holder::Runner { .. } => unreachable!("{who:?} is resumed by its own runner"),
@@ -126,6 +132,7 @@ impl State {
         match &mut self.busy[at].holder {
             // The runner checks this before it waits.
             Holder::Runner { job_ended, .. } => *job_ended |= job == MachineJob::Alone,
+            Holder::Preempted(_) => {}
             Holder::Job(_) if job != MachineJob::Alone => {}
             Holder::Job(_) | Holder::Views(_) => self.resume(at),
         }
@@ -171,7 +178,7 @@ impl ApplyQueue {
             for (shared, job) in &ended {
                 queue.job_done(shared, *job);
             }
-            !queue.tasks.is_empty() || !ended.is_empty()
+            !queue.tasks.is_empty() || !ended.is_empty() || !queue.preempted.is_empty()
         };
         // Outside of the lock: it may be the last handle on a replica.
         drop(ended);
@@ -198,6 +205,46 @@ impl ApplyQueue {
         }
         queue.current = None;
         Next::Nothing
+    }
+
+    /// Parks `items` and the group's queued tasks until its turn. Returns the items if `runner` was replaced, since it
+    /// then has a thread to itself.
+    pub(crate) fn preempt(
+        &self,
+        runner: u64,
+        shared: &Arc<GroupShared>,
+        mut items: VecDeque<ApplyItem>,
+    ) -> Option<VecDeque<ApplyItem>> {
+        let (mut queue, who) = (self.0.lock(), ReplicaKey::of(shared));
+        if queue.owner != runner {
+            return Some(items);
+        }
+        queue.tasks.retain_mut(|task| {
+            let is_own = Arc::ptr_eq(&task.shared, shared);
+            if is_own {
+                items.extend(task.items.drain(..));
+            }
+            !is_own
+        });
+        if !items.is_empty() {
+            queue.wait(who, items, Holder::Preempted(Arc::clone(shared)));
+            queue.preempted.push_back(who);
+        }
+        None
+    }
+
+    /// Finishes the previous task and takes that of the preempted group whose turn it is.
+    pub(crate) fn next_preempted(&self, runner: u64) -> Next {
+        let mut queue = self.0.lock();
+        if queue.owner != runner {
+            return Next::Replaced;
+        }
+        queue.current = queue.preempted.pop_front();
+        let Some(who) = queue.current else { return Next::Nothing };
+        let at = queue.busy_at(who).expect("a preempted group is parked until its turn");
+        queue.resume(at);
+        queue.begun += 1;
+        Next::Task(queue.tasks.pop_front().expect("the group was just resumed"))
     }
 
     /// Finishes the previous task without taking another. Returns false, and has no effect, if `runner` was replaced.
@@ -317,7 +364,11 @@ impl ApplyQueue {
     pub(crate) fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
         let queue = self.0.lock();
         let calls = queue.current.iter().copied();
-        let held = queue.busy.iter().filter(|busy| !matches!(busy.holder, Holder::Views(_))).map(|busy| busy.who);
+        let held = queue
+            .busy
+            .iter()
+            .filter(|busy| !matches!(busy.holder, Holder::Views(_) | Holder::Preempted(_)))
+            .map(|busy| busy.who);
         let views = queue.saving.iter().chain(queue.streaming.iter().map(|s| &s.0)).map(ReplicaKey::of);
         calls.chain(held).chain(views).map(|who| (who.group, who.replica)).collect()
     }

@@ -138,6 +138,8 @@ pub struct ApplyTask {
 pub enum ApplyItem {
     /// Apply a committed run, and resolve its waiter.
     Run(Run, Option<Waiter>),
+    /// Continue a run that is applied through this index.
+    Resume(Box<(Run, Option<Waiter>, Index)>),
     /// Answer reads.
     Reads(Box<dyn AnyReads>),
     /// Save a snapshot at this point.

@@ -1,6 +1,7 @@
 //! Snapshot contents (sessions, compressed state, external files, metadata only) and fallback to older snapshots.
 
 use super::*;
+use crate::TimeSlice;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::machine::{SavePart, SaveView, StorageState};
 
@@ -18,7 +19,7 @@ pub(super) struct Parts {
 }
 
 impl DynMachine for Parts {
-    fn apply_run(&mut self, _: &Run, _: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
+    fn apply_slice(&mut self, _: &Run, _: Index, _: TimeSlice<'_>) -> Result<Index, MachineError> {
         unreachable!("nothing is applied here")
     }
 
@@ -120,8 +121,11 @@ impl SaveView for PartsView {
 struct Held(Arc<Mutex<Parts>>);
 
 impl DynMachine for Held {
-    fn apply_run(&mut self, run: &Run, results: Option<(&dyn AnyCompletion, u32)>) -> Result<(), MachineError> {
-        self.0.lock().apply_run(run, results)
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
+        self.0.lock().apply_slice(run, after, slice)
+    }
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+        self.0.lock().deliver(results);
     }
 
     fn sessions(&self) -> Vec<u8> {

@@ -1,0 +1,47 @@
+//! Adapts the size of a replica's apply batches to their duration.
+//!
+//! A time slice cannot end the batch of a state machine that collects its commands before it works on them. So batches
+//! start at one entry, and grow only while they are fast. Smaller batches do not reduce a fixed cost such as an fsync,
+//! so the time allowed grows with that cost.
+
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
+
+/// The time allowed for a batch, in addition to twice its fixed cost.
+const TARGET_NANOS: u64 = 8_000_000;
+/// The limit rises to at most this multiple of a measured batch.
+const GROWTH_MAX: u64 = 16;
+/// The unit of the fixed cost, about 0.13 ms.
+const UNIT_NANOS: u64 = 1 << 17;
+
+/// Written only under the state machine's lock, and small enough for the padding of its handle.
+#[derive(Debug)]
+pub(crate) struct BatchSize {
+    entries_max: AtomicU16,
+    /// The duration of the fastest batch since, and including, the last one with a single entry.
+    fixed_units: AtomicU16,
+}
+
+impl BatchSize {
+    pub(crate) fn new() -> Self {
+        Self { entries_max: AtomicU16::new(1), fixed_units: AtomicU16::new(0) }
+    }
+
+    pub(crate) fn entries_max(&self) -> u32 {
+        self.entries_max.load(Relaxed).into()
+    }
+
+    /// The estimated duration of the smallest batch.
+    pub(crate) fn fixed_nanos(&self) -> u64 {
+        u64::from(self.fixed_units.load(Relaxed)) * UNIT_NANOS
+    }
+
+    /// Records a batch of `entries` that took `nanos`.
+    pub(crate) fn record(&self, entries: u32, nanos: u64) {
+        let fixed = if entries == 1 { nanos } else { nanos.min(self.fixed_nanos()) };
+        let (entries, target) = (u64::from(entries), TARGET_NANOS + 2 * fixed);
+        let fitting = if nanos <= target / GROWTH_MAX { entries * GROWTH_MAX } else { entries * target / nanos };
+        let floor = if nanos <= target { self.entries_max().into() } else { 1 };
+        self.entries_max.store(fitting.max(floor).try_into().unwrap_or(u16::MAX), Relaxed);
+        self.fixed_units.store((fixed / UNIT_NANOS).try_into().unwrap_or(u16::MAX), Relaxed);
+    }
+}
