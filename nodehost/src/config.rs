@@ -117,7 +117,8 @@ pub struct NodeHostConfig {
     /// reserve, so a full disk fails the host.
     pub disk_reserve_bytes: u64,
     /// The maximum number of concurrent automatic snapshots. Those that free the most log run first. Requested
-    /// snapshots do not wait for this limit. Default: 4. Range: 1 to 1,024.
+    /// snapshots and exports queue separately, for 32 groups at a time or this number if it is larger.
+    /// Default: 4. Range: 1 to 1,024.
     pub snapshot_saves_max: usize,
     /// The maximum number of concurrent outgoing snapshot transfers. Default: 8. Range: 1 to 1,024.
     pub snapshot_sends_max: usize,

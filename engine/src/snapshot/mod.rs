@@ -85,6 +85,7 @@ impl SnapshotIo {
     /// Checks for state machines that have stalled on the pool.
     pub fn check_stalls(&self, now: Time) {
         self.host.snapshot_stalls.check(&self.host, &*self.spawner, now);
+        self.save_permits.drop_aborted();
         if !self.spawner.is_stuck() {
             self.save_permits.resume();
         }

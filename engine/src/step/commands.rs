@@ -22,6 +22,9 @@ impl StepWorker {
                 self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));
                 shared.admin_waiting.fetch_sub(1, Ordering::SeqCst);
             }
+            Command::SavePermitted(shared, request) => {
+                self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Request(*request)))
+            }
             Command::SnapshotSaved(shared, outcome) => {
                 self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Saved(outcome)))
             }

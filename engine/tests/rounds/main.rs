@@ -28,6 +28,7 @@ mod pipeline;
 mod reads;
 mod replace;
 mod rotten;
+mod save_queue;
 mod shelf;
 mod slices;
 mod stalls;

@@ -26,10 +26,12 @@ impl Replica {
         // Saves are ordered by the log bytes that they free. One that a follower waits for goes first, even if it frees
         // none.
         let freed = if request.is_urgent { u64::MAX } else { self.snapshots.unsaved_bytes(self.sending.log_bytes()) };
-        request.permit = match request.is_from_client() {
-            true => Some(cx.io.save_permits.begin()),
-            false => cx.io.save_permits.ask(&self.shared, freed, stuck),
-        };
+        if request.is_from_client() {
+            let Some(admitted) = cx.io.save_permits.admit(&self.shared, request) else { return true };
+            request = admitted;
+        } else {
+            request.permit = cx.io.save_permits.ask(&self.shared, freed, stuck);
+        }
         if request.permit.is_none() {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, freed, "snapshot save waiting for a permit");
             return false;

@@ -4,7 +4,7 @@ pub mod apply;
 pub(crate) mod apply_queue;
 pub mod step;
 
-use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket};
+use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest};
 use bytes::Bytes;
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
 use longboat_rsm::{AnyCompletion, AnyReads};
@@ -22,6 +22,8 @@ pub enum Command {
     RemoveData(GroupId, Reply<()>),
     /// A client's admin request.
     Request(Arc<GroupShared>, AdminRequest),
+    /// A queued snapshot request has got its permit.
+    SavePermitted(Arc<GroupShared>, Box<SnapshotRequest>),
     /// A save has ended.
     SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),
     /// The snapshot at this index cannot be sent, because its file is corrupt or missing.
