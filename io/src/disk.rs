@@ -6,6 +6,7 @@
 use rustix::io::Errno;
 use std::fmt;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -38,6 +39,10 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn exists(&self, path: &Path) -> bool;
     /// Makes the names in a directory durable. Blocks.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
+    /// Opens a descriptor that only occupies a slot. Returns `None` if this file system uses no descriptors.
+    fn spare_descriptor(&self) -> io::Result<Option<OwnedFd>> {
+        Ok(None)
+    }
     /// Locks the directory until the returned guard is dropped.
     ///
     /// # Errors
@@ -109,6 +114,10 @@ pub trait DiskLock: Send + Sync + fmt::Debug {}
 
 /// An open file.
 pub trait DiskFile: Send + Sync + fmt::Debug {
+    /// Another handle to this file that uses the same descriptor, if that is supported.
+    fn share(&self) -> Option<Box<dyn DiskFile>> {
+        None
+    }
     /// The length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Whether the file has no bytes.

@@ -4,6 +4,7 @@
 //! code. This crate knows nothing about Raft logs, groups or hosts.
 
 pub mod clock;
+pub mod descriptors;
 pub mod disk;
 pub mod heap;
 pub mod job;

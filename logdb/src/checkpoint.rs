@@ -59,6 +59,8 @@ const POLLS_UNTIL_GC: u32 = 16;
 /// A host with a full disk writes no records.
 const RECORDS_UNTIL_RECHECK: u64 = 256;
 const POLLS_UNTIL_RECHECK: u32 = 50;
+/// Free descriptors that a step waits for, because the key-value store fails permanently if it cannot open a file.
+const DESCRIPTORS_MIN: usize = 8;
 
 /// A fatal error in a checkpoint or garbage collection.
 #[derive(Debug)]
@@ -170,6 +172,9 @@ impl Job for CheckpointJob {
         }
         if self.urgency != Urgency::Normal {
             self.shared.row_garbage.refresh(&self.shared);
+        }
+        if !longboat_io::descriptors::are_available(&*self.shared.disk, DESCRIPTORS_MIN) {
+            return JobState::Blocked;
         }
         match self.try_step(budget) {
             Ok(state) => state,

@@ -152,7 +152,7 @@ impl NodeHost {
     /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next.
     ///
     /// This raises the process's open file limit to the system's maximum, because the journal and connections need many
-    /// file descriptors and running out of them stops the host.
+    /// file descriptors. It also sets 24 aside, so that the journal can grow while the process has no others.
     ///
     /// # Errors
     /// Fails if the configuration is invalid, the address cannot be bound, or the data directory belongs to another

@@ -7,11 +7,14 @@
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
+use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The file whose lock stands for its directory.
 const LOCK_FILE: &str = "LOCK";
@@ -94,6 +97,10 @@ impl Disk for RealDisk {
         File::open(path)?.sync_all()
     }
 
+    fn spare_descriptor(&self) -> io::Result<Option<OwnedFd>> {
+        Ok(Some(eventfd(0, EventfdFlags::CLOEXEC)?))
+    }
+
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path.join(LOCK_FILE))?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
@@ -126,7 +133,7 @@ impl Drop for RealLock {
 
 #[derive(Debug)]
 struct RealFile {
-    file: File,
+    file: Arc<File>,
     path: PathBuf,
     /// The same file once more, for direct writes. Opened at the first one: most files see none.
     direct: Direct,
@@ -145,8 +152,8 @@ enum Direct {
 }
 
 impl RealFile {
-    fn new(file: File, path: &Path) -> Self {
-        Self { file, path: path.to_path_buf(), direct: Direct::Untried, outcome: None, zeros: None }
+    fn new(file: impl Into<Arc<File>>, path: &Path) -> Self {
+        Self { file: file.into(), path: path.to_path_buf(), direct: Direct::Untried, outcome: None, zeros: None }
     }
 
     /// Writes whole blocks past the page cache; `None` if that can't be done here.
@@ -195,6 +202,10 @@ impl RealFile {
 }
 
 impl DiskFile for RealFile {
+    fn share(&self) -> Option<Box<dyn DiskFile>> {
+        Some(Box::new(Self::new(Arc::clone(&self.file), &self.path)))
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }

@@ -28,8 +28,8 @@ impl Reclaimer {
 
 impl Reclaim for Reclaimer {
     fn step(&mut self, budget: usize) -> Result<JobState, ReadError> {
-        if self.job.as_mut().is_some_and(|job| job.step(budget) != JobState::Done) {
-            return Ok(JobState::Again);
+        if let Some(state @ (JobState::Again | JobState::Blocked)) = self.job.as_mut().map(|job| job.step(budget)) {
+            return Ok(state);
         }
         self.job = None;
         let shared = &self.shared;

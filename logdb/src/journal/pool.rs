@@ -5,6 +5,7 @@
 use crate::SharedLogConfig;
 use crate::journal::segment::SegmentFile;
 use longboat_io::SharedDisk;
+use longboat_io::descriptors::DescriptorReserve;
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::path::PathBuf;
@@ -24,10 +25,14 @@ const UNFILLED_RECORD_BYTES: u64 = 256 << 10;
 /// stays full for longer than that.
 const POLLS_UNTIL_PREPARE: u32 = 100;
 
+/// Descriptors set aside for new files: enough for a journal with the default settings to reach its limit.
+const RESERVED_DESCRIPTORS: usize = 24;
+
 /// The journal's free files and its disk usage.
 #[derive(Debug)]
 pub(crate) struct FilePool {
     disk: SharedDisk,
+    descriptors: DescriptorReserve,
     journal_dir: PathBuf,
     segment_bytes: u64,
     journal_bytes_max: u64,
@@ -57,6 +62,7 @@ pub(crate) struct Files {
 impl FilePool {
     pub(crate) fn new(disk: SharedDisk, config: &SharedLogConfig, files: Files) -> Self {
         Self {
+            descriptors: DescriptorReserve::new(&*disk, RESERVED_DESCRIPTORS),
             disk,
             journal_dir: config.journal_dir(),
             segment_bytes: config.segment_bytes,
@@ -89,6 +95,11 @@ impl FilePool {
     /// Whether files of this size would leave space for a checkpoint.
     fn has_space_for(&self, bytes: u64) -> bool {
         self.disk.free_bytes(&self.journal_dir).unwrap_or(u64::MAX) >= bytes + self.segment_bytes / 4
+    }
+
+    /// Runs `open`, with reserved descriptors if the process has no others.
+    pub(crate) fn with_descriptors<T>(&self, open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        self.descriptors.open(&*self.disk, open)
     }
 
     pub(crate) fn free_count(&self) -> usize {
@@ -158,7 +169,7 @@ impl FilePool {
         files.next_number += 1;
         files.bytes += capacity;
         drop(files);
-        let made = SegmentFile::create(&self.disk, &self.journal_dir, number, capacity);
+        let made = self.with_descriptors(|| SegmentFile::create(&self.disk, &self.journal_dir, number, capacity));
         if made.is_err() {
             self.forget(capacity);
         }

@@ -116,6 +116,12 @@ impl SegmentFile {
         Ok(open)
     }
 
+    /// A handle for the writer. It shares the readers' descriptor, so that starting a segment needs no new one.
+    pub(crate) fn write_handle(&self) -> io::Result<Box<dyn DiskFile>> {
+        let shared = self.file.lock().open.as_ref().and_then(|open| open.share());
+        shared.map_or_else(|| self.disk.open(&self.path), Ok)
+    }
+
     /// Writes about `budget` bytes of zeros where nothing was written yet; the last ones are synced. For files without a
     /// use only.
     pub(crate) fn fill(&mut self, budget: u64) -> io::Result<()> {

@@ -512,7 +512,7 @@ impl Writer {
 
 /// Opens a segment file for writing under a use.
 pub(crate) fn open_active(shared: &Shared, file: Arc<SegmentFile>, header: SegmentHeader) -> io::Result<Active> {
-    let writing = shared.disk.open(&file.path)?;
+    let writing = shared.pool.with_descriptors(|| file.write_handle())?;
     Ok(Active { file: writing, segment: Arc::new(Segment::new(file, &header)), header, position: BLOCK })
 }
 

@@ -5,6 +5,7 @@ mod aliases;
 mod closing;
 mod cluster;
 mod compressed;
+mod descriptors;
 mod disk;
 mod faulty;
 mod files;

@@ -1,0 +1,84 @@
+//! Hosts that are short of file descriptors. Each test runs in a child process with a lowered limit.
+
+use crate::cluster::{PATIENCE, config, until};
+use crate::machine::List;
+use longboat::*;
+use std::fs::File;
+use std::process::Command;
+use tempfile::TempDir;
+
+const LIMIT: u64 = 160;
+
+/// Runs the current test again in a child process, which calls `test`.
+fn with_few_descriptors(test: fn(&TempDir)) {
+    const CHILD: &str = "LONGBOAT_TEST_FEW_DESCRIPTORS";
+    if std::env::var_os(CHILD).is_some() {
+        return test(&TempDir::new().unwrap());
+    }
+    let output = Command::new("sh")
+        .args(["-c", &format!("ulimit -n {LIMIT} && exec \"$@\""), "sh"])
+        .arg(std::env::current_exe().unwrap())
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .env(CHILD, "1")
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("1 passed"), "{text}");
+}
+
+fn start(host: &NodeHost, groups: u64) -> Vec<Group<List>> {
+    let spec = |group| {
+        let config = GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..GroupConfig::default() };
+        (ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), config, List::default())
+    };
+    host.start_replicas((1..=groups).map(spec)).unwrap()
+}
+
+/// Submits a request to every group, then waits for all of them.
+fn on_all<T: Send + 'static>(
+    groups: &[Group<List>],
+    request: impl Fn(&Group<List>) -> Result<Pending<T>, RequestError>,
+) -> Vec<T> {
+    let pending: Vec<_> = groups.iter().map(|group| request(group).unwrap()).collect();
+    pending.into_iter().map(|pending| pending.wait().unwrap()).collect()
+}
+
+#[test]
+fn more_groups_than_descriptors_save_export_and_recover_at_once() {
+    with_few_descriptors(|dir| {
+        let (host, exports) = (NodeHost::open(config(dir, 1)).unwrap(), TempDir::new().unwrap());
+        let groups = start(&host, 2 * LIMIT);
+        on_all(&groups, |group| group.propose(7, PATIENCE));
+        for options in [SnapshotOptions::default(), SnapshotOptions::export_to(exports.path())] {
+            let outcomes = on_all(&groups, |group| group.request_snapshot(options.clone(), PATIENCE));
+            assert!(!outcomes.contains(&SnapshotOutcome::Ignored));
+        }
+        host.close(PATIENCE).unwrap();
+        let host = NodeHost::open(config(dir, 1)).unwrap();
+        let states = on_all(&start(&host, 2 * LIMIT), |group| group.read((), PATIENCE));
+        assert!(states.iter().all(|state| state == &[7]));
+    });
+}
+
+#[test]
+fn the_journal_grows_while_the_application_holds_every_descriptor() {
+    with_few_descriptors(|dir| {
+        let (journal_segment_bytes, journal_bytes_max, payload_bytes_max) = (1 << 20, 12 << 20, 1 << 10);
+        let config = NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..config(dir, 1) };
+        let host = NodeHost::open(config).unwrap();
+        let group = start(&host, 1).remove(0);
+        let write = || assert_eq!(group.propose_batch([7; 2000], PATIENCE).unwrap().wait().remove(1999).err(), None);
+        let mut held = Vec::new();
+        // Past half of the journal's limit, where a checkpoint is due.
+        while host.info().log.live_bytes < 8 << 20 {
+            held.extend(std::iter::from_fn(|| File::open("/dev/null").ok()));
+            write();
+        }
+        drop(held);
+        until("a checkpoint", || {
+            group.propose(7, PATIENCE).unwrap().wait().unwrap();
+            (host.info().log.live_bytes < 8 << 20).then_some(())
+        });
+        host.close(PATIENCE).unwrap();
+    });
+}
