@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 use longboat_bench::BoxError;
 use longboat_bench::harness::probe::Probe;
 use longboat_bench::harness::process;
+use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
 use longboat_bench::scenarios::contrast::{ContrastReport, Scenario};
 use longboat_bench::scenarios::create::CreateReport;
 use longboat_bench::scenarios::idle::IdleReport;
@@ -66,6 +67,8 @@ enum Command {
     Idle(idle::Options),
     /// Run all scenarios, each in its own process (under six minutes).
     All(all::Options),
+    /// Give one group batches of slow commands and measure the pauses of the others.
+    BusyNeighbour(busy_neighbour::Options),
     /// Put half of the load on one group and measure the latency of the others.
     Skewed(contrast::Options),
     /// Put one host behind a slow link and measure the effect on throughput.
@@ -192,6 +195,10 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::All(options) => in_dir(options.dir.clone(), |dir| {
             println!("{}", all::run(&options, dir)?.trim_end());
             Ok(())
+        }),
+        Command::BusyNeighbour(options) => in_dir(options.dir.clone(), |dir| {
+            let report = busy_neighbour::run(&options, dir.to_path_buf())?;
+            print(options.json, &report, BusyNeighbourReport::table)
         }),
         Command::Skewed(options) => contrast_in_dir(Scenario::Skewed, &options),
         Command::SlowFollower(options) => contrast_in_dir(Scenario::SlowFollower, &options),

@@ -1,6 +1,7 @@
 //! The benchmarks behind the subcommands of `longboat-bench`.
 
 pub mod all;
+pub mod busy_neighbour;
 pub mod contrast;
 pub mod create;
 pub mod idle;
