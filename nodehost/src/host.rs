@@ -525,6 +525,7 @@ fn begin_from(
     if members.host_of(replica) != Some(host) {
         return Err(StartError::NotAMember { group, replica, host });
     }
+    members.check_distinct_hosts().map_err(StartError::Config)?;
     if !members.is_consistent() || members.hosts.values().any(|m| m.host.is_zero()) {
         return Err(StartError::Config("members must include a voter and use nonzero replica and host IDs".to_owned()));
     }

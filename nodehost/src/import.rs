@@ -382,6 +382,7 @@ fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<
     if membership.voters.is_subset(&membership.witnesses) {
         return Err(wrong("all voters are witnesses, which cannot lead; add a full voter".to_owned()));
     }
+    membership.check_distinct_hosts().map_err(wrong)?;
     Ok(membership)
 }
 

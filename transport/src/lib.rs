@@ -61,6 +61,11 @@ pub trait Transport: Send + Sync + 'static {
     /// checksums of their own, as runs and chunk data do, so that no payload byte is summed twice.
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent;
 
+    /// Whether the host has an address, reachable or not. A transport without addresses knows every host.
+    fn knows(&self, _host: HostId) -> bool {
+        true
+    }
+
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.
     fn connect(&self, host: HostId) {
         let _ = host;

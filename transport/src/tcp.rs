@@ -332,6 +332,10 @@ impl Transport for TcpTransport {
         Sent::Unreachable
     }
 
+    fn knows(&self, host: HostId) -> bool {
+        self.shared.registry.resolve(host).is_some()
+    }
+
     fn connect(&self, host: HostId) {
         if !self.shared.closed.load(SeqCst) {
             self.shared.want(host, &[Lane::Control, Lane::Bulk]);

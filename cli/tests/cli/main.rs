@@ -98,6 +98,8 @@ fn a_snapshot_is_exported_looked_at_checked_and_imported_elsewhere() {
 
     let into = other.path().to_str().unwrap();
     let import = ["import", "--data-dir", into, "--host-id", "2", "--replica", "2", "--members", "2=2", dir];
+    let shared = longboat(&import.map(|arg| if arg == "2=2" { "2=2,3=2" } else { arg }));
+    assert!(!shared.status.success() && said(&shared).contains("both on host 2"), "{}", said(&shared));
     let imported = longboat(&import);
     assert!(imported.status.success() && said(&imported).contains("in epoch 2"), "{}", said(&imported));
     let again = longboat(&import);

@@ -119,6 +119,7 @@ impl<L: LogDb> Host<L> {
             openings,
             config,
             clock,
+            transport: Arc::downgrade(&transport),
             workers,
             apply,
             interner: Interner::default(),

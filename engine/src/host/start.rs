@@ -424,6 +424,7 @@ fn initial_state(start: Start, group: GroupId, replica: ReplicaId, host: HostId)
             if membership.hosts.iter().any(|(id, member)| id.is_zero() || member.host.is_zero()) {
                 return Err(StartError::Config("a member's replica ID and host ID must not be zero".to_owned()));
             }
+            membership.check_distinct_hosts().map_err(StartError::Config)?;
             if !membership.is_consistent() || membership.voters.is_subset(&membership.witnesses) {
                 let text =
                     "each member must be either voting or non-voting, and at least one voter must not be a witness";

@@ -154,6 +154,11 @@ impl StepWorker {
             self.cx.outbound.expedite(now, from);
         }
         match message.body {
+            Body::Forward(ref run) if run.has_config() => {
+                if replica.refuse_misplaced(message.from, run) {
+                    return self.table.activate(slot);
+                }
+            }
             // Only members may request a leader transfer.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {
                 replica.asked_to_transfer(now, TransferRequester { replica: message.from, question, to });

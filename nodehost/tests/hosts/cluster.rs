@@ -174,6 +174,11 @@ impl Cluster {
     }
 }
 
+/// Makes a host that never runs known to `host`. Its address is that of `host`, which refuses the handshake.
+pub(crate) fn add_absent_peer(host: &NodeHost, id: u64) {
+    host.set_peer_address(HostId(id), host.local_address());
+}
+
 /// Polls until `probe` gives something.
 pub(crate) fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();

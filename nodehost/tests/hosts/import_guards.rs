@@ -61,8 +61,9 @@ impl Left {
             std::thread::sleep(Duration::from_millis(2));
         }
         if group == 1 {
-            for (id, host) in [(2, 2), (3, 3)] {
-                list.add_non_voting(ReplicaId(id), HostId(host), PATIENCE).unwrap().wait().expect("added");
+            for id in [2, 3] {
+                crate::cluster::add_absent_peer(host, id);
+                list.add_non_voting(ReplicaId(id), HostId(id), PATIENCE).unwrap().wait().expect("added");
             }
             list.remove(ReplicaId(2), PATIENCE).unwrap().wait().expect("removed");
         }

@@ -199,6 +199,7 @@ fn listeners_hear_of_leaders_members_and_the_life_of_replicas() {
     let start = ReplicaStart::bootstrap([(replica, HostId(1))]);
     let handle = host.start_replica(start, config, List::default).unwrap();
     assert_eq!(handle.propose(1, PATIENCE).unwrap().wait(), Ok(1));
+    crate::cluster::add_absent_peer(&host, 2);
     handle.add_non_voting(ReplicaId(2), HostId(2), PATIENCE).unwrap().wait().expect("added");
     handle.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().expect("saved");
     host.stop_replica(group).unwrap();

@@ -19,6 +19,7 @@ mod machine;
 mod members;
 mod neighbours;
 mod origins;
+mod placement;
 mod reclaim;
 mod refusals;
 mod replication;

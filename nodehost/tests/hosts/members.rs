@@ -1,6 +1,6 @@
 //! Adding, promoting, removing and replacing members, through to deleting their data.
 
-use crate::cluster::{Cluster, PATIENCE, until};
+use crate::cluster::{Cluster, PATIENCE, add_absent_peer, until};
 use crate::machine::List;
 use longboat::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -131,7 +131,8 @@ fn changes_in_order_of_their_ids_are_taken_and_others_refused() {
     let group = cluster.group(0, 1);
     let mut id = group.membership().change_id;
     for replica in 4..8 {
-        let change = ConfigChange::new().add_non_voting(ReplicaId(replica), HostId(9)).after(id);
+        cluster.hosts.iter().flatten().for_each(|host| add_absent_peer(host, replica));
+        let change = ConfigChange::new().add_non_voting(ReplicaId(replica), HostId(replica)).after(id);
         let stale = change.clone();
         id = settled(|| group.change_membership(change.clone(), PATIENCE)).expect("in effect").change_id;
         let why = match settled(|| group.change_membership(stale.clone(), PATIENCE)) {
@@ -157,7 +158,7 @@ fn several_members_change_at_once_and_the_joint_configuration_is_left() {
     assert!(done.membership.voters.contains(&ReplicaId(4)) && !done.membership.contains(ReplicaId(out as u64 + 1)));
 
     // Explicit: it stays joint until somebody says so.
-    let steps = ConfigChange::new().add_voter(ReplicaId(5), HostId(4)).explicit();
+    let steps = ConfigChange::new().add_voter(ReplicaId(5), HostId(out as u64 + 1)).explicit();
     let joint = changed(cluster.group(stays, 1).change_membership(steps, PATIENCE));
     assert!(joint.membership.is_joint());
     let why = refused(cluster.group(stays, 1).remove(ReplicaId(5), PATIENCE));

@@ -137,7 +137,11 @@ impl Core {
         None
     }
 
-    pub(super) fn check_change(&self, change: &ConfigChange) -> Result<(), ChangeError> {
+    /// Validates a change as this replica would if it were the leader.
+    ///
+    /// # Errors
+    /// If another change is pending, or the membership does not allow this one.
+    pub fn check_change(&self, change: &ConfigChange) -> Result<(), ChangeError> {
         let checks = self.config.change_checks;
         if checks == ChangeChecks::Nothing {
             return Ok(());

@@ -6,7 +6,7 @@
 //! at a time, and no reuse of IDs. This module must not depend on the log or the leader.
 
 use super::{DecodeError, Member, Membership, member_of, member_record, pb};
-use crate::ids::{Index, ReplicaId, StoreId};
+use crate::ids::{HostId, Index, ReplicaId, StoreId};
 use prost::Message as _;
 
 /// A membership change. With no steps and automatic transition it leaves a joint configuration.
@@ -135,6 +135,22 @@ pub enum ChangeError {
     /// The change cannot be decoded, or was batched with other entries.
     #[error("membership change cannot be decoded, or was batched with other entries")]
     Malformed,
+    /// The requesting host or the leader's host has no address for the member's host.
+    #[error("host {host} of replica {replica} is unknown: check the ID, or call set_peer_address on every host first")]
+    UnknownHost {
+        /// The replica to add or promote.
+        replica: ReplicaId,
+        /// Its host.
+        host: HostId,
+    },
+    /// Two members would be on one host, which runs at most one replica of a group.
+    #[error("host {host} already has replica {replica} of this group: use another host, or remove that replica first")]
+    HostOccupied {
+        /// The other member on the host.
+        replica: ReplicaId,
+        /// The host.
+        host: HostId,
+    },
 }
 
 impl ChangeError {
@@ -155,6 +171,9 @@ impl ChangeError {
             Self::NotAVoter(r) => (12, r.0, 0),
             Self::Malformed => (13, 0, 0),
             Self::ManyWitnesses => (14, 0, 0),
+            // Release 0.1.0 discards a frame with an unknown code, but ignores the second argument of these two.
+            Self::HostOccupied { replica, host } => (8, replica.0, host.0),
+            Self::UnknownHost { replica, host } => (9, replica.0, host.0),
         }
     }
 
@@ -168,7 +187,9 @@ impl ChangeError {
             5 => Self::NoVoters,
             6 => Self::ZeroReplica,
             7 => Self::Removed(ReplicaId(a)),
+            8 if b != 0 => Self::HostOccupied { replica: ReplicaId(a), host: HostId(b) },
             8 => Self::Exists(ReplicaId(a)),
+            9 if b != 0 => Self::UnknownHost { replica: ReplicaId(a), host: HostId(b) },
             9 => Self::Unknown(ReplicaId(a)),
             10 => Self::ChangeId { asked: Index(a), current: Index(b) },
             11 => Self::Witness(ReplicaId(a)),
@@ -450,7 +471,7 @@ mod tests {
 
     #[test]
     fn encoding_keeps_every_change() {
-        let mut change = ConfigChange::add_voter(ReplicaId(4), Member { host: crate::HostId(9), ..Member::default() });
+        let mut change = ConfigChange::add_voter(ReplicaId(4), Member { host: HostId(9), ..Member::default() });
         change.changes.extend(ConfigChange::remove(ReplicaId(1)).changes);
         change.transition = Transition::JointExplicit;
         change.changes.extend(ConfigChange::add_witness(ReplicaId(5), Member::default()).changes);
@@ -484,11 +505,11 @@ mod tests {
         let update = |replica| Change {
             kind: ChangeKind::Update,
             replica: ReplicaId(replica),
-            member: Member { host: crate::HostId(9), ..Member::default() },
+            member: Member { host: HostId(9), ..Member::default() },
             promotion: Promotion::Never,
         };
         let moved = simple(&of(&[1, 2, 3]), &[update(2)]).expect("allowed");
-        assert_eq!((moved.host_of(ReplicaId(2)), moved.voters.len()), (Some(crate::HostId(9)), 3));
+        assert_eq!((moved.host_of(ReplicaId(2)), moved.voters.len()), (Some(HostId(9)), 3));
         let same = simple(&of(&[1, 2, 3]), &[update(7)]).expect("of no effect");
         assert_eq!(same, of(&[1, 2, 3]));
     }
@@ -499,7 +520,11 @@ mod tests {
         let all = (1..=255).filter_map(|n| ChangeError::from_parts(n, 7, 9));
         let sorted: Vec<ChangeError> = all.collect();
         assert!(sorted.len() == 14 && sorted.contains(&ChangeError::Witness(r)));
-        for error in sorted.into_iter().chain([ChangeError::ChangeId { asked: a, current: b }]) {
+        for error in sorted.into_iter().chain([
+            ChangeError::ChangeId { asked: a, current: b },
+            ChangeError::Exists(r),
+            ChangeError::Unknown(r),
+        ]) {
             let (number, x, y) = error.to_parts();
             assert_eq!(ChangeError::from_parts(number, x, y), Some(error));
         }

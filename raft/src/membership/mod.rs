@@ -88,6 +88,20 @@ impl Membership {
             && self.witnesses.iter().all(|id| self.is_voter(*id))
     }
 
+    /// Checks that each member of a new or imported group has its own host.
+    ///
+    /// # Errors
+    /// Describes the first two members that share a host.
+    pub fn check_distinct_hosts(&self) -> Result<(), String> {
+        let mut seen = BTreeMap::new();
+        self.hosts.iter().try_for_each(|(second, Member { host, .. })| match seen.insert(host, second) {
+            Some(first) => {
+                Err(format!("replicas {first} and {second} are both on host {host}; give each member its own host"))
+            }
+            None => Ok(()),
+        })
+    }
+
     /// Whether the replica votes, in either half of the configuration.
     pub fn is_voter(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica) || self.outgoing.contains(&replica)

@@ -127,6 +127,7 @@ impl Replica {
         change: &ConfigChange,
         sequences: &mut u64,
     ) -> Result<ChangeState, Refusal> {
+        self.check_placement(change).map_err(|why| Refusal::Final(RequestError::ConfigRefused(why)))?;
         *sequences += 1;
         let sequence = CHANGE_SEQUENCES | *sequences;
         let options = ProposeOptions::default();

@@ -8,6 +8,7 @@
 
 pub(crate) mod leader_transfer;
 pub(crate) mod membership;
+mod placement;
 pub(crate) mod replace;
 
 use crate::replica::Replica;

@@ -26,9 +26,10 @@ use crate::util::{Interner, Notifier, ShrinkSignal};
 use longboat_io::Clock;
 use longboat_raft::GroupId;
 use longboat_rsm::RequestError;
+use longboat_transport::Transport;
 use longboat_transport::wire::Starts;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 
 /// The state shared by all threads of a host.
 pub struct HostShared {
@@ -36,6 +37,8 @@ pub struct HostShared {
     pub config: EngineConfig,
     /// The clock.
     pub clock: Arc<dyn Clock>,
+    /// The transport. Weak, because replica handles outlive a closed host.
+    pub(crate) transport: Weak<dyn Transport>,
     /// Inboxes of the step workers.
     pub workers: Vec<WorkerInbox>,
     /// Inboxes of the apply workers.

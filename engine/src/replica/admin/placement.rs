@@ -1,0 +1,69 @@
+//! Refuses membership changes that would add a member that cannot run: on an unknown host, or beside another member.
+//!
+//! Invariant: only proposals are checked, and only the members that they add, move or promote. Committed changes and
+//! stored groups are accepted as they are, so a misplaced member can be removed.
+
+use crate::replica::Replica;
+use longboat_raft::{
+    Body, ChangeError, ConfigChange, Membership, Message, RefusedReason, ReplicaId, Run, Term, changer,
+};
+
+impl Replica {
+    /// Passes a change that the core refuses anyway, so that the core's reason is reported.
+    pub(super) fn check_placement(&self, change: &ConfigChange) -> Result<(), ChangeError> {
+        let (local, before) = (&self.shared.host, self.core.membership());
+        let Ok(after) = self.core.check_change(change).and_then(|()| changer::apply(before, change)) else {
+            return Ok(());
+        };
+        let placed = || after.hosts.iter().filter(|(id, _)| is_placed(**id, before, &after));
+        let knows = |host| host == local.config.host || local.transport.upgrade().is_some_and(|t| t.knows(host));
+        if let Some((&replica, member)) = placed().find(|(_, member)| !knows(member.host)) {
+            return Err(ChangeError::UnknownHost { replica, host: member.host });
+        }
+        // A follower's membership may be stale.
+        if !self.leads() {
+            return Ok(());
+        }
+        // A fenced member has lost its data, so its host is free.
+        let fenced = local.stores.fenced(self.config.group, self.shared.epoch(), before);
+        let mut remaining = before.voters.clone();
+        for (new, member) in placed() {
+            let host = member.host;
+            for old in after.replicas().filter(|id| id != new && after.host_of(*id) == Some(host)) {
+                let stays =
+                    after.voters.contains(&old) || after.learners.contains(&old) || after.learners_next.contains(&old);
+                let makes_way = !stays || after.promotions.get(new) == Some(&Some(old)) || fenced.contains(&old);
+                // The old member must stop before the new one starts, so the others must be a quorum.
+                remaining.remove(&old);
+                if !makes_way || remaining.len() <= before.voters.len() / 2 {
+                    return Err(ChangeError::HostOccupied { replica: old, host });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a change that was forwarded to this leader if it misplaces a member. Returns whether it did.
+    pub(crate) fn refuse_misplaced(&mut self, from: ReplicaId, run: &Run) -> bool {
+        let is_valid = self.leads() && run.term() == self.core.term() && run.count() == 1;
+        let Some(entry) = run.entries().next().filter(|_| is_valid) else { return false };
+        let checked = ConfigChange::decode(entry.payload).map(|change| self.check_placement(&change));
+        let Ok(Err(why)) = checked else { return false };
+        let reason = RefusedReason::ConfigChange(why);
+        let body = Body::ForwardRefused { first_sequence: entry.sequence, count: 1, reason };
+        let refusal = Message { from: self.config.replica, to: from, term: Term::ZERO, body };
+        self.admin.get_or_insert_default().messages.push(refusal);
+        true
+    }
+
+    fn leads(&self) -> bool {
+        self.core.leader() == Some(self.config.replica)
+    }
+}
+
+/// Whether the member is added, moved, promoted or scheduled for promotion.
+fn is_placed(id: ReplicaId, before: &Membership, after: &Membership) -> bool {
+    before.host_of(id) != after.host_of(id)
+        || (after.voters.contains(&id) && !before.voters.contains(&id))
+        || after.promotions.get(&id).is_some_and(|promotion| before.promotions.get(&id) != Some(promotion))
+}
