@@ -39,6 +39,7 @@ pub use events::{EventQueue, HostEvent, ReplicaEvent};
 pub use host::start::{Start, StartSpec, Starter};
 pub use host::stored::{QuarantinedReplica, StoredReplica};
 pub use host::threads::{ThreadLayout, Threads};
+pub use host::worker_thread::is_worker_thread;
 pub use host::{Host, HostParts, Notifiers};
 pub use plants::PLANTS;
 pub use shared::group::GroupShared;

@@ -1,6 +1,7 @@
 //! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
 
 mod close;
+mod stopping;
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use crate::events::Listeners;
@@ -241,6 +242,9 @@ impl NodeHost {
 
     /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
     ///
+    /// If the group's replica is stopping, this and the other calls that start replicas first wait up to 30 seconds for
+    /// it. A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
+    ///
     /// # Errors
     /// Fails if `config` is invalid, the replica is already running, or the arguments do not match its stored state.
     pub fn start_replica<S: Machine>(
@@ -249,7 +253,9 @@ impl NodeHost {
         config: GroupConfig,
         machine: impl FnOnce() -> S,
     ) -> Result<Group<S>, StartError> {
-        let mut started = self.start_replicas([(start, config, machine())])?;
+        // First, because `machine` may open the storage that a stopping replica still holds.
+        self.await_stops([config.group]);
+        let mut started = self.start_now([(start, config, machine())])?;
         Ok(started.pop().expect("one was started"))
     }
 
@@ -262,6 +268,15 @@ impl NodeHost {
     /// # Errors
     /// Returns the error of the first replica that cannot be started.
     pub fn start_replicas<S: Machine>(
+        &self,
+        replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
+    ) -> Result<Vec<Group<S>>, StartError> {
+        let replicas: Vec<_> = replicas.into_iter().collect();
+        self.await_stops(replicas.iter().map(|(_, config, _)| config.group));
+        self.start_now(replicas)
+    }
+
+    fn start_now<S: Machine>(
         &self,
         replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
     ) -> Result<Vec<Group<S>>, StartError> {
@@ -286,6 +301,7 @@ impl NodeHost {
     /// See [`NodeHost::start_replica`].
     pub fn start_witness(&self, start: ReplicaStart, config: GroupConfig) -> Result<Replica, StartError> {
         let config = ReplicaConfig { witness: true, ..config.checked()? };
+        self.await_stops([config.group]);
         let spec = StartSpec {
             start: self.engine_start(start, &config)?,
             config,
@@ -329,6 +345,10 @@ impl NodeHost {
 
     pub(crate) fn starter(&self) -> Option<Arc<Starter>> {
         self.inner.starter()
+    }
+
+    pub(crate) fn failed_groups(&self) -> Vec<GroupId> {
+        self.inner.shared.registry.failed()
     }
 
     pub(crate) fn shared_groups(&self) -> Vec<Arc<GroupShared>> {
@@ -378,12 +398,21 @@ impl NodeHost {
     /// The request waits for the replica to unload, writes a durable tombstone and deletes the files. The replica ID
     /// cannot be used on this host again, but the group can return under a new replica ID.
     ///
+    /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if it is still running, this call
+    /// blocks for up to 5 seconds to check its membership and, if it was removed, up to 30 more until it stops. A call
+    /// from a state machine's `apply` does not wait.
+    ///
     /// # Errors
-    /// Returns [`RequestError::StillRunning`] if the replica has not been asked to stop, or [`RequestError::NotHere`]
+    /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::NotHere`]
     /// if the host has no data for it. Resolves to [`RequestError::MachineHangs`] if a stalled on-disk state machine
     /// still holds its storage; retry after the stalled call returns.
     pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
-        self.inner.starter().ok_or(RequestError::Stopped)?.remove_data(group)
+        let request = || self.inner.starter().ok_or(RequestError::Stopped)?.remove_data(group);
+        let replica = self.replica(group);
+        match request() {
+            Err(RequestError::StillRunning(_)) if replica.is_ok_and(|replica| replica.await_removal()) => request(),
+            outcome => outcome,
+        }
     }
 
     /// Returns the groups that have a stored replica that is not running, including

@@ -9,7 +9,7 @@ use crate::replica::Replica;
 use longboat_engine::{SnapshotOptions, SnapshotOutcome, StartError, StoredReplica};
 use longboat_raft::{GroupId, Index, ReplicaId, ReplicaKind};
 use longboat_rsm::{Machine, MachineKind, Pending, RequestError, Stage};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -114,6 +114,8 @@ impl NodeHost {
         &self,
         mut choose: impl FnMut(&StoredReplica, ReplicaKind) -> Option<(GroupConfig, Option<S>)>,
     ) -> Resumed<S> {
+        let running: Vec<_> = self.running().iter().map(Replica::id).collect();
+        self.await_stops(running);
         let mut resumed =
             Resumed { groups: Vec::new(), witnesses: Vec::new(), failed: Vec::new(), unknown: Vec::new() };
         let mut specs = Vec::new();
@@ -151,7 +153,8 @@ impl NodeHost {
     /// replica must also have learned the membership.
     ///
     /// # Errors
-    /// Returns the groups that are not ready when `timeout` elapses.
+    /// Returns the groups that are not ready when `timeout` elapses, sorted. A replica that was stopped by a failure
+    /// is not waited for, but is returned until it is restarted or its data is removed.
     pub fn wait_ready(&self, timeout: Duration) -> Result<(), Vec<GroupId>> {
         let until = after(timeout);
         let mut waiting: Vec<(Replica, Option<Index>)> = self.running().into_iter().map(|r| (r, None)).collect();
@@ -165,11 +168,10 @@ impl NodeHost {
                 let ready = target.is_some_and(|t| published.applied.load(Ordering::Acquire) >= t.0);
                 !ready && !replica.shared.is_closed()
             });
-            if waiting.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= until {
-                return Err(waiting.into_iter().map(|(replica, _)| replica.id()).collect());
+            if waiting.is_empty() || Instant::now() >= until {
+                let unready = waiting.iter().map(|(replica, _)| replica.id());
+                let unready: BTreeSet<_> = unready.chain(self.failed_groups()).collect();
+                return if unready.is_empty() { Ok(()) } else { Err(unready.into_iter().collect()) };
             }
             std::thread::sleep(POLL_INTERVAL);
         }

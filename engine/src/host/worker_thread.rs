@@ -15,6 +15,7 @@ use longboat_raft::Time;
 use longboat_rsm::panic_text;
 use longboat_transport::Transport;
 use parking_lot::Mutex;
+use std::cell::Cell;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -204,8 +205,20 @@ impl Watchdog {
     }
 }
 
+thread_local! {
+    static IS_WORKER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the calling thread runs a host's workers, and so must not wait for them.
+pub fn is_worker_thread() -> bool {
+    IS_WORKER.get()
+}
+
 pub(crate) fn spawn(name: String, work: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(work)
+    std::thread::Builder::new().name(name).spawn(|| {
+        IS_WORKER.set(true);
+        work();
+    })
 }
 
 /// Runs one round. A panic that was not isolated to a group fails the host.

@@ -18,7 +18,6 @@ use longboat_logdb::{GroupState, Record, Update};
 use longboat_raft::GroupId;
 use longboat_rsm::{MachineKind, RequestError};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// The stops and removals in progress on one step worker.
 #[derive(Default)]
@@ -67,9 +66,7 @@ impl Teardown {
     pub(super) fn remove_data(&mut self, cx: &mut StepContext, group: GroupId, mut reply: Reply<()>) {
         match cx.io.host.group(group) {
             // The replica was restarted since the request was made.
-            Some(shared) if !shared.stopping.load(Ordering::SeqCst) => {
-                reply.resolve(Err(RequestError::StillRunning(group)))
-            }
+            Some(shared) if !shared.is_stopping() => reply.resolve(Err(RequestError::StillRunning(group))),
             Some(_) => {
                 self.removals.entry(group).or_default().push(reply);
                 self.refuse_if_stalled(&cx.io.host, group);

@@ -7,7 +7,6 @@ use crate::after;
 use longboat_engine::{CloseError, Starter};
 use longboat_io::RayonSpawner;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -69,13 +68,9 @@ impl Inner {
 
     /// Returns whether no request is queued or in flight.
     fn drained(&self) -> bool {
-        self.shared.health.has_failed()
-            || self.shared.registry.running().iter().all(|g| {
-                let queued = g.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
-                let queued = queued || g.admin_waiting.load(Ordering::SeqCst) > 0;
-                // Read last: workers count a request as in flight before they dequeue it.
-                !queued && g.published.under_way.load(Ordering::SeqCst) == 0
-            })
+        // Polls every replica, so that all refresh their status in one round.
+        let busy = self.shared.registry.running().iter().filter(|replica| !replica.poll_drained()).count();
+        busy == 0 || self.shared.health.has_failed()
     }
 }
 
@@ -94,7 +89,7 @@ fn drop_last(starter: Arc<Starter>, deadline: Instant) -> Result<(), CloseError>
     if is_last() { Ok(()) } else { Err(CloseError::InUse) }
 }
 
-fn wait_until(deadline: Instant, is_so: impl Fn() -> bool) {
+pub(super) fn wait_until(deadline: Instant, is_so: impl Fn() -> bool) {
     while !is_so() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -27,6 +27,7 @@ mod rot;
 mod sessions;
 mod snapshots;
 mod stalls;
+mod stopping;
 mod stores;
 mod trap;
 mod upgrades;

@@ -312,6 +312,24 @@ impl GroupShared {
         self.inbox.is_closed()
     }
 
+    /// Whether the replica was asked to stop, or stops by itself.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst) || self.is_closed()
+    }
+
+    /// Whether no request is queued or in flight. If one seems to be in flight, has the step worker count again: the
+    /// apply worker completes requests without waking it.
+    pub fn poll_drained(&self) -> bool {
+        let queued = self.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
+        let queued = queued || self.admin_waiting.load(Ordering::SeqCst) > 0;
+        // Read last: workers count a request as in flight before they dequeue it.
+        let in_flight = self.published.under_way.load(Ordering::SeqCst) > 0;
+        if in_flight {
+            self.ready(reason::APPLIED);
+        }
+        !queued && !in_flight
+    }
+
     /// Why requests are refused, if they are.
     pub fn refusal(&self) -> Option<RequestError> {
         self.inbox.refusal()

@@ -95,6 +95,13 @@ impl HostShared {
         self.registry.get(group)
     }
 
+    /// Whether the group's replica is stopping, and nothing is known to keep it from finishing.
+    pub fn is_about_to_stop(&self, group: GroupId) -> bool {
+        let Some(shared) = self.group(group).filter(|shared| shared.is_stopping()) else { return false };
+        let is_stuck = shared.is_closed() && shared.machine.holds_storage() && self.is_stalled(&shared);
+        !is_stuck && !self.health.has_failed() && !self.health.is_closing()
+    }
+
     /// Sends a command to a worker. If that has exited, the command is dropped, which fails its request.
     pub fn command(&self, worker: usize, command: Command) {
         self.workers[worker].command(command);

@@ -5,18 +5,18 @@
 //!               `-----> quarantined
 //! ```
 //!
-//! Lock order: `stopped`, then `unloading` or `removing`, then `running`, then `quarantined`. A replica is added to its
-//! next map before it leaves the previous one, or with `stopped` locked, so a scan in lock order finds every replica.
+//! Lock order: `stopped`, then `unloading` or `removing`, then `running`, then `quarantined` or `failed`. A replica is
+//! added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in lock order finds
+//! every replica.
 
 use crate::error::StartError;
 use crate::shared::{GroupShared, Health, Reply};
-use ahash::AHashMap;
+use ahash::{AHashMap, AHashSet};
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};
 use longboat_rsm::RequestError;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// The replicas of a host, by lifecycle state.
 #[derive(Default)]
@@ -30,6 +30,8 @@ pub struct ReplicaRegistry {
     running: RwLock<AHashMap<GroupId, Arc<GroupShared>>>,
     /// Replicas stopped by an invariant violation. They stay here until the host restarts.
     quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
+    /// The stopped replicas whose state machine failed.
+    failed: Mutex<AHashSet<GroupId>>,
 }
 
 struct Quarantined {
@@ -93,6 +95,15 @@ impl ReplicaRegistry {
     /// Whether an invariant violation has stopped the group's replica.
     pub fn is_quarantined(&self, group: GroupId) -> bool {
         self.quarantined.lock().contains_key(&group)
+    }
+
+    /// The groups stopped by a failure or an invariant violation, and not restarted or deleted since.
+    pub fn failed(&self) -> Vec<GroupId> {
+        let _no_transitions = self.stopped.lock();
+        let mut groups: Vec<_> = self.failed.lock().iter().copied().collect();
+        groups.extend(self.running.read().values().filter(|shared| has_failed(shared)).map(|shared| shared.group));
+        groups.extend(self.quarantined.lock().keys());
+        groups
     }
 
     pub(crate) fn quarantined_vote(&self, group: GroupId) -> Option<(Term, ReplicaId)> {
@@ -171,6 +182,7 @@ impl ReplicaRegistry {
         for shared in replicas {
             stopped.remove(&shared.group);
             running.insert(shared.group, Arc::clone(shared));
+            self.failed.lock().remove(&shared.group);
         }
         Ok(())
     }
@@ -185,6 +197,9 @@ impl ReplicaRegistry {
         let mut stopped = self.stopped.lock();
         self.unloading.lock().remove(&state.group);
         let shared = self.running.write().remove(&state.group);
+        if shared.as_deref().is_some_and(has_failed) {
+            self.failed.lock().insert(state.group);
+        }
         stopped.insert(state.group, state);
         shared
     }
@@ -210,7 +225,7 @@ impl ReplicaRegistry {
         health: &Health,
     ) -> Result<Option<Reply<()>>, RequestError> {
         let running = self.get(group);
-        if running.as_ref().is_some_and(|shared| !shared.stopping.load(Ordering::SeqCst)) {
+        if running.as_ref().is_some_and(|shared| !shared.is_stopping()) {
             return Err(RequestError::StillRunning(group));
         }
         let stopped = self.stopped.lock();
@@ -256,6 +271,7 @@ impl ReplicaRegistry {
         let replica = bootstrap.replica;
         bootstrap.gone.insert(replica);
         bootstrap.membership = Membership::default();
+        self.failed.lock().remove(&group);
         // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's
         // batch.
         self.removing.lock().insert(group, Vec::new());
@@ -279,6 +295,10 @@ impl ReplicaRegistry {
     pub(super) fn take_running(&self) -> Vec<Arc<GroupShared>> {
         self.running.write().drain().map(|(_, shared)| shared).collect()
     }
+}
+
+fn has_failed(shared: &GroupShared) -> bool {
+    matches!(shared.refusal(), Some(RequestError::MachineFailed { .. } | RequestError::HostFailed(_)))
 }
 
 /// The newest membership in a stopped group's records.

@@ -1,0 +1,49 @@
+//! Waits for a replica's stop or removal, so that the call that follows does not race with it.
+//!
+//! Invariant: a worker thread never waits, because the stop may need that thread. Every wait is bounded, and the
+//! caller then fails as it would have without waiting.
+
+use super::NodeHost;
+use super::close::wait_until;
+use crate::after;
+use crate::replica::Replica;
+use longboat_engine::is_worker_thread;
+use longboat_raft::GroupId;
+use longboat_rsm::RequestError;
+use std::time::Duration;
+
+/// The longest wait for a stop that is known to be coming. It may include an election, or closing on-disk storage.
+const STOP_WAIT: Duration = Duration::from_secs(30);
+/// The longest wait to learn whether a replica is still a member. All of it is spent if the group has no quorum.
+const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
+
+impl NodeHost {
+    /// Waits until those of `groups` that are stopping have stopped.
+    pub(crate) fn await_stops(&self, groups: impl IntoIterator<Item = GroupId>) {
+        if is_worker_thread() {
+            return;
+        }
+        let deadline = after(STOP_WAIT);
+        for group in groups {
+            wait_until(deadline, || !self.inner.shared.is_about_to_stop(group));
+        }
+    }
+}
+
+impl Replica {
+    /// Returns whether the group has removed this replica, after waiting for the notice that stops it. Until then the
+    /// remaining members may need its log and vote.
+    pub(super) fn await_removal(&self) -> bool {
+        if !is_worker_thread() {
+            let is_removed = || self.membership().removed.contains(&self.replica());
+            let deadline = after(MEMBERSHIP_WAIT);
+            // After a linearizable read, the local membership includes every completed change.
+            let read = self.read_index(MEMBERSHIP_WAIT).map(|read| read.wait_timeout(MEMBERSHIP_WAIT));
+            if !matches!(read, Ok(Ok(Ok(_)))) {
+                wait_until(deadline, || self.shared.is_closed());
+            }
+            wait_until(after(STOP_WAIT), || !is_removed() || self.shared.is_closed());
+        }
+        self.shared.refusal() == Some(RequestError::Removed)
+    }
+}
