@@ -1,6 +1,7 @@
 //! A host of the key-value server: one `NodeHost`, with a replica of every group.
 
 mod admin;
+mod group_count;
 
 use crate::kv::{Answer, Command, Kv, Output, Query};
 use crate::server::Shards;
@@ -31,7 +32,7 @@ pub struct Settings {
     /// The hosts that bootstrap every group, or all hosts if empty. Others must be told to join. A host that lost its
     /// directory must not list itself: see [`ReplicaStart::Bootstrap`].
     pub members: BTreeSet<u64>,
-    /// The number of groups; can't be changed later.
+    /// The number of groups. The data directory records it, and refuses another.
     pub groups: u16,
     /// The data directory.
     pub data: PathBuf,
@@ -85,6 +86,7 @@ impl KvHost {
         let host = NodeHost::open_with(config, listeners)?;
         let groups = RwLock::new(vec![None; usize::from(settings.groups)]);
         let kv = Self { host, settings: settings.clone(), groups };
+        kv.check_group_count()?;
         kv.start()?;
         Ok(kv)
     }

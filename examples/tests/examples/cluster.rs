@@ -1,6 +1,7 @@
 //! Three hosts of the key-value server in one process, spoken to as a client would.
 
 use crate::journal;
+use longboat::{GroupId, HostId, NodeHost, NodeHostConfig};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::collections::BTreeMap;
@@ -192,6 +193,30 @@ fn settings_that_make_no_sense_are_refused_by_name() {
         let error = KvHost::open(&settings).map(drop).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn another_group_count_is_refused() {
+    let dir = TempDir::new().unwrap();
+    let good = settings(1, &free_addresses(1), dir.path());
+    let open = |groups| KvHost::open(&Settings { groups, ..good.clone() }).and_then(|host| host.close(PATIENCE));
+    let assert_only_eight_opens = || {
+        for groups in [64, 9, 7, 1] {
+            let error = open(groups).unwrap_err().to_string();
+            assert!(error.contains("has 8 groups"), "{error}");
+        }
+        open(8).unwrap();
+    };
+    open(8).unwrap();
+    assert_only_eight_opens();
+
+    // As release 0.1.0 leaves it, after the data of the last group was deleted.
+    std::fs::remove_file(good.data.join("kv-groups")).unwrap();
+    let config = NodeHostConfig { data_dir: good.data.clone(), host_id: HostId(1), ..NodeHostConfig::default() };
+    let host = NodeHost::open(config).unwrap();
+    host.remove_data(GroupId(8)).unwrap().wait().unwrap();
+    host.close(PATIENCE).unwrap();
+    assert_only_eight_opens();
 }
 
 #[test]
