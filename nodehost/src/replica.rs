@@ -140,7 +140,7 @@ impl Replica {
 
     // ---- leadership ---------------------------------------------------------------------------------------------
 
-    /// Returns the leader known to this replica. This reads local state, which may be stale.
+    /// Returns the leader known to this replica, or `None` once it has stopped. This reads local state, which may be stale.
     pub fn leader(&self) -> Option<Leader> {
         self.shared.leader().map(|(term, replica)| Leader { replica, term })
     }

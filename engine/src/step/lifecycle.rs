@@ -75,6 +75,8 @@ impl StepWorker {
         replica.shared.close(queued.clone());
         replica.fail_all(queued, under_way);
         let shared = &replica.shared;
+        // Handles outlive the replica, and must not keep reporting its last leader.
+        shared.published.leader.store(0, Ordering::Release);
         self.cx.apply(shared, vec![ApplyItem::Close]);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }

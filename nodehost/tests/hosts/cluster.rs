@@ -99,7 +99,7 @@ impl Cluster {
         self.introduce();
     }
 
-    fn introduce(&self) {
+    pub(crate) fn introduce(&self) {
         for a in self.hosts.iter().flatten() {
             for b in self.hosts.iter().flatten() {
                 a.set_peer_address(b.info().host, b.local_address());

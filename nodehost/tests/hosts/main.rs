@@ -23,6 +23,7 @@ mod placement;
 mod reclaim;
 mod refusals;
 mod replication;
+mod reports;
 mod rot;
 mod sessions;
 mod snapshots;
