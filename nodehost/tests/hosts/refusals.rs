@@ -65,7 +65,7 @@ fn groups_are_refused_with_their_id() {
     start(group(7, 1)).unwrap();
     let said = |r: Result<(), StartError>| r.expect_err("refused").to_string();
     assert_eq!(said(start(group(7, 1))), "group 7 is already started on this host");
-    assert_eq!(said(start(group(0, 1))), "configuration: group is 0: must not be zero");
+    assert_eq!(said(start(group(0, 1))), "invalid configuration: group is 0: must not be zero");
     assert!(said(start(group(8, 9))).contains("replica 9"));
     let restart = host.start_replica(ReplicaStart::Restart, group(9, 1), List::default).map(|_| ());
     assert!(said(restart).contains("group 9"));
