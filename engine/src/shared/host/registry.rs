@@ -30,7 +30,7 @@ pub struct ReplicaRegistry {
     running: RwLock<AHashMap<GroupId, Arc<GroupShared>>>,
     /// Replicas stopped by an invariant violation. They stay here until the host restarts.
     quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
-    /// The stopped replicas whose state machine failed.
+    /// The replicas that stopped without being asked to or being removed.
     failed: Mutex<AHashSet<GroupId>>,
 }
 
@@ -298,7 +298,7 @@ impl ReplicaRegistry {
 }
 
 fn has_failed(shared: &GroupShared) -> bool {
-    matches!(shared.refusal(), Some(RequestError::MachineFailed { .. } | RequestError::HostFailed(_)))
+    matches!(shared.refusal(), Some(error) if !matches!(error, RequestError::Stopped | RequestError::Removed))
 }
 
 /// The newest membership in a stopped group's records.
