@@ -80,6 +80,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Ends a `wait` that is under way, or the next one.
     fn wake(&self);
 
+    /// Replaces connections that have hung. The polling thread calls this four times per election timeout. Optional.
+    fn check_connections(&self) {}
+
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
 
@@ -107,7 +110,8 @@ pub trait FrameSink {
     /// A connection to this host broke, or the host restarted. Recent frames may be lost. May be called repeatedly.
     fn disconnected(&mut self, host: HostId);
 
-    /// A connection to or from this host was established. Called once per connection.
+    /// A connection to or from this host was established. Called once per connection, and only for a process that
+    /// has answered at the host's registered address.
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         let _ = (host, store, incarnation);
     }

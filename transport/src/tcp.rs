@@ -1,6 +1,6 @@
 //! The TCP transport.
 //!
-//! Connections are unidirectional: a host dials each peer once per lane and only sends on that connection. This doubles
+//! Frames flow in one direction: a host dials each peer once per lane and only sends on that connection. This doubles
 //! the sockets, but simultaneous connects need no tie-break, each side of a lane has one owner, and a restart or
 //! address change invalidates exactly one side's connections. A host that accepts a connection dials back at once, so
 //! that its first reply is not dropped.
@@ -11,8 +11,9 @@
 //! Sending threads write directly to sockets. One polling thread connects, accepts, reads and flushes queued writes.
 //! Only [`crate::Transport::wait`] blocks. All I/O goes through [`sockets::Sockets`].
 //!
-//! Invariants: a lane's frames arrive in order or the connection breaks; only hosts in the registry are accepted; every
-//! queue, buffer and connection count has a named bound.
+//! Invariants: a lane's frames arrive in order or the connection breaks; only hosts in the registry are accepted; a
+//! process is neither reported nor read until it has answered at its host's registered address; every queue, buffer
+//! and connection count has a named bound.
 
 mod frame;
 #[cfg(any(test, feature = "fuzz"))]
@@ -23,6 +24,7 @@ mod outbound;
 mod poller;
 mod receive;
 pub mod sockets;
+mod stall;
 #[allow(unsafe_code)]
 mod system;
 mod token;
@@ -206,17 +208,17 @@ impl Shared {
         self.peers.read().all.clone()
     }
 
-    /// The peer and the number of the lane that an event's slot is about.
+    /// The peer and the number of the link that an event's slot is about.
     fn peer_of_slot(&self, slot: usize) -> Option<(Arc<Peer>, usize)> {
-        let peer = self.peers.read().all.get(slot / Lane::ALL.len()).cloned()?;
-        Some((peer, slot % Lane::ALL.len()))
+        let peer = self.peers.read().all.get(slot / Peer::LINKS).cloned()?;
+        Some((peer, slot % Peer::LINKS))
     }
 
     /// Requests connections to a host on these lanes.
     fn want(&self, host: HostId, lanes: &[Lane]) {
         if let Some(peer) = self.peer(host).or_else(|| self.make_peer(host)) {
             let now = self.sockets.now();
-            lanes.iter().for_each(|&lane| peer.lanes[lane as usize].lock().want(now));
+            lanes.iter().for_each(|&lane| peer.links[lane as usize].lock().want(now));
             self.call_poller();
         }
     }
@@ -317,7 +319,7 @@ impl Transport for TcpTransport {
         }
         let peers = shared.peers.read();
         if let Some(peer) = peers.by_host.get(&to) {
-            let mut outbound = peer.lanes[lane as usize].lock();
+            let mut outbound = peer.links[lane as usize].lock();
             // Checked under the lane's lock, which `close` takes after setting the flag.
             if !shared.closed.load(SeqCst) {
                 return outbound.send(shared, parts, len);
@@ -325,7 +327,7 @@ impl Transport for TcpTransport {
         } else {
             drop(peers);
             if let Some(peer) = shared.make_peer(to) {
-                return peer.lanes[lane as usize].lock().send(shared, parts, len);
+                return peer.links[lane as usize].lock().send(shared, parts, len);
             }
         }
         bump(&shared.counters.dropped_unreachable);
@@ -356,6 +358,12 @@ impl Transport for TcpTransport {
         poller.wait(&self.shared, timeout);
         if self.shared.closed.load(SeqCst) {
             poller.close_all(&self.shared);
+        }
+    }
+
+    fn check_connections(&self) {
+        if let Some(mut poller) = self.poller.try_lock() {
+            poller.check_connections(&self.shared);
         }
     }
 

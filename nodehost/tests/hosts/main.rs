@@ -5,6 +5,7 @@ mod aliases;
 mod closing;
 mod cluster;
 mod compressed;
+mod connections;
 mod descriptors;
 mod disk;
 mod faulty;

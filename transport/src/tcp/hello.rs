@@ -16,6 +16,8 @@ pub(super) const WIRE_VERSION_LOWEST: u8 = 1;
 /// The most bytes of a handshake message; ours have less than 200.
 pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
+/// The lane of a probe. No such lane exists, so every build replies with its identity and replaces no connection.
+const PROBE_LANE: u32 = 255;
 const MAGIC: [u8; 8] = *b"longboat";
 
 /// The handshake message.
@@ -59,6 +61,15 @@ pub(super) struct Greeting {
     pub(super) version: u8,
     /// The peer's feature level.
     pub(super) level: u32,
+}
+
+/// One start of a host: its store and incarnation.
+pub(super) type Process = (StoreId, u64);
+
+impl Greeting {
+    pub(super) fn process(&self) -> Process {
+        (self.store, self.incarnation)
+    }
 }
 
 /// Why a handshake failed.
@@ -114,6 +125,20 @@ impl Hello {
             refusal: String::new(),
             feature_level: FEATURE_LEVEL,
         }
+    }
+
+    /// A handshake that only asks which process listens at the address of `other`.
+    pub(super) fn probe(config: &TcpConfig, other: HostId) -> Self {
+        Self { lane: PROBE_LANE, ..Self::new(config, Lane::Control, other) }
+    }
+
+    pub(super) fn is_probe(&self) -> bool {
+        self.lane == PROBE_LANE
+    }
+
+    /// The sender's store and incarnation, not validated.
+    pub(super) fn process(&self) -> Process {
+        (StoreId(u128::from(self.store_id_high) << 64 | u128::from(self.store_id_low)), self.incarnation)
     }
 
     /// The answer to `asked`, which may be anything that could be decoded.
@@ -182,7 +207,7 @@ impl Hello {
         let lane = *Lane::ALL.get(self.lane as usize).ok_or(HelloError::Lane(self.lane))?;
         Ok(Greeting {
             host: HostId(self.host_id),
-            store: StoreId(u128::from(self.store_id_high) << 64 | u128::from(self.store_id_low)),
+            store: self.process().0,
             incarnation: self.incarnation,
             lane,
             version: version as u8,

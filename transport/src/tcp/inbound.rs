@@ -1,15 +1,17 @@
-//! Inbound connections, which only receive. Owned by the polling thread.
+//! Inbound connections, which receive frames and return receipts. Owned by the polling thread.
 
 use super::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use super::hello::{Greeting, Hello, HelloError};
 use super::receive::{ReceiveBuffer, Received};
 use super::sockets::Connection;
+use super::stall::{RECEIPT_BYTES, RECEIPT_INTERVAL, RECEIPT_LEVEL};
 use super::token;
 use super::upgrade::Upgrade;
 use crate::counters::Counters;
 use crate::{FrameSink, Lane};
 use longboat_raft::HostId;
 use rustix::io::Errno;
+use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -39,14 +41,27 @@ pub(super) enum CloseReason {
     Replaced,
     #[error("the host is no longer in the registry")]
     Forgotten,
+    #[error("probe answered")]
+    Probe,
+    #[error("the peer does not read its receipts")]
+    Receipts,
+    #[error("this process does not answer at the host's registered address; correct its host ID or that address")]
+    Unverified,
 }
 
 impl CloseReason {
     /// Whether the peer violated the protocol or cannot be served.
     pub(super) fn is_bad(&self) -> bool {
         match self {
-            Self::Truncated | Self::Frame(_) | Self::Hello(_) | Self::Finalize(_) | Self::Late | Self::Evicted => true,
-            Self::Closed | Self::Broken(_) | Self::Replaced | Self::Forgotten => false,
+            Self::Truncated
+            | Self::Frame(_)
+            | Self::Hello(_)
+            | Self::Finalize(_)
+            | Self::Late
+            | Self::Evicted
+            | Self::Receipts
+            | Self::Unverified => true,
+            Self::Closed | Self::Broken(_) | Self::Replaced | Self::Forgotten | Self::Probe => false,
         }
     }
 }
@@ -56,7 +71,9 @@ impl CloseReason {
 pub(super) enum Phase {
     /// Waiting for the handshake.
     Handshaking { deadline: Instant },
-    /// The handshake was accepted.
+    /// The handshake was answered. Frames stay unread until the same process answers at its registered address.
+    Unverified { greeting: Greeting, deadline: Instant },
+    /// Frames are delivered.
     Open(Greeting),
 }
 
@@ -65,8 +82,11 @@ pub(super) struct Inbound {
     pub(super) socket: Box<dyn Connection>,
     pub(super) address: Option<SocketAddr>,
     pub(super) phase: Phase,
-    /// The time of the last read.
-    pub(super) heard: Option<Instant>,
+    /// The bytes of delivered frames, including their headers.
+    delivered: u64,
+    /// The last receipt, and the earliest time for the next.
+    receipt: u64,
+    next_receipt: Option<Instant>,
     buffer: ReceiveBuffer,
 }
 
@@ -81,14 +101,22 @@ pub(super) enum Read {
 
 impl Inbound {
     pub(super) fn new(socket: Box<dyn Connection>, address: Option<SocketAddr>, deadline: Instant) -> Self {
-        Self { socket, address, phase: Phase::Handshaking { deadline }, heard: None, buffer: ReceiveBuffer::new() }
+        Self {
+            socket,
+            address,
+            phase: Phase::Handshaking { deadline },
+            delivered: 0,
+            receipt: 0,
+            next_receipt: None,
+            buffer: ReceiveBuffer::new(),
+        }
     }
 
     /// Where this connection comes in the order of reading: control never waits for bulk.
     pub(super) fn rank(&self) -> u8 {
         match self.phase {
             Phase::Open(greeting) => greeting.lane as u8,
-            Phase::Handshaking { .. } => Lane::ALL.len() as u8,
+            Phase::Handshaking { .. } | Phase::Unverified { .. } => Lane::ALL.len() as u8,
         }
     }
 
@@ -108,6 +136,8 @@ impl Inbound {
                     Some(hello) => return Ok(Read::Greeted(hello)),
                     None => 0,
                 },
+                // Only the end of the stream is polled for.
+                Phase::Unverified { .. } => return Err(CloseReason::Unverified),
                 Phase::Open(greeting) => self.deliver(greeting, counters, upgrade, sink, frames)?,
             };
             if drained || left == 0 {
@@ -123,6 +153,23 @@ impl Inbound {
                 Received::Closed => return Err(CloseReason::Closed),
                 Received::Failed(errno) => return Err(CloseReason::Broken(errno)),
             }
+        }
+    }
+
+    /// Reports the bytes read so far to the peer. Returns whether a receipt is still owed.
+    pub(super) fn send_receipt(&mut self, now: Instant) -> Result<bool, CloseReason> {
+        let read = self.delivered + self.buffer.bytes.len() as u64;
+        if read == self.receipt || !matches!(self.phase, Phase::Open(peer) if peer.level >= RECEIPT_LEVEL) {
+            return Ok(false);
+        }
+        if self.next_receipt.is_some_and(|at| now < at) {
+            return Ok(true);
+        }
+        (self.receipt, self.next_receipt) = (read, Some(now + RECEIPT_INTERVAL));
+        match self.socket.write(&[IoSlice::new(&read.to_le_bytes())]) {
+            Ok(..RECEIPT_BYTES) => Err(CloseReason::Receipts),
+            // A broken connection is closed by reading, after its remaining frames.
+            _ => Ok(false),
         }
     }
 
@@ -150,6 +197,7 @@ impl Inbound {
                 upgrade.finalize().map_err(CloseReason::Finalize)?;
             }
             counters.received(body.len());
+            self.delivered += total as u64;
             *frames += 1;
             sink.frame(from.host, from.lane, body);
         }
@@ -195,6 +243,11 @@ impl Inbounds {
         slot.connection.as_mut()
     }
 
+    /// The connection in an occupied slot.
+    pub(super) fn occupant(&mut self, slot: usize) -> &mut Inbound {
+        self.slots[slot].connection.as_mut().expect("the caller has just seen a connection in this slot")
+    }
+
     pub(super) fn generation(&self, slot: usize) -> u32 {
         self.slots[slot].generation
     }
@@ -209,6 +262,15 @@ impl Inbounds {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, &Inbound)> {
         self.slots.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.connection.as_ref()?)))
+    }
+
+    /// The slots of the unverified connections that claim this host's ID.
+    pub(super) fn claims(&self, host: HostId) -> Vec<(usize, Greeting)> {
+        let claim = |(slot, connection): (usize, &Inbound)| match connection.phase {
+            Phase::Unverified { greeting, .. } if greeting.host == host => Some((slot, greeting)),
+            _ => None,
+        };
+        self.iter().filter_map(claim).collect()
     }
 
     /// The slots of this host's connections.

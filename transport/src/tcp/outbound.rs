@@ -1,4 +1,4 @@
-//! Outbound connections, which only send: one per peer and lane.
+//! Outbound connections, which send frames: one per peer and lane.
 //!
 //! Any thread writes directly to the socket under the lane's lock. Unwritten bytes wait in a bounded queue, which the
 //! polling thread flushes. Only the polling thread opens and closes connections; a sender whose write fails sets
@@ -7,13 +7,14 @@
 //! Invariant: no write bypasses a non-empty queue, so frames stay in order.
 
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError};
+use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError, Process};
 use super::sockets::Connection;
+use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, StallDetector};
 use super::{Shared, token};
 use crate::counters::bump;
 use crate::{Lane, Sent};
 use bytes::{Buf, Bytes, BytesMut};
-use longboat_raft::{HostId, Rng, StoreId};
+use longboat_raft::{HostId, Rng};
 use parking_lot::Mutex;
 use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
@@ -32,28 +33,63 @@ const LIVED: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) host: HostId,
-    pub(super) lanes: [Mutex<Outbound>; Lane::ALL.len()],
+    /// One per lane, and then the probe: a connection that ends with its handshake and is not retried.
+    pub(super) links: [Mutex<Outbound>; Self::LINKS],
 }
 
 impl Peer {
+    const PROBE: usize = Lane::ALL.len();
+    pub(super) const LINKS: usize = Self::PROBE + 1;
+
     /// `index` is its place in the table of peers.
     pub(super) fn new(shared: &Shared, host: HostId, index: usize) -> Self {
-        let lanes = Lane::ALL.map(|lane| Mutex::new(Outbound::new(shared, host, lane, index)));
-        Self { host, lanes }
+        let links = std::array::from_fn(|link| Mutex::new(Outbound::new(shared, host, index * Self::LINKS + link)));
+        Self { host, links }
     }
 
     /// The feature level of the host at the registered address, while it is connected.
     pub(super) fn level(&self) -> Option<u32> {
-        match &self.lanes[Lane::Control as usize].lock().link {
+        match &self.links[Lane::Control as usize].lock().link {
             Link::Up { greeting, .. } => Some(greeting.level),
             _ => None,
         }
     }
 
-    /// Whether the host at the registered address has reported `store` on a live connection.
-    pub(super) fn shows(&self, store: StoreId) -> bool {
-        let shows = |link: &Link| matches!(link, Link::Up { greeting, .. } if greeting.store == store);
-        self.lanes.iter().any(|lane| shows(&lane.lock().link))
+    pub(super) fn lanes(&self) -> &[Mutex<Outbound>] {
+        &self.links[..Self::PROBE]
+    }
+
+    /// The process at the registered address, if a lane is connected to it.
+    pub(super) fn connected_to(&self) -> Option<Process> {
+        self.lanes().iter().find_map(|lane| lane.lock().connected_to())
+    }
+
+    /// Asks which process answers at the registered address now, without disturbing the lanes.
+    pub(super) fn probe(&self, shared: &Shared, now: Instant) {
+        self.links[Self::PROBE].lock().want(now);
+        shared.call_poller();
+    }
+
+    /// Probes the peer if a lane has stalled, and redials if it has hung. Returns whether a connection was lost.
+    pub(super) fn check(&self, shared: &Shared, now: Instant) -> bool {
+        let mut lost = false;
+        match self.lanes().iter().map(|lane| lane.lock().check()).max() {
+            Some(Action::Probe) => {
+                // An earlier probe may have hung too.
+                self.links[Self::PROBE].lock().close();
+                self.probe(shared, now);
+            }
+            Some(Action::Redial) => {
+                tracing::warn!(host = self.host.0, "connection hung although the peer accepts new ones; reconnecting");
+                // Idle lanes have probably hung too, and each would cause another delay on its next use.
+                for mut lane in self.lanes().iter().map(Mutex::lock).filter(|lane| lane.stall.is_quiet()) {
+                    lost |= lane.redial(now) == Change::Lost;
+                }
+                shared.call_poller();
+            }
+            _ => {}
+        }
+        lost
     }
 }
 
@@ -66,7 +102,7 @@ enum Link {
     /// The connect is under way.
     Connecting { socket: Box<dyn Connection>, deadline: Instant },
     /// The handshake was sent; waiting for the reply.
-    Greeting { socket: Box<dyn Connection>, deadline: Instant, received: BytesMut },
+    Greeting { socket: Box<dyn Connection>, deadline: Instant },
     /// Frames may be sent.
     Up { socket: Box<dyn Connection>, greeting: Greeting, since: Instant },
     /// A write failed, and the polling thread has not handled it yet.
@@ -80,8 +116,10 @@ pub(super) enum Change {
     None,
     /// The next deadline changed.
     Rescheduled,
-    /// The connection is up.
-    Connected(Greeting),
+    /// The connection that was dialled at this time is up.
+    Connected(Greeting, Instant),
+    /// This process has answered a probe.
+    Probed(Process),
     /// An established connection was lost.
     Lost,
 }
@@ -100,13 +138,17 @@ pub(super) struct Outbound {
     queue: VecDeque<Bytes>,
     queue_bytes: usize,
     queue_bytes_max: usize,
+    /// An incomplete handshake reply or receipt.
+    received: BytesMut,
+    stall: StallDetector,
     /// Attempts that failed in a row.
     failed: u32,
     rng: Rng,
 }
 
 impl Outbound {
-    fn new(shared: &Shared, host: HostId, lane: Lane, index: usize) -> Self {
+    fn new(shared: &Shared, host: HostId, slot: usize) -> Self {
+        let lane = Lane::ALL.get(slot % Peer::LINKS).copied().unwrap_or(Lane::Control);
         let config = &shared.config;
         let queue_bytes_max = match lane {
             Lane::Control => config.control_queue_bytes_max,
@@ -116,13 +158,15 @@ impl Outbound {
         Self {
             host,
             lane,
-            slot: index * Lane::ALL.len() + lane as usize,
+            slot,
             generation: 0,
             link: Link::Idle,
             address: None,
             queue: VecDeque::new(),
             queue_bytes: 0,
             queue_bytes_max,
+            received: BytesMut::new(),
+            stall: StallDetector::default(),
             failed: 0,
             rng: Rng::new(
                 config.seed ^ host.0.rotate_left(17) ^ (lane as u64) << 56 ^ config.host_id.0.rotate_left(40),
@@ -168,6 +212,7 @@ impl Outbound {
             };
         }
         shared.counters.sent(len);
+        self.stall.sent(total);
         if written < total {
             self.enqueue(shared, &header, parts, written);
         }
@@ -215,6 +260,22 @@ impl Outbound {
         }
     }
 
+    fn is_probe(&self) -> bool {
+        self.slot % Peer::LINKS == Peer::PROBE
+    }
+
+    fn connected_to(&self) -> Option<Process> {
+        if let Link::Up { greeting, .. } = &self.link { Some(greeting.process()) } else { None }
+    }
+
+    fn check(&mut self) -> Action {
+        match &self.link {
+            Link::Up { greeting, .. } if greeting.level >= RECEIPT_LEVEL => self.stall.check(false),
+            Link::Greeting { .. } => self.stall.check(true),
+            _ => Action::None,
+        }
+    }
+
     /// The event token of the current socket.
     fn name(&self) -> u64 {
         token::outbound(self.slot, self.generation)
@@ -247,41 +308,52 @@ impl Outbound {
         if let Err(error) = socket.established() {
             return self.attempt_failed(shared, now, &error.to_string());
         }
-        let hello = Hello::new(&shared.config, self.lane, self.host).encode_enveloped();
+        let config = &shared.config;
+        let hello =
+            if self.is_probe() { Hello::probe(config, self.host) } else { Hello::new(config, self.lane, self.host) };
+        let hello = hello.encode_enveloped();
         if write(&*socket, [&hello[..]]) != Ok(hello.len()) {
             return self.attempt_failed(shared, now, "the handshake could not be sent");
         }
         if let Err(errno) = socket.watch(self.name(), EventFlags::IN | EventFlags::RDHUP) {
             return self.attempt_failed(shared, now, &errno.to_string());
         }
-        let received = BytesMut::with_capacity(HELLO_ENVELOPE_BYTES + HELLO_BYTES_MAX);
-        self.link = Link::Greeting { socket, deadline, received };
+        self.received.reserve(HELLO_ENVELOPE_BYTES + HELLO_BYTES_MAX);
+        self.link = Link::Greeting { socket, deadline };
         Change::Rescheduled
     }
 
     fn on_answer(&mut self, shared: &Shared, now: Instant) -> Change {
-        let Link::Greeting { socket, received, .. } = &mut self.link else { unreachable!("state checked by caller") };
-        match socket.read(received, HELLO_ENVELOPE_BYTES + HELLO_BYTES_MAX) {
+        let Link::Greeting { socket, .. } = &self.link else { unreachable!("state checked by caller") };
+        match socket.read(&mut self.received, HELLO_ENVELOPE_BYTES + HELLO_BYTES_MAX) {
             Ok(0) => return self.attempt_failed(shared, now, "closed during the handshake"),
             Ok(_) => {}
             Err(Errno::AGAIN) => return Change::None,
             Err(errno) => return self.attempt_failed(shared, now, &errno.to_string()),
         }
-        let greeting = match Hello::take(received) {
+        let greeting = match Hello::take(&mut self.received) {
             Ok(None) => return Change::None,
-            Ok(Some(_)) if !received.is_empty() => Err(HelloError::Trailing(received.len())),
+            Ok(Some(_)) if !self.received.is_empty() => Err(HelloError::Trailing(self.received.len())),
+            Ok(Some(answer)) if self.is_probe() => {
+                self.close();
+                return Change::Probed(answer.process());
+            }
             Ok(Some(answer)) => answer.check_answer(&shared.config, self.host, self.lane),
             Err(error) => Err(error),
         };
         match greeting.and_then(|greeting| shared.upgrade.admit(greeting)) {
             Ok(greeting) => {
-                let Link::Greeting { socket, .. } = std::mem::replace(&mut self.link, Link::Idle) else {
+                let Link::Greeting { socket, deadline } = std::mem::replace(&mut self.link, Link::Idle) else {
                     unreachable!("state checked by caller");
                 };
+                if greeting.level < RECEIPT_LEVEL {
+                    socket.shorten_timeout();
+                }
+                self.stall.reset();
                 self.link = Link::Up { socket, greeting, since: now };
                 bump(&shared.counters.connected);
                 tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, "connected to peer");
-                Change::Connected(greeting)
+                Change::Connected(greeting, deadline - Duration::from_millis(shared.config.handshake_ms_max))
             }
             Err(error) => {
                 bump(&shared.counters.closed_bad);
@@ -291,17 +363,22 @@ impl Outbound {
         }
     }
 
-    /// Handles readiness. The peer never sends here, so a readable socket means that the connection has ended.
+    /// Reads receipts and flushes queued writes.
     fn on_ready(&mut self, shared: &Shared, flags: EventFlags, now: Instant) -> Change {
         if flags.intersects(EventFlags::IN | EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR) {
             let Link::Up { socket, .. } = &self.link else { unreachable!("state checked by caller") };
-            match socket.read(&mut BytesMut::with_capacity(1), 1) {
+            self.received.reserve(RECEIPT_BYTES);
+            match socket.read(&mut self.received, usize::MAX) {
                 Err(Errno::AGAIN) => {}
                 Ok(0) => return self.lost(shared, now, "closed by peer"),
                 Err(errno) => return self.lost(shared, now, &errno.to_string()),
                 Ok(_) => {
-                    bump(&shared.counters.closed_bad);
-                    return self.lost(shared, now, "peer sent data on a receive-only connection");
+                    while let Ok(receipt) = self.received.try_get_u64_le() {
+                        if !self.stall.receipt(receipt) {
+                            bump(&shared.counters.closed_bad);
+                            return self.lost(shared, now, "peer sent an invalid receipt");
+                        }
+                    }
                 }
             }
         }
@@ -375,24 +452,27 @@ impl Outbound {
         if !waiting && shared.registry.resolve(self.host) == self.address {
             return Change::None;
         }
+        self.redial(now)
+    }
+
+    /// Replaces the connection or attempt without backoff.
+    pub(super) fn redial(&mut self, now: Instant) -> Change {
         let was_up = matches!(self.link, Link::Up { .. } | Link::Broken { .. });
         self.drop_link(Link::Waiting { until: now });
         self.failed = 0;
         if was_up { Change::Lost } else { Change::Rescheduled }
     }
 
-    /// Handles a peer's restart: a connection to its previous incarnation is dead even if it appears open.
-    pub(super) fn superseded(&mut self, shared: &Shared, newest: &Greeting, now: Instant) -> Change {
-        let is_former = |one: &Greeting| one.store != newest.store || one.incarnation < newest.incarnation;
-        match &self.link {
-            Link::Up { greeting, .. } if is_former(greeting) => self.lost(shared, now, "the host has restarted"),
-            Link::Waiting { .. } => {
-                // The peer is up, so skip the remaining backoff.
-                self.failed = 0;
-                self.link = Link::Waiting { until: now };
-                Change::Rescheduled
-            }
-            _ => Change::None,
+    /// Records that `process` has answered another connection. One to any other process is dead even if it appears open.
+    pub(super) fn answered(&mut self, process: Process, now: Instant) -> Change {
+        self.stall.probe_answered();
+        if self.connected_to().is_some_and(|known| known != process) { self.redial(now) } else { Change::None }
+    }
+
+    /// Skips the remaining backoff, because the peer appears to be up.
+    pub(super) fn skip_backoff(&mut self, now: Instant) {
+        if matches!(self.link, Link::Waiting { .. }) {
+            self.redial(now);
         }
     }
 
@@ -405,6 +485,8 @@ impl Outbound {
         self.link = next;
         self.queue.clear();
         self.queue_bytes = 0;
+        self.received.clear();
+        self.stall.reset();
     }
 
     fn lost(&mut self, shared: &Shared, now: Instant, why: &str) -> Change {
@@ -423,7 +505,7 @@ impl Outbound {
         tracing::debug!(host = self.host.0, lane = ?self.lane, address = ?self.address, why, "could not connect");
         self.failed = self.failed.saturating_add(1);
         let until = now + self.delay(shared);
-        self.drop_link(Link::Waiting { until });
+        self.drop_link(if self.is_probe() { Link::Idle } else { Link::Waiting { until } });
         Change::Rescheduled
     }
 

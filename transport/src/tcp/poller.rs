@@ -1,15 +1,21 @@
 //! The polling thread's work: socket events, accepts, handshakes and timers.
+//!
+//! Any process can claim a host's ID when it connects, and a false store or incarnation would fence that host for good.
+//! So only the reply on an outbound connection establishes a host's identity. An inbound handshake is answered at once,
+//! since two hosts would otherwise wait for each other, but its connection stays unread until the identities match.
 
 use super::Shared;
-use super::hello::{Greeting, Hello, HelloError};
+use super::hello::{Greeting, Hello, HelloError, Process};
 use super::inbound::{CloseReason, Inbound, Inbounds, Phase, Read};
 use super::outbound::{Change, Peer};
 use super::sockets::{Connection, Event, Listener};
+use super::stall::RECEIPT_INTERVAL;
 use super::token::{self, Token};
 use crate::counters::bump;
 use crate::{FrameSink, Lane};
-use longboat_raft::{HostId, StoreId};
+use longboat_raft::HostId;
 use rustix::event::epoll::EventFlags;
+use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,33 +26,8 @@ const ACCEPTS_PER_POLL: usize = 64;
 /// The maximum number of connections awaiting a handshake. The oldest is evicted, so idle clients cannot lock peers
 /// out.
 pub(super) const HANDSHAKING_MAX: usize = 64;
-/// A host counts as alive for this long after it was last heard. Meanwhile another process with its ID is a duplicate,
-/// not the same host with a new store. Hosts that share a group exchange several heartbeats in this time.
-const PRESENT: Duration = Duration::from_secs(3);
-/// How long a duplicate is remembered after the real host was last heard, since that host may be restarting.
-const REMEMBERED: Duration = Duration::from_secs(600);
-/// The maximum number of remembered duplicates.
-const DUPLICATES_MAX: usize = 64;
 /// How long to accept nothing after the process ran out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// A process with the id of a host that is connected with another store.
-#[derive(Debug)]
-struct Duplicate {
-    host: HostId,
-    store: StoreId,
-    /// When the duplicate first connected.
-    since: Instant,
-    /// When the host was last heard.
-    heard: Instant,
-}
-
-impl Duplicate {
-    /// Whether the real host was heard well after the duplicate appeared, which rules out a replaced store.
-    fn is_proven(&self) -> bool {
-        self.heard.saturating_duration_since(self.since) > PRESENT
-    }
-}
 
 /// State that only the polling thread touches.
 #[derive(Debug)]
@@ -58,8 +39,12 @@ pub(super) struct Poller {
     inbound: Inbounds,
     /// Connections to read: rank, slot, generation. Kept for its memory.
     readable: Vec<(u8, usize, u32)>,
-    /// Rejected duplicates, oldest first.
-    duplicates: Vec<Duplicate>,
+    /// The process that last answered at each host's registered address, and since when.
+    verified: BTreeMap<HostId, (Process, Instant)>,
+    /// When to send delayed receipts.
+    receipts_due: Option<Instant>,
+    /// The last check for hung connections.
+    checked: Option<Instant>,
     /// Hosts to report as disconnected, at the end of the poll.
     lost: Vec<HostId>,
     /// When something is due; `None`: never.
@@ -76,7 +61,9 @@ impl Poller {
             accept_again: None,
             inbound: Inbounds::default(),
             readable: Vec::new(),
-            duplicates: Vec::new(),
+            verified: BTreeMap::new(),
+            receipts_due: None,
+            checked: None,
             lost: Vec::new(),
             due: None,
             stale: false,
@@ -93,14 +80,27 @@ impl Poller {
         if !self.events.is_empty() {
             return;
         }
-        let until_due = self.due.map_or(timeout, |due| due.saturating_duration_since(shared.sockets.now()));
+        let until_due = self.due().map_or(timeout, |due| due.saturating_duration_since(shared.sockets.now()));
         let stale = self.stale;
         shared.sockets.wait(timeout.min(until_due), &|| stale || shared.attention(), &mut self.events);
     }
 
     /// The next timer deadline.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.due
+        earliest(self.due, self.receipts_due)
+    }
+
+    /// Checks for hung connections; see [`super::stall`].
+    pub(super) fn check_connections(&mut self, shared: &Shared) {
+        let now = shared.sockets.now();
+        // With a very short election timeout, a delayed receipt would look like a stall.
+        if self.checked.is_some_and(|at| now < at + RECEIPT_INTERVAL / 2) {
+            return;
+        }
+        self.checked = Some(now);
+        for peer in shared.peers.read().all.iter().filter(|peer| peer.check(shared, now)) {
+            self.changed(Change::Lost, peer.host);
+        }
     }
 
     /// Handles what has happened. Returns the number of frames handed over.
@@ -116,9 +116,18 @@ impl Poller {
                 Token::Wake => {}
                 Token::Listener => accept = true,
                 Token::Outbound { slot, generation } => {
-                    let Some((peer, lane)) = shared.peer_of_slot(slot) else { continue };
-                    let change = peer.lanes[lane].lock().on_event(shared, generation, flags, now);
-                    self.changed(change, peer.host, sink);
+                    let Some((peer, link)) = shared.peer_of_slot(slot) else { continue };
+                    let change = peer.links[link].lock().on_event(shared, generation, flags, now);
+                    self.changed(change, peer.host);
+                    match change {
+                        Change::Connected(greeting, dialled) if self.is_outdated(&greeting, dialled) => {
+                            let change = peer.links[link].lock().redial(now);
+                            self.changed(change, peer.host);
+                        }
+                        Change::Connected(greeting, _) => self.verify(shared, sink, now, &peer, greeting),
+                        Change::Probed(process) => self.answered(&peer, process, now),
+                        _ => {}
+                    }
                 }
                 Token::Inbound { slot, generation } => {
                     if let Some(connection) = self.inbound.at(slot, generation) {
@@ -129,11 +138,15 @@ impl Poller {
         }
         self.events.clear();
         let frames = self.read_all(shared, sink, now);
+        if self.receipts_due.take_if(|due| *due <= now).is_some() {
+            let slots: Vec<usize> = self.inbound.iter().map(|(slot, _)| slot).collect();
+            slots.into_iter().for_each(|slot| self.send_receipt(shared, now, slot));
+        }
         if accept {
             self.accept(shared, now);
         }
         if shared.take_attention() || self.stale || self.due.is_some_and(|due| due <= now) {
-            self.maintain(shared, now, sink);
+            self.maintain(shared, now);
         }
         for host in self.lost.drain(..) {
             sink.disconnected(host);
@@ -141,15 +154,44 @@ impl Poller {
         frames
     }
 
-    fn changed(&mut self, change: Change, host: HostId, sink: &mut dyn FrameSink) {
+    fn changed(&mut self, change: Change, host: HostId) {
         self.stale |= change != Change::None;
-        match change {
-            Change::None | Change::Rescheduled => {}
-            Change::Connected(greeting) => self.connected(greeting, sink),
-            Change::Lost => {
-                if !self.lost.contains(&host) {
-                    self.lost.push(host);
-                }
+        if change == Change::Lost && !self.lost.contains(&host) {
+            self.lost.push(host);
+        }
+    }
+
+    fn is_verified(&self, greeting: &Greeting) -> bool {
+        self.verified.get(&greeting.host).is_some_and(|(process, _)| *process == greeting.process())
+    }
+
+    /// Whether a reply may be a delayed one from a predecessor of the verified process.
+    fn is_outdated(&self, greeting: &Greeting, dialled: Instant) -> bool {
+        !self.is_verified(greeting) && self.verified.get(&greeting.host).is_some_and(|(_, since)| dialled < *since)
+    }
+
+    fn answered(&mut self, peer: &Peer, process: Process, now: Instant) {
+        for lane in peer.lanes() {
+            self.changed(lane.lock().answered(process, now), peer.host);
+        }
+    }
+
+    /// Trusts the process that answered at the registered address, in place of any other.
+    fn verify(&mut self, shared: &Shared, sink: &mut dyn FrameSink, now: Instant, peer: &Peer, greeting: Greeting) {
+        if !self.is_verified(&greeting) {
+            self.verified.insert(peer.host, (greeting.process(), now));
+            self.answered(peer, greeting.process(), now);
+            for (slot, _) in self.inbound.of_host(peer.host) {
+                self.close(shared, slot, &CloseReason::Replaced);
+                self.changed(Change::Lost, peer.host);
+            }
+        }
+        self.connected(greeting, sink);
+        for (slot, claim) in self.inbound.claims(peer.host) {
+            if self.is_verified(&claim) && self.enter(shared, slot, Phase::Open(claim)) {
+                self.opened(shared, sink, slot, claim);
+                // Frames that came with the handshake are already buffered, and cause no event.
+                self.readable.push((claim.lane as u8, slot, self.inbound.generation(slot)));
             }
         }
     }
@@ -187,11 +229,16 @@ impl Poller {
     ) {
         // Twice at most: the handshake, and the frames that came with it.
         while let Some(connection) = self.inbound.at(slot, generation) {
-            connection.heard = Some(now);
             match connection.read(&shared.counters, &shared.upgrade, sink, frames) {
-                Ok(Read::Later) => return,
-                Ok(Read::Greeted(hello)) => match self.greeted(shared, sink, now, slot, &hello) {
-                    Ok(()) => {}
+                Ok(Read::Later) => return self.send_receipt(shared, now, slot),
+                Ok(Read::Greeted(hello)) => match self.greeted(shared, now, slot, &hello) {
+                    Ok(greeting) if !self.is_verified(&greeting) => return self.hold(shared, now, slot, greeting),
+                    Ok(greeting) => {
+                        if self.enter(shared, slot, Phase::Open(greeting)) {
+                            self.opened(shared, sink, slot, greeting);
+                        }
+                    }
+                    Err(_) if hello.is_probe() => return self.close(shared, slot, &CloseReason::Probe),
                     Err(error) => return self.close(shared, slot, &error.into()),
                 },
                 Err(closing) => return self.close(shared, slot, &closing),
@@ -199,108 +246,65 @@ impl Poller {
         }
     }
 
+    fn send_receipt(&mut self, shared: &Shared, now: Instant, slot: usize) {
+        match self.inbound.occupant(slot).send_receipt(now) {
+            Ok(false) => {}
+            Ok(true) => self.receipts_due = self.receipts_due.or(Some(now + RECEIPT_INTERVAL)),
+            Err(why) => self.close(shared, slot, &why),
+        }
+    }
+
     /// Validates and answers a handshake.
-    fn greeted(
-        &mut self,
-        shared: &Shared,
-        sink: &mut dyn FrameSink,
-        now: Instant,
-        slot: usize,
-        hello: &Hello,
-    ) -> Result<(), HelloError> {
+    fn greeted(&mut self, shared: &Shared, now: Instant, slot: usize, hello: &Hello) -> Result<Greeting, HelloError> {
         let known = |host| shared.registry.resolve(host).is_some();
         let judged = hello
             .check_request(&shared.config, known)
             .and_then(|greeting| shared.upgrade.admit(greeting))
-            .and_then(|greeting| self.admit(shared, greeting, now));
+            .and_then(|greeting| admit(shared, greeting, now));
         let answer = Hello::answer(&shared.config, hello, judged.as_ref().err()).encode_enveloped();
-        let generation = self.inbound.generation(slot);
-        let connection = self.inbound.at(slot, generation).expect("the caller has just read from it");
         // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side runs into
         // its deadline, and a broken connection shows when it is read.
-        let _ = connection.socket.write(&[IoSlice::new(&answer)]);
+        let _ = self.inbound.occupant(slot).socket.write(&[IoSlice::new(&answer)]);
         let greeting = judged?;
-        connection.phase = Phase::Open(greeting);
-        let address = connection.address;
-        self.replace_older(shared, sink, now, slot, greeting);
-        // Dial back for replies, on the control lane and on the peer's lane.
+        // Dial back for verification and replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);
-        bump(&shared.counters.connected);
-        tracing::info!(host = greeting.host.0, lane = ?greeting.lane, ?address, "accepted connection from peer");
-        self.connected(greeting, sink);
-        Ok(())
-    }
-
-    /// Rejects a second process with a live host's ID. Otherwise a misconfigured process would look like that host
-    /// after losing its store, and the real host's replicas would be fenced.
-    fn reject_duplicate(&mut self, shared: &Shared, greeting: &Greeting, now: Instant) -> Result<(), HelloError> {
-        // Any lane counts, because some may be idle.
-        let heard = self.inbound.iter().filter_map(|(_, connection)| match connection.phase {
-            Phase::Open(there) if there.host == greeting.host && there.store != greeting.store => connection.heard,
-            _ => None,
-        });
-        let present = heard.max().filter(|heard| now.saturating_duration_since(*heard) < PRESENT);
-        let is_it = |duplicate: &Duplicate| (duplicate.host, duplicate.store) == (greeting.host, greeting.store);
-        self.duplicates.retain(|duplicate| now.saturating_duration_since(duplicate.heard) < REMEMBERED);
-        // If it answers at the registered address, the other process was the duplicate or the host has a new directory.
-        let vouched = || shared.peer(greeting.host).is_some_and(|peer| peer.shows(greeting.store));
-        if present.is_none() && vouched() {
-            self.duplicates.retain(|duplicate| !is_it(duplicate));
-        }
-        let known = self.duplicates.iter_mut().find(|duplicate| is_it(duplicate));
-        match (present, known) {
-            (Some(heard), Some(known)) => known.heard = heard,
-            (Some(heard), None) => {
-                self.duplicates.truncate(DUPLICATES_MAX - 1);
-                self.duplicates.push(Duplicate { host: greeting.host, store: greeting.store, since: now, heard });
-            }
-            // The host is away, and may be back soon.
-            (None, Some(known)) if known.is_proven() => {}
-            (None, _) => return Ok(()),
-        }
-        Err(HelloError::Duplicate { host: greeting.host, store: greeting.store })
-    }
-
-    /// Rejects duplicates, and connections that an older incarnation left in the backlog while a newer one is
-    /// connected.
-    fn admit(&mut self, shared: &Shared, greeting: Greeting, now: Instant) -> Result<Greeting, HelloError> {
-        self.reject_duplicate(shared, &greeting, now)?;
-        // Incarnations are counted per store.
-        let others = self.inbound.of_host(greeting.host);
-        let of_this = others.iter().filter(|(_, other)| other.store == greeting.store);
-        let newest = of_this.map(|(_, other)| other.incarnation).max().unwrap_or(0);
-        if newest > greeting.incarnation {
-            return Err(HelloError::Stale { host: greeting.host, theirs: greeting.incarnation, newest });
+        if let Some(peer) = shared.peer(greeting.host) {
+            peer.lanes().iter().for_each(|lane| lane.lock().skip_backoff(now));
         }
         Ok(greeting)
     }
 
-    /// Keeps only a host's newest connection per lane, and none from its older incarnations.
-    fn replace_older(
-        &mut self,
-        shared: &Shared,
-        sink: &mut dyn FrameSink,
-        now: Instant,
-        slot: usize,
-        greeting: Greeting,
-    ) {
-        let mut restarted = false;
+    /// Sets a connection's phase and the events to poll for. Returns false if that failed and it was closed.
+    fn enter(&mut self, shared: &Shared, slot: usize, phase: Phase) -> bool {
+        let name = token::inbound(slot, self.inbound.generation(slot));
+        let mut events = EventFlags::RDHUP;
+        events.set(EventFlags::IN, matches!(phase, Phase::Open(_)));
+        let connection = self.inbound.occupant(slot);
+        connection.phase = phase;
+        let watched = connection.socket.watch(name, events);
+        watched.inspect_err(|errno| self.close(shared, slot, &CloseReason::Broken(*errno))).is_ok()
+    }
+
+    /// Leaves a connection unread until it is verified. Only the newest per host and lane is kept.
+    fn hold(&mut self, shared: &Shared, now: Instant, slot: usize, greeting: Greeting) {
+        for (older, _) in self.inbound.claims(greeting.host).into_iter().filter(|(_, c)| c.lane == greeting.lane) {
+            self.close(shared, older, &CloseReason::Unverified);
+        }
+        let deadline = now + Duration::from_millis(shared.config.handshake_ms_max);
+        self.enter(shared, slot, Phase::Unverified { greeting, deadline });
+    }
+
+    /// Reports a verified connection, which replaces the host's previous one on its lane.
+    fn opened(&mut self, shared: &Shared, sink: &mut dyn FrameSink, slot: usize, greeting: Greeting) {
         for (other_slot, other) in self.inbound.of_host(greeting.host) {
-            let old_incarnation = other.incarnation < greeting.incarnation || other.store != greeting.store;
-            restarted |= old_incarnation;
-            if other_slot != slot && (old_incarnation || other.lane == greeting.lane) {
+            if other_slot != slot && other.lane == greeting.lane {
                 self.close(shared, other_slot, &CloseReason::Replaced);
             }
         }
-        if restarted {
-            self.changed(Change::Lost, greeting.host, sink);
-        }
-        if let Some(peer) = shared.peer(greeting.host) {
-            for lane in &peer.lanes {
-                let change = lane.lock().superseded(shared, &greeting, now);
-                self.changed(change, greeting.host, sink);
-            }
-        }
+        let address = self.inbound.occupant(slot).address;
+        bump(&shared.counters.connected);
+        tracing::info!(host = greeting.host.0, lane = ?greeting.lane, ?address, "accepted connection from peer");
+        self.connected(greeting, sink);
     }
 
     fn close(&mut self, shared: &Shared, slot: usize, why: &CloseReason) {
@@ -309,7 +313,7 @@ impl Poller {
         let (address, host) = (
             connection.address,
             match connection.phase {
-                Phase::Open(greeting) => Some(greeting.host.0),
+                Phase::Open(greeting) | Phase::Unverified { greeting, .. } => Some(greeting.host.0),
                 Phase::Handshaking { .. } => None,
             },
         );
@@ -367,27 +371,33 @@ impl Poller {
     fn handshaking(&self) -> impl Iterator<Item = (Instant, usize)> {
         self.inbound.iter().filter_map(|(slot, connection)| match connection.phase {
             Phase::Handshaking { deadline } => Some((deadline, slot)),
-            Phase::Open(_) => None,
+            Phase::Open(_) | Phase::Unverified { .. } => None,
         })
     }
 
     /// Does what is due and finds out when something is due next. Its cost grows with hosts, not with groups or frames.
-    fn maintain(&mut self, shared: &Shared, now: Instant, sink: &mut dyn FrameSink) {
+    fn maintain(&mut self, shared: &Shared, now: Instant) {
         self.stale = false;
         let moved = std::mem::take(&mut *shared.moved.lock());
         let mut due: Option<Instant> = None;
         for peer in shared.peers() {
-            due = earliest(due, self.maintain_peer(shared, now, sink, &peer, moved.contains(&peer.host)));
+            due = earliest(due, self.maintain_peer(shared, now, &peer, moved.contains(&peer.host)));
         }
         for host in moved {
             self.forget_if_unknown(shared, host);
         }
-        let late: Vec<usize> =
-            self.handshaking().filter(|(deadline, _)| *deadline <= now).map(|(_, slot)| slot).collect();
-        for slot in late {
-            self.close(shared, slot, &CloseReason::Late);
+        let deadlines = self.inbound.iter().filter_map(|(slot, connection)| match connection.phase {
+            Phase::Handshaking { deadline } => Some((slot, deadline, CloseReason::Late)),
+            Phase::Unverified { deadline, .. } => Some((slot, deadline, CloseReason::Unverified)),
+            Phase::Open(_) => None,
+        });
+        for (slot, deadline, why) in deadlines.collect::<Vec<_>>() {
+            if deadline <= now {
+                self.close(shared, slot, &why);
+            } else {
+                due = earliest(due, Some(deadline));
+            }
         }
-        due = earliest(due, self.handshaking().map(|(deadline, _)| deadline).min());
         if self.accept_again.is_some_and(|at| at <= now) {
             self.accept_again = None;
             if let Some(listener) = &self.listener {
@@ -399,25 +409,18 @@ impl Poller {
     }
 
     /// Returns when this peer needs attention next.
-    fn maintain_peer(
-        &mut self,
-        shared: &Shared,
-        now: Instant,
-        sink: &mut dyn FrameSink,
-        peer: &Arc<Peer>,
-        moved: bool,
-    ) -> Option<Instant> {
+    fn maintain_peer(&mut self, shared: &Shared, now: Instant, peer: &Arc<Peer>, moved: bool) -> Option<Instant> {
         let mut due = None;
-        for lane in &peer.lanes {
+        for lane in &peer.links {
             let mut outbound = lane.lock();
             if moved {
                 let change = outbound.readdress(shared, now);
-                self.changed(change, peer.host, sink);
+                self.changed(change, peer.host);
             }
             let change = outbound.maintain(shared, now);
             due = earliest(due, outbound.due());
             drop(outbound);
-            self.changed(change, peer.host, sink);
+            self.changed(change, peer.host);
         }
         due
     }
@@ -426,6 +429,7 @@ impl Poller {
         if shared.registry.resolve(host).is_some() {
             return;
         }
+        self.verified.remove(&host);
         for (slot, _) in self.inbound.of_host(host) {
             self.close(shared, slot, &CloseReason::Forgotten);
         }
@@ -436,13 +440,31 @@ impl Poller {
         self.listener = None;
         self.inbound = Inbounds::default();
         self.events.clear();
-        self.due = None;
+        (self.due, self.receipts_due) = (None, None);
         for peer in shared.peers() {
-            for lane in &peer.lanes {
+            for lane in &peer.links {
                 lane.lock().close();
             }
         }
     }
+}
+
+/// Rejects another store or an older incarnation than that of the process connected at the registered address. That
+/// process may have died unnoticed, so the address is probed, and a real successor is accepted when it retries.
+fn admit(shared: &Shared, greeting: Greeting, now: Instant) -> Result<Greeting, HelloError> {
+    let Greeting { host, store, incarnation, .. } = greeting;
+    let Some(peer) = shared.peer(host) else { return Ok(greeting) };
+    let Some((known, newest)) = peer.connected_to().filter(|process| *process != greeting.process()) else {
+        return Ok(greeting);
+    };
+    peer.probe(shared, now);
+    if store != known {
+        return Err(HelloError::Duplicate { host, store });
+    }
+    if incarnation < newest {
+        return Err(HelloError::Stale { host, theirs: incarnation, newest });
+    }
+    Ok(greeting)
 }
 
 fn earliest(a: Option<Instant>, b: Option<Instant>) -> Option<Instant> {

@@ -19,12 +19,12 @@ use std::time::{Duration, Instant};
 
 /// The maximum number of events per `epoll_wait`. The rest are returned by the next call.
 const EVENTS_MAX: usize = 256;
-/// How long sent bytes may go unacknowledged before the connection is given up: a host that lost its power sends no reset,
-/// and without this the kernel would try for a quarter of an hour.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
-/// Silence after which the other side is probed, so that connections from a host that is gone do not stay for ever.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a peer may be unresponsive before the kernel closes the connection. A host that lost its power sends no
+/// reset, and by default the kernel would retry for a quarter of an hour. The limit also applies while a slow peer's
+/// receive window is closed, so it is generous; receipts detect a dead connection sooner.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a peer that sends no receipts.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
@@ -153,6 +153,11 @@ impl Connection for SystemSocket {
         }
     }
 
+    fn shorten_timeout(&self) {
+        // On failure the longer timeout still applies.
+        let _ = set_timeout(&self.socket, SHORT_TIMEOUT);
+    }
+
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno> {
         // NOSIGNAL: a broken connection is an error to handle, not a signal to the process.
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
@@ -195,8 +200,14 @@ impl Listener for SystemSocket {
 /// Sets the options shared by inbound and outbound connections.
 fn set_options(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL);
+    set_timeout(socket, TIMEOUT)
+}
+
+/// `TCP_USER_TIMEOUT` overrides the keepalive count (see tcp(7)), so the probes are timed to end when it expires.
+fn set_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
+    socket.set_tcp_user_timeout(Some(timeout))?;
+    let interval = timeout / (KEEPALIVE_PROBES + 2);
+    let keepalive = TcpKeepalive::new().with_time(2 * interval).with_interval(interval);
     socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))
 }
 
@@ -204,6 +215,19 @@ fn set_options(socket: &Socket) -> io::Result<()> {
 mod tests {
     use super::*;
     use std::io::Read;
+
+    #[test]
+    fn the_user_timeout_leaves_time_for_every_keepalive_probe() -> io::Result<()> {
+        let connection = System::new()?.adopt(Socket::new(Domain::IPV4, Type::STREAM, None)?);
+        let socket = &connection.socket;
+        set_options(socket)?;
+        for _ in 0..2 {
+            let probing = socket.tcp_keepalive_interval()? * socket.tcp_keepalive_retries()?;
+            assert_eq!(socket.tcp_user_timeout()?, Some(socket.tcp_keepalive_time()? + probing));
+            connection.shorten_timeout();
+        }
+        Ok(())
+    }
 
     #[test]
     fn a_dropped_connection_ends_and_has_no_events_though_its_descriptor_has_a_copy() {

@@ -58,7 +58,7 @@ fn a_host_that_is_spoken_to_can_answer() {
         let (_registry, mut one, mut two) = pair();
         deliver(&mut one, &mut two, lane, b"question");
         let lanes = if lane == Lane::Control { 1 } else { 2 };
-        until("connections back", &mut [&mut one, &mut two], |hosts| hosts[1].transport.stats().connected == 1 + lanes);
+        until("connections back", &mut [&mut one, &mut two], |hosts| hosts[1].transport.stats().connected == 2 * lanes);
         assert_eq!(two.send(1, lane, b"answer"), Sent::Queued);
         assert_eq!(two.send(1, Lane::Control, b"answer"), Sent::Queued);
         assert_eq!(two.transport.stats().dropped_unreachable, 0);

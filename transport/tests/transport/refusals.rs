@@ -60,7 +60,7 @@ fn each_mismatch_of_a_handshake_is_refused_with_a_reason() {
 
 #[test]
 fn a_good_handshake_is_answered_and_its_frames_are_taken() {
-    let (_registry, _one, mut two) = pair();
+    let (_registry, _one, mut two) = verified_pair();
     let mut stranger = Stranger::connect(two.transport.local_address());
     // A later version that still speaks ours; the frame comes along with the handshake.
     let hello = RawHello { highest_version: 9, lane: 1, ..RawHello::good(1, 2) };
@@ -74,7 +74,7 @@ fn a_good_handshake_is_answered_and_its_frames_are_taken() {
 
 #[test]
 fn a_bad_frame_closes_the_connection_after_a_good_handshake() {
-    let (_registry, _one, mut two) = pair();
+    let (_registry, _one, mut two) = verified_pair();
     let hello = RawHello::good(1, 2).bytes();
     let after = |frame: &[u8]| [&hello[..], frame].concat();
     let damaged = |at: usize| {
@@ -98,12 +98,12 @@ fn a_bad_frame_closes_the_connection_after_a_good_handshake() {
     is_thrown_out(&mut two, "an empty frame", &resealed(4, &[0; 8]));
     is_thrown_out(&mut two, "a checksum over more than there is", &resealed(8, &[6]));
     assert_eq!(two.seen.frames, []);
-    assert_eq!(two.transport.stats().frames_received, 0);
+    assert_eq!(two.transport.stats().frames_received, 1, "only the frame that verified host 1");
 }
 
 #[test]
 fn a_frame_that_ends_early_is_counted() {
-    let (_registry, _one, mut two) = pair();
+    let (_registry, _one, mut two) = verified_pair();
     let hello = RawHello::good(1, 2).bytes();
     let frame = raw_frame(b"hello");
     let mut stranger = Stranger::connect(two.transport.local_address());
@@ -116,7 +116,7 @@ fn a_frame_that_ends_early_is_counted() {
 
 #[test]
 fn leaving_after_a_whole_frame_is_no_offence() {
-    let (_registry, _one, mut two) = pair();
+    let (_registry, _one, mut two) = verified_pair();
     let mut stranger = Stranger::connect(two.transport.local_address());
     stranger.say(&[RawHello::good(1, 2).bytes(), raw_frame(b"bye")].concat());
     drop(stranger);

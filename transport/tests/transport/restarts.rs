@@ -1,8 +1,10 @@
 //! Reconnection after failures, restarts and address changes.
 
 use crate::support::*;
-use longboat_raft::HostId;
+use longboat_raft::{HostId, StoreId};
 use longboat_transport::{Lane, Sent, StaticRegistry, TcpConfig, Transport};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,80 +48,111 @@ fn a_lost_connection_is_made_again_without_a_frame_to_send() {
 
 #[test]
 fn a_new_incarnation_replaces_the_connections_of_the_former() {
-    let (_registry, _one, mut two) = pair();
+    let (registry, _one, mut two) = verified_pair();
     let address = two.transport.local_address();
     let mut former: Vec<Stranger> = (0..3).map(|_| Stranger::connect(address)).collect();
     for (lane, stranger) in former.iter_mut().enumerate() {
         stranger.say(&RawHello { lane: lane as u32, ..RawHello::good(1, 2) }.bytes());
     }
     until("three lanes", &mut [&mut two], |hosts| hosts[0].seen.connected.len() == 3);
-    let mut later = Stranger::connect(address);
-    later.say(&RawHello { incarnation: 2, ..RawHello::good(1, 2) }.bytes());
-    until("all three are closed", &mut [&mut two], |_| former.iter_mut().all(Stranger::is_closed));
+    let mut later = Host::start_with(TcpConfig { incarnation: 2, ..config(1) }, &registry);
+    until("the move", &mut [&mut two], |hosts| hosts[0].seen.disconnected.pop().is_some());
+    until("all three are closed", &mut [&mut two, &mut later], |_| former.iter_mut().all(Stranger::is_closed));
     assert_eq!((two.closed_bad(), two.seen.disconnected.as_slice()), (0, &[HostId(1)][..]));
     assert!(two.seen.here.contains(&HostId(1)), "that the former ones broke was told last");
     // What the former life left in the backlog must not throw out the present one.
     let mut ghost = Stranger::connect(address);
     ghost.say(&RawHello::good(1, 2).bytes());
     until("the ghost is refused", &mut [&mut two], |hosts| ghost.is_closed() && hosts[0].closed_bad() == 1);
-    later.say(&raw_frame(b"still here"));
-    until("a frame", &mut [&mut two], |hosts| hosts[0].seen.frames.len() == 1);
+    deliver(&mut later, &mut two, Lane::Control, b"still here");
 }
 
 #[test]
 fn a_second_process_with_a_hosts_id_is_refused_while_that_one_is_there() {
-    let (_registry, _one, mut two) = pair();
-    let address = two.transport.local_address();
-    let another = RawHello { store_id_low: 7, incarnation: 2, ..RawHello::good(1, 2) };
-    let greet = |hello: &RawHello| {
-        let mut stranger = Stranger::connect(address);
-        stranger.say(&hello.bytes());
-        stranger
-    };
-    let mut there = greet(&RawHello::good(1, 2));
-    until("the first", &mut [&mut two], |hosts| hosts[0].seen.connected.len() == 1);
-    let mut second = greet(&another);
+    let (registry, mut one, mut two) = verified_pair();
+    let mut second = Stranger::connect(two.transport.local_address());
+    second.say(&RawHello { store_id_low: 7, incarnation: 2, ..RawHello::good(1, 2) }.bytes());
     until("the second is refused", &mut [&mut two], |hosts| second.is_closed() && hosts[0].closed_bad() == 1);
-    there.say(&raw_frame(b"still here"));
-    until("a frame", &mut [&mut two], |hosts| hosts[0].seen.frames.len() == 1);
-    // The host is gone: now it may come back with another store.
-    drop(there);
-    until("another store", &mut [&mut two], |hosts| {
-        if second.is_closed() {
-            second = greet(&another);
-        }
-        hosts[0].seen.connected.len() == 2
-    });
+    deliver(&mut one, &mut two, Lane::Control, b"still here");
+    assert_eq!((one.closed_bad(), two.seen.connected.len(), two.seen.disconnected.len()), (0, 0, 0));
+    // The host may come back at its address with another store.
+    let listen_address = one.transport.local_address();
+    one.transport.close();
+    let mut wiped = Host::start_with(TcpConfig { listen_address, store_id: StoreId(7), ..config(1) }, &registry);
+    deliver(&mut wiped, &mut two, Lane::Control, b"wiped");
+    assert_eq!(two.seen.connected[0], (HostId(1), StoreId(7), 1));
 }
 
-/// Somebody has started another process with its id while it was down, and that one was believed. It is gone now.
 #[test]
-fn a_host_that_answers_at_its_address_takes_its_place_back() {
-    let (_registry, mut one, mut two) = pair();
-    let mut mistaken = Stranger::connect(two.transport.local_address());
-    mistaken.say(&RawHello { store_id_low: 7, ..RawHello::good(1, 2) }.bytes());
-    until("the mistaken one", &mut [&mut two], |hosts| hosts[0].seen.connected.len() == 1);
-    two.transport.connect(HostId(1));
-    let mut is_back = |looks: usize, mut speaks: Option<&mut Stranger>| {
-        (0..looks).any(|_| {
-            if let Some(mistaken) = &mut speaks {
-                mistaken.say(&raw_frame(b"still here"));
+fn a_process_that_does_not_answer_at_the_registered_address_is_neither_reported_nor_read() {
+    for (store_id_low, incarnation) in [(7, 1), (1001, 2)] {
+        let (_registry, mut one, mut two) = pair();
+        let mut impostor = Stranger::connect(two.transport.local_address());
+        let hello = RawHello { store_id_low, incarnation, ..RawHello::good(1, 2) };
+        impostor.say(&[hello.bytes(), raw_frame(b"false")].concat());
+        until("an answer", &mut [&mut two], |_| impostor.answer().is_some());
+        impostor.say(&raw_frame(b"false"));
+        deliver(&mut one, &mut two, Lane::Control, b"true");
+        assert_eq!(two.seen.frames.len(), 1);
+        assert_eq!(two.seen.connected, [(HostId(1), StoreId(1001), 1); 2]);
+    }
+}
+
+#[test]
+fn a_hung_lane_is_redialled() {
+    for lane in Lane::ALL {
+        let (registry, mut one, mut two) = pair();
+        let mut relay = Relay::new(two.transport.local_address());
+        registry.set_peer_address(HostId(2), relay.listener.local_addr().unwrap());
+        for frame in [&b"before"[..], b"after"] {
+            until("a frame on every lane", &mut [&mut one, &mut two], |hosts| {
+                relay.forward();
+                hosts[0].transport.check_connections();
+                let _ = Lane::ALL.map(|lane| hosts[0].send(2, lane, frame));
+                // Bounds the rate of attempts, since the other lanes keep the hosts busy.
+                std::thread::sleep(Duration::from_millis(2));
+                Lane::ALL.iter().all(|lane| hosts[1].seen.frames.iter().any(|seen| seen.1 == *lane && seen.2 == frame))
+            });
+            // Lanes are dialled in order.
+            relay.hung = Some(lane as usize);
+        }
+        assert!(one.seen.disconnected.contains(&HostId(2)), "the loss was not reported");
+    }
+}
+
+/// Forwards every connection but the `hung` one, and closes none.
+struct Relay {
+    listener: TcpListener,
+    target: SocketAddr,
+    connections: Vec<[TcpStream; 2]>,
+    hung: Option<usize>,
+}
+
+impl Relay {
+    fn new(target: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        Self { listener, target, connections: Vec::new(), hung: None }
+    }
+
+    fn forward(&mut self) {
+        while let Ok((near, _)) = self.listener.accept() {
+            let ends = [near, TcpStream::connect(self.target).unwrap()];
+            ends.iter().for_each(|end| end.set_nonblocking(true).unwrap());
+            self.connections.push(ends);
+        }
+        for (_, [near, far]) in self.connections.iter().enumerate().filter(|(at, _)| Some(*at) != self.hung) {
+            for (mut from, mut to) in [(near, far), (far, near)] {
+                let mut bytes = [0; 4096];
+                let _ = from.read(&mut bytes).and_then(|read| to.write_all(&bytes[..read]));
             }
-            one.poll();
-            two.poll();
-            std::thread::sleep(Duration::from_millis(5));
-            one.send(2, Lane::Control, b"back") == Sent::Queued
-        })
-    };
-    // Longer than a host is taken to be there that says nothing.
-    assert!(!is_back(800, Some(&mut mistaken)), "nobody knows which of them is the true one");
-    drop(mistaken);
-    assert!(is_back(2000, None), "it is taken for the mistake");
+        }
+    }
 }
 
 #[test]
 fn a_second_connection_of_a_lane_replaces_the_first() {
-    let (_registry, _one, mut two) = pair();
+    let (_registry, _one, mut two) = verified_pair();
     let connect = || Stranger::connect(two.transport.local_address());
     let (mut first, mut other_lane, mut second) = (connect(), connect(), connect());
     first.say(&RawHello::good(1, 2).bytes());

@@ -91,6 +91,14 @@ pub(crate) fn pair() -> (Arc<StaticRegistry>, Host, Host) {
     (registry, one, two)
 }
 
+/// Like [`pair`], but host 2 has verified host 1, so a raw client can speak for host 1 while that is not polled.
+pub(crate) fn verified_pair() -> (Arc<StaticRegistry>, Host, Host) {
+    let (registry, mut one, mut two) = pair();
+    deliver(&mut one, &mut two, Lane::Control, b"verified");
+    two.seen = Seen::default();
+    (registry, one, two)
+}
+
 /// Polls the hosts in turn until `done`. Panics with `what` when that does not come.
 pub(crate) fn until(what: &str, hosts: &mut [&mut Host], mut done: impl FnMut(&mut [&mut Host]) -> bool) {
     for _ in 0..LOOKS_MAX {
@@ -151,6 +159,7 @@ impl RawHello {
             highest_version: 1,
             deployment_id: DEPLOYMENT,
             host_id: from,
+            store_id_low: 1000 + from,
             incarnation: 1,
             expected_host_id: to,
             ..Self::default()

@@ -123,6 +123,7 @@ impl FailureDetector {
                 self.beat(now, &peer, interval);
             }
         }
+        self.transport.check_connections();
         now.plus_nanos(interval)
     }
 

@@ -217,6 +217,10 @@ impl Transport for ShippedTransport {
         self.tcp.wake();
     }
 
+    fn check_connections(&self) {
+        self.tcp.check_connections();
+    }
+
     fn shrink(&self) {
         self.tcp.shrink();
     }

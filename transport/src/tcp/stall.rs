@@ -1,0 +1,124 @@
+//! Detects connections that stay open but deliver nothing, as through a hung relay, which TCP cannot notice.
+//!
+//! The receiver sends back *receipts*: the number of bytes that it has read. They count bytes rather than frames, so a
+//! slow link shows progress within a large frame. When they stop, the sender probes the peer over a new connection. The
+//! old one is hung only if it is still stalled after the probe was answered. So a paused peer, a partition or a queue
+//! that delays all connections alike costs no frames.
+//!
+//! Time is counted in checks, four per election timeout: sending reads no clock, and a pause of this host is one check.
+
+use std::time::Duration;
+
+/// The feature level from which peers exchange receipts.
+pub(super) const RECEIPT_LEVEL: u32 = 1;
+pub(super) const RECEIPT_BYTES: usize = 8;
+/// The minimum interval between a connection's receipts, and the longest delay of one.
+pub(super) const RECEIPT_INTERVAL: Duration = Duration::from_millis(50);
+/// Checks without progress before a probe. The redial follows about two election timeouts after the hang.
+const STALLED_CHECKS: u32 = 7;
+/// How often that number doubles for a link that delivers in bursts, and so stalls again after each redial.
+const DOUBLINGS_MAX: u32 = 3;
+
+/// The result of a check, in order of urgency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Action {
+    None,
+    Probe,
+    Redial,
+}
+
+/// The delivery progress of one outbound connection.
+#[derive(Debug, Default)]
+pub(super) struct StallDetector {
+    sent: u64,
+    sent_at_check: u64,
+    received: u64,
+    /// Checks since the last receipt, and those of them that found data outstanding.
+    quiet: u32,
+    stalled: u32,
+    probe_answered: bool,
+    doublings: u32,
+}
+
+impl StallDetector {
+    /// Starts over for a new connection.
+    pub(super) fn reset(&mut self) {
+        *self = Self { doublings: self.doublings, ..Self::default() };
+    }
+
+    pub(super) fn sent(&mut self, bytes: usize) {
+        self.sent += bytes as u64;
+    }
+
+    /// Records a receipt. Returns whether it is valid.
+    pub(super) fn receipt(&mut self, received: u64) -> bool {
+        let is_valid = self.received < received && received <= self.sent;
+        (self.received, self.quiet, self.stalled, self.probe_answered) = (received, 0, 0, false);
+        is_valid
+    }
+
+    pub(super) fn probe_answered(&mut self) {
+        self.probe_answered = self.stalled >= STALLED_CHECKS << self.doublings;
+    }
+
+    /// Whether nothing was delivered for an election timeout, if only because nothing was sent.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.quiet > STALLED_CHECKS / 2
+    }
+
+    pub(super) fn check(&mut self, awaits_handshake: bool) -> Action {
+        if (1..=self.received).contains(&std::mem::replace(&mut self.sent_at_check, self.sent)) {
+            self.doublings = 0;
+        }
+        self.quiet = self.quiet.saturating_add(1);
+        if self.received == self.sent && !awaits_handshake {
+            return Action::None;
+        }
+        if self.probe_answered {
+            self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
+            return Action::Redial;
+        }
+        self.stalled = self.stalled.wrapping_add(1);
+        if self.stalled.is_multiple_of(STALLED_CHECKS << self.doublings) { Action::Probe } else { Action::None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The checks until a redial, with a peer that answers probes and sends a receipt every `period` checks.
+    fn checks_until_redial(detector: &mut StallDetector, period: u64) -> Option<u64> {
+        detector.reset();
+        detector.sent(1000);
+        (1..100).find(|&check| {
+            let action = detector.check(false);
+            if action == Action::Probe {
+                detector.probe_answered();
+            }
+            assert!(check % period != 0 || detector.receipt(check));
+            action == Action::Redial
+        })
+    }
+
+    #[test]
+    fn a_hung_connection_is_redialled_after_two_election_timeouts_and_a_slow_one_is_not() {
+        assert_eq!(checks_until_redial(&mut StallDetector::default(), u64::MAX), Some(8));
+        assert_eq!(checks_until_redial(&mut StallDetector::default(), 7), None);
+    }
+
+    #[test]
+    fn a_link_that_delivers_in_bursts_gets_more_time() {
+        let mut detector = StallDetector::default();
+        assert_eq!([20; 3].map(|period| checks_until_redial(&mut detector, period)), [Some(8), Some(15), None]);
+    }
+
+    #[test]
+    fn an_idle_connection_is_not_probed_and_a_paused_peer_is_not_redialled() {
+        let mut detector = StallDetector::default();
+        assert_eq!((0..100).map(|_| detector.check(false)).max(), Some(Action::None));
+        detector.sent(1);
+        assert_eq!((0..100).map(|_| detector.check(false)).max(), Some(Action::Probe));
+        assert!(!detector.receipt(2), "more than was sent");
+    }
+}
