@@ -9,10 +9,12 @@ pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 pub const UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 /// The bytes of received frames that a worker may queue. Further frames are counted and dropped; Raft resends.
 pub const INBOX_BYTES_MAX: usize = 64 << 20;
-/// Bytes of a snapshot chunk.
+/// The maximum size of a snapshot chunk.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
-/// The unacknowledged bytes of a snapshot stream. Both ends buffer them, so this bounds the memory per transfer. Four
-/// chunks keep both ends busy.
+/// The chunk bytes that a host buffers for all its snapshot streams in one direction. One stream may use half.
+pub const SNAPSHOT_BUFFER_BYTES: u64 = 64 << 20;
+/// The unacknowledged bytes that any snapshot stream may have, even if the host's buffer is full or the receiver
+/// advertises no window. Every release accepts twice as much.
 pub const SNAPSHOT_WINDOW_BYTES: u64 = 1 << 20;
 /// The time after which a round ends and flushes its output.
 pub const ROUND_NANOS_MAX: u64 = 200_000;

@@ -9,6 +9,8 @@ pub mod receive;
 mod recover;
 pub(crate) mod save;
 pub(crate) mod send;
+mod space;
+mod window;
 
 use crate::shared::{GroupShared, HeldPermit, HostShared, SavePermits, SendPermits};
 use crate::snapshot::receive::Receives;

@@ -4,23 +4,25 @@
 //! - Raft sees a snapshot only once its files are durable.
 //! - A group has one stream. One with a later term or newer snapshot, or restarted by the same sender, replaces it.
 //!   Chunks of other streams are answered and dropped.
+//! - A stream is refused or aborted before it takes disk space that other groups need; see [`SpaceFloor`].
 //! - A stream that is idle for `STALL_NANOS` is abandoned.
 //! - Streams share the rate limit fairly: each job step takes one chunk, and both running and throttled jobs take
 //!   turns.
 
-use crate::config::SNAPSHOT_WINDOW_BYTES;
+use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, TransferInfo};
 use crate::shared::{Command, GroupShared, TransferProgress};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
+use crate::snapshot::space::{Shortages, SpaceFloor};
 use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_io::{Job, JobState};
 use longboat_raft::{Body, GroupId, History, HostId, Message, ReplicaId, SnapshotMeta, Term, Time, sometimes};
 use longboat_rsm::snapshot::{Content, IncomingSnapshot, SnapshotError, TransferKey};
-use longboat_transport::Lane;
 use longboat_transport::wire::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
+use longboat_transport::{Lane, Sent};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,6 +30,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// How many finished streams are remembered, in case the final acknowledgement is lost.
 const FINISHED_MAX: usize = 64;
+/// The first delay before a stream of unknown size that did not fit is tried again without more free space, in case
+/// the state has shrunk. It is long, because each attempt writes all the space that there is.
+const NO_SPACE_RETRY_NANOS: u64 = 30_000_000_000;
+/// The interval between attempts to send an acknowledgement while the lane is down.
+const ACK_RETRY_NANOS: u64 = 10_000_000;
+
+/// A response to a stream.
+#[derive(Clone, Copy, Debug)]
+struct Reply {
+    outcome: ChunkOutcome,
+    no_space: bool,
+}
+
+impl From<ChunkOutcome> for Reply {
+    fn from(outcome: ChunkOutcome) -> Self {
+        Self { outcome, no_space: false }
+    }
+}
 
 /// One stream that this host receives.
 #[derive(Debug)]
@@ -37,6 +57,8 @@ struct Receive {
     stream_id: u64,
     term: Term,
     meta: SnapshotMeta,
+    /// The announced size; 0 if unknown.
+    total: u64,
     chunks: Mutex<Waiting>,
     /// Bytes that are in the file.
     received: AtomicU64,
@@ -61,6 +83,7 @@ pub struct Receives {
     /// The ID and length of recently finished streams.
     finished: Mutex<VecDeque<(u64, u64)>>,
     rate_limit: RateLimit,
+    shortages: Mutex<Shortages<GroupId>>,
 }
 
 impl Receives {
@@ -70,7 +93,27 @@ impl Receives {
     }
 
     pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self { streams: Mutex::default(), finished: Mutex::default(), rate_limit: RateLimit::new(bytes_per_s) }
+        Self {
+            streams: Mutex::default(),
+            finished: Mutex::default(),
+            rate_limit: RateLimit::new(bytes_per_s),
+            shortages: Mutex::new(Shortages::new(NO_SPACE_RETRY_NANOS)),
+        }
+    }
+
+    /// A stream's share of the host's buffer.
+    fn window(&self) -> u32 {
+        (SNAPSHOT_BUFFER_BYTES / self.streams.lock().len().max(2) as u64) as u32
+    }
+
+    fn buffered_bytes(&self) -> u64 {
+        self.streams.lock().values().map(|stream| stream.chunks.lock().bytes).sum()
+    }
+
+    /// The bytes that streams of known size have yet to write.
+    fn promised_bytes(&self) -> u64 {
+        let left = |stream: &Arc<Receive>| stream.total.saturating_sub(stream.received.load(Ordering::Relaxed));
+        self.streams.lock().values().map(left).fold(0, u64::saturating_add)
     }
 
     /// The length of a finished stream.
@@ -97,7 +140,8 @@ impl SnapshotIo {
         }
     }
 
-    fn answer(&self, to_host: HostId, chunk: &ChunkKey, offset: u64, outcome: ChunkOutcome) {
+    fn answer(&self, to_host: HostId, chunk: &ChunkKey, offset: u64, reply: impl Into<Reply>) -> Sent {
+        let Reply { outcome, no_space } = reply.into();
         let status = ChunkStatus {
             group: chunk.group,
             epoch: chunk.history.epoch(),
@@ -107,8 +151,10 @@ impl SnapshotIo {
             stream_id: chunk.stream_id,
             offset,
             outcome,
+            no_space,
+            window: self.receives.window(),
         };
-        self.transport.send(to_host, Lane::Snapshot, &status.encode());
+        self.transport.send(to_host, Lane::Snapshot, &status.encode())
     }
 
     fn chunk(self: &Arc<Self>, from: HostId, mut chunk: Chunk) {
@@ -121,7 +167,8 @@ impl SnapshotIo {
         };
         if let Some(bytes) = self.receives.finished(chunk.stream_id) {
             // Already complete; the acknowledgement was lost.
-            return self.answer(from, &key, bytes, ChunkOutcome::Done);
+            self.answer(from, &key, bytes, ChunkOutcome::Done);
+            return;
         }
         if let Some(meta) = chunk.meta.take()
             && let Err(outcome) = self.begin(from, &key, shared, *meta, &chunk)
@@ -130,21 +177,32 @@ impl SnapshotIo {
             return;
         }
         let stream = self.receives.streams.lock().get(&chunk.group).cloned();
-        let Some(stream) = stream.filter(|s| s.stream_id == chunk.stream_id && s.from == from) else {
+        let Some(stream) = stream.filter(|s| s.from == from) else {
             self.answer(from, &key, 0, ChunkOutcome::Refused);
             return;
         };
+        if stream.stream_id != chunk.stream_id {
+            // Refusing a barrier would tell the sender that the chunks still queued here are lost.
+            let received = stream.received.load(Ordering::Relaxed);
+            if chunk.data.is_empty() && received < stream.chunks.lock().end {
+                self.answer(from, &ChunkKey { stream_id: stream.stream_id, ..key }, received, ChunkOutcome::Accepted);
+            } else {
+                self.answer(from, &key, 0, ChunkOutcome::Refused);
+            }
+            return;
+        }
+        let is_buffer_full = self.receives.buffered_bytes() >= SNAPSHOT_BUFFER_BYTES;
         let mut waiting = stream.chunks.lock();
         let (bytes, end) = (chunk.data.len() as u64, chunk.offset + chunk.data.len() as u64);
         // A duplicate or a gap: report the current offset, from which the sender resumes.
         if end <= waiting.end || chunk.offset > waiting.end {
             drop(waiting);
             let received = stream.received.load(Ordering::Relaxed);
-            return self.answer(from, &key, received, ChunkOutcome::Accepted);
+            self.answer(from, &key, received, ChunkOutcome::Accepted);
+            return;
         }
-        // Stop accepting from a sender that exceeds its window.
-        if waiting.bytes + bytes > 2 * SNAPSHOT_WINDOW_BYTES {
-            stream.replaced.store(true, Ordering::Relaxed);
+        // The sender exceeds its window, which may just have shrunk. It will resend the chunk.
+        if is_buffer_full && waiting.bytes + bytes > 2 * SNAPSHOT_WINDOW_BYTES {
             return;
         }
         waiting.bytes += bytes;
@@ -160,15 +218,30 @@ impl SnapshotIo {
         self.host.workers[worker].command(Command::Deliver { shared, history: key.history, from, message });
     }
 
-    /// Whether a snapshot of this size fits. One that does not would fill the disk on every attempt, and block
-    /// proposals each time. The size of a streamed view is unknown.
-    fn has_space_for(&self, bytes: u64) -> bool {
-        let left = || {
-            self.store
-                .free_bytes()
-                .is_none_or(|free| free >= bytes.saturating_add(self.host.budgets.disk().kept_bytes()))
-        };
-        self.host.budgets.disk().takes_snapshots() && left()
+    /// Admits a stream of `total` bytes, or of unknown size if that is 0, if it fits beside the `promised` bytes.
+    fn check_space(&self, group: GroupId, total: u64, promised: u64) -> Result<(), Reply> {
+        let (now, free) = (self.host.clock.now(), self.free_bytes());
+        let shortage = self.receives.shortages.lock().current(&group, now);
+        // Another attempt is worthwhile if it can get clearly further than the last.
+        let size = if total > 0 { total } else { shortage.map_or(0, |size| size.saturating_add(size / 4)) };
+        let needed = SpaceFloor::new(self.host.config.disk_reserve_bytes, free).needed(0, size);
+        if self.host.budgets.disk().takes_snapshots() && free >= needed.saturating_add(promised) {
+            return Ok(());
+        }
+        if shortage.is_none() {
+            self.record_shortage(group, size);
+        }
+        Err(Reply { outcome: ChunkOutcome::Busy, no_space: true })
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.store.free_bytes().unwrap_or(u64::MAX)
+    }
+
+    fn record_shortage(&self, group: GroupId, bytes_min: u64) {
+        let (free_bytes, reserve_bytes) = (self.free_bytes(), self.host.config.disk_reserve_bytes);
+        tracing::warn!(%group, bytes_min, free_bytes, reserve_bytes, "incoming snapshot does not fit on the disk; the replica stays behind until space is freed");
+        self.receives.shortages.lock().record(group, bytes_min, self.host.clock.now());
     }
 
     /// Starts a receive job for a stream's first chunk, unless the snapshot is redundant, superseded, or exceeds the
@@ -180,12 +253,12 @@ impl SnapshotIo {
         shared: Arc<GroupShared>,
         meta: SnapshotMeta,
         chunk: &Chunk,
-    ) -> Result<(), ChunkOutcome> {
+    ) -> Result<(), Reply> {
         // Raft would reject it, but only after it had used a receive slot and disk space.
         let lives_on = shared.membership.lock().host_of(key.from);
         if lives_on.is_some_and(|host| host != from) {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
-            return Err(ChunkOutcome::Refused);
+            return Err(ChunkOutcome::Refused.into());
         }
         if !is_of_use(&shared, &meta) {
             tracing::debug!(group = %chunk.group, replica = %shared.replica, index = %meta.pos.index, "redundant snapshot refused");
@@ -193,8 +266,9 @@ impl SnapshotIo {
                 // Raft ignores it too, but reports this replica's progress, which stops the leader from resending it.
                 self.deliver(shared, from, key, chunk.term, meta);
             }
-            return Err(ChunkOutcome::Refused);
+            return Err(ChunkOutcome::Refused.into());
         }
+        let promised = self.receives.promised_bytes();
         let mut streams = self.receives.streams.lock();
         if let Some(old) = streams.get(&chunk.group) {
             if old.stream_id == chunk.stream_id && old.from == from {
@@ -207,12 +281,14 @@ impl SnapshotIo {
             let again = old.from == from && chunk.stream_id.wrapping_sub(old.stream_id) < u64::MAX / 2;
             let newer = newer.is_gt() || (newer.is_eq() && again && !old.is_whole.load(Ordering::Relaxed));
             if !newer {
-                return Err(ChunkOutcome::Refused);
+                return Err(ChunkOutcome::Refused.into());
             }
             sometimes!("stream-replaced-by-a-newer");
             old.replaced.store(true, Ordering::Relaxed);
-        } else if streams.len() >= self.host.config.snapshot_receives_max || !self.has_space_for(chunk.total) {
-            return Err(ChunkOutcome::Busy);
+        } else if streams.len() >= self.host.config.snapshot_receives_max {
+            return Err(ChunkOutcome::Busy.into());
+        } else {
+            self.check_space(chunk.group, chunk.total, promised)?;
         }
         let index = meta.pos.index;
         tracing::debug!(group = %chunk.group, replica = %shared.replica, from = %chunk.from, %index, "receiving snapshot");
@@ -221,6 +297,7 @@ impl SnapshotIo {
             stream_id: chunk.stream_id,
             term: chunk.term,
             meta,
+            total: chunk.total,
             chunks: Mutex::default(),
             received: AtomicU64::new(0),
             is_whole: AtomicBool::new(false),
@@ -238,7 +315,8 @@ impl SnapshotIo {
             stream,
             key: *key,
             from,
-            total: chunk.total,
+            floor: SpaceFloor::new(self.host.config.disk_reserve_bytes, self.free_bytes()),
+            ack_at: None,
             file: None,
             moved: self.host.clock.now(),
             finishing: false,
@@ -280,7 +358,9 @@ struct ReceiveJob {
     stream: Arc<Receive>,
     key: ChunkKey,
     from: HostId,
-    total: u64,
+    floor: SpaceFloor,
+    /// When to retry an acknowledgement that the transport did not take.
+    ack_at: Option<Time>,
     file: Option<IncomingSnapshot>,
     underway: TransferProgress,
     moved: Time,
@@ -296,9 +376,14 @@ impl Drop for ReceiveJob {
 }
 
 impl ReceiveJob {
-    fn end(&mut self, outcome: ChunkOutcome) -> JobState {
+    fn end(&mut self, reply: impl Into<Reply>) -> JobState {
+        let reply = reply.into();
         if std::mem::replace(&mut self.ended, true) {
             return JobState::Done;
+        }
+        if reply.no_space {
+            // Before the stream is removed, or a plain refusal of its next chunk would hide the cause.
+            self.io.answer(self.from, &self.key, 0, reply);
         }
         let mut streams = self.io.receives.streams.lock();
         if streams.get(&self.key.group).is_some_and(|s| s.stream_id == self.key.stream_id) {
@@ -306,11 +391,20 @@ impl ReceiveJob {
         }
         drop(streams);
         let bytes = self.file.take().map_or(0, |file| file.received());
-        if outcome == ChunkOutcome::Done {
+        if reply.outcome == ChunkOutcome::Done {
             self.io.receives.finish(self.key.stream_id, bytes);
         }
-        self.io.answer(self.from, &self.key, bytes, outcome);
+        if !reply.no_space {
+            self.io.answer(self.from, &self.key, bytes, reply);
+        }
         JobState::Done
+    }
+
+    /// The first chunks can arrive before the connection back is up, and the sender waits for their acknowledgement.
+    fn acknowledge(&mut self, now: Time) {
+        let received = self.stream.received.load(Ordering::Relaxed);
+        let sent = self.io.answer(self.from, &self.key, received, ChunkOutcome::Accepted);
+        self.ack_at = (sent != Sent::Queued).then(|| now.plus_nanos(ACK_RETRY_NANOS));
     }
 
     fn take(&mut self) -> Result<JobState, SnapshotError> {
@@ -319,10 +413,13 @@ impl ReceiveJob {
             if self.io.is_removing(self.key.group, self.stream.meta.pos.index) {
                 return Ok(JobState::Blocked);
             }
-            let key = TransferKey { group: self.key.group, pos: self.stream.meta.pos, total_bytes: self.total };
+            let key = TransferKey { group: self.key.group, pos: self.stream.meta.pos, total_bytes: self.stream.total };
             self.file = Some(IncomingSnapshot::begin(&self.io.store, self.shared.replica, key)?);
         }
         let now = self.io.host.clock.now();
+        if self.ack_at.is_some_and(|at| at <= now) {
+            self.acknowledge(now);
+        }
         let file = self.file.as_mut().expect("the file was created above");
         if self.finishing {
             return file.finish();
@@ -336,6 +433,15 @@ impl ReceiveJob {
             waiting.bytes -= bytes as u64;
             waiting.chunks.pop_front().expect("the queue is not empty")
         };
+        // Streams of unknown size yield to those that were admitted with theirs.
+        let (size, promised) = match self.stream.total {
+            0 => (chunk.offset + chunk.data.len() as u64, self.io.receives.promised_bytes()),
+            total => (total, 0),
+        };
+        if self.io.free_bytes() < self.floor.needed(file.received(), size).saturating_add(promised) {
+            self.io.record_shortage(self.key.group, size);
+            return Err(SnapshotError::NoRoom);
+        }
         file.append(chunk.offset, &chunk.data)?;
         self.moved = now;
         let received = file.received();
@@ -343,7 +449,7 @@ impl ReceiveJob {
         self.stream.is_whole.store(self.finishing, Ordering::Relaxed);
         self.stream.received.store(received, Ordering::Relaxed);
         self.underway.moved(received);
-        self.io.answer(self.from, &self.key, received, ChunkOutcome::Accepted);
+        self.acknowledge(now);
         Ok(JobState::Again)
     }
 
@@ -387,7 +493,7 @@ impl Job for ReceiveJob {
             Err(error) => {
                 let index = self.stream.meta.pos.index;
                 tracing::warn!(group = %self.key.group, replica = %self.shared.replica, %index, from = %self.from, %error, "snapshot transfer refused");
-                self.end(ChunkOutcome::Refused)
+                self.end(Reply { outcome: ChunkOutcome::Refused, no_space: matches!(error, SnapshotError::NoRoom) })
             }
         }
     }

@@ -1,16 +1,20 @@
 //! The sending side of snapshot transfers: one job per transfer, reading from a file or a state machine view.
 //!
 //! Invariants:
-//! - Up to [`SNAPSHOT_WINDOW_BYTES`] of chunks are retained until they are on the receiver's disk. A broken connection
-//!   costs only those in flight, even if the snapshot cannot be regenerated.
+//! - Chunks are retained until they are on the receiver's disk. A broken connection costs only those in flight, even if
+//!   the snapshot cannot be regenerated. They are bounded by the stream's [`Window`], by the window that the receiver
+//!   advertises, and by [`SNAPSHOT_BUFFER_BYTES`] per host.
+//! - A timeout alone resends nothing, since the link may be slow; see [`Barrier`].
 //! - A transfer without progress for `STALL_NANOS` is abandoned, which releases its view.
 //! - A busy receiver is probed with empty chunks for `BUSY_NANOS`; then the permit goes to the next follower.
 //! - However a transfer ends, the leader's core is notified once.
 
-use crate::config::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_WINDOW_BYTES};
+use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, TransferInfo};
 use crate::shared::{Command, Failed, HeldPermit, MachineJob, SendTicket, TransferProgress};
 use crate::snapshot::SnapshotIo;
+use crate::snapshot::space::Shortages;
+use crate::snapshot::window::Window;
 use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -35,10 +39,15 @@ const STEPS_UNTIL_RESENT: u64 = 4;
 /// How long, and at what interval, a busy receiver is probed.
 const BUSY_NANOS: u64 = 2_000_000_000;
 const BUSY_RETRY_NANOS: u64 = 50_000_000;
+/// The interval between copies of a barrier, and the time for acknowledgements to follow its reply.
+const BARRIER_NANOS: u64 = RESEND_NANOS / 2;
+/// The first delay before another transfer to a follower that lacked disk space.
+const NO_SPACE_RETRY_NANOS: u64 = 1_000_000_000;
 
 const OPEN: u8 = 0;
 const TAKEN: u8 = 1;
 const REFUSED: u8 = 2;
+const NO_SPACE: u8 = 3;
 
 /// The receiver's responses to a stream.
 #[derive(Debug)]
@@ -49,6 +58,10 @@ struct Answers {
     host: HostId,
     acked: AtomicU64,
     responses: AtomicU64,
+    /// The window that the receiver advertises.
+    window: AtomicU64,
+    /// The stream ID of the barrier that awaits a reply.
+    barrier: Mutex<Option<u64>>,
     /// The receiver is busy and drops chunks, so its responses to them are ignored.
     receiver_busy: AtomicBool,
     outcome: AtomicU8,
@@ -60,17 +73,35 @@ pub(crate) struct Sends {
     next_id: AtomicU64,
     answers: Mutex<AHashMap<u64, Arc<Answers>>>,
     rate_limit: RateLimit,
+    /// The unacknowledged bytes of all streams.
+    retained: AtomicU64,
+    shortages: Mutex<Shortages<(GroupId, ReplicaId)>>,
 }
 
 impl Sends {
     pub(crate) fn new(bytes_per_s: u64) -> Self {
-        Self { next_id: AtomicU64::new(0), answers: Mutex::default(), rate_limit: RateLimit::new(bytes_per_s) }
+        Self {
+            next_id: AtomicU64::new(0),
+            answers: Mutex::default(),
+            rate_limit: RateLimit::new(bytes_per_s),
+            retained: AtomicU64::new(0),
+            shortages: Mutex::new(Shortages::new(NO_SPACE_RETRY_NANOS)),
+        }
     }
 
     /// Handles a receiver's progress report.
     pub(crate) fn status(&self, from: HostId, status: &ChunkStatus) {
-        let Some(answers) = self.answers.lock().get(&status.stream_id).cloned() else { return };
+        let Some(answers) = self.answers.lock().get(&status.stream_id).cloned() else {
+            for answers in self.answers.lock().values().filter(|answers| answers.host == from) {
+                answers.barrier.lock().take_if(|id| *id == status.stream_id);
+            }
+            return;
+        };
         if answers.host != from {
+            return;
+        }
+        if status.no_space {
+            let _ = answers.outcome.compare_exchange(OPEN, NO_SPACE, Ordering::AcqRel, Ordering::Relaxed);
             return;
         }
         match status.outcome {
@@ -80,6 +111,7 @@ impl Sends {
             }
             _ => answers.receiver_busy.store(false, Ordering::Release),
         }
+        answers.window.store(status.window.into(), Ordering::Relaxed);
         answers.acked.fetch_max(status.offset, Ordering::AcqRel);
         answers.responses.fetch_add(1, Ordering::Relaxed);
         let outcome = match status.outcome {
@@ -98,6 +130,16 @@ impl Sends {
 }
 
 impl SnapshotIo {
+    /// Whether it is too early for another transfer to a follower that lacked disk space.
+    pub(crate) fn is_backing_off(&self, group: GroupId, to: ReplicaId) -> bool {
+        self.sends.shortages.lock().current(&(group, to), self.host.clock.now()).is_some()
+    }
+
+    /// Seeded per host start, so that a response to an earlier incarnation's stream matches nothing.
+    fn next_stream_id(&self) -> u64 {
+        self.host.config.seed.wrapping_add(self.sends.next_id.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Starts to send a snapshot file.
     pub(crate) fn send_file(self: &Arc<Self>, ticket: SendTicket) {
         self.spawner.spawn(Box::new(SendJob::new(self, ticket, Source::File(None), None)));
@@ -117,6 +159,17 @@ struct ReceiverBusy {
     ask_at: Time,
 }
 
+/// An empty chunk of a stream that does not exist, which every release answers with a refusal. The lane delivers in
+/// order, so the reply shows that the chunks before it are no longer in transit.
+#[derive(Clone, Copy, Debug)]
+struct Barrier {
+    stream_id: u64,
+    /// The end of the chunks sent before it.
+    end: u64,
+    send_at: Time,
+    is_answered: bool,
+}
+
 enum Source {
     /// A file, opened when the first chunk is due.
     File(Option<Box<OutgoingSnapshot>>),
@@ -125,8 +178,11 @@ enum Source {
 }
 
 struct InFlightChunk {
+    start: u64,
     end: u64,
     parts: Vec<Bytes>,
+    /// When it was sent, and the bytes acknowledged by then. `None` once resent, as its round trip is then ambiguous.
+    sent: Option<(Time, u64)>,
 }
 
 /// Sends one snapshot to one replica.
@@ -140,6 +196,10 @@ struct SendJob {
     in_flight: VecDeque<InFlightChunk>,
     /// How many of these were given to the transport.
     given: usize,
+    /// The end of the furthest chunk ever given to it.
+    sent: u64,
+    window: Window,
+    barrier: Option<Barrier>,
     made: u64,
     /// The total length, if known.
     total: u64,
@@ -164,6 +224,7 @@ impl Drop for SendJob {
     fn drop(&mut self) {
         let (io, shared) = (&self.io, &self.ticket.shared);
         io.sends.answers.lock().remove(&self.stream_id);
+        io.sends.retained.fetch_sub(self.made - self.acked, Ordering::Relaxed);
         if self.stop.is_some() {
             // Drop the view first: reporting its end may close the storage.
             self.source = Source::File(None);
@@ -174,8 +235,7 @@ impl Drop for SendJob {
 
 impl SendJob {
     fn new(io: &Arc<SnapshotIo>, ticket: SendTicket, source: Source, stop: Option<Arc<AtomicBool>>) -> Self {
-        // Seeded per host start, so that a response to an earlier incarnation's stream matches nothing.
-        let stream_id = io.host.config.seed.wrapping_add(io.sends.next_id.fetch_add(1, Ordering::Relaxed));
+        let stream_id = io.next_stream_id();
         let (group, to, index) = (ticket.shared.group, ticket.to, ticket.meta.pos.index);
         let answers = Arc::new(Answers {
             group,
@@ -183,6 +243,8 @@ impl SendJob {
             host: ticket.host,
             acked: AtomicU64::new(0),
             responses: AtomicU64::new(0),
+            window: AtomicU64::new(0),
+            barrier: Mutex::default(),
             receiver_busy: AtomicBool::new(false),
             outcome: AtomicU8::new(OPEN),
         });
@@ -204,6 +266,9 @@ impl SendJob {
             stop,
             in_flight: VecDeque::new(),
             given: 0,
+            sent: 0,
+            window: Window::new(),
+            barrier: None,
             made: 0,
             total: 0,
             all_made: false,
@@ -245,7 +310,7 @@ impl SendJob {
         let at =
             *self.receiver_busy.get_or_insert(ReceiverBusy { since: now, ask_at: now.plus_nanos(BUSY_RETRY_NANOS) });
         // Nothing was accepted, so resend everything.
-        self.given = 0;
+        self.rewind();
         if now < at.ask_at {
             return JobState::Blocked;
         }
@@ -253,9 +318,13 @@ impl SendJob {
             return self.end(Err(Failed::ReceiverBusy));
         }
         self.receiver_busy = Some(ReceiverBusy { ask_at: now.plus_nanos(BUSY_RETRY_NANOS), ..at });
-        let question = self.chunk(Piece { offset: 0, data: Bytes::new(), last: false }, self.total);
-        self.io.transport.send(self.ticket.host, Lane::Snapshot, &question.encode());
+        self.send_empty(self.stream_id, 0);
         JobState::Blocked
+    }
+
+    fn send_empty(&self, stream_id: u64, offset: u64) {
+        let chunk = Chunk { stream_id, ..self.chunk(Piece { offset, data: Bytes::new(), last: false }, self.total) };
+        self.io.transport.send(self.ticket.host, Lane::Snapshot, &chunk.encode());
     }
 
     fn resend_within(&mut self, now: Time, nanos: u64) {
@@ -274,30 +343,72 @@ impl SendJob {
         // No more than was sent, whatever the receiver says.
         let acked = acked.min(self.made);
         if acked > self.acked {
+            self.io.sends.retained.fetch_sub(acked - self.acked, Ordering::Relaxed);
+            self.barrier.take_if(|barrier| barrier.end <= acked);
             self.acked = acked;
             self.resend_within(now, STEPS_UNTIL_RESENT * now.nanos_since(self.advanced));
             self.advanced = now;
-            // The last chunk stays: if the final response is lost, resending it prompts another.
-            while self.in_flight.len() > usize::from(self.all_made) && self.in_flight[0].end <= acked {
-                self.in_flight.pop_front();
+            while self.in_flight.front().is_some_and(|f| f.end <= acked) {
+                if let Some((at, acked_then)) = self.in_flight.pop_front().and_then(|chunk| chunk.sent) {
+                    self.window.acknowledged(acked - acked_then, now.nanos_since(at));
+                }
                 self.given = self.given.saturating_sub(1);
             }
             self.underway.moved(acked);
             self.ticket.received.store(acked, Ordering::Relaxed);
         }
-        // The chunks in flight may be lost. The receiver drops any duplicates.
-        if self.given > 0 && now >= self.resend_at {
-            self.given = 0;
+    }
+
+    /// Continues from the first unacknowledged chunk. The receiver drops any duplicates.
+    fn rewind(&mut self) {
+        (self.given, self.barrier) = (0, None);
+        self.window.lost();
+    }
+
+    /// Sends a barrier when acknowledgements are overdue, and resends the chunks that its reply shows to be lost.
+    fn detect_loss(&mut self, now: Time) {
+        if self.all_made && self.in_flight.is_empty() && now >= self.resend_at {
+            // The final response may be lost. Any chunk of the stream prompts another.
+            self.resend_within(now, RESEND_NANOS);
+            self.send_empty(self.stream_id, self.made);
+        }
+        let soon = now.plus_nanos(BARRIER_NANOS);
+        if self.given == 0 || soon < self.resend_at {
+            return;
+        }
+        let barrier = self.barrier.get_or_insert_with(|| {
+            let stream_id = *self.answers.barrier.lock().insert(self.io.next_stream_id());
+            Barrier { stream_id, end: self.in_flight[self.given - 1].end, send_at: now, is_answered: false }
+        });
+        if self.answers.barrier.lock().is_some() {
+            if now >= barrier.send_at {
+                barrier.send_at = soon;
+                let Barrier { stream_id, end, .. } = *barrier;
+                self.send_empty(stream_id, end);
+            }
+        } else if !barrier.is_answered {
+            (barrier.is_answered, self.resend_at) = (true, soon);
+        } else if now >= self.resend_at {
+            self.rewind();
             self.resend_within(now, 2 * self.resend_after);
             let SendTicket { shared, to, meta, .. } = &self.ticket;
             let (group, replica, index) = (shared.group, shared.replica, meta.pos.index);
-            tracing::debug!(%group, %replica, %to, %index, from = acked, "snapshot transfer resumed");
+            tracing::debug!(%group, %replica, %to, %index, from = self.acked, "snapshot transfer resumed");
         }
+    }
+
+    /// Whether the next chunk, new or resent, is within the windows and the host's buffer.
+    fn may_send(&self) -> bool {
+        let next = self.in_flight.get(self.given);
+        let has_buffer = next.is_some() || self.io.sends.retained.load(Ordering::Relaxed) < SNAPSHOT_BUFFER_BYTES;
+        let advertised = if has_buffer { self.answers.window.load(Ordering::Relaxed) } else { 0 };
+        let window = self.window.bytes().min(advertised.max(SNAPSHOT_WINDOW_BYTES));
+        next.map_or(self.made, |chunk| chunk.start) < self.acked + window
     }
 
     /// Gives the next chunk to the transport.
     fn give(&mut self, now: Time) -> JobState {
-        let (io, next) = (&self.io, &self.in_flight[self.given]);
+        let (io, next) = (&self.io, &mut self.in_flight[self.given]);
         let bytes = next.parts.iter().map(Bytes::len).sum();
         if !io.sends.rate_limit.try_acquire(self.stream_id, now, bytes) {
             return JobState::Blocked;
@@ -307,6 +418,8 @@ impl SendJob {
                 if self.given == 0 {
                     self.resend_at = now.plus_nanos(self.resend_after);
                 }
+                next.sent = (next.end > self.sent).then_some((now, self.acked));
+                self.sent = self.sent.max(next.end);
                 self.given += 1;
                 JobState::Again
             }
@@ -314,7 +427,7 @@ impl SendJob {
             Sent::Full => JobState::Blocked,
             // The chunks in flight were lost with the connection, which is being re-established.
             Sent::Unreachable => {
-                self.given = 0;
+                self.rewind();
                 JobState::Blocked
             }
         }
@@ -322,7 +435,7 @@ impl SendJob {
 
     fn next_piece(&mut self) -> Result<(Option<Piece>, u64), SnapshotError> {
         match &mut self.source {
-            Source::Live(live) => Ok((live.next_chunk(SNAPSHOT_CHUNK_BYTES)?, 0)),
+            Source::Live(live) => Ok((live.next_chunk(self.window.chunk_bytes())?, 0)),
             Source::File(file) => {
                 if file.is_none() {
                     let SendTicket { shared, meta, .. } = &self.ticket;
@@ -331,7 +444,7 @@ impl SendJob {
                 }
                 let file = file.as_mut().expect("the file was opened above");
                 let total = file.key().total_bytes;
-                Ok((file.next_chunk(SNAPSHOT_CHUNK_BYTES)?, total))
+                Ok((file.next_chunk(self.window.chunk_bytes())?, total))
             }
         }
     }
@@ -344,8 +457,9 @@ impl SendJob {
         (self.all_made, self.total) = (piece.last, total);
         let end = piece.offset + piece.data.len() as u64;
         let parts = self.chunk(piece, total).encode().to_vec();
-        self.made = end;
-        self.in_flight.push_back(InFlightChunk { end, parts });
+        let start = std::mem::replace(&mut self.made, end);
+        self.io.sends.retained.fetch_add(end - start, Ordering::Relaxed);
+        self.in_flight.push_back(InFlightChunk { start, end, parts, sent: None });
         Ok(())
     }
 
@@ -373,6 +487,10 @@ impl Job for SendJob {
         match self.answers.outcome.load(Ordering::Acquire) {
             TAKEN => return self.end(Ok(())),
             REFUSED => return self.end(Err(Failed::Refused)),
+            NO_SPACE => {
+                self.io.sends.shortages.lock().record((self.answers.group, self.answers.to), self.made, now);
+                return self.end(Err(Failed::ReceiverDiskFull));
+            }
             _ => {}
         }
         if let Some(why) = self.is_over(now) {
@@ -383,10 +501,14 @@ impl Job for SendJob {
         }
         self.receiver_busy = None;
         self.take_acks(now);
+        self.detect_loss(now);
+        if !self.may_send() {
+            return JobState::Blocked;
+        }
         if self.given < self.in_flight.len() {
             return self.give(now);
         }
-        if self.all_made || self.made - self.acked >= SNAPSHOT_WINDOW_BYTES {
+        if self.all_made {
             return JobState::Blocked;
         }
         match self.make() {

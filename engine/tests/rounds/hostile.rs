@@ -280,7 +280,21 @@ fn chunk(b: &mut Input<'_>) -> Bytes {
     if b.byte() < 40 {
         let outcomes = [ChunkOutcome::Accepted, ChunkOutcome::Refused, ChunkOutcome::Done, ChunkOutcome::Busy];
         let (offset, outcome) = (b.near(0), b.pick(&outcomes));
-        return ChunkStatus { group, epoch, from, to, term, stream_id, offset, outcome }.encode().concat().into();
+        return ChunkStatus {
+            group,
+            epoch,
+            from,
+            to,
+            term,
+            stream_id,
+            offset,
+            outcome,
+            no_space: offset % 2 == 1,
+            window: offset as u32,
+        }
+        .encode()
+        .concat()
+        .into();
     }
     let (meta, whole) = snapshot();
     let (mut data, cut) = (BytesMut::from(&whole[..]), usize::from(b.byte()) * whole.len() / 255);

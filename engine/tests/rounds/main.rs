@@ -35,6 +35,7 @@ mod stalls;
 mod storage;
 mod stores;
 mod strays;
+mod transfer_limits;
 mod transfers;
 mod trio;
 mod verify;

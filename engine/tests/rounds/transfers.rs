@@ -64,7 +64,18 @@ pub fn hold_chunks(trio: &Trio, from: usize) -> Arc<Mutex<Vec<Frame>>> {
 pub fn answered(frame: &Frame, chunk: &Chunk, outcome: ChunkOutcome) -> Frame {
     let Chunk { group, history, from, to, term, stream_id, .. } = *chunk;
     let epoch = history.epoch();
-    let status = ChunkStatus { group, epoch, from: to, to: from, term, stream_id, offset: 0, outcome };
+    let status = ChunkStatus {
+        group,
+        epoch,
+        from: to,
+        to: from,
+        term,
+        stream_id,
+        offset: 0,
+        outcome,
+        no_space: false,
+        window: 0,
+    };
     let mut bytes = BytesMut::new();
     status.encode().iter().for_each(|part: &Bytes| bytes.extend_from_slice(part));
     Frame { from: frame.to, to: frame.from, bytes: bytes.freeze(), ..frame.clone() }
@@ -173,23 +184,23 @@ fn a_receiver_without_room_is_asked_again() {
     assert_eq!(trio.one(1).storage.lock().views, 1, "the transfer that waited is the one that arrived");
 }
 
-/// Its limit lets one chunk through in nearly three seconds.
+/// Its limit lets one full chunk through in nearly three seconds.
 #[test]
-fn a_receiver_that_is_slow_is_sent_little_twice() {
+fn a_receiver_that_is_slow_is_sent_nothing_twice() {
     let mut trio = Trio::new(1, |_| {});
     trio.engine = |config| config.snapshot_receive_bytes_per_s = 100_000;
     trio.put(0..300);
     trio.save(1).unwrap();
-    let sent = Arc::new(AtomicUsize::new(0));
-    let counts = Arc::clone(&sent);
+    let mut sent = 0;
     trio.wires.filter(move |frame| {
-        counts.fetch_add(usize::from(decoded(&frame).is_some()), Ordering::Relaxed);
+        if let Some(chunk) = decoded(&frame).filter(|chunk| !chunk.data.is_empty()) {
+            assert_eq!(chunk.offset, sent);
+            sent += chunk.data.len() as u64;
+        }
         Some(frame)
     });
     trio.join(2);
     trio.until_values(2, 0..300);
-    let sent = sent.load(Ordering::Relaxed);
-    assert!((5..15).contains(&sent), "{sent} chunks were sent of a state of five");
 }
 
 /// Who has waited for room for long makes place for another, and comes back.
@@ -535,11 +546,12 @@ fn a_transfer_tells_how_far_it_is() {
 fn a_broken_connection_costs_only_time() {
     let (mut trio, _) = led(1);
     let count = AtomicUsize::new(0);
+    let answers = AtomicUsize::new(0);
     // Chunks 2 and 3 are lost, and so is every second answer.
     trio.wires.filter(move |frame| {
         let lost = match decoded(&frame) {
             Some(_) => (1..3).contains(&count.fetch_add(1, Ordering::Relaxed)),
-            None => frame.lane == Lane::Snapshot && count.fetch_add(1, Ordering::Relaxed).is_multiple_of(2),
+            None => frame.lane == Lane::Snapshot && answers.fetch_add(1, Ordering::Relaxed).is_multiple_of(2),
         };
         (!lost).then_some(frame)
     });

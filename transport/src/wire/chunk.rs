@@ -8,11 +8,13 @@ use smallvec::smallvec;
 /// The fixed fields of a chunk: kind, version, flags, zero, checksum of the data (4), group, history, from, to, term, stream,
 /// offset, total, length of the metadata (4), length of the data (4).
 const CHUNK_FIXED_BYTES: usize = 80;
-/// The fixed fields of a status: kind, version, outcome, zero (5), group, epoch, from, to, term, stream, offset.
+/// The fixed fields of a status: kind, version, outcome, flags, window (4), group, epoch, from, to, term, stream,
+/// offset.
 const STATUS_BYTES: usize = 64;
 
 const CHUNK_LAST: u8 = 1;
 const CHUNK_META: u8 = 2;
+const STATUS_NO_SPACE: u8 = 1;
 
 /// A piece of a snapshot on its way to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +76,10 @@ pub struct ChunkStatus {
     pub offset: u64,
     /// The state of the stream at the receiver.
     pub outcome: ChunkOutcome,
+    /// The receiver is busy, or refuses, because the snapshot does not fit on its disk.
+    pub no_space: bool,
+    /// The unacknowledged bytes that the receiver can buffer; 0 if it does not say.
+    pub window: u32,
 }
 
 /// A frame on the snapshot lane.
@@ -175,7 +181,9 @@ impl ChunkStatus {
     /// The parts of the frame that carries this status.
     pub fn encode(&self) -> Parts {
         let mut head = BytesMut::with_capacity(STATUS_BYTES);
-        head.put_slice(&[BODY_CHUNK_STATUS, WIRE_VERSION, self.outcome as u8, 0, 0, 0, 0, 0]);
+        let flags = if self.no_space { STATUS_NO_SPACE } else { 0 };
+        head.put_slice(&[BODY_CHUNK_STATUS, WIRE_VERSION, self.outcome as u8, flags]);
+        head.put_u32_le(self.window);
         for field in [self.group.0, self.epoch.0, self.from.0, self.to.0, self.term.0, self.stream_id, self.offset] {
             head.put_u64_le(field);
         }
@@ -193,8 +201,9 @@ fn decode_status(frame: &[u8]) -> Result<ChunkStatus, WireError> {
         3 => ChunkOutcome::Busy,
         _ => return Err(WireError::Malformed("unknown chunk status")),
     };
-    fields.take(5)?;
     let status = ChunkStatus {
+        no_space: fields.u8()? & STATUS_NO_SPACE != 0,
+        window: fields.u32()?,
         group: GroupId(fields.u64()?),
         epoch: GroupEpoch(fields.u64()?),
         from: ReplicaId(fields.u64()?),

@@ -216,7 +216,8 @@ proptest! {
         prop_assert_eq!(SnapshotFrame::decode(frame), Ok(SnapshotFrame::Chunk(chunk.clone())));
         let Chunk { group, history, from, to, term, stream_id, offset, .. } = chunk;
         let outcome = [ChunkOutcome::Accepted, ChunkOutcome::Refused, ChunkOutcome::Done, ChunkOutcome::Busy][outcome];
-        let status = ChunkStatus { group, epoch: history.epoch(), from, to, term, stream_id, offset, outcome };
+        let (epoch, no_space, window) = (history.epoch(), chunk.last, chunk.total as u32);
+        let status = ChunkStatus { group, epoch, from, to, term, stream_id, offset, outcome, no_space, window };
         prop_assert_eq!(SnapshotFrame::decode(whole(&status.encode())), Ok(SnapshotFrame::Status(status)));
     }
 

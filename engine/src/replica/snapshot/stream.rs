@@ -19,7 +19,7 @@ impl Replica {
         let turn = self.sending.take_turn();
         for to in out.snapshots_wanted.drain(..).chain(turn.iter().flatten().copied()) {
             // A follower that waited for a permit may have been removed or become unreachable.
-            if !self.core.progress(to).is_some_and(Progress::is_active) {
+            if !self.core.progress(to).is_some_and(Progress::is_active) || cx.io.is_backing_off(self.config.group, to) {
                 self.core.snapshot_finished(to, false);
             } else if self.shared.machine.kind() == MachineKind::OnDisk {
                 self.stream_state(&cx.io, to, items);

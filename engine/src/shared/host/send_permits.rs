@@ -134,6 +134,8 @@ pub(crate) enum Failed {
     Refused,
     /// The receiver was busy for so long that the permit goes to another follower.
     ReceiverBusy,
+    /// The snapshot does not fit on the receiver's disk.
+    ReceiverDiskFull,
     /// The replica, the host or the job stopped.
     Stopped,
     /// Without progress for too long.
