@@ -226,17 +226,23 @@ impl DiskKv {
     /// Removes inactive subdirectories.
     fn clean(&self, current: &str) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
-            let path = entry?.path();
-            if path.is_dir() && path.file_name().is_none_or(|name| name != current) {
-                fs::remove_dir_all(path)?;
+            let entry = entry?;
+            let is_inactive = |name: &str| name != current && (name.starts_with("state-") || name.starts_with("view-"));
+            if entry.file_name().to_str().is_some_and(is_inactive) && entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?;
             }
         }
         Ok(())
     }
 
     /// A name that no subdirectory has.
-    fn fresh(&self, what: &str) -> PathBuf {
-        (0..).map(|n| self.dir.join(format!("{what}-{n}"))).find(|path| !path.exists()).expect("one of them is free")
+    fn fresh(&self, what: &str) -> io::Result<PathBuf> {
+        let path = |n: u64| self.dir.join(format!("{what}-{n}"));
+        let mut n = 0;
+        while path(n).try_exists()? {
+            n += 1;
+        }
+        Ok(path(n))
     }
 }
 
@@ -342,7 +348,7 @@ impl DiskMachine for DiskKv {
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {
-        let dir = self.fresh("view");
+        let dir = self.fresh("view")?;
         Checkpoint::new(self.db()).and_then(|c| c.create_checkpoint(&dir)).map_err(failed)?;
         let mut view = View { db: None, dir, next: Some(vec![USER]) };
         view.db = Some(DB::open_for_read_only(&self.options(), &view.dir, false).map_err(failed)?);
@@ -376,7 +382,7 @@ impl DiskMachine for DiskKv {
         let mut word = [0; 8];
         input.read_exact(&mut word)?;
         let applied = Index(u64::from_le_bytes(word));
-        let dir = self.fresh("state");
+        let dir = self.fresh("state")?;
         let db = DB::open(&self.options(), &dir).map_err(failed)?;
         let mut batch = WriteBatch::default();
         let mut unlogged = WriteOptions::default();

@@ -35,8 +35,8 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     /// Removes a directory and all in it; no error when it does not exist.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Whether a file or directory is there.
-    fn exists(&self, path: &Path) -> bool;
+    /// Whether the name exists, even as a dangling link. Fails if that cannot be determined.
+    fn exists(&self, path: &Path) -> io::Result<bool>;
     /// Makes the names in a directory durable. Blocks.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Opens a descriptor that only occupies a slot. Returns `None` if this file system uses no descriptors.
@@ -48,7 +48,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     /// # Errors
     /// `WouldBlock` if another host holds the lock.
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
-    /// Free bytes on the file system that holds `path`.
+    /// Free bytes on the file system that holds `path`. Fails with `Unsupported` if it reports no sizes.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 

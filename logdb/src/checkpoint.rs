@@ -152,7 +152,7 @@ impl Drop for CheckpointJob {
     fn drop(&mut self) {
         // A simulated process that has ended sees nothing of its disk any more.
         sometimes!(
-            !self.segments.is_empty() && !self.shared.disk.exists(&self.shared.journal_dir),
+            !self.segments.is_empty() && self.shared.disk.exists(&self.shared.journal_dir).is_err(),
             "settling-interrupted-by-a-crash"
         );
         if !self.written.is_empty()

@@ -52,7 +52,7 @@ pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId) -> 
 /// The directory's store and its version; `None` when it has no identity yet.
 pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option<(StoreId, u32)>, OpenError> {
     let path = dir.join(FILE);
-    if !disk.exists(&path) {
+    if !disk.exists(&path)? {
         return Ok(None);
     }
     let file = disk.open(&path)?;
@@ -96,7 +96,7 @@ fn write_version(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, ve
     let sum = crc32c(0, &bytes[16..]);
     bytes[12..16].copy_from_slice(&sum.to_le_bytes());
     let next = dir.join(FILE_NEXT);
-    if disk.exists(&next) {
+    if disk.exists(&next)? {
         disk.remove_file(&next)?;
     }
     let mut file = disk.create(&next)?;

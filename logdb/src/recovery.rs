@@ -109,17 +109,17 @@ pub(crate) struct LastWritten {
     pub(crate) length: u64,
 }
 
-/// Lists the segment files and their numbers, ignoring the lock file and `lost+found`.
-///
-/// # Errors
-/// The directory contains any other file.
+/// Lists the segment files and their numbers, ignoring all other files.
 fn names(disk: &SharedDisk, dir: &Path) -> Result<Vec<(PathBuf, u64)>, OpenError> {
-    let ours = |name: &PathBuf| ![LOST_AND_FOUND, LOCK].iter().any(|other| Path::new(other) == name);
-    let numbered = |name: PathBuf| match SegmentFile::number(&name) {
-        Some(number) => Ok((dir.join(name), number)),
-        None => Err(OpenError::Format(format!("{} is not a journal segment", dir.join(name).display()))),
-    };
-    disk.list(dir)?.into_iter().filter(ours).map(numbered).collect()
+    Ok(disk.list(dir)?.iter().filter_map(|name| Some((dir.join(name), SegmentFile::number(name)?))).collect())
+}
+
+/// Whether file systems, file servers or desktops create this name on their own, even in an otherwise empty directory.
+pub(crate) fn is_system_file(name: &Path) -> bool {
+    const NAMES: [&str; 4] = [LOST_AND_FOUND, "Thumbs.db", "desktop.ini", "System Volume Information"];
+    let name = name.to_string_lossy();
+    // Such as `.nfs0001`, `.DS_Store`, `@eaDir`, `#recycle`, `$RECYCLE.BIN` and `~snapshot`.
+    name.starts_with(['.', '@', '#', '$', '~']) || NAMES.contains(&&*name)
 }
 
 /// Reads a file's header. Returns `None` if the file is unused or the header is unreadable.
@@ -142,6 +142,12 @@ fn header(file: &SegmentFile, owner: Owner) -> Result<Option<SegmentHeader>, Ope
 
 /// Removes the leftovers of an interrupted creation. Removes nothing if any file is foreign.
 pub(crate) fn remove_leftovers(disk: &SharedDisk, dir: &Path, owner: Owner) -> Result<(), OpenError> {
+    let is_foreign =
+        |name: &&PathBuf| *name != Path::new(LOCK) && !is_system_file(name) && SegmentFile::number(name).is_none();
+    if let Some(name) = disk.list(dir)?.iter().find(is_foreign) {
+        let why = format!("{} is not a journal segment; use an empty directory", dir.join(name).display());
+        return Err(OpenError::Format(why));
+    }
     let names = names(disk, dir)?;
     for (path, _) in &names {
         header(&SegmentFile::open(disk, path)?, owner)?;

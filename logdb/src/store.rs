@@ -145,7 +145,7 @@ impl LogDb for SharedLog {
 
     fn free_bytes(&self) -> Option<u64> {
         let free = |dir| self.shared.disk.free_bytes(dir).ok();
-        Some(free(&self.shared.journal_dir)?.min(free(&self.shared.data_dir)?))
+        free(&self.shared.journal_dir).into_iter().chain(free(&self.shared.data_dir)).min()
     }
 
     fn set_space_low(&mut self, low: bool) {
@@ -212,7 +212,7 @@ fn create(
 ) -> Result<(StoreId, Box<dyn Kv>), OpenError> {
     let (dir, journal) = (&config.data_dir, config.journal_dir());
     for name in disk.list(dir)? {
-        if !identity::LEFTOVERS.iter().any(|l| Path::new(l) == name) {
+        if !recovery::is_system_file(&name) && !identity::LEFTOVERS.iter().any(|l| Path::new(l) == name) {
             return Err(OpenError::Format(format!(
                 "{} contains {} but no log store; use an empty directory",
                 dir.display(),
@@ -262,7 +262,7 @@ fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     for above in dir.ancestors().skip(1) {
         // A relative path starts here, which a simulated disk has no name for.
         let here = Path::new(".");
-        let above = if above.as_os_str().is_empty() && disk.exists(here) { here } else { above };
+        let above = if above.as_os_str().is_empty() && disk.exists(here)? { here } else { above };
         match disk.sync_dir(above) {
             Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {}
             synced => synced?,

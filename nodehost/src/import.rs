@@ -206,7 +206,7 @@ fn import_on(
 ) -> Result<Vec<Imported>, ImportError> {
     config.validate()?;
     let imports: Vec<Import> = imports.into_iter().collect();
-    if !has_store(&disk, config) {
+    if !has_store(&disk, config)? {
         // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
         plan_all(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
     }
@@ -270,8 +270,8 @@ fn plan_all(
 }
 
 /// Returns whether the data directory has a log store. Opening it to find out would create one.
-fn has_store(disk: &SharedDisk, config: &NodeHostConfig) -> bool {
-    disk.exists(&config.data_dir.join(STORE_FILE))
+fn has_store(disk: &SharedDisk, config: &NodeHostConfig) -> Result<bool, longboat_logdb::OpenError> {
+    Ok(disk.exists(&config.data_dir.join(STORE_FILE))?)
 }
 
 pub(crate) fn open_store(
@@ -574,7 +574,7 @@ pub enum ExportError {
 pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
     config.validate()?;
     let disk: SharedDisk = Arc::new(RealDisk);
-    if !has_store(&disk, config) {
+    if !has_store(&disk, config)? {
         return Err(ExportError::NoStore { dir: config.data_dir.clone() });
     }
     let Opened { mut log, groups, .. } = open_store(config, &disk)?;

@@ -328,7 +328,7 @@ fn with_file(name: &str, magic: &[u8; 8], data: &[u8]) -> SimDisk {
     };
     let (disk, path) = (disk(), Path::new(DIR).join(name));
     let process = disk.process();
-    if process.exists(&path) {
+    if process.exists(&path).unwrap() {
         process.remove_file(&path).expect("it is there");
     }
     process.create(&path).and_then(|mut file| file.write_all_at(&bytes, 0)).expect("the simulated disk takes it");

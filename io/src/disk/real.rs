@@ -89,8 +89,12 @@ impl Disk for RealDisk {
         }
     }
 
-    fn exists(&self, path: &Path) -> bool {
-        path.exists()
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        match fs::symlink_metadata(path) {
+            Ok(_) => Ok(true),
+            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(false),
+            Err(e) => Err(io::Error::new(e.kind(), format!("cannot stat {}: {e}", path.display()))),
+        }
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
@@ -109,6 +113,10 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let s = rustix::fs::statvfs(path)?;
+        // Many FUSE file systems, ramfs and an unlimited tmpfs report zeros.
+        if s.f_blocks == 0 || s.f_frsize == 0 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         Ok(s.f_bavail.saturating_mul(s.f_frsize))
     }
 }
@@ -384,5 +392,18 @@ mod tests {
         RealDisk.sync_dir(dir.path()).expect("synced");
         assert!(RealDisk.free_bytes(dir.path()).expect("known") > 0);
         RealDisk.remove_dir_all(&dir.path().join("none")).expect("nothing to remove");
+    }
+
+    #[test]
+    fn a_file_system_without_sizes_is_not_full() {
+        assert_eq!(RealDisk.free_bytes(Path::new("/proc")).map_err(|e| e.kind()), Err(io::ErrorKind::Unsupported));
+    }
+
+    #[test]
+    fn a_failed_stat_is_an_error() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::os::unix::fs::symlink("loop", dir.path().join("loop")).expect("linked");
+        assert!(RealDisk.exists(&dir.path().join("loop/file")).is_err());
+        assert!(!RealDisk.exists(&dir.path().join("none/file")).expect("absent"));
     }
 }

@@ -104,8 +104,8 @@ impl Disk for SimProcess {
         Ok(())
     }
 
-    fn exists(&self, path: &Path) -> bool {
-        self.state().is_ok_and(|s| s.tree.exists(path))
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.state()?.tree.exists(path))
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {

@@ -86,7 +86,7 @@ impl Disk for StoppingDisk {
         self.inner.remove_dir_all(path)
     }
 
-    fn exists(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> io::Result<bool> {
         self.inner.exists(path)
     }
 

@@ -276,7 +276,7 @@ fn at_the_limit_of_open_files_what_needs_one_more_fails_and_changes_nothing() {
     for failure in failures {
         assert_eq!(failure.expect_err("one is open").raw_os_error(), Some(24));
     }
-    assert!(!process.exists(other));
+    assert!(!process.exists(other).expect("running"));
     open.write_all_at(b"goes on", 0).expect("it is open");
     drop(open);
     process.create(other).expect("there is one handle");

@@ -57,7 +57,7 @@ impl MemKv {
         let path = dir.join(FILE);
         let mut rows = Rows::default();
         let kv = |rows| Self { disk: Arc::clone(&disk), dir: dir.to_path_buf(), rows: Mutex::new(rows) };
-        if !disk.exists(&path) {
+        if !disk.exists(&path)? {
             return Ok(kv(rows));
         }
         let file = disk.open(&path)?;
@@ -74,7 +74,7 @@ impl MemKv {
     /// Writes all rows to a new file, which takes the place of the old one.
     fn save(&self, rows: &mut Rows) -> std::io::Result<()> {
         let (next, path) = (self.dir.join(FILE_NEXT), self.dir.join(FILE));
-        if self.disk.exists(&next) {
+        if self.disk.exists(&next)? {
             self.disk.remove_file(&next)?;
         }
         let mut file = self.disk.create(&next)?;

@@ -9,6 +9,7 @@ mod connections;
 mod descriptors;
 mod disk;
 mod faulty;
+mod file_system;
 mod files;
 mod forked;
 mod import;

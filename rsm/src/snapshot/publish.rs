@@ -199,7 +199,7 @@ impl Publication {
     fn rename(&mut self) -> Result<(), SnapshotError> {
         let Destination { store, group, replica, index, export, .. } = &self.dest;
         let target = self.dest.target();
-        if store.disk.exists(&target) {
+        if store.disk.exists(&target)? {
             if export.is_some() {
                 // A repeated export (its result was lost, or nothing changed) succeeds if the contents are identical.
                 if export::is_same(&store.disk, &self.temp.path, &target) {

@@ -13,7 +13,7 @@ use longboat_raft::{GroupEpoch, GroupId, ReplicaId};
 
 const MARK_START: &str = "former-storage-";
 
-fn since(name: &str) -> Option<GroupEpoch> {
+pub(super) fn since(name: &str) -> Option<GroupEpoch> {
     integer(name.strip_prefix(MARK_START)?).map(GroupEpoch)
 }
 
@@ -24,7 +24,7 @@ impl SnapshotStore {
         self.disk.create_dir_all(&dir)?;
         let mark = dir.join(format!("{MARK_START}{since}"));
         // The marker exists if an interrupted import is being repeated.
-        if !self.disk.exists(&mark) {
+        if !self.disk.exists(&mark)? {
             self.disk.create(&mark)?.sync_data()?;
         }
         self.disk.sync_dir(&dir)?;

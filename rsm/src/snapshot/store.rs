@@ -88,8 +88,10 @@ impl SnapshotStore {
     /// The free space on the snapshot file system, if known.
     pub fn free_bytes(&self) -> Option<u64> {
         // Without a snapshot there is no directory yet.
-        let places = [Some(self.root.as_path()), self.root.parent()];
-        places.into_iter().flatten().find_map(|place| self.disk.free_bytes(place).ok())
+        match self.disk.free_bytes(&self.root) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.disk.free_bytes(self.root.parent()?).ok(),
+            free => free.ok(),
+        }
     }
 
     /// Whether more may be written.
@@ -122,7 +124,7 @@ impl SnapshotStore {
         replica: ReplicaId,
         stop: Arc<AtomicBool>,
     ) -> Result<SnapshotWriter, SnapshotError> {
-        if !self.disk.exists(dir) {
+        if !self.disk.exists(dir)? {
             return Err(SnapshotError::ExportDirectory(dir.to_owned()));
         }
         let (group, index) = (header.group, header.meta.pos.index);
@@ -245,7 +247,11 @@ impl SnapshotStore {
     pub fn replicas(&self) -> Result<Vec<(GroupId, ReplicaId)>, SnapshotError> {
         let mut found = Vec::new();
         for group in self.names(&self.root)?.iter().filter_map(|name| integer(name)).map(GroupId) {
-            let replicas = self.names(&self.group_dir(group))?;
+            let replicas = match self.names(&self.group_dir(group)) {
+                // A stray file with a numeric name.
+                Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::NotADirectory => continue,
+                replicas => replicas?,
+            };
             found.extend(replicas.iter().filter_map(|name| integer(name)).map(|replica| (group, ReplicaId(replica))));
         }
         found.sort_unstable();
@@ -267,7 +273,7 @@ impl SnapshotStore {
             self.disk.remove_dir_all(&dir.join(name))?;
         }
         let from = self.snapshot_dir(group, replica, index);
-        if self.disk.exists(&from) {
+        if self.disk.exists(&from)? {
             self.disk.rename(&from, &dir.join(format!("{NAME_START}{index}{BROKEN_END}")))?;
             self.disk.sync_dir(&dir)?;
         }
@@ -295,10 +301,19 @@ impl SnapshotStore {
     /// Removes all of a replica's snapshots. No snapshot of its group may be written concurrently.
     pub fn remove_replica(&self, group: GroupId, replica: ReplicaId) -> Result<(), SnapshotError> {
         self.names.anchored.lock().remove(&(group, replica));
-        self.disk.remove_dir_all(&self.replica_dir(group, replica))?;
-        let dir = self.group_dir(group);
-        if self.names(&dir)?.is_empty() {
-            self.disk.remove_dir_all(&dir)?;
+        let dir = self.replica_dir(group, replica);
+        for name in self.names(&dir)? {
+            if finished_index(name.trim_end_matches(BROKEN_END)).is_some() || is_temporary(&name) {
+                self.disk.remove_dir_all(&dir.join(name))?;
+            } else if super::stale_storage::since(&name).is_some() {
+                self.disk.remove_file(&dir.join(name))?;
+            }
+        }
+        // A directory with stray files stays.
+        for dir in [dir, self.group_dir(group)] {
+            if self.disk.exists(&dir)? && self.disk.list(&dir)?.is_empty() {
+                self.disk.remove_dir_all(&dir)?;
+            }
         }
         Ok(())
     }

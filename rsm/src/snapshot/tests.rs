@@ -430,6 +430,11 @@ fn orphans_and_unfinished_snapshots_are_removed_and_strangers_are_not() {
     store.remove(GROUP, REPLICA, Index(5)).unwrap();
     assert_eq!(store.list(GROUP, REPLICA).unwrap(), []);
     store.remove_replica(GROUP, REPLICA).unwrap();
+    assert_eq!(names(&replica_dir(&dir)), ["notes", "snapshot-007"]);
+    for stray in ["notes", "snapshot-007"] {
+        std::fs::rename(replica_dir(&dir).join(stray), dir.path().join(stray)).unwrap();
+    }
+    store.remove_replica(GROUP, REPLICA).unwrap();
     assert_eq!(store.replicas().unwrap(), []);
 }
 

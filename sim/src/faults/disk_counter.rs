@@ -84,7 +84,7 @@ impl Disk for CountingDisk {
         self.strikes.see(self.inner.remove_dir_all(path))
     }
 
-    fn exists(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> io::Result<bool> {
         self.inner.exists(path)
     }
 

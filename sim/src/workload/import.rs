@@ -299,7 +299,7 @@ fn copy(disk: &SimDisk, plan: &Plan) -> std::io::Result<()> {
     let disk = disk.process();
     disk.create_dir_all(&plan.dir)?;
     for (path, bytes) in &plan.files {
-        if disk.exists(path) {
+        if disk.exists(path)? {
             disk.remove_file(path)?;
         }
         disk.create_dir_all(path.parent().unwrap_or(Path::new("/")))?;

@@ -95,7 +95,7 @@ impl PeerFile {
     /// Reads a small file, if it exists.
     pub(crate) fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.path(name);
-        if !self.disk.exists(&path) {
+        if !self.disk.exists(&path)? {
             return Ok(None);
         }
         let file = self.disk.open(&path)?;
@@ -111,7 +111,7 @@ impl PeerFile {
     /// Deletes any temporary file that a crash left for `name`, and returns the temporary path.
     fn forget_next(&self, name: &str) -> io::Result<PathBuf> {
         let next = self.dir.join(format!("{name}.tmp"));
-        if self.disk.exists(&next) {
+        if self.disk.exists(&next)? {
             self.disk.remove_file(&next)?;
         }
         Ok(next)

@@ -74,7 +74,7 @@ impl Hosts {
     /// Starts all hosts, with their log files in `dir`.
     pub(crate) fn start(dir: &Path, data: [PathBuf; HOSTS], endpoints: Vec<Endpoint>) -> Result<Self, Box<dyn Error>> {
         let binary = std::env::current_exe()?.with_file_name("sharded_kv");
-        if !binary.exists() {
+        if !binary.try_exists()? {
             return Err(
                 format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
             );

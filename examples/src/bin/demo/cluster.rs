@@ -110,7 +110,7 @@ impl Cluster {
         raft: Ports,
     ) -> Result<Self, Box<dyn Error>> {
         let binary = std::env::current_exe()?.with_file_name("sharded_kv");
-        if !binary.exists() {
+        if !binary.try_exists()? {
             return Err(
                 format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
             );

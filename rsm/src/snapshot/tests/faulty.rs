@@ -82,7 +82,7 @@ impl Disk for FaultyDisk {
         RealDisk.remove_dir_all(path)
     }
 
-    fn exists(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> io::Result<bool> {
         RealDisk.exists(path)
     }
 
