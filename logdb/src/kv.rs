@@ -12,10 +12,14 @@ use std::ops::Range;
 
 mod mem;
 #[cfg(feature = "rocksdb")]
+mod rebuild;
+#[cfg(feature = "rocksdb")]
 mod rocks;
+#[cfg(feature = "rocksdb")]
+mod salvage;
 pub(crate) use mem::MemKv;
 #[cfg(feature = "rocksdb")]
-pub(crate) use rocks::RocksKv;
+pub(crate) use rebuild::RebuildingKv;
 
 /// The tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -324,7 +328,7 @@ mod tests {
     type Open = fn(&Path) -> Box<dyn Kv>;
 
     const STORES: [Open; 2] = [
-        |dir| Box::new(RocksKv::open(dir, None).expect("opens")),
+        |dir| Box::new(RebuildingKv::open(dir, None).expect("opens")),
         |dir| {
             let disk: SharedDisk = Arc::new(RealDisk);
             Box::new(MemKv::open(disk, dir).expect("opens"))

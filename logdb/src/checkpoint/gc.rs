@@ -314,7 +314,8 @@ pub(crate) fn drop_rows(
         }
         _ => false,
     })?;
-    let mut from = None;
+    // The range must cover retained entries even if their rows were lost to corruption.
+    let mut from = (kept_after < rows.to).then(|| kept_after.next());
     for (i, &(first, reference)) in found.iter().enumerate() {
         let before_next = || found.get(i + 1).map_or(rows.to, |(next, _)| next.prev());
         let last = reference.map_or_else(before_next, |r| r.last);

@@ -18,6 +18,8 @@ const BLOCK_CACHE_BYTES: usize = 8 << 20;
 const WRITE_BUFFER_BYTES: [usize; 2] = [8 << 20, 32 << 20];
 /// Open table files: a quarter of the descriptors that a process usually has.
 const OPEN_FILES_MAX: i32 = 256;
+/// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt blocks.
+const FILTER_BITS_PER_KEY: f64 = 24.0;
 
 impl From<rocksdb::Error> for KvError {
     fn from(e: rocksdb::Error) -> Self {
@@ -37,6 +39,11 @@ fn is_damaged(kind: &ErrorKind, why: &str) -> bool {
     }
 }
 
+/// Whether an error message reports a corrupt or unreadable file, as opposed to a failed write.
+pub(super) fn is_corrupt_file(why: &str) -> bool {
+    why.starts_with("Corruption") || (why.contains("While pread") && says_lost_on_disk(why))
+}
+
 /// RocksDB with two column families.
 pub(crate) struct RocksKv {
     db: DB,
@@ -46,6 +53,15 @@ pub(crate) struct RocksKv {
 
 impl RocksKv {
     pub(crate) fn open(dir: &Path, env: Option<&RocksEnv>) -> Result<Self, OpenError> {
+        Self::open_with(dir, env, false)
+    }
+
+    /// Opens a store read-only, even if some of its table files cannot be opened. Reads that need those files fail.
+    pub(super) fn open_corrupt(dir: &Path, env: Option<&RocksEnv>) -> Result<Self, OpenError> {
+        Self::open_with(dir, env, true)
+    }
+
+    fn open_with(dir: &Path, env: Option<&RocksEnv>, corrupt: bool) -> Result<Self, OpenError> {
         let failed = |e: rocksdb::Error| OpenError::KeyValue(e.to_string());
         let mut options = Self::options().map_err(failed)?;
         if let Some(RocksEnv(env)) = env {
@@ -59,10 +75,18 @@ impl RocksKv {
             let mut blocks = BlockBasedOptions::default();
             blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES / TABLES.len()));
             blocks.set_block_size(16 << 10);
+            if *name == TABLES[Table::Log as usize] {
+                blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+            }
             family.set_block_based_table_factory(&blocks);
             ColumnFamilyDescriptor::new(*name, family)
         });
-        let db = DB::open_cf_descriptors(&options, dir, families).map_err(failed)?;
+        let db = if corrupt {
+            options.set_paranoid_checks(false);
+            DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(failed)?
+        } else {
+            DB::open_cf_descriptors(&options, dir, families).map_err(failed)?
+        };
         let mut no_wal = WriteOptions::default();
         no_wal.disable_wal(true);
         Ok(Self { db, no_wal, failed: OnceLock::new() })
@@ -89,6 +113,18 @@ impl RocksKv {
         Ok(options)
     }
 
+    pub(super) fn apply(&self, batch: &KvBatch) -> KvResult<()> {
+        self.check_failed()?;
+        let mut out = WriteBatch::default();
+        for (table, key, value) in &batch.changes {
+            match value {
+                Some(value) => out.put_cf(self.family(*table), key, value),
+                None => out.delete_cf(self.family(*table), key),
+            }
+        }
+        self.latch(self.db.write_opt(out, &self.no_wal))
+    }
+
     fn family(&self, table: Table) -> &ColumnFamily {
         self.db.cf_handle(TABLES[table as usize]).expect("both families were opened")
     }
@@ -111,15 +147,7 @@ impl std::fmt::Debug for RocksKv {
 
 impl Kv for RocksKv {
     fn write(&self, batch: KvBatch) -> KvResult<()> {
-        self.check_failed()?;
-        let mut out = WriteBatch::default();
-        for (table, key, value) in &batch.changes {
-            match value {
-                Some(value) => out.put_cf(self.family(*table), key, value),
-                None => out.delete_cf(self.family(*table), key),
-            }
-        }
-        self.latch(self.db.write_opt(out, &self.no_wal))
+        self.apply(&batch)
     }
 
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>> {

@@ -9,6 +9,7 @@ mod driver;
 mod model;
 mod power;
 mod random;
+mod rebuild;
 mod recovery;
 mod recycling;
 mod refusals;

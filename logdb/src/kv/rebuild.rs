@@ -1,0 +1,240 @@
+//! Replaces a RocksDB that has a corrupt log block by a copy of its readable rows.
+//!
+//! RocksDB can neither drop such a block nor compact past it, and it rejects all writes once a compaction has tried. The
+//! first operation that meets the corruption rebuilds the store and is then repeated. Meanwhile writes wait and other
+//! reads continue. The copy includes unflushed batches, so callers notice only the missing rows.
+//!
+//! The copy is made in a subdirectory whose name records its progress, so opening can resume after a crash.
+
+use super::rocks::{RocksKv, is_corrupt_file};
+use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvResult, Row, Table, salvage};
+use crate::{OpenError, RocksEnv};
+use longboat_io::{Disk, RealDisk};
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+/// An incomplete copy.
+const COPYING: &str = "rebuild.copying";
+/// A complete copy. The old files are being deleted.
+const COPIED: &str = "rebuild.copied";
+/// The old files are gone, and the copy's files are being moved up.
+const MOVING: &str = "rebuild.moving";
+
+/// A RocksDB store that survives corrupt log rows.
+#[derive(Debug)]
+pub(crate) struct RebuildingKv {
+    dir: PathBuf,
+    env: Option<RocksEnv>,
+    /// Held during writes and rebuilds. Locked before `db`.
+    writer: Mutex<Writer>,
+    /// An error if the store could not be reopened.
+    db: RwLock<KvResult<RocksKv>>,
+}
+
+#[derive(Debug, Default)]
+struct Writer {
+    /// The log keys written since the last checkpoint completed.
+    pending: BTreeSet<Vec<u8>>,
+    rebuild_failed: bool,
+}
+
+impl RebuildingKv {
+    pub(crate) fn open(dir: &Path, env: Option<&RocksEnv>) -> Result<Self, OpenError> {
+        install(dir)?;
+        let (db, corrupt) = match RocksKv::open(dir, env) {
+            Err(OpenError::KeyValue(why)) if is_corrupt_file(&why) => (RocksKv::open_corrupt(dir, env)?, Some(why)),
+            db => (db?, None),
+        };
+        let kv = Self { dir: dir.to_owned(), env: env.cloned(), writer: Mutex::default(), db: RwLock::new(Ok(db)) };
+        if let Some(why) = corrupt {
+            kv.rebuild(&mut kv.writer.lock(), &why)?;
+        }
+        salvage::recount_archive(&kv)?;
+        Ok(kv)
+    }
+
+    fn with_db<T>(&self, op: impl FnOnce(&RocksKv) -> KvResult<T>) -> KvResult<T> {
+        op(self.db.read().as_ref().map_err(KvError::clone)?)
+    }
+
+    /// Runs `op`, and again after a rebuild if it meets corruption.
+    fn repairing<T>(&self, writer: &mut Writer, mut op: impl FnMut(&RocksKv) -> KvResult<T>) -> KvResult<T> {
+        match self.with_db(&mut op) {
+            Err(e) if is_corrupt_file(&e.why) => self.rebuild(writer, &e.why).and_then(|()| self.with_db(op)),
+            result => result,
+        }
+    }
+
+    fn read<T>(&self, mut op: impl FnMut(&RocksKv) -> KvResult<T>) -> KvResult<T> {
+        self.with_db(&mut op).or_else(|e| {
+            let mut writer = self.writer.lock();
+            // Reads are too frequent for each to retry a rebuild.
+            if writer.rebuild_failed { Err(e) } else { self.repairing(&mut writer, op) }
+        })
+    }
+
+    fn rebuild(&self, writer: &mut Writer, why: &str) -> KvResult<()> {
+        tracing::error!(dir = %self.dir.display(), why, "RocksDB file is corrupt; rebuilding the store from its readable rows; check the disk");
+        let failed =
+            |e: OpenError| KvError { why: format!("cannot rebuild the store after `{why}`: {e}"), damaged: true };
+        writer.rebuild_failed = true;
+        if let Err(e) = self.copy(&writer.pending) {
+            // If this fails too, the next open removes the copy.
+            let _ = RealDisk.remove_dir_all(&self.dir.join(COPYING));
+            return Err(failed(e));
+        }
+        let mut db = self.db.write();
+        // Closes the old store. From here on a failure is final, because the copy would not have later writes.
+        *db = Err(KvError { why: why.to_owned(), damaged: true });
+        let installed = advance(&self.dir, COPYING, COPIED).and_then(|()| install(&self.dir));
+        *db =
+            installed.map_err(OpenError::Io).and_then(|()| RocksKv::open(&self.dir, self.env.as_ref())).map_err(failed);
+        db.as_ref().map_err(KvError::clone)?;
+        writer.rebuild_failed = false;
+        tracing::info!(dir = %self.dir.display(), "rebuilt the RocksDB store");
+        Ok(())
+    }
+
+    fn copy(&self, pending: &BTreeSet<Vec<u8>>) -> Result<(), OpenError> {
+        let (path, needed) = (self.dir.join(COPYING), self.bytes());
+        RealDisk.remove_dir_all(&path)?;
+        // Filling the disk would fail the journal.
+        if let Some(free) = RealDisk.free_bytes(&self.dir).ok().filter(|free| *free < needed) {
+            return Err(OpenError::KeyValue(format!(
+                "the copy needs {needed} bytes of disk space, but {free} are free"
+            )));
+        }
+        let copy = RocksKv::open(&path, self.env.as_ref())?;
+        Ok(self.with_db(|db| salvage::copy(db, &copy, pending))?)
+    }
+}
+
+impl Kv for RebuildingKv {
+    fn write(&self, batch: KvBatch) -> KvResult<()> {
+        let mut writer = self.writer.lock();
+        self.repairing(&mut writer, |db| db.apply(&batch))?;
+        for (table, key, value) in batch.changes {
+            match (table, value) {
+                (Table::Log, Some(_)) => _ = writer.pending.insert(key),
+                (Table::Log, None) => _ = writer.pending.remove(&key),
+                (Table::State, None) if key == KEY_CHECKPOINTING => writer.pending.clear(),
+                (Table::State, _) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>> {
+        self.read(|db| db.get(table, key))
+    }
+
+    fn at_or_before(&self, table: Table, key: &[u8]) -> KvResult<Option<Row>> {
+        self.read(|db| db.at_or_before(table, key))
+    }
+
+    fn scan(&self, table: Table, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> KvResult<()> {
+        // A repeated scan resumes just after the last key visited.
+        let mut next = from.to_vec();
+        self.read(|db| {
+            db.scan(table, &next.clone(), &mut |key, value| {
+                key.clone_into(&mut next);
+                next.push(0);
+                visit(key, value)
+            })
+        })
+    }
+
+    fn flush(&self) -> KvResult<()> {
+        self.repairing(&mut self.writer.lock(), RocksKv::flush)
+    }
+
+    fn log_file_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
+        self.db.read().as_ref().map_or(0, |db| db.log_file_bytes(keys))
+    }
+
+    fn compact_log(&self, keys: &Range<Vec<u8>>) {
+        if let Ok(db) = &*self.db.read() {
+            db.compact_log(keys);
+        }
+        // A failed compaction shows only in the next write, so write now. If a rebuild does not help, the error stays latched.
+        let _ = self.write(KvBatch::default());
+    }
+
+    fn bytes(&self) -> u64 {
+        self.db.read().as_ref().map_or(0, RocksKv::bytes)
+    }
+}
+
+/// Replaces the closed store in `dir` by its complete copy, if there is one, and discards an incomplete one.
+fn install(dir: &Path) -> io::Result<()> {
+    RealDisk.remove_dir_all(&dir.join(COPYING))?;
+    if RealDisk.exists(&dir.join(COPIED))? {
+        // Each stage's name must be durable before its work begins.
+        RealDisk.sync_dir(dir)?;
+        rocksdb::DB::destroy(&rocksdb::Options::default(), dir).map_err(io::Error::other)?;
+        advance(dir, COPIED, MOVING)?;
+    }
+    let moving = dir.join(MOVING);
+    if RealDisk.exists(&moving)? {
+        RealDisk.sync_dir(dir)?;
+        for name in RealDisk.list(&moving)? {
+            RealDisk.rename(&moving.join(&name), &dir.join(name))?;
+        }
+        RealDisk.sync_dir(dir)?;
+        RealDisk.remove_dir_all(&moving)?;
+        RealDisk.sync_dir(dir)?;
+    }
+    Ok(())
+}
+
+/// Makes one stage's work durable and enters the next.
+fn advance(dir: &Path, from: &str, to: &str) -> io::Result<()> {
+    RealDisk.sync_dir(dir)?;
+    RealDisk.rename(&dir.join(from), &dir.join(to))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    fn put(kv: &dyn Kv, value: u8) {
+        let mut batch = KvBatch::default();
+        batch.put(Table::Log, vec![1], vec![value]);
+        kv.write(batch).expect("written");
+    }
+
+    #[test]
+    fn an_interrupted_rebuild_is_discarded_or_completed() {
+        for (stage, expected) in [(COPYING, 1), (COPIED, 2), (MOVING, 2)] {
+            let temp = tempfile::tempdir().expect("a temporary directory");
+            let (dir, copy) = (temp.path(), temp.path().join(stage));
+            for (path, value) in [(dir, 1), (&*copy, 2)].into_iter().skip(usize::from(stage == MOVING)) {
+                let kv = RocksKv::open(path, None).expect("opens");
+                put(&kv, value);
+                kv.flush().expect("flushed");
+            }
+            match stage {
+                COPIED => fs::remove_file(dir.join("CURRENT")).expect("removed"),
+                MOVING => fs::rename(copy.join("CURRENT"), dir.join("CURRENT")).expect("moved"),
+                _ => {}
+            }
+            fs::write(dir.join("stray"), "").expect("written");
+            let kv = RebuildingKv::open(dir, None).expect("opens");
+            assert_eq!(kv.get(Table::Log, &[1]), Ok(Some(vec![expected])), "{stage}");
+            assert!(!copy.exists() && dir.join("stray").exists(), "{stage}");
+        }
+    }
+
+    #[test]
+    fn a_rebuild_keeps_the_rows_of_an_unfinished_checkpoint() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let kv = RebuildingKv::open(dir.path(), None).expect("opens");
+        put(&kv, 7);
+        kv.rebuild(&mut kv.writer.lock(), "test").expect("rebuilt");
+        assert_eq!(kv.get(Table::Log, &[1]), Ok(Some(vec![7])));
+    }
+}
