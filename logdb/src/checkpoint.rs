@@ -561,7 +561,7 @@ impl CheckpointJob {
             for id in some {
                 let Folding { folded, start } = &self.groups[id];
                 // A compaction during this pass did not know about the new rows, so queue them for collection here.
-                let is_less = index.group(*id).is_some_and(|g| g.start > *start || g.checkpointed < folded.rows.to);
+                let is_less = index.group(*id).is_none_or(|g| g.start > *start || g.checkpointed < folded.rows.to);
                 if is_less && !folded.rows.is_empty() {
                     index.note_dead_rows(*id);
                 }

@@ -2,6 +2,8 @@
 //!
 //! It has one item per group for each sealed segment, whose footer lists the frames, and one item per frame for the
 //! active segment. It tracks only durable records, so readers never see entries that are merely submitted.
+//!
+//! A removed group keeps its slot until the end of the segment, whose footer lists it. Then only its replica ID remains.
 
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
@@ -178,6 +180,10 @@ struct ActiveFrame {
 pub(crate) struct LogIndex {
     pub(crate) groups: Vec<Group>,
     by_id: AHashMap<GroupId, u32>,
+    /// The last replica of each removed group that has no slot.
+    tombstones: AHashMap<GroupId, ReplicaId>,
+    /// The highest [`Group::cuts`] of any released slot. New slots start here, so that a group's count never repeats.
+    released_cuts: u32,
     /// Oldest first; the last one is being written.
     pub(crate) segments: VecDeque<Arc<Segment>>,
     /// The number of its use.
@@ -185,8 +191,8 @@ pub(crate) struct LogIndex {
     frames: Vec<ActiveFrame>,
     /// The groups with a frame in the active segment.
     touched: Vec<u32>,
-    /// The groups of whose rows in the key-value store some are not needed any more, each once.
-    dead_rows: Vec<u32>,
+    /// The groups of whose rows in the key-value store some are not needed any more.
+    dead_rows: Vec<GroupId>,
 }
 
 /// The layout of a footer body and the position of each group's items in it.
@@ -221,14 +227,42 @@ impl LogIndex {
         Some(&self.groups[self.slot(id)? as usize])
     }
 
-    /// The slot of a group, made if it is new. Slots are given out in order and never taken back.
+    /// The slot of a group, made if it is new. Slots are given out in order.
     pub(crate) fn slot_or_insert(&mut self, id: GroupId) -> u32 {
         let next = self.groups.len() as u32;
         let slot = *self.by_id.entry(id).or_insert(next);
         if slot == next {
-            self.groups.push(Group { id, newest: NO_FRAME, ..Group::default() });
+            let tombstone = self.tombstones.remove(&id);
+            let (removed, replica, cuts) = (tombstone.is_some(), tombstone.unwrap_or_default(), self.released_cuts);
+            self.groups.push(Group { id, newest: NO_FRAME, removed, replica, cuts, ..Group::default() });
         }
         slot
+    }
+
+    /// The number of groups, including removed ones.
+    pub(crate) fn group_count(&self) -> usize {
+        self.groups.len() + self.tombstones.len()
+    }
+
+    /// The number of slots that removed groups hold.
+    pub(crate) fn removed_slots(&self) -> usize {
+        self.groups.iter().filter(|g| g.removed).count()
+    }
+
+    /// Releases the slots of removed groups and renumbers the others. Returns false if there were none.
+    pub(crate) fn release_slots(&mut self) -> bool {
+        assert!(self.touched.is_empty(), "slots are renumbered only at the start of a segment");
+        for g in self.groups.extract_if(.., |g| g.removed) {
+            self.tombstones.insert(g.id, g.replica);
+            self.released_cuts = self.released_cuts.max(g.cuts);
+        }
+        if self.groups.len() == self.by_id.len() {
+            return false;
+        }
+        self.by_id = self.groups.iter().map(|g| g.id).zip(0..).collect();
+        self.groups.shrink_to_fit();
+        (self.frames, self.touched) = (Vec::new(), Vec::new());
+        true
     }
 
     /// Loads a group's checkpointed state.
@@ -305,7 +339,7 @@ impl LogIndex {
         self.touch(slot);
         let g = &mut self.groups[slot as usize];
         if let Some(reset) = &effect.reset
-            && !apply_reset(&mut self.dead_rows, slot, g, reset)
+            && !apply_reset(&mut self.dead_rows, g, reset)
         {
             return Ok(());
         }
@@ -320,7 +354,7 @@ impl LogIndex {
                 return Err(format!("group {}: compaction to {to} beyond {}", g.id, g.last));
             }
             if g.checkpointed > g.start && to > g.start {
-                note(&mut self.dead_rows, slot, g);
+                note(&mut self.dead_rows, g);
             }
             compact(g, to);
         }
@@ -473,19 +507,24 @@ impl LogIndex {
     /// Takes up to `max` groups out of the list of those with rows that are not needed any more.
     pub(crate) fn take_dead_rows(&mut self, max: usize) -> Vec<GroupId> {
         let from = self.dead_rows.len().saturating_sub(max);
-        let mut taken: Vec<GroupId> = Vec::new();
-        for slot in self.dead_rows.drain(from..) {
-            let g = &mut self.groups[slot as usize];
-            g.has_dead_rows = false;
-            taken.push(g.id);
+        let mut taken = self.dead_rows.split_off(from);
+        if from == 0 {
+            self.dead_rows.shrink_to_fit();
+        }
+        // A group whose slot was released may be listed twice, and one batch must not release its references twice.
+        taken.sort_unstable();
+        taken.dedup();
+        for slot in taken.iter().filter_map(|id| self.by_id.get(id)) {
+            self.groups[*slot as usize].has_dead_rows = false;
         }
         taken
     }
 
     /// Queues a group for garbage collection.
     pub(crate) fn note_dead_rows(&mut self, id: GroupId) {
-        if let Some(slot) = self.slot(id) {
-            note(&mut self.dead_rows, slot, &mut self.groups[slot as usize]);
+        match self.slot(id) {
+            Some(slot) => note(&mut self.dead_rows, &mut self.groups[slot as usize]),
+            None => self.dead_rows.push(id),
         }
     }
 
@@ -511,14 +550,14 @@ impl LogIndex {
     }
 }
 
-fn note(list: &mut Vec<u32>, slot: u32, g: &mut Group) {
+fn note(list: &mut Vec<GroupId>, g: &mut Group) {
     if !std::mem::replace(&mut g.has_dead_rows, true) {
-        list.push(slot);
+        list.push(g.id);
     }
 }
 
 /// Applies a reset. Returns false if its frame must be ignored.
-fn apply_reset(dead_rows: &mut Vec<u32>, slot: u32, g: &mut Group, reset: &Reset) -> bool {
+fn apply_reset(dead_rows: &mut Vec<GroupId>, g: &mut Group, reset: &Reset) -> bool {
     let &Reset { fresh, bootstrap, removed, quarantined } = reset;
     if removed.is_some_and(|replica| is_stale_removal(g.replica, replica)) {
         return false;
@@ -536,7 +575,7 @@ fn apply_reset(dead_rows: &mut Vec<u32>, slot: u32, g: &mut Group, reset: &Reset
     g.open = false;
     g.cuts = g.cuts.wrapping_add(1);
     if rows_died {
-        note(dead_rows, slot, g);
+        note(dead_rows, g);
     }
     true
 }

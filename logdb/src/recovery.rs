@@ -43,6 +43,7 @@ use crate::journal::pool::Files;
 use crate::journal::segment::{LostBlocks, Sealed, Segment, SegmentFile, Window};
 use crate::kv::{ArchivedRow, Checkpoint};
 use crate::{GroupState, OpenError, Update};
+use ahash::AHashMap;
 use corruption::Corruption;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, StoreId, sometimes};
@@ -273,6 +274,8 @@ pub(crate) fn replay(
         files.free.push(Arc::new(file));
     }
     let Replay { index, groups, position, last_seq, last_written, summaries, torn, corruption, .. } = replay;
+    let mut groups: Vec<Folded> = groups.into_values().collect();
+    groups.sort_unstable_by_key(|g| g.state.group);
     let marks = corruption.marks(groups.iter().map(|g| &g.state));
     Ok(Replayed {
         index,
@@ -301,8 +304,7 @@ fn keep_one(mut blank: Vec<SegmentFile>, segment_bytes: u64) -> (Option<SegmentF
 /// The state of a replay in progress.
 struct Replay {
     index: LogIndex,
-    /// By the slots of the index.
-    groups: Vec<Folded>,
+    groups: AHashMap<GroupId, Folded>,
     last_seq: u64,
     position: u64,
     last_written: Vec<LastWritten>,
@@ -329,7 +331,7 @@ impl Replay {
             index.load(&folded.state, folded.rows);
         }
         let (last_written, summaries, torn) = (Vec::new(), Summaries::default(), false);
-        let groups = groups.into_values().collect();
+        let groups = groups.into_iter().collect();
         Self {
             index,
             groups,
@@ -346,7 +348,8 @@ impl Replay {
     fn segment(&mut self, header: SegmentHeader, file: Arc<SegmentFile>) -> Result<Option<u64>, OpenError> {
         let segment = Arc::new(Segment::new(Arc::clone(&file), &header));
         self.index.begin_segment(Arc::clone(&segment));
-        self.summaries.clear();
+        self.index.release_slots();
+        self.summaries = Summaries::default();
         let mut window = Window::new(&file, READ_BYTES);
         // Until the first record, the latest writes are this header block and the previous footer.
         self.last_written.retain(|w| w.offset != 0);
@@ -393,10 +396,7 @@ impl Replay {
         for (item, frame) in &record.frames {
             let group = item.group;
             let slot = self.index.slot_or_insert(group);
-            if slot as usize == self.groups.len() {
-                self.groups.push(Folded::new(group));
-            }
-            let folded = &mut self.groups[slot as usize];
+            let folded = self.groups.entry(group).or_insert_with(|| Folded::new(group));
             let (effect, change) = match frame {
                 Some(frame) => (Effect::from(frame), Change::from(frame)),
                 None => {
@@ -584,9 +584,7 @@ fn unreadable_front<T>(
 
 /// The recovered states, sorted by group.
 pub(crate) fn states(groups: Vec<Folded>) -> Vec<GroupState> {
-    let mut states: Vec<GroupState> = groups.into_iter().map(|f| f.state).collect();
-    states.sort_unstable_by_key(|s| s.group);
-    states
+    groups.into_iter().map(|f| f.state).collect()
 }
 
 /// A group's row of the key-value store as the start of a fold.

@@ -91,7 +91,7 @@ impl Shared {
 
     /// See [`Space::allowance`].
     pub(crate) fn allowance(&self) -> Option<u64> {
-        let groups = self.index.read().groups.len();
+        let groups = self.index.read().group_count();
         self.space.allowance(groups)
     }
 

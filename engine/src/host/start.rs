@@ -89,6 +89,7 @@ impl Drop for Claim<'_> {
         for group in &self.groups {
             opening.remove(group);
         }
+        opening.shrink_to_fit();
     }
 }
 
@@ -122,7 +123,7 @@ impl Starter {
 
     /// The replicas that the store holds and that are not running, sorted.
     pub fn stopped_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
-        let mut found = self.host.registry.filter_stored(|s| (!s.removed).then_some((s.group, s.bootstrap.replica)));
+        let mut found = self.host.registry.filter_stored(|s| Some((s.group, s.bootstrap.replica)));
         found.sort_unstable();
         found
     }

@@ -71,7 +71,7 @@ impl Starter {
     /// The stored replicas that are not running, sorted. Reads the logs of those that joined and have no snapshot yet,
     /// since their kind is recorded nowhere else.
     pub fn stored(&self) -> Vec<StoredReplica> {
-        let states = self.host.registry.filter_stored(|s| (!s.removed && s.quarantined.is_none()).then(|| s.clone()));
+        let states = self.host.registry.filter_stored(|s| s.quarantined.is_none().then(|| s.clone()));
         let mut stored: Vec<StoredReplica> = states.iter().map(|state| self.stored_replica(state)).collect();
         stored.sort_unstable_by_key(|s| s.group);
         stored

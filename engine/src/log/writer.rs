@@ -224,10 +224,14 @@ impl<L: LogDb> LogWriter<L> {
         // First, so that no job starts on a full disk without knowing it.
         self.poll_disk_space(now);
         self.housekeeping(now, progress.in_flight)?;
-        let quiesced = || (self.host.peers.quiesced.load(Ordering::Relaxed), self.host.registry.running_count() as u64);
-        self.heap_trim.look(now, quiesced, &self.host.shrink, &*self.spawner);
+        let (quiesced, registry) = (&self.host.peers.quiesced, &self.host.registry);
+        let counts = || (quiesced.load(Ordering::Relaxed), registry.running_count() as u64, registry.removals());
+        self.heap_trim.look(now, counts, &self.host.shrink, &*self.spawner);
         if self.host.shrink.is_new(&mut self.shrink_seen) {
             self.log.shrink();
+            self.host.registry.shrink();
+            // A host without peers has no heartbeats to wake them.
+            self.host.wake_workers();
             self.inbox.shrink();
             self.taken.shrink_to_fit();
             self.waiting.shrink_to_fit();

@@ -300,6 +300,7 @@ impl StepWorker {
     fn shrink(&mut self) {
         self.cx.shrink();
         self.table.shrink();
+        self.teardown.shrink();
         self.inbound.shrink();
         self.ready.shrink_to_fit();
         self.expired.shrink_to_fit();

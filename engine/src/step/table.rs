@@ -119,6 +119,9 @@ impl ReplicaTable {
 
     pub(super) fn shrink(&mut self) {
         self.active.shrink_to_fit();
+        self.slots.shrink_to_fit();
+        self.free.shrink_to_fit();
+        self.by_group.shrink_to_fit();
     }
 
     /// Prefetches the memory that these replicas' ready handling uses.

@@ -29,6 +29,11 @@ pub(super) struct Teardown {
 }
 
 impl Teardown {
+    pub(super) fn shrink(&mut self) {
+        self.unloading.shrink_to_fit();
+        self.removals.shrink_to_fit();
+    }
+
     /// Continues a stop whose last batch is durable.
     pub(super) fn stop_durable(&mut self, cx: &mut StepContext, state: Box<GroupState>) {
         // Filtered first: a handle held across `finish_stop` would be the last, and drop the state machine on this

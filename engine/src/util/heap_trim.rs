@@ -1,11 +1,11 @@
-//! Returns memory to the operating system after many groups have quiesced.
+//! Returns memory to the operating system after many groups have quiesced or been removed.
 //!
 //! Thousands of groups that start, elect and write at once briefly use tens of megabytes. Worker buffers and per-thread
 //! heaps would retain that while the groups stay quiesced, possibly for days. So the workers first shrink their
 //! buffers, and the allocator is trimmed a little later.
 //!
-//! Invariant: this runs once each time that many replicas have quiesced and most of the host's are. The slow part runs
-//! on the pool.
+//! Invariant: this runs once each time that many replicas have quiesced and most of the host's are, or many have been
+//! removed. The slow part runs on the pool.
 
 use longboat_io::{Job, JobState, Spawner, heap};
 use longboat_raft::Time;
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The check interval. Quiescing takes seconds.
 const LOOK_NANOS: u64 = 1_000_000_000;
-/// The fewest newly quiesced replicas that make a trim worthwhile.
+/// The fewest newly quiesced or removed replicas that make a trim worthwhile.
 const QUIESCED_MIN: u64 = 1_000;
 
 /// Asks every worker of a host to free its unused buffers in its next round.
@@ -38,6 +38,9 @@ pub(crate) struct HeapTrim {
     seen: u64,
     /// How many of them an earlier trim has covered.
     done_for: u64,
+    /// The same two counts for removals.
+    removals_seen: u64,
+    removals_done: u64,
 }
 
 impl HeapTrim {
@@ -45,7 +48,7 @@ impl HeapTrim {
     pub(crate) fn look(
         &mut self,
         now: Time,
-        counts: impl FnOnce() -> (u64, u64),
+        counts: impl FnOnce() -> (u64, u64, u64),
         call: &ShrinkSignal,
         spawner: &dyn Spawner,
     ) {
@@ -57,12 +60,21 @@ impl HeapTrim {
             // The workers have shrunk by now: they run a round per host heartbeat, which is more often than this check.
             spawner.spawn(Box::new(HeapTrimJob));
         }
-        let (silent, all) = counts();
-        if self.is_due(silent, all) {
+        let (silent, all, removals) = counts();
+        if self.is_due(silent, all) | self.is_due_after(removals) {
             tracing::debug!(silent, all, "returning unused memory to the operating system");
             call.0.fetch_add(1, Ordering::Relaxed);
             self.called = true;
         }
+    }
+
+    fn is_due_after(&mut self, removals: u64) -> bool {
+        let settled = std::mem::replace(&mut self.removals_seen, removals) == removals;
+        let due = settled && removals - self.removals_done >= QUIESCED_MIN;
+        if due {
+            self.removals_done = removals;
+        }
+        due
     }
 
     fn is_due(&mut self, silent: u64, all: u64) -> bool {

@@ -30,6 +30,8 @@ use std::sync::Arc;
 /// Limits on the batches kept for reuse: their number, and the capacity of each (about 256 KiB).
 const SPARES_MAX: usize = 4;
 const SPARE_UPDATES_MAX: usize = 1500;
+/// Removed groups that justify ending a segment early. Until it ends, each holds several hundred bytes of memory.
+const REMOVED_SLOTS_MAX: usize = 512;
 
 /// The write that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +100,16 @@ struct Slot {
     next: u32,
 }
 
+impl Slot {
+    fn of(g: &Group) -> Self {
+        Self {
+            group: g.id,
+            tail: Tail { start: g.start, last: g.last, removed: g.removed, replica: g.replica },
+            next: 0,
+        }
+    }
+}
+
 /// All groups by slot.
 #[derive(Debug, Default)]
 struct SlotTable {
@@ -108,9 +120,20 @@ struct SlotTable {
 
 impl SlotTable {
     fn of(index: &LogIndex) -> Self {
-        let tail = |g: &Group| Tail { start: g.start, last: g.last, removed: g.removed, replica: g.replica };
-        let entry = |g: &Group| Slot { group: g.id, tail: tail(g), next: 0 };
-        Self { slots: index.groups.iter().map(entry).collect(), last: 0 }
+        Self { slots: index.groups.iter().map(Slot::of).collect(), last: 0 }
+    }
+
+    /// Follows [`LogIndex::release_slots`], keeping the tails of `pending` frames, which the index has not seen yet.
+    fn renumber(&mut self, index: &mut LogIndex, pending: &mut [Append]) {
+        for frame in &*pending {
+            index.slot_or_insert(self.slots[frame.slot as usize].group);
+        }
+        let old = std::mem::replace(self, Self::of(index));
+        for frame in pending {
+            let Slot { group, tail, .. } = old.slots[frame.slot as usize];
+            frame.slot = index.slot_or_insert(group);
+            self.slots[frame.slot as usize].tail = tail;
+        }
     }
 
     /// Returns a group's slot, assigning one if needed.
@@ -122,7 +145,7 @@ impl SlotTable {
         }
         let slot = index.slot(group).unwrap_or_else(|| index.with_upgraded(|index| index.slot_or_insert(group)));
         if slot as usize == self.slots.len() {
-            self.slots.push(Slot { group, ..Slot::default() });
+            self.slots.push(Slot::of(&index.groups[slot as usize]));
         }
         self.slots[self.last as usize].next = slot;
         self.last = slot;
@@ -179,6 +202,8 @@ pub(crate) struct Writer {
     seal_wanted: bool,
     /// The last record is a seal.
     sealed: bool,
+    /// The segment should end early, to release the slots of removed groups.
+    release_wanted: bool,
     pub(crate) written: WriterStats,
 }
 
@@ -186,6 +211,7 @@ impl Writer {
     pub(crate) fn new(shared: Arc<Shared>, ids: Ids, place: ResumePoint, use_number: u64) -> Self {
         let ResumePoint { active, incarnation, last_seq, summaries } = place;
         let slots = SlotTable::of(&shared.index.read());
+        let release_wanted = shared.index.read().removed_slots() >= REMOVED_SLOTS_MAX;
         Self {
             shared,
             ids,
@@ -206,6 +232,7 @@ impl Writer {
             spares: Vec::new(),
             seal_wanted: false,
             sealed: last_seq == 0,
+            release_wanted,
             written: WriterStats::default(),
         }
     }
@@ -225,6 +252,7 @@ impl Writer {
 
     /// Frees the buffers, unless a write is in flight.
     pub(crate) fn shrink(&mut self) {
+        self.release_wanted = self.shared.index.read().removed_slots() >= REMOVED_SLOTS_MAX;
         if self.in_flight() {
             return;
         }
@@ -297,6 +325,14 @@ impl Writer {
         if self.next.is_some() {
             self.start_footer();
             return Ok(true);
+        }
+        if self.release_wanted && self.shared.pool.free_count() > 0 {
+            // A nearly full disk needs the rest of this segment more than the host needs the memory.
+            let free = self.shared.disk.free_bytes(&self.shared.journal_dir).unwrap_or(u64::MAX);
+            self.release_wanted = free >= 4 * self.shared.segment_bytes;
+            if self.release_wanted {
+                return self.start_segment(2 * BLOCK).map(|()| true);
+            }
         }
         if self.gathered.frames.is_empty() && !self.gathered.seal && !self.gather() {
             return Ok(false);
@@ -504,7 +540,14 @@ impl Writer {
         self.active.segment.sealed.set(sealed).expect("a segment is sealed once");
         index.sealed(&body);
         index.begin_segment(Arc::clone(&next.segment));
+        if index.release_slots() {
+            self.slots.renumber(&mut index, &mut self.gathered.frames);
+            self.summaries = Summaries::default();
+        }
         drop(index);
+        if std::mem::take(&mut self.release_wanted) {
+            self.buffer = WriteBuffer::default();
+        }
         self.summaries.clear();
         self.active = next;
     }

@@ -14,6 +14,7 @@ pub mod save_permits;
 pub mod send_permits;
 pub mod snapshot_stalls;
 pub mod stalls;
+mod tombstones;
 pub mod transfers;
 
 use crate::config::EngineConfig;

@@ -5,10 +5,11 @@
 //!               `-----> quarantined
 //! ```
 //!
-//! Lock order: `stopped`, then `unloading` or `removing`, then `running`, then `quarantined` or `failed`. A replica is
-//! added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in lock order finds
-//! every replica.
+//! Lock order: `stopped`, then `unloading`, `removing` or `tombstones`, then `running`, then `quarantined` or `failed`.
+//! A replica is added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in
+//! lock order finds every replica.
 
+use super::tombstones::Tombstones;
 use crate::error::StartError;
 use crate::shared::{GroupShared, Health, Reply};
 use ahash::{AHashMap, AHashSet};
@@ -21,8 +22,10 @@ use std::sync::Arc;
 /// The replicas of a host, by lifecycle state.
 #[derive(Default)]
 pub struct ReplicaRegistry {
-    /// The stored state of replicas that are not running, including tombstones.
+    /// The stored state of replicas that are not running.
     stopped: Mutex<AHashMap<GroupId, GroupState>>,
+    /// Changed only with `stopped` locked.
+    tombstones: Mutex<Tombstones>,
     /// The stored state of stopped replicas whose state machine still has its storage open. They are also in `running`.
     unloading: Mutex<AHashMap<GroupId, GroupState>>,
     /// Groups whose tombstone is not durable yet or whose files are being deleted, with repeated removal requests.
@@ -64,10 +67,16 @@ impl ReplicaRegistry {
 
     /// The stored state or tombstone of a group that is not running.
     pub fn stored(&self, group: GroupId) -> Option<GroupState> {
-        self.stopped.lock().get(&group).cloned()
+        let stopped = self.stopped.lock();
+        stopped.get(&group).cloned().or_else(|| self.tombstones.lock().state(group))
     }
 
-    /// Maps the stored states and tombstones of all groups that are not running, in no particular order.
+    /// The number of tombstones recorded since the host opened, including those loaded from the log store.
+    pub(crate) fn removals(&self) -> u64 {
+        self.tombstones.lock().inserted()
+    }
+
+    /// Maps the stored states of all stopped replicas, in no particular order.
     pub(crate) fn filter_stored<T>(&self, map: impl FnMut(&GroupState) -> Option<T>) -> Vec<T> {
         self.stopped.lock().values().filter_map(map).collect()
     }
@@ -80,7 +89,7 @@ impl ReplicaRegistry {
 
     /// Whether the group had a replica here that is not running now.
     pub(crate) fn was_here(&self, group: GroupId) -> bool {
-        let is_stopped = self.stopped.lock().contains_key(&group);
+        let is_stopped = self.stopped.lock().contains_key(&group) || self.tombstones.lock().contains(group);
         (is_stopped || self.is_quarantined(group)) && !self.running.read().contains_key(&group)
     }
 
@@ -115,8 +124,7 @@ impl ReplicaRegistry {
         let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
         let running =
             running.values().map(|shared| (shared.group, shared.epoch(), Arc::clone(&shared.membership.lock())));
-        let stopped =
-            stopped.values().filter(|s| !s.removed).map(|s| (s.group, s.bootstrap.epoch, stored_membership(s)));
+        let stopped = stopped.values().map(|s| (s.group, s.bootstrap.epoch, stored_membership(s)));
         let quarantined = quarantined.iter().map(|(group, q)| (*group, q.epoch, Arc::clone(&q.members)));
         running.chain(stopped).chain(quarantined).collect()
     }
@@ -127,7 +135,7 @@ impl ReplicaRegistry {
         if let Some(shared) = self.running.read().get(&group) {
             return Some((shared.epoch(), Arc::clone(&shared.membership.lock())));
         }
-        let stored = stopped.get(&group).filter(|s| !s.removed).map(|s| (s.bootstrap.epoch, stored_membership(s)));
+        let stored = stopped.get(&group).map(|s| (s.bootstrap.epoch, stored_membership(s)));
         stored.or_else(|| self.quarantined.lock().get(&group).map(|q| (q.epoch, Arc::clone(&q.members))))
     }
 
@@ -141,7 +149,7 @@ impl ReplicaRegistry {
         write: impl FnOnce(T),
     ) -> bool {
         let mut maps = [&self.stopped, &self.unloading].into_iter();
-        let found = maps.find_map(|map| Some((map, map.lock().get(&group).filter(|s| !s.removed)?.clone())));
+        let found = maps.find_map(|map| Some((map, map.lock().get(&group)?.clone())));
         let Some((map, state)) = found else { return false };
         let value = read(&state);
         let map = map.lock();
@@ -156,7 +164,24 @@ impl ReplicaRegistry {
 impl ReplicaRegistry {
     /// Registers groups found in the log store as stopped.
     pub fn restore(&self, states: impl IntoIterator<Item = GroupState>) {
-        self.stopped.lock().extend(states.into_iter().map(|state| (state.group, state)));
+        let mut stopped = self.stopped.lock();
+        states.into_iter().for_each(|state| self.store(&mut stopped, state));
+    }
+
+    fn store(&self, stopped: &mut AHashMap<GroupId, GroupState>, state: GroupState) {
+        if state.removed {
+            self.tombstones.lock().insert(state.group, &state.bootstrap);
+        } else {
+            stopped.insert(state.group, state);
+        }
+    }
+
+    /// Frees unused capacity.
+    pub(crate) fn shrink(&self) {
+        self.stopped.lock().shrink_to_fit();
+        self.unloading.lock().shrink_to_fit();
+        self.removing.lock().shrink_to_fit();
+        self.running.write().shrink_to_fit();
     }
 
     /// Registers all of `replicas` as running, or none. `restarted` are those built from a stored state.
@@ -169,7 +194,7 @@ impl ReplicaRegistry {
         let mut stopped = self.stopped.lock();
         // A removal may have begun, or even finished, while the logs were being read.
         let removing = replicas.iter().map(|shared| shared.group).find(|group| self.is_removing(*group));
-        let removed = || restarted.iter().copied().find(|group| stopped.get(group).is_none_or(|s| s.removed));
+        let removed = || restarted.iter().copied().find(|group| !stopped.contains_key(group));
         if let Some(group) = removing.or_else(removed) {
             return Err(StartError::BeingRemoved(group));
         }
@@ -181,6 +206,7 @@ impl ReplicaRegistry {
         }
         for shared in replicas {
             stopped.remove(&shared.group);
+            self.tombstones.lock().remove(shared.group);
             running.insert(shared.group, Arc::clone(shared));
             self.failed.lock().remove(&shared.group);
         }
@@ -200,7 +226,7 @@ impl ReplicaRegistry {
         if shared.as_deref().is_some_and(has_failed) {
             self.failed.lock().insert(state.group);
         }
-        stopped.insert(state.group, state);
+        self.store(&mut stopped, state);
         shared
     }
 
@@ -240,7 +266,7 @@ impl ReplicaRegistry {
             return Ok(None);
         }
         let state = stopped.get(&group);
-        if running.is_none() && state.is_none_or(|s| s.removed) {
+        if running.is_none() && state.is_none() {
             return Err(RequestError::NotHere(group));
         }
         if state.is_some_and(|s| s.quarantined.is_some() && s.bootstrap.replica == REPLICA_NOT_KNOWN) {
@@ -257,7 +283,7 @@ impl ReplicaRegistry {
             waiting.push(reply);
             return None;
         }
-        let Some(state) = stopped.get_mut(&group).filter(|s| !s.removed) else {
+        let Some(state) = stopped.remove(&group) else {
             // It was restarted or removed since the request was validated.
             let is_running = self.running.read().contains_key(&group);
             reply.resolve(Err(if is_running {
@@ -267,15 +293,12 @@ impl ReplicaRegistry {
             }));
             return None;
         };
-        let mut bootstrap = std::mem::take(&mut state.bootstrap);
-        let replica = bootstrap.replica;
-        bootstrap.gone.insert(replica);
-        bootstrap.membership = Membership::default();
+        let replica = state.bootstrap.replica;
         self.failed.lock().remove(&group);
         // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's
         // batch.
         self.removing.lock().insert(group, Vec::new());
-        *state = GroupState { group, bootstrap, removed: true, ..GroupState::default() };
+        self.tombstones.lock().insert(group, &state.bootstrap);
         Some((replica, reply))
     }
 
