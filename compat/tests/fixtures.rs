@@ -1,4 +1,4 @@
-//! Opens the stores and exports in `fixtures/`, each written by the commit that it is named after.
+//! Opens the stores and exports in `fixtures/`, each written by the commit or feature level that it is named after.
 
 #[expect(dead_code, reason = "only the generator registers sessions")]
 #[path = "../src/bin/write_fixture/layout.rs"]
@@ -90,6 +90,16 @@ fn the_release_fixture_contains_every_kind_of_stored_data() -> Result {
     assert_eq!(fs::read(host.join("openings"))?.len(), 16 + 2 * 16, "two incarnations");
     let imported = fs::read_dir(root.join(format!("host-4/snapshots/{}/4", ON_DISK.start())))?;
     assert!(imported.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("former-storage-")));
+    Ok(())
+}
+
+#[test]
+fn a_store_keeps_its_finalization() -> Result {
+    let dir = unpack(&Path::new(FIXTURES).join("level-1.tar.gz"))?;
+    let root = dir.path();
+    let open = |id| NodeHost::open(host_config(root, id));
+    let (finalized, imported) = (open(1)?, open(4)?);
+    assert!(finalized.info().upgrade_finalized && !imported.info().upgrade_finalized);
     Ok(())
 }
 

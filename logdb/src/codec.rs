@@ -312,6 +312,11 @@ mod tests {
     fn a_fingerprint_kept_by_an_older_build_holds_only_for_its_replica_and_epoch() {
         let Bootstrap { fingerprint, replica, epoch, .. } = state().bootstrap;
         let gone = BTreeSet::from(fingerprint_ids(fingerprint, replica, epoch));
+        assert_eq!(
+            gone,
+            [0xfff0_0000_0000_004d, 0xfff1_f74a_3983_3aea].map(ReplicaId).into(),
+            "the stored form is fixed"
+        );
         let read = |replica, epoch| {
             let mut bytes = Vec::new();
             put_bootstrap(&mut bytes, &Bootstrap { replica, epoch, gone: gone.clone(), ..Bootstrap::default() });

@@ -24,10 +24,22 @@ fn main() -> Result {
     write_checkpointed(&root)?;
     let host = NodeHost::open(host_config(&root, 1))?;
     write_journal(&root, &host)?;
+    // Hosts 1 and 2 get the finalized store version. Host 4 keeps the unfinalized one.
+    host.finalize_upgrade()?;
     write_peers(&root, &host)?;
     host.close(TIMEOUT)?;
     import_exports(&root, 4)
 }
+
+/// Lets this compile against the release, which has nothing to finalize. The real method takes precedence.
+#[allow(dead_code)]
+trait BeforeFinalization {
+    fn finalize_upgrade(&self) -> Result {
+        Ok(())
+    }
+}
+
+impl BeforeFinalization for NodeHost {}
 
 /// With the smallest journal, every segment is checkpointed as soon as it is full.
 fn write_checkpointed(root: &Path) -> Result {
