@@ -61,6 +61,17 @@ fn member_on_an_unknown_host_is_refused() {
 }
 
 #[test]
+fn member_is_visible_as_soon_as_its_addition_resolves() {
+    let cluster = Cluster::start(0, 0);
+    let group = sole_member(&cluster);
+    for id in (2..30).map(ReplicaId) {
+        for step in [ConfigChange::new().add_non_voting(id, HostId(2)), ConfigChange::new().remove(id)] {
+            assert_eq!(change(&group, step).unwrap().membership, group.membership());
+        }
+    }
+}
+
+#[test]
 fn forwarded_member_on_a_host_unknown_to_the_leader_is_refused() {
     let cluster = Cluster::start(0, 0);
     change(&sole_member(&cluster), ConfigChange::new().add_non_voting(ReplicaId(2), HostId(2))).unwrap();

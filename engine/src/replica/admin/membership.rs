@@ -3,7 +3,6 @@
 //! Invariant: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
 
 use crate::replica::Replica;
-use crate::replica::admin::AdminState;
 use crate::replica::admin::replace::Replace;
 use crate::replica::proposals::{Refusal, forward_refusal_of, refusal_of};
 use crate::shared::{Changed, Reply};
@@ -65,7 +64,7 @@ pub(crate) enum ChangeState {
     Appended(Term, Index),
     /// Forwarded to this term's leader with this sequence number, and when to query its outcome.
     Forwarded(Term, u64, Time),
-    /// In effect, and waiting to leave the joint configuration.
+    /// In effect, and possibly waiting to leave the joint configuration.
     Leaving,
 }
 
@@ -117,6 +116,11 @@ impl Replica {
                 Err(Refusal::Final(error)) => change.reply.resolve(Err(error)),
             }
         }
+        // Not at the commit, but after ready handling has published the membership, which the caller may read at once.
+        let members = self.core.membership();
+        if change.progress == ChangeState::Leaving && !(members.is_joint() && members.auto_leave) {
+            change.reply.resolve(Ok(self.changed()));
+        }
         let waits = matches!(change.progress, ChangeState::Waiting { .. });
         change.reply.expire(now, if waits { Stage::NoLeader } else { Stage::Quorum }, !waits);
     }
@@ -163,28 +167,14 @@ impl Replica {
                 ChangeOutcome::Unknown => c.reply.resolve(Err(RequestError::OutcomeUnknown)),
             }
         }
-        self.resolve_in_effect(&mut state);
         state.replaces.iter_mut().for_each(|r| r.committed(run, self.origin));
         state.forget_resolved();
         self.admin = Some(state);
     }
 
-    /// Completes the effective changes, except those waiting to leave a joint configuration.
-    fn resolve_in_effect(&self, state: &mut AdminState) {
-        let m = self.core.membership();
-        if m.is_joint() && m.auto_leave {
-            return;
-        }
-        for c in state.changes.iter_mut().filter(|c| c.progress == ChangeState::Leaving) {
-            c.reply.resolve(Ok(self.changed()));
-        }
-    }
-
     /// Handles a log reset to a snapshot. The changes that it covers have an unknown outcome.
     pub(crate) fn admin_skipped(&mut self, through: LogPos) {
         let Some(mut state) = self.admin.take() else { return };
-        // The snapshot may cover the entry that leaves a joint configuration.
-        self.resolve_in_effect(&mut state);
         for c in &mut state.changes {
             let error = match c.progress {
                 ChangeState::Appended(_, index) if index <= through.index => RequestError::OutcomeUnknown,
