@@ -9,6 +9,7 @@
 //! [`table`] holds the contents of `docs/fault-matrix.md`.
 
 mod aim;
+mod deployment;
 mod expect;
 mod scene;
 pub mod table;

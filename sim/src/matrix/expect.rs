@@ -59,10 +59,10 @@ impl Fault {
     fn disturbs(self) -> Disturbed {
         match self {
             // Nobody needs the disk, and host heartbeats continue.
-            Self::FailedSync | Self::Stall | Self::LittleRoom | Self::NoRoom | Self::NoHandles | Self::ReadOnly => {
-                Disturbed::None
-            }
+            Self::FailedSync | Self::Stall | Self::NoHandles | Self::ReadOnly => Disturbed::None,
             Self::SlowLink => Disturbed::None,
+            // The host transfers its leaders.
+            Self::LittleRoom | Self::NoRoom => Disturbed::Led,
             // Others hear nothing of the host, for longer than they are watched here.
             Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Disturbed::Led,
             // It comes back, or suspects everybody.
@@ -217,8 +217,7 @@ impl Expected {
     pub(super) fn while_limited(&self, world: &World) {
         let refuses = matches!(self.fault, Fault::LittleRoom | Fault::NoRoom);
         for group in groups(world) {
-            let waits = refuses && leads(world, self.target, group);
-            assert!(waits || world.clients.has_progressed(group), "group {group} makes no progress: {self}");
+            assert!(world.clients.has_progressed(group), "group {group} makes no progress: {self}");
         }
         let host = &world.hosts[self.target.0 as usize - 1];
         if !refuses {
@@ -232,9 +231,7 @@ impl Expected {
         if self.fault == Fault::NoRoom && incarnation(world, self.target) != self.incarnation {
             return;
         }
-        for group in &self.led {
-            assert!(leads(world, self.target, *group), "the host no longer leads group {group}: {self}");
-        }
+        self.leads_nobody(world);
         for group in host.replicas.keys() {
             let said = command(world, self.target, *group);
             assert!(matches!(said, Err(RequestError::DiskFull { .. })), "{said:?} of group {group}: {self}");

@@ -3,6 +3,7 @@
 //! `docs/fault-matrix.md` is generated from it.
 
 use super::Fault;
+use super::deployment::FAULTS;
 use std::fmt::Write as _;
 use std::path::Path;
 
@@ -49,9 +50,7 @@ pub struct Row {
 fn struck(strikes: Fault, fault: &'static str, begins: &str, host: &str) -> Row {
     let cell = |at: usize| {
         let group = match (PLACES[at], strikes) {
-            ("leader", Fault::LittleRoom | Fault::NoRoom) => {
-                "the groups that it still leads wait for disk space, and the others commit"
-            }
+            ("leader", Fault::LittleRoom | Fault::NoRoom) => "another replica leads and commits",
             ("leader", strikes) if strikes.unseats() => "another replica leads and commits",
             _ => GROUPS[at],
         };
@@ -391,6 +390,11 @@ pub fn page() -> String {
         });
         let _ = writeln!(page, "| **{}** | {} |", row.fault, cells.collect::<Vec<_>>().join(" | "));
     }
+    page.push_str("\n## Deployment faults\n\nThese faults are tested in one host state each.\n\n");
+    page.push_str("| fault | required behaviour | tests |\n| --- | --- | --- |\n");
+    for (fault, what, tests) in FAULTS {
+        let _ = writeln!(page, "| **{fault}** | {what} | `{}` |", tests.join("`, `"));
+    }
     page
 }
 
@@ -408,6 +412,11 @@ pub fn missing(root: &Path) -> Vec<String> {
             if !fine {
                 missing.push(format!("{} at {place}: {cell:?}", row.fault));
             }
+        }
+    }
+    for (fault, what, tests) in FAULTS {
+        if what.is_empty() || tests.is_empty() || !tests.iter().all(|test| is_run(&sources, test)) {
+            missing.push(format!("{fault}: {tests:?}"));
         }
     }
     missing
