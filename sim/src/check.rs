@@ -6,3 +6,4 @@ pub(crate) mod membership;
 pub mod oracle;
 pub mod recorder;
 pub mod shadow;
+pub(crate) mod traffic;

@@ -3,10 +3,14 @@
 //! Each is a function that panics if the property in its name does not hold. They are in the library because both the
 //! tests and `longboat-sim mutants` run them.
 
+mod cluster;
 pub mod disk_full;
+pub mod links;
+pub mod mistakes;
 pub mod origins;
 pub mod quiesce;
 pub mod replay;
+pub mod resources;
 
 /// Planted bugs, each with the scenario that detects it.
 pub const DETECTORS: &[(&str, fn())] = &[

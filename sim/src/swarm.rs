@@ -170,7 +170,7 @@ pub struct Swarm {
     pub ballast: usize,
     /// The smallest election timeout of every replica, in nanoseconds.
     pub election_timeout_nanos: u64,
-    heartbeat_interval_nanos: u64,
+    pub(crate) heartbeat_interval_nanos: u64,
     pub(crate) snapshot_entries: u64,
     compaction_overhead: u64,
     /// Snapshots that a replica keeps.
@@ -209,6 +209,10 @@ pub struct Swarm {
     pub drift_ppm: BTreeMap<HostId, i64>,
     /// A host alternates between two configurations across restarts.
     pub varies: bool,
+    /// The time that applying one entry takes, for in-memory state machines that are slow.
+    pub(crate) apply_nanos: BTreeMap<GroupId, u64>,
+    /// Replaces the small limits that provoke rare states: see [`Self::production`].
+    is_production: bool,
 }
 
 impl Swarm {
@@ -268,6 +272,8 @@ impl Swarm {
             job_step_nanos: 0,
             drift_ppm: BTreeMap::new(),
             varies: false,
+            apply_nanos: BTreeMap::new(),
+            is_production: false,
         };
         // Hosts that keep little for each of their groups also have little for all of them.
         if swarm.log_cache_bytes_max == 4 << 10 {
@@ -384,6 +390,29 @@ impl Swarm {
         }
     }
 
+    /// As [`Self::quiet`], with the production transport and the default timeouts and limits, except for a smaller
+    /// journal and disk reserve. Replica 1 is the preferred leader.
+    pub(crate) fn production(rng: &mut Rng, groups: u64) -> Self {
+        Self {
+            is_production: true,
+            streams: Some(Streams { window_bytes: 128 << 10, garble_permille: 0 }),
+            step_workers: 1,
+            apply_workers: 1,
+            election_timeout_nanos: SECOND,
+            heartbeat_interval_nanos: 250 * MILLI,
+            quiesce_after_nanos: 5 * SECOND,
+            ballast: 0,
+            snapshot_entries: 0,
+            compaction_overhead: 1000,
+            log_cache_bytes_max: 1 << 20,
+            queue_bytes_max: 64 << 20,
+            snapshot_bytes_per_s: (128 << 20, 128 << 20),
+            segment_bytes: 4 << 20,
+            segments_max: 16,
+            ..Self::quiet(rng, groups)
+        }
+    }
+
     /// The first members of a group.
     pub fn first_members(&self, group: GroupId) -> Membership {
         let hosts = self.groups.iter().filter(|g| g.0 == group).flat_map(|g| &g.1);
@@ -397,19 +426,20 @@ impl Swarm {
 
     /// Settings of a host's engine, in one incarnation of it.
     pub fn engine(&self, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
+        let limit = |small, default| if self.is_production { default } else { small };
         EngineConfig {
             host,
             step_workers: self.step_workers,
             apply_workers: self.apply_workers,
-            payload_bytes_max: 1 << 20,
+            payload_bytes_max: limit(1 << 20, 4 << 20),
             // Few, so that queues hold several chunks.
-            chunk_entries_max: 16,
-            queue_entries_max: QUEUE_ENTRIES_MAX,
+            chunk_entries_max: if self.is_production { longboat_raft::run::RUN_ENTRIES_MAX } else { 16 },
+            queue_entries_max: limit(QUEUE_ENTRIES_MAX, 64 << 10),
             queue_bytes_max: self.queue_bytes_max,
-            queue_reads_max: 256,
-            snapshot_saves_max: 2,
-            snapshot_sends_max: 2,
-            snapshot_receives_max: 2,
+            queue_reads_max: limit(256, 64 << 10),
+            snapshot_saves_max: limit(2, 4),
+            snapshot_sends_max: limit(2, 8),
+            snapshot_receives_max: limit(2, 8),
             snapshot_send_bytes_per_s: self.snapshot_bytes_per_s.0,
             snapshot_receive_bytes_per_s: self.snapshot_bytes_per_s.1,
             log_cache_bytes_max: self.log_cache_bytes_max,
@@ -455,6 +485,7 @@ impl Swarm {
 
     /// Settings of a replica.
     pub fn replica(&self, group: GroupId, replica: ReplicaId, witness: bool) -> ReplicaConfig {
+        let codec = if self.is_production { 0 } else { replica.0 as usize % 3 };
         ReplicaConfig {
             group,
             replica,
@@ -467,11 +498,11 @@ impl Swarm {
             snapshots_kept: self.snapshots_kept,
             snapshot_compression: self.compression(replica.0 / 3),
             // Each replica has its own: all must read what any of them writes.
-            entry_compression: [Compression::None, Compression::Lz4, Compression::Zstd][replica.0 as usize % 3],
+            entry_compression: [Compression::None, Compression::Lz4, Compression::Zstd][codec],
             pre_vote: self.pre_vote,
             check_quorum: self.check_quorum,
             quiesce_after_nanos: self.quiesce_after_nanos,
-            preferred: None,
+            preferred: self.is_production.then_some(ReplicaId(1)),
             witness,
             sessions_max: 4,
         }
@@ -485,17 +516,23 @@ impl Swarm {
 
     /// Settings of a host's store.
     pub fn store(&self, host: HostId, seed: u64) -> SharedLogConfig {
-        SharedLogConfig {
+        let config = SharedLogConfig {
             segment_bytes: self.segment_bytes,
             journal_bytes_max: self.journal_bytes_max(),
+            key_value: KeyValue::Memory,
+            seed: Some(seed),
+            ..SharedLogConfig::new("/data", host)
+        };
+        if self.is_production {
+            return config;
+        }
+        SharedLogConfig {
             settle_segments: self.settle_segments,
             // A third of the worlds settle everything as rows, a third keep what they can in place, a third as the size goes.
             archive_span_bytes_min: [u64::MAX, 1, 1 << 10][self.segments_max as usize % 3],
             // A quarter of the worlds have batches that one record does not hold.
             record_bytes_max: if self.segments_max.is_multiple_of(4) { 1 << 10 } else { 4 << 20 },
-            key_value: KeyValue::Memory,
-            seed: Some(seed),
-            ..SharedLogConfig::new("/data", host)
+            ..config
         }
     }
 

@@ -3,5 +3,6 @@
 pub mod client;
 pub(crate) mod import;
 pub(crate) mod maintenance;
+mod mistakes;
 pub mod operator;
 pub(crate) mod sessions;

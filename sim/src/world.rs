@@ -6,6 +6,7 @@
 mod convergence;
 
 use crate::check::oracle::Oracle;
+use crate::check::traffic;
 use crate::env::clock::SimClock;
 use crate::env::host::{Role, SimHost, Surroundings};
 use crate::env::network::{Delivery, Network};
@@ -88,6 +89,7 @@ pub struct World {
     schedule: Rng,
     requests: Rng,
     next_request: Time,
+    next_traffic_check: Time,
     /// Whether clients ask for anything.
     pub busy: bool,
     /// The host of a replica that an import has left out: nobody takes it for one of the group.
@@ -136,6 +138,7 @@ impl World {
             swarm.draw_ends(breadth);
             swarm.draw_losses_among_operators(breadth);
             swarm.draw_limits(&mut Rng::new(seed.rotate_left(56) ^ LIMITS));
+            swarm.draw_mistakes(breadth);
         }
         swarm.sessions = seed.rotate_left(32) ^ SESSIONS;
         (rng, swarm)
@@ -185,6 +188,7 @@ impl World {
             schedule: rng.fork(),
             requests: rng.fork(),
             next_request: started,
+            next_traffic_check: started,
             busy: true,
             left_out: None,
             started,
@@ -435,6 +439,13 @@ impl World {
                 self.hosts[at].start();
                 self.say(|_| format!("host {id}: started"));
                 self.bury(id);
+            }
+        }
+        if self.next_traffic_check <= now {
+            self.next_traffic_check = now.plus_nanos(traffic::WINDOW_NANOS);
+            let Surroundings { oracle, swarm, .. } = &self.around;
+            if let Err(what) = oracle.traffic.lock().end_window(now, swarm.hosts, swarm.heartbeat_interval_nanos) {
+                oracle.violate(what);
             }
         }
         if self.plan.next() <= now {

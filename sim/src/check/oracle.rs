@@ -20,6 +20,7 @@ mod tests;
 
 use crate::check::membership::{self, History};
 use crate::check::shadow::{Change, Fold, Mark, Shadow};
+use crate::check::traffic::Traffic;
 use crate::faults::machine::Planned;
 use crate::hash::{Hash64, chain, entry_hash};
 use crate::machines::in_memory::serial_of;
@@ -112,6 +113,7 @@ pub struct Oracle {
     archived: AtomicU64,
     /// State machines that are to fail.
     pub planned: Planned,
+    pub(crate) traffic: Mutex<Traffic>,
 }
 
 impl Group {
@@ -364,7 +366,10 @@ impl Oracle {
     pub fn sent(&self, host: HostId, frame: Bytes) {
         for incoming in wire::messages(frame) {
             match incoming {
-                Ok(incoming) => self.with(incoming.group, |g| g.sent(host, &incoming.message)),
+                Ok(incoming) => {
+                    self.traffic.lock().sent(incoming.group);
+                    self.with(incoming.group, |g| g.sent(host, &incoming.message));
+                }
                 Err(error) => self.violate(format!("host {host} sent a malformed frame: {error}")),
             }
         }
@@ -373,6 +378,7 @@ impl Oracle {
     /// The store of `host` took a batch.
     pub fn submitted(&self, host: HostId, seq: Seq, batch: &[Update]) {
         for update in batch {
+            self.traffic.lock().progressed(update.group);
             let change = Change::of(seq, update);
             let mut state = self.state.lock();
             let (hard, runs) = (update.hard_state, &update.runs);
@@ -624,6 +630,11 @@ impl Oracle {
     pub fn addition_refused(&self, group: GroupId, replica: ReplicaId, error: &RequestError) {
         self.note(&[group.0, replica.0]);
         self.with(group, |g| g.history.refused(replica, &error.to_string()));
+    }
+
+    /// The addition of this replica is about to be requested, and must never take effect.
+    pub(crate) fn forbid_member(&self, group: GroupId, replica: ReplicaId, why: &str) {
+        self.with(group, |g| g.history.refused(replica, why));
     }
 
     /// A leader transfer was reported done.

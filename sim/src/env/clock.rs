@@ -45,6 +45,8 @@ pub struct HostClock {
     sets: AtomicU64,
     /// The latest time that it told.
     told: AtomicU64,
+    /// The time that the current round has spent in slow calls.
+    spent_nanos: AtomicU64,
 }
 
 impl HostClock {
@@ -56,7 +58,19 @@ impl HostClock {
             set_nanos: AtomicI64::new(0),
             sets: AtomicU64::new(0),
             told: AtomicU64::new(0),
+            spent_nanos: AtomicU64::new(0),
         })
+    }
+
+    /// Models a slow call: the clock runs ahead by its duration, and stands still until global time has caught up.
+    pub(crate) fn spend(&self, nanos: u64) {
+        self.told.store(self.now().0 + nanos, Ordering::Relaxed);
+        self.spent_nanos.fetch_add(nanos, Ordering::Relaxed);
+    }
+
+    /// The time spent since the last call, for which the driver must pause the calling worker.
+    pub(crate) fn take_spent_nanos(&self) -> u64 {
+        self.spent_nanos.swap(0, Ordering::Relaxed)
     }
 
     /// Sets it on, or back.

@@ -95,6 +95,8 @@ pub struct Life {
 pub struct SimHost {
     /// Its id.
     pub id: HostId,
+    /// The host whose registered address it listens at: itself, unless the operator made a mistake.
+    pub(crate) address: HostId,
     /// Its disk.
     pub disk: SimDisk,
     /// Its clock, which goes on while its process does not run.
@@ -153,6 +155,7 @@ impl SimHost {
         let clock = HostClock::new(Arc::clone(&around.clock), around.swarm.drift_ppm(id));
         Self {
             id,
+            address: id,
             disk,
             clock,
             around,
@@ -224,7 +227,8 @@ impl SimHost {
         let notifiers = Notifiers::separate(&config);
         let (spawner, incarnation) = (SimSpawner::new(), openings.incarnation());
         let shipped = around.swarm.streams.is_some();
-        let shipped = shipped.then(|| around.network.connect(self.id, log.store, incarnation, around.swarm.hosts));
+        let shipped =
+            shipped.then(|| around.network.connect(self.id, self.address, log.store, incarnation, around.swarm.hosts));
         let transport = match &shipped {
             Some(shipped) => Arc::clone(shipped) as Arc<dyn Transport>,
             None => around.network.join(self.id, log.store, incarnation),
@@ -373,7 +377,11 @@ impl SimHost {
         } else {
             let oracle = Arc::clone(&self.around.oracle);
             let has_views = swarm.with_views.contains(&group);
-            (Box::new(Watched::new(oracle, group, self.id, swarm.ballast, has_views)), TypeId::of::<Watched>())
+            let machine = match swarm.apply_nanos.get(&group) {
+                Some(nanos) => Watched::slow(oracle, group, self.id, Arc::clone(&self.clock), *nanos),
+                None => Watched::new(oracle, group, self.id, swarm.ballast, has_views),
+            };
+            (Box::new(machine), TypeId::of::<Watched>())
         };
         StartSpec {
             start: match placed {
@@ -397,7 +405,7 @@ impl SimHost {
         }
         self.clear_faults();
         (self.is_failing, self.dies) = (false, None);
-        self.around.network.leave(self.id, power);
+        self.around.network.leave(self.address, power);
         if let Some(life) = self.life.take() {
             // Disable any remaining references to the previous incarnation.
             life.transport.close();

@@ -31,8 +31,8 @@ pub use shipped::ShippedTransport;
 pub use wires::Streams;
 use wires::Wires;
 
-/// What may wait for a slow link, in bytes: less than the transport's queues hold, so that they are full at times.
-const SLOW_QUEUE_BYTES_MAX: u128 = 128 << 10;
+/// The queue of a slow link. It is smaller than the smallest flow control window, so that it sometimes overflows.
+const SLOW_QUEUE_BYTES_MAX: u128 = 8 << 10;
 /// Frames in 1,000 for a host behind a cut whose sender knows of it.
 const UNREACHABLE_PERMILLE: u32 = 100;
 const SECOND: u128 = 1_000_000_000;
@@ -83,6 +83,7 @@ struct Slow {
     bytes_per_s: u64,
     /// What was sent before is on its way until then.
     busy_until: Time,
+    bytes_carried: u64,
 }
 
 #[derive(Debug)]
@@ -170,9 +171,16 @@ impl Network {
         self.net.lock().wires.streams = streams;
     }
 
-    /// The production transport, in a new incarnation of a host. `hosts` is how many there are.
-    pub fn connect(self: &Arc<Self>, host: HostId, store: StoreId, life: u64, hosts: u64) -> Arc<ShippedTransport> {
-        ShippedTransport::join(self, host, store, life, hosts)
+    /// The production transport, in a new incarnation of `host`, at the address of `at`. `hosts` is how many there are.
+    pub fn connect(
+        self: &Arc<Self>,
+        host: HostId,
+        at: HostId,
+        store: StoreId,
+        life: u64,
+        hosts: u64,
+    ) -> Arc<ShippedTransport> {
+        ShippedTransport::join(self, host, at, store, life, hosts)
     }
 
     fn instant(&self, time: Time) -> Instant {
@@ -288,8 +296,18 @@ impl Network {
         if bytes_per_s == 0 {
             net.slow.remove(&(from, to));
         } else {
-            net.slow.insert((from, to), Slow { bytes_per_s, busy_until: Time::ZERO });
+            net.slow.insert((from, to), Slow { bytes_per_s, busy_until: Time::ZERO, bytes_carried: 0 });
         }
+    }
+
+    /// The bytes sent over a link since [`Self::set_bandwidth`] limited it.
+    pub(crate) fn bytes_carried(&self, from: HostId, to: HostId) -> u64 {
+        self.net.lock().slow[&(from, to)].bytes_carried
+    }
+
+    /// The host's current connections stay open but deliver nothing more. New ones work.
+    pub(crate) fn hang(&self, host: HostId) {
+        self.net.lock().hang(host);
     }
 
     /// When something arrives next.
@@ -445,6 +463,7 @@ impl Net {
     /// When a frame has left for a host.
     fn carried(&mut self, now: Time, from: HostId, to: HostId, bytes: u64) -> Time {
         let Some(slow) = self.slow.get_mut(&(from, to)) else { return now };
+        slow.bytes_carried += bytes;
         slow.busy_until = slow.busy_until.max(now).plus_nanos(bytes * SECOND as u64 / slow.bytes_per_s);
         slow.busy_until
     }

@@ -4,6 +4,7 @@
 //! [`Watched`] shows every applied run to the [`Oracle`].
 
 use crate::check::oracle::Oracle;
+use crate::env::clock::HostClock;
 use crate::hash::Hash64;
 use crate::machines::concurrent::ConcurrentList;
 use bytes::{BufMut, BytesMut};
@@ -121,12 +122,14 @@ impl List {
 pub struct Ledger {
     serials: Vec<u64>,
     list: List,
+    /// The nanoseconds that each command takes on this clock.
+    cost: Option<(Arc<HostClock>, u64)>,
 }
 
 impl Ledger {
     /// An empty list whose snapshots carry `ballast` bytes besides it.
     pub fn new(ballast: usize) -> Self {
-        Self { serials: Vec::new(), list: List::new(ballast) }
+        Self { serials: Vec::new(), list: List::new(ballast), cost: None }
     }
 }
 
@@ -137,6 +140,9 @@ impl StateMachine for Ledger {
     type Answer = Seen;
 
     fn apply(&mut self, _index: Index, command: Add) -> Result<u64, MachineError> {
+        if let Some((clock, nanos)) = &self.cost {
+            clock.spend(*nanos);
+        }
         self.serials.push(command.serial);
         self.list.add(command.serial);
         Ok(self.serials.len() as u64)
@@ -209,6 +215,11 @@ impl Watched {
             Ledger::new(ballast).into_dyn()
         };
         Self { inner, oracle, group, host }
+    }
+
+    /// A [`Ledger`] whose commands each take `nanos` on the host's clock.
+    pub(crate) fn slow(oracle: Arc<Oracle>, group: GroupId, host: HostId, clock: Arc<HostClock>, nanos: u64) -> Self {
+        Self { inner: Ledger { cost: Some((clock, nanos)), ..Ledger::default() }.into_dyn(), oracle, group, host }
     }
 }
 

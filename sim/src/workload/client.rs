@@ -329,6 +329,7 @@ impl Clients {
     }
 
     fn wait(&mut self, host: HostId, group: GroupId, request: Request) {
+        self.oracle.traffic.lock().progressed(group);
         let number = self.next_request;
         self.next_request += 1;
         self.outcomes.requests += 1;

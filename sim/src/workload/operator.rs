@@ -56,8 +56,11 @@ pub enum Operation {
     Stop,
     /// Exports a snapshot, aborts those under way, compacts, pins or reads the log.
     Keep,
+    /// Adds a voter where it cannot run.
+    MisplaceVoter,
 }
 
+/// The valid operations.
 const ALL: [Operation; 12] = [
     Operation::AddVoter,
     Operation::AddNonVoting,
@@ -192,6 +195,7 @@ impl World {
             Operation::Keep => self.keep(host, &shared, deadline),
             Operation::Stop => self.stop_for_a_while(host, group),
             Operation::Replace => self.replace(host, &shared, deadline),
+            Operation::MisplaceVoter => self.misplace_voter(host, &shared, deadline),
             kind => self.change(kind, host, &shared, deadline),
         }
     }

@@ -209,7 +209,11 @@ impl Life {
                 changes::changed(&mut self.looks[i], worker.replicas(), show);
                 work
             }
-            Role::Apply(i) => self.host.applies[i].run_round(here),
+            Role::Apply(i) => {
+                let work = self.host.applies[i].run_round(here);
+                self.wakes[at].paused_until = now.plus_nanos(self.clock.take_spent_nanos());
+                work
+            }
             Role::Writer => self.write(now, here),
             Role::Poller | Role::Job(_) => {
                 let work = self.host.poller.run_round(here);

@@ -123,33 +123,35 @@ pub struct ShippedTransport {
     tcp: Arc<TcpTransport>,
     network: Arc<Network>,
     host: HostId,
+    at: HostId,
     pending: Arc<AtomicBool>,
 }
 
 impl ShippedTransport {
-    /// Listens on a host. `hosts` is how many there are.
+    /// Listens as `host` at the address of `at`. `hosts` is how many there are.
     pub(super) fn join(
         network: &Arc<Network>,
         host: HostId,
+        at: HostId,
         store: StoreId,
         incarnation: u64,
         hosts: u64,
     ) -> Arc<Self> {
-        let pending = network.net.lock().listen(host);
+        let pending = network.net.lock().listen(at);
         let config = TcpConfig {
             deployment_id: DEPLOYMENT,
             store_id: store,
             incarnation,
             seed: incarnation,
-            ..TcpConfig::new(host, address(host))
+            ..TcpConfig::new(host, address(at))
         };
         let registry = StaticRegistry::new((1..=hosts).map(|host| (HostId(host), address(HostId(host)))));
         let network = Arc::clone(network);
-        let sockets = SimSockets { network: Arc::clone(&network), host, pending: Arc::clone(&pending) };
-        let listener = Box::new(SimListener { network: Arc::clone(&network), host });
-        let tcp = TcpTransport::over(config, Arc::new(registry), Arc::new(sockets), listener, address(host));
+        let sockets = SimSockets { network: Arc::clone(&network), host: at, pending: Arc::clone(&pending) };
+        let listener = Box::new(SimListener { network: Arc::clone(&network), host: at });
+        let tcp = TcpTransport::over(config, Arc::new(registry), Arc::new(sockets), listener, address(at));
         let tcp = tcp.expect("the configuration is valid, and watching a listener never fails");
-        Arc::new(Self { tcp, network, host, pending })
+        Arc::new(Self { tcp, network, host, at, pending })
     }
 
     /// Whether its poller has something to do.
@@ -201,13 +203,17 @@ impl Transport for ShippedTransport {
         sent
     }
 
+    fn knows(&self, host: HostId) -> bool {
+        self.tcp.knows(host)
+    }
+
     fn connect(&self, host: HostId) {
         self.tcp.connect(host);
     }
 
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
         let frames = self.tcp.poll(&mut Heard { sink, network: &self.network, to: self.host });
-        self.network.net.lock().look_again(self.host);
+        self.network.net.lock().look_again(self.at);
         frames
     }
 

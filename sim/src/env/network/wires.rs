@@ -65,6 +65,8 @@ struct End {
     unread: usize,
     /// Since when nothing gets through to here.
     stuck: Option<Time>,
+    /// A relay discards everything on the way here, and the sender gets no error.
+    hung: bool,
 }
 
 impl End {
@@ -81,6 +83,7 @@ impl End {
             flying: VecDeque::new(),
             unread: 0,
             stuck: None,
+            hung: false,
         }
     }
 }
@@ -173,6 +176,11 @@ impl Net {
             self.fail(end, Errno::CONNRESET);
         }
         in_mid_frame
+    }
+
+    pub(super) fn hang(&mut self, host: HostId) {
+        let connections = self.wires.ends.values_mut().filter(|ends| ends.iter().any(|end| end.host == host));
+        connections.flatten().for_each(|end| end.hung = true);
     }
 
     /// Starts to connect.
@@ -359,6 +367,9 @@ impl Net {
         let other = (end.0, 1 - end.1);
         let one = self.end_mut(end).expect("it had cargo");
         let (host, is_answered) = (one.host, matches!(cargo, Cargo::Welcome | Cargo::Bytes { .. }));
+        if one.hung {
+            return;
+        }
         if one.gone {
             if is_answered {
                 self.dispatch(now, other, Cargo::Break, 0);

@@ -1,0 +1,41 @@
+//! An operator who adds voters that could never run: on an unknown host, or on the host of another voter.
+//!
+//! Invariant: such a voter never becomes a member, whichever replica is asked and whatever faults strike meanwhile.
+
+use crate::swarm::{FaultKind, Swarm};
+use crate::workload::operator::Operation;
+use crate::world::World;
+use longboat_engine::GroupShared;
+use longboat_raft::{ConfigChange, HostId, Member, Rng, StoreId, Time};
+use std::sync::Arc;
+
+impl Swarm {
+    /// Half of the operators make mistakes.
+    pub(crate) fn draw_mistakes(&mut self, rng: &mut Rng) {
+        // A host that has lost its data may take a new voter beside its fenced one.
+        let loses_data = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Rot].iter().any(|f| self.faults.contains(f));
+        if !self.operations.kinds.is_empty() && !loses_data && rng.chance(500) {
+            self.operations.kinds.push(Operation::MisplaceVoter);
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn misplace_voter(&mut self, asked: HostId, shared: &Arc<GroupShared>, deadline: Time) {
+        let members = Arc::clone(&shared.membership.lock());
+        let occupied: Vec<HostId> = members.voters.iter().filter_map(|voter| members.host_of(*voter)).collect();
+        // Only the production transport has addresses.
+        let (host, after, why) = if self.around.swarm.streams.is_some() && self.desk.rng.chance(500) {
+            (HostId(self.around.swarm.hosts + 1), None, "its host is unknown")
+        } else if occupied.is_empty() {
+            return;
+        } else {
+            // Conditional, because the host may be free in a later membership.
+            (*self.desk.rng.pick(&occupied), Some(members.change_id), "its host has another voter")
+        };
+        let replica = self.desk.next_replica();
+        self.around.oracle.forbid_member(shared.group, replica, why);
+        let change = ConfigChange { after, ..ConfigChange::add_voter(replica, Member { host, store: StoreId::ZERO }) };
+        self.ask_change(asked, shared, change, deadline);
+    }
+}
