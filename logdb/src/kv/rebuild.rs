@@ -38,6 +38,7 @@ pub(crate) struct RebuildingKv {
 struct Writer {
     /// The log keys written since the last checkpoint completed.
     pending: BTreeSet<Vec<u8>>,
+    /// The last rebuild that began to copy rows failed. One that could not begin is cheap to retry.
     rebuild_failed: bool,
 }
 
@@ -77,11 +78,9 @@ impl RebuildingKv {
     }
 
     fn rebuild(&self, writer: &mut Writer, why: &str) -> KvResult<()> {
-        tracing::error!(dir = %self.dir.display(), why, "RocksDB file is corrupt; rebuilding the store from its readable rows; check the disk");
         let failed =
             |e: OpenError| KvError { why: format!("cannot rebuild the store after `{why}`: {e}"), damaged: true };
-        writer.rebuild_failed = true;
-        if let Err(e) = self.copy(&writer.pending) {
+        if let Err(e) = self.copy(writer, why) {
             // If this fails too, the next open removes the copy.
             let _ = RealDisk.remove_dir_all(&self.dir.join(COPYING));
             return Err(failed(e));
@@ -98,7 +97,7 @@ impl RebuildingKv {
         Ok(())
     }
 
-    fn copy(&self, pending: &BTreeSet<Vec<u8>>) -> Result<(), OpenError> {
+    fn copy(&self, writer: &mut Writer, why: &str) -> Result<(), OpenError> {
         let (path, needed) = (self.dir.join(COPYING), self.bytes());
         RealDisk.remove_dir_all(&path)?;
         // Filling the disk would fail the journal.
@@ -108,7 +107,9 @@ impl RebuildingKv {
             )));
         }
         let copy = RocksKv::open(&path, self.env.as_ref())?;
-        Ok(self.with_db(|db| salvage::copy(db, &copy, pending))?)
+        tracing::error!(dir = %self.dir.display(), why, "RocksDB file is corrupt; rebuilding the store from its readable rows; check the disk");
+        writer.rebuild_failed = true;
+        Ok(self.with_db(|db| salvage::copy(db, &copy, &writer.pending))?)
     }
 }
 
@@ -227,6 +228,26 @@ mod tests {
             assert_eq!(kv.get(Table::Log, &[1]), Ok(Some(vec![expected])), "{stage}");
             assert!(!copy.exists() && dir.join("stray").exists(), "{stage}");
         }
+    }
+
+    #[test]
+    fn a_read_retries_a_rebuild_that_could_not_begin() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let kv = RebuildingKv::open(dir.path(), None).expect("opens");
+        // Nothing refers to this row, so a rebuild drops it.
+        put(&kv, 7);
+        kv.writer.lock().pending.clear();
+        let read = |db: &RocksKv| -> KvResult<()> {
+            match db.get(Table::Log, &[1])? {
+                Some(_) => Err(KvError { why: "Corruption: block checksum mismatch".to_owned(), damaged: true }),
+                None => Ok(()),
+            }
+        };
+        let obstacle = dir.path().join(COPYING);
+        fs::write(&obstacle, "").expect("written");
+        assert!(kv.read(read).is_err());
+        fs::remove_file(&obstacle).expect("removed");
+        assert_eq!(kv.read(read), Ok(()));
     }
 
     #[test]
