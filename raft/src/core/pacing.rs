@@ -40,10 +40,12 @@ impl Core {
         self.peers.iter().filter(|p| p.is_paced() && self.demand(p.id).is_some()).map(|p| p.id)
     }
 
-    /// The progress of a member from which acknowledgements can be expected.
+    /// The progress of a member from which acknowledgements can be expected. An overloaded member is not probed, so
+    /// the loss of its appends would go unnoticed.
     pub fn replicating(&self, to: ReplicaId) -> Option<&Progress> {
         let is_present = !self.is_gone(to) && !self.lagging().contains(&to);
-        self.progress(to).filter(|p| is_present && p.state == ProgressState::Replicate && !self.is_unresponsive(p))
+        let peer = self.progress(to).filter(|p| is_present && p.state == ProgressState::Replicate);
+        peer.filter(|p| !p.overloaded && !self.is_unresponsive(p))
     }
 
     /// What the member needs, if it waits for the caller.

@@ -89,3 +89,15 @@ fn a_member_that_makes_no_progress_is_retried_with_backoff_and_reported_once() {
         assert_eq!((c.node(3).payloads(), c.leaders()), (vec!["a".to_owned()], vec![1]));
     }
 }
+
+#[test]
+fn no_acknowledgement_is_expected_from_an_overloaded_member() {
+    let mut c = elected();
+    c.propose(1, &["a"]).unwrap();
+    c.end_round(1);
+    assert_eq!(take_appends(&mut c), [(1, 1)]);
+    for overloaded in [true, false] {
+        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded }));
+        assert_eq!(c.core(1).replicating(id(3)).is_none(), overloaded);
+    }
+}
