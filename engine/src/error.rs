@@ -6,7 +6,8 @@ use longboat_rsm::snapshot::SnapshotError;
 
 /// The remedy for a restart with the wrong members.
 pub(crate) const HOW_TO_GROW: &str = "restart with the group's initial or current members; to grow the group, start \
-    each new replica with Join and call add_voter";
+    each new replica with Join and call add_voter; if it was already started with a bootstrap list, first remove its \
+    data and use a new replica ID";
 
 /// An error from starting a replica.
 #[derive(Debug, thiserror::Error)]

@@ -8,7 +8,7 @@ use crate::net::origin::{expected_history, has_run, is_empty, notice};
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::shared::hosts_of;
-use longboat_raft::{History, HostId, ReplicaId, Time};
+use longboat_raft::{History, HostId, ReplicaId, StoreId, Time};
 use longboat_transport::wire::OriginNotice;
 use std::sync::atomic::Ordering;
 
@@ -19,6 +19,7 @@ const MISMATCH_TIMEOUTS: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct Mismatch {
     host: HostId,
+    store: Option<StoreId>,
     replica: ReplicaId,
     heard: Time,
 }
@@ -78,11 +79,22 @@ impl Replica {
         hides_data || longboat_raft::quorum::is_blocked(members, differs)
     }
 
+    /// Whether the host's current store is known to have used this replica ID with another origin.
+    pub(crate) fn has_other_origin(&self, replica: ReplicaId, host: HostId) -> bool {
+        let store = self.current_store_of(host);
+        self.cold.mismatches.iter().any(|m| (m.host, m.store, m.replica) == (host, store, replica))
+    }
+
+    fn current_store_of(&self, host: HostId) -> Option<StoreId> {
+        self.shared.host.stores.standing(host).map(|position| position.store)
+    }
+
     /// Returns whether the mismatch is new, and reports it if so.
     fn record_mismatch(&mut self, heard: Time, host: HostId, peer: ReplicaId) -> bool {
         let is_new = !self.cold.mismatches.iter().any(|m| (m.host, m.replica) == (host, peer));
         self.cold.mismatches.retain(|m| m.host != host);
-        self.cold.mismatches.push(Mismatch { host, replica: peer, heard });
+        let store = self.current_store_of(host);
+        self.cold.mismatches.push(Mismatch { host, store, replica: peer, heard });
         if is_new {
             let remedy = "create a group with the same members and the same export on every host; to grow a group or \
                 replace a mismatched replica, stop that replica, remove its data, start it with Join under a new replica \

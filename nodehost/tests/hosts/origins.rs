@@ -248,3 +248,18 @@ fn a_peer_that_bootstrapped_alone_does_not_stop_a_majority_with_data() {
         if has_data { assert_eq!(read(&alone), [5]) } else { three.expect_rejected(&alone) }
     }
 }
+
+#[test]
+fn a_replica_with_another_origin_is_not_added() {
+    let [one, two] = [1, 2].map(Node::new);
+    let group = one.start(bootstrap([1]));
+    put(&group, 7);
+    connect([&one, &two]);
+    two.expect_rejected(&two.start(bootstrap(1..=2)));
+    one.expect_mismatch_with(2);
+    let (replica, host) = (ReplicaId(2), HostId(2));
+    let error = group.add_voter(replica, host, PATIENCE).unwrap().wait().err();
+    assert_eq!(error, Some(RequestError::ConfigRefused(ChangeError::HostOccupied { replica, host })));
+    put(&group, 8);
+    assert_eq!(read(&group), [7, 8]);
+}

@@ -20,6 +20,10 @@ impl Replica {
         if let Some((&replica, member)) = placed().find(|(_, member)| !knows(member.host)) {
             return Err(ChangeError::UnknownHost { replica, host: member.host });
         }
+        // Such a replica can never join, and removing its data retires its ID.
+        if let Some((&replica, member)) = placed().find(|(id, member)| self.has_other_origin(**id, member.host)) {
+            return Err(ChangeError::HostOccupied { replica, host: member.host });
+        }
         // A follower's membership may be stale.
         if !self.leads() {
             return Ok(());
