@@ -193,8 +193,8 @@ impl Replica {
     /// Resolves when the change is in effect locally, including the automatic exit from a joint configuration. Only one
     /// change can be in progress at a time.
     ///
-    /// The host of a new or promoted member must be a [peer](crate::NodeHost::set_peer_address) of this host and of the
-    /// leader's, and must have no other member of the group, unless that member is fenced or is being replaced.
+    /// The host of a new or future voter must be a [peer](crate::NodeHost::set_peer_address) of this host and of the
+    /// leader's. No host may get a second member of the group, unless the first is fenced or is being replaced.
     ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting

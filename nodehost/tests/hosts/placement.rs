@@ -27,8 +27,11 @@ pub(crate) fn sole_member(cluster: &Cluster) -> Group<List> {
 
 fn assert_additions_refused(at: &Replica, host: HostId, why: ChangeError) {
     use ConfigChange as C;
-    for add in [C::add_voter, C::add_non_voting, C::add_witness, C::add_and_promote] {
+    for add in [C::add_voter, C::add_witness, C::add_and_promote] {
         assert_eq!(change(at, add(C::new(), NEW, host)), Err(why));
+    }
+    if matches!(why, ChangeError::HostOccupied { .. }) {
+        assert_eq!(change(at, C::new().add_non_voting(NEW, host)), Err(why));
     }
     assert_eq!(outcome(|| at.replace_replica(ReplicaId(1), NEW, host, PATIENCE)), Err(why));
 }
@@ -50,8 +53,8 @@ fn member_on_an_unknown_host_is_refused() {
     for host in [9, 0] {
         assert_additions_refused(&group, HostId(host), unknown(host));
     }
-    change(&group, ConfigChange::new().add_non_voting(NEW, HostId(3))).unwrap();
     cluster.host(0).remove_peer(HostId(3));
+    change(&group, ConfigChange::new().add_non_voting(NEW, HostId(3))).expect("its address may be set later");
     assert_eq!(outcome(|| group.promote(NEW, PATIENCE)), Err(unknown(3)));
     change(&group, ConfigChange::new().remove(NEW)).unwrap();
 

@@ -89,8 +89,6 @@ fn write_peers(root: &Path, host: &NodeHost) -> Result {
     let peer = open(2)?;
     peer.start_witness(bootstrap_replicated(), group_config(REPLICATED, 2))?;
     write(root, &*group, 0..1)?;
-    // Host 5 never runs, but must have an address.
-    host.set_peer_address(HostId(5), host.local_address());
     group.add_non_voting(ReplicaId(5), HostId(5), TIMEOUT)?.wait()?;
     peer.close(TIMEOUT)?;
     let copied = Command::new("cp").current_dir(root).args(["-R", "host-2", "host-2-backup"]).status()?;

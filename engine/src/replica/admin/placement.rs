@@ -17,7 +17,9 @@ impl Replica {
         };
         let placed = || after.hosts.iter().filter(|(id, _)| is_placed(**id, before, &after));
         let knows = |host| host == local.config.host || local.transport.upgrade().is_some_and(|t| t.knows(host));
-        if let Some((&replica, member)) = placed().find(|(_, member)| !knows(member.host)) {
+        // A non-voting member cannot cost the quorum, so its address may be set later.
+        let will_vote = |id| after.voters.contains(id) || after.promotions.contains_key(id);
+        if let Some((&replica, member)) = placed().find(|(id, member)| will_vote(*id) && !knows(member.host)) {
             return Err(ChangeError::UnknownHost { replica, host: member.host });
         }
         // Such a replica can never join, and removing its data retires its ID.
