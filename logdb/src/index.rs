@@ -619,7 +619,14 @@ mod tests {
     fn begin(index: &mut LogIndex, use_number: u64) {
         let disk = SimDisk::new(1, SimDiskConfig::default()).process();
         disk.create_dir_all(Path::new("j")).expect("made");
-        let file = SegmentFile::create(&disk, Path::new("j"), use_number, 65536).expect("made");
+        let file = SegmentFile::create(
+            &disk,
+            &longboat_io::descriptors::DescriptorReserve::new(&*disk, 0),
+            Path::new("j"),
+            use_number,
+            65536,
+        )
+        .expect("made");
         let (store, host) = (StoreId(1), HostId(1));
         let header = SegmentHeader { store, host, use_number, use_id: use_number, first_seq: 1 };
         index.begin_segment(Arc::new(Segment::new(Arc::new(file), &header)));

@@ -19,6 +19,7 @@ use crate::{
     KeyValue, LogDb, LogError, LogReader, LogStats, OpenError, Opened, Progress, Seq, SharedLogConfig, Update,
     checkpoint,
 };
+use longboat_io::descriptors::DescriptorReserve;
 use longboat_io::{DiskFile, DiskLock, Job, SharedDisk};
 use longboat_raft::{GroupId, StoreId, plant};
 use parking_lot::{Mutex, RwLock};
@@ -278,7 +279,8 @@ fn create_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHe
     let mut block = Vec::new();
     header.encode(&mut block);
     for number in 1..=2 {
-        let mut file = SegmentFile::create(disk, &dir, number, config.segment_bytes)?;
+        let mut file =
+            SegmentFile::create(disk, &DescriptorReserve::new(&**disk, 0), &dir, number, config.segment_bytes)?;
         // Creation is not latency sensitive, so zero-fill now.
         file.fill(u64::MAX)?;
         if number == 1 {

@@ -169,7 +169,7 @@ impl FilePool {
         files.next_number += 1;
         files.bytes += capacity;
         drop(files);
-        let made = self.with_descriptors(|| SegmentFile::create(&self.disk, &self.journal_dir, number, capacity));
+        let made = SegmentFile::create(&self.disk, &self.descriptors, &self.journal_dir, number, capacity);
         if made.is_err() {
             self.forget(capacity);
         }

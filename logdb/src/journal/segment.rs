@@ -8,6 +8,7 @@ use crate::journal::format::{
     BLOCK, FOOTER_HEADER_BYTES, FooterHeader, FooterIncarnation, SegmentHeader, body_seed, crc, padded,
 };
 use bytes::Bytes;
+use longboat_io::descriptors::DescriptorReserve;
 use longboat_io::{DiskFile, SharedDisk, is_lost_on_disk};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -72,10 +73,18 @@ impl LostBlocks {
 
 impl SegmentFile {
     /// Durably creates a file and reserves its blocks.
-    pub(crate) fn create(disk: &SharedDisk, dir: &Path, number: u64, capacity: u64) -> io::Result<Self> {
+    pub(crate) fn create(
+        disk: &SharedDisk,
+        descriptors: &DescriptorReserve,
+        dir: &Path,
+        number: u64,
+        capacity: u64,
+    ) -> io::Result<Self> {
         let path = dir.join(Self::name(number));
-        let mut file = disk.create(&path)?;
-        let reserved = file.allocate(capacity).and_then(|()| file.sync_data()).and_then(|()| disk.sync_dir(dir));
+        // Each call is retried alone: a descriptor that stayed free during a sync or an unlink would be taken by others.
+        let mut file = descriptors.open(&**disk, || disk.create(&path))?;
+        let sync_dir = || descriptors.open(&**disk, || disk.sync_dir(dir));
+        let reserved = file.allocate(capacity).and_then(|()| file.sync_data()).and_then(|()| sync_dir());
         if let Err(e) = reserved {
             // On a full disk every attempt would leave one more.
             if let Err(error) = disk.remove_file(&path) {
