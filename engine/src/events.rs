@@ -119,7 +119,8 @@ pub enum ReplicaEvent {
         remedy: &'static str,
     },
     /// The replica stopped after an [`OriginMismatch`](Self::OriginMismatch): too few voters share its origin for a
-    /// quorum, or it is empty and the peer has data. Its data is kept. Replace it under a new replica ID.
+    /// quorum, or it is empty and the peer has data. Its data is kept. If the group has already added it and it never
+    /// had a log entry or snapshot, start it with `Join` under the same ID. Otherwise replace it under a new one.
     OriginRejected,
     /// The replica was restarted with a bootstrap list that matches no membership it knows, and uses its stored
     /// members. Either the list is wrong, or the replica has missed a membership change.

@@ -41,6 +41,9 @@ pub enum ReplicaStart {
     /// a new replica ID and call [`replace_replica`](crate::Replica::replace_replica).
     Bootstrap(InitialMembers),
     /// Joins an existing group, which must add the replica through a membership change.
+    ///
+    /// Restarts the replica if it exists. If it was bootstrapped but never had a log entry or snapshot, it forgets its
+    /// initial members, keeps its term and vote, and waits for the group to contact it.
     Join,
     /// Restarts a replica that is stored on this host.
     Restart,

@@ -36,7 +36,8 @@ const DISK_STALL_TIMEOUTS: u64 = 2;
 pub enum Start {
     /// With the initial membership, which must be the same on every host. Restarts the replica if it exists.
     Bootstrap(Arc<Membership>),
-    /// Joins a group that has added it, and gets all state from the leader.
+    /// Joins a group that has added it, and gets all state from the leader. A stored replica that never had an entry
+    /// or a snapshot forgets its initial members.
     Join,
     /// Restarts an existing replica.
     Restart,
@@ -157,7 +158,12 @@ impl Starter {
                 return Err(StartError::BeingRemoved(group));
             }
             // Reading the log may be slow, so the registry is not locked meanwhile.
-            let state = self.host.registry.stored(group);
+            let mut state = self.host.registry.stored(group);
+            if let Some(state) = state.as_mut().filter(|state| spec.start == Start::Join && can_rejoin(state)) {
+                state.bootstrap.membership = Membership::default();
+                state.bootstrap.fingerprint = Fingerprint::UNKNOWN;
+                new.push((built.len(), state.hard_state));
+            }
             let (replica, first) = self.build(spec, opened, state, room)?;
             room = room.saturating_sub(replica.core.cached_bytes());
             if let Some(error) = replica.shared.refusal().filter(|_| alone) {
@@ -408,9 +414,16 @@ impl std::fmt::Debug for Starter {
     }
 }
 
-/// A new replica's first write. The store knows nothing of it before its bootstrap record.
+/// Whether a bootstrapped replica may give up its origin. It has acknowledged no entry, so its term and vote are all
+/// that it must keep.
+fn can_rejoin(state: &GroupState) -> bool {
+    !state.removed && !is_blank(state) && state.snapshot.is_none() && state.last.index.is_zero()
+}
+
+/// The first write of a new or rejoining replica. A bootstrap record replaces all that the store knows of it.
 fn first_update(replica: &Replica, hard_state: HardState, record: Record) -> Update {
-    let hard_state = if matches!(record, Record::Bootstrap(_)) { HardState::default() } else { hard_state };
+    let precedes_snapshot = matches!(record, Record::Bootstrap(_)) && replica.snapshots().newest().is_some();
+    let hard_state = if precedes_snapshot { HardState::default() } else { hard_state };
     Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() }
 }
 

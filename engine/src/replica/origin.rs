@@ -1,7 +1,8 @@
 //! Tracks the peers whose replica of the group has another origin, and decides which side stops.
 //!
 //! Safety does not depend on the decision, since no message crosses origins. Invariant: a replica with data stops only
-//! if the voters that may share its origin are too few for a quorum.
+//! if the voters that may share its origin are too few for a quorum. Once its log has grown, those include every voter
+//! without data, which may yet join it.
 
 use crate::events::ReplicaEvent;
 use crate::net::origin::{expected_history, has_run, is_empty, notice};
@@ -22,6 +23,7 @@ pub(crate) struct Mismatch {
     store: Option<StoreId>,
     replica: ReplicaId,
     heard: Time,
+    has_data: bool,
 }
 
 impl Replica {
@@ -48,11 +50,13 @@ impl Replica {
         theirs: &OriginNotice,
         is_message: bool,
     ) -> bool {
-        let may_ask = self.record_mismatch(now, host, theirs.replica) || is_message;
+        let may_ask = self.record_mismatch(now, host, theirs, is_message) || is_message;
         let (state, leader, is_fenced) = (self.stored_state(), self.core.leader(), self.is_fenced(theirs.replica));
         let (own, members) = (notice(&state), self.core.membership());
         if theirs.wants_reply {
-            cx.outbound.push_origin(host, OriginNotice { wants_reply: is_message && is_empty(&state), ..own });
+            // Only a notice tells whether the peer has data.
+            let wants_reply = is_message && (is_empty(&state) || own.has_data);
+            cx.outbound.push_origin(host, OriginNotice { wants_reply, ..own });
         }
         // A joined replica knows all members only from its first snapshot on.
         let knows_members = state.snapshot.is_some() || !self.initial_membership.hosts.is_empty();
@@ -74,7 +78,8 @@ impl Replica {
         let window = MISMATCH_TIMEOUTS * self.core.shared_config().election_timeout_nanos;
         let differs = |voter| {
             let mut recent = self.cold.mismatches.iter().filter(|m| now.nanos_since(m.heard) <= window);
-            recent.any(|m| m.replica == voter && members.host_of(voter) == Some(m.host))
+            recent
+                .any(|m| m.replica == voter && members.host_of(voter) == Some(m.host) && (m.has_data || !own.has_data))
         };
         hides_data || longboat_raft::quorum::is_blocked(members, differs)
     }
@@ -85,18 +90,30 @@ impl Replica {
         self.cold.mismatches.iter().any(|m| (m.host, m.store, m.replica) == (host, store, replica))
     }
 
+    /// Records that a peer shares this replica's origin, as it does after it has rejoined.
+    pub(crate) fn clear_mismatch(&mut self, replica: ReplicaId, host: HostId) {
+        if let Some(cold) = self.cold.get_mut() {
+            cold.mismatches.retain(|m| (m.host, m.replica) != (host, replica));
+        }
+    }
+
     fn current_store_of(&self, host: HostId) -> Option<StoreId> {
         self.shared.host.stores.standing(host).map(|position| position.store)
     }
 
     /// Returns whether the mismatch is new, and reports it if so.
-    fn record_mismatch(&mut self, heard: Time, host: HostId, peer: ReplicaId) -> bool {
-        let is_new = !self.cold.mismatches.iter().any(|m| (m.host, m.replica) == (host, peer));
+    fn record_mismatch(&mut self, heard: Time, host: HostId, theirs: &OriginNotice, is_message: bool) -> bool {
+        let peer = theirs.replica;
+        let known = self.cold.mismatches.iter().find(|m| (m.host, m.replica) == (host, peer));
+        let is_new = known.is_none();
+        let has_data = if is_message { known.is_some_and(|m| m.has_data) } else { theirs.has_data };
         self.cold.mismatches.retain(|m| m.host != host);
         let store = self.current_store_of(host);
-        self.cold.mismatches.push(Mismatch { host, store, replica: peer, heard });
+        self.cold.mismatches.push(Mismatch { host, store, replica: peer, heard, has_data });
         if is_new {
-            let remedy = "create a group with the same members and the same export on every host; to grow a group or \
+            let remedy = "create a group with the same members and the same export on every host; if the group has \
+                already added the mismatched replica and that never had a log entry or snapshot, do not remove its \
+                data: stop it and start it with Join under the same replica ID; otherwise, to grow a group or \
                 replace a mismatched replica, stop that replica, remove its data, start it with Join under a new replica \
                 ID, and call add_voter or replace_replica";
             tracing::error!(group = %self.config.group, replica = %self.config.replica, %host, %peer, remedy, "peer's replica was created from other members or another export; ignoring its messages");

@@ -150,6 +150,9 @@ impl StepWorker {
             self.host.counters.dropped_fenced.fetch_add(1, Ordering::Relaxed);
             return;
         }
+        if history == replica.history {
+            replica.clear_mismatch(message.from, from);
+        }
         if matches!(message.body, Body::Forward(_) | Body::CloseForwards { .. } | Body::ReadIndex { .. }) {
             self.cx.outbound.expedite(now, from);
         }

@@ -263,3 +263,38 @@ fn a_replica_with_another_origin_is_not_added() {
     put(&group, 8);
     assert_eq!(read(&group), [7, 8]);
 }
+
+#[test]
+fn an_added_voter_that_was_bootstrapped_joins_under_the_same_id() {
+    for restarts_host in [false, true] {
+        let [one, mut two] = [1, 2].map(Node::new);
+        connect([&one, &two]);
+        let group = one.start(bootstrap([1]));
+        put(&group, 7);
+        group.add_voter(ReplicaId(2), HostId(2), PATIENCE).unwrap().wait().unwrap();
+        two.expect_rejected(&two.start(bootstrap(1..=2)));
+        one.expect_mismatch_with(2);
+
+        let joined = if restarts_host {
+            // The next election needs the vote of the joining replica.
+            until("loss of the leader", || group.leader().is_none().then_some(()));
+            two = two.reopen();
+            two.start(ReplicaStart::Join);
+            two = two.reopen();
+            connect([&one, &two]);
+            two.start(ReplicaStart::Restart)
+        } else {
+            until("start", || two.start_as(2, ReplicaStart::Join).ok())
+        };
+        put(&group, 8);
+        assert_eq!(read(&joined), [7, 8]);
+        assert_eq!(one.count(|event| *event == ReplicaEvent::OriginRejected), 0);
+
+        // `Join` leaves a bootstrapped replica with a log as it is.
+        let one = one.reopen();
+        let group = one.start(ReplicaStart::Join);
+        connect([&one, &two]);
+        put(&group, 9);
+        assert_eq!(read(&group), [7, 8, 9]);
+    }
+}
