@@ -226,7 +226,8 @@ pub enum RequestError {
     /// The replica has stopped because it was created from other members or another export than its peers. Its data is
     /// kept. A proposal that was in flight may be in its log.
     #[error(
-        "the replica was created from other members or another export than its peers; remove its data and join the group under a new replica ID"
+        "the replica was created from other members or another export than its peers; if the group has added it \
+         and it is empty, start it with Join; otherwise remove its data and join under a new replica ID"
     )]
     OriginMismatch,
     /// The group is quarantined on this host and its replica ID is lost. The group cannot return to this host until the

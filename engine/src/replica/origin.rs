@@ -116,7 +116,8 @@ impl Replica {
                 data: stop it and start it with Join under the same replica ID; otherwise, to grow a group or \
                 replace a mismatched replica, stop that replica, remove its data, start it with Join under a new replica \
                 ID, and call add_voter or replace_replica";
-            tracing::error!(group = %self.config.group, replica = %self.config.replica, %host, %peer, remedy, "peer's replica was created from other members or another export; ignoring its messages");
+            let (group, replica) = (self.config.group, self.config.replica);
+            tracing::error!(%group, %replica, %host, %peer, remedy, "peer's replica was created from other members or another export; ignoring its messages");
             self.shared.emit(|| ReplicaEvent::OriginMismatch { host, peer, remedy });
         }
         is_new
