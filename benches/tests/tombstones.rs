@@ -14,7 +14,9 @@ const GROUP_BYTES_MAX: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 fn spec(group: u64, replica: u64) -> ReplicaSpec<Counter> {
-    let config = GroupConfig { group: GroupId(group), replica: ReplicaId(replica), ..GroupConfig::default() };
+    // Rare heartbeats, so that a slow machine keeps up with all groups at once.
+    let timers = GroupConfig { election_timeout_ms: 25_000, heartbeat_interval_ms: 5_000, ..GroupConfig::default() };
+    let config = GroupConfig { group: GroupId(group), replica: ReplicaId(replica), ..timers };
     (ReplicaStart::bootstrap([(ReplicaId(replica), HostId(1))]), config, Counter::default())
 }
 
@@ -43,7 +45,7 @@ fn assert_small(when: &str, baseline: usize, groups: u64) {
 
 #[test]
 fn a_deleted_group_retains_under_100_bytes() {
-    for at_once in [500] {
+    for at_once in [GROUPS, GROUPS / 5] {
         let dir = tempfile::tempdir().expect("a directory");
         let config = NodeHostConfig { data_dir: dir.path().into(), host_id: HostId(1), ..NodeHostConfig::default() };
         let host = NodeHost::open(config.clone()).expect("opens");

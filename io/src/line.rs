@@ -66,6 +66,11 @@ impl<J> Line<J> {
             return None;
         }
         let job = state.waiting.pop_front()?;
+        if state.waiting.is_empty() {
+            // A burst may have queued a job per group.
+            const JOBS_KEPT: usize = 256;
+            state.waiting.shrink_to(JOBS_KEPT);
+        }
         let id = id(&job);
         state.counted += 1;
         state.steps.extend(id.map(|id| Step { id, replaced: false, stuck: false }));

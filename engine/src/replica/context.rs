@@ -68,6 +68,10 @@ impl StepContext {
         self.outbound.shrink();
         self.pipeline.shrink();
         self.deferred.shrink_to_fit();
+        for (tasks, inbox) in self.apply.iter_mut().zip(&self.io.host.apply) {
+            tasks.shrink_to_fit();
+            inbox.shrink();
+        }
     }
 }
 

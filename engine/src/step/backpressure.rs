@@ -36,6 +36,12 @@ pub(super) struct Backpressure {
 }
 
 impl Backpressure {
+    pub(super) fn shrink(&mut self, table: &mut ReplicaTable) {
+        self.evictable.retain(|at| table.replica_at(*at).is_some());
+        self.paused.shrink_to_fit();
+        self.evictable.shrink_to_fit();
+    }
+
     pub(super) fn pause(&mut self, replica: &mut Replica) {
         if replica.flow.set_paused(true) {
             sometimes!("proposals-wait-for-the-disk");

@@ -300,6 +300,8 @@ impl StepWorker {
     fn shrink(&mut self) {
         self.cx.shrink();
         self.table.shrink();
+        self.wheel.shrink();
+        self.backpressure.shrink(&mut self.table);
         self.teardown.shrink();
         self.inbound.shrink();
         self.ready.shrink_to_fit();

@@ -106,6 +106,12 @@ impl TimingWheel {
         self.due = due;
     }
 
+    /// Frees unused capacity.
+    pub(crate) fn shrink(&mut self) {
+        self.earliest.shrink_to_fit();
+        self.buckets.iter_mut().for_each(Vec::shrink_to_fit);
+    }
+
     /// A time at or before the next deadline, if there is one.
     pub fn next(&self) -> Option<Time> {
         let start = (self.tick + 1) % BUCKETS as u64;

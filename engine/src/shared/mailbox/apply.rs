@@ -62,6 +62,12 @@ impl ApplyInbox {
         self.queue.next(runner)
     }
 
+    pub(crate) fn shrink(&self) {
+        self.tasks.lock().shrink_to_fit();
+        self.done.lock().shrink_to_fit();
+        self.queue.shrink();
+    }
+
     /// Drops all tasks after the worker has exited.
     pub fn clear(&self) {
         let (tasks, done) = (std::mem::take(&mut *self.tasks.lock()), std::mem::take(&mut *self.done.lock()));

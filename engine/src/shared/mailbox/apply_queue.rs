@@ -153,6 +153,12 @@ impl State {
 }
 
 impl ApplyQueue {
+    pub(crate) fn shrink(&self) {
+        let mut state = self.0.lock();
+        state.tasks.shrink_to_fit();
+        state.busy.shrink_to_fit();
+    }
+
     /// Takes new tasks and job completions. Returns whether there were any, or `None` if `runner` was replaced.
     pub(crate) fn refill(
         &self,
