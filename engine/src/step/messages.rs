@@ -157,10 +157,8 @@ impl StepWorker {
             self.cx.outbound.expedite(now, from);
         }
         match message.body {
-            Body::Forward(ref run) if run.has_config() => {
-                if replica.refuse_misplaced(message.from, run) {
-                    return self.table.activate(slot);
-                }
+            Body::Forward(ref run) if run.has_config() && replica.refuse_misplaced(message.from, run) => {
+                return self.table.activate(slot);
             }
             // Only members may request a leader transfer.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {

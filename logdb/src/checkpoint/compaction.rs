@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+type KeyRange = Range<Vec<u8>>;
+
 /// A key range is compacted only if that rewrites at most this many bytes for each byte freed. Otherwise compacting
 /// groups one by one would take quadratic time.
 const AMPLIFICATION_MAX: u64 = 16;
@@ -59,7 +61,7 @@ impl RowGarbage {
     }
 
     /// Returns the key ranges to compact now.
-    pub(crate) fn plan(&self, shared: &Shared) -> Result<Vec<Range<Vec<u8>>>, Failed> {
+    pub(crate) fn plan(&self, shared: &Shared) -> Result<Vec<KeyRange>, Failed> {
         shared.kv.flush()?;
         let (mut ranges, live_bytes) = measure(shared)?;
         // Freshly flushed files span all groups, so compacting any range may rewrite the rows of all.
@@ -78,12 +80,12 @@ impl RowGarbage {
     }
 }
 
-fn all_keys() -> Range<Vec<u8>> {
+fn all_keys() -> KeyRange {
     log_key(GroupId(0), Index::ZERO)..log_key(GroupId(u64::MAX), Index(u64::MAX))
 }
 
 /// Returns the key ranges that are worth compacting, and the size of all live rows.
-fn measure(shared: &Shared) -> Result<(Vec<Range<Vec<u8>>>, u64), Failed> {
+fn measure(shared: &Shared) -> Result<(Vec<KeyRange>, u64), Failed> {
     let mut live = Vec::new();
     shared.kv.scan(Table::State, &[], &mut |key, value| {
         if let Some(group) = group_of_key(key)
