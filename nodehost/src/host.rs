@@ -398,9 +398,9 @@ impl NodeHost {
     /// The request waits for the replica to unload, writes a durable tombstone and deletes the files. The replica ID
     /// cannot be used on this host again, but the group can return under a new replica ID.
     ///
-    /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if it is still running, this call
-    /// blocks for up to 5 seconds to check its membership and, if it was removed, up to 30 more until it stops. A call
-    /// from a state machine's `apply` does not wait.
+    /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if it is still running and knows
+    /// a leader, this call blocks for a read round trip (at most 5 seconds) to check its membership and, if it was
+    /// removed, for up to 30 seconds until it stops. A call from a state machine's `apply` does not wait.
     ///
     /// # Errors
     /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::NotHere`]

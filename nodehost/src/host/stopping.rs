@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// The longest wait for a stop that is known to be coming. It may include an election, or closing on-disk storage.
 const STOP_WAIT: Duration = Duration::from_secs(30);
-/// The longest wait to learn whether a replica is still a member. All of it is spent if the group has no quorum.
+/// The longest wait to learn whether a replica is still a member. All of it is spent if its leader does not answer.
 const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 
 impl NodeHost {
@@ -36,11 +36,14 @@ impl Replica {
     pub(super) fn await_removal(&self) -> bool {
         if !is_worker_thread() {
             let is_removed = || self.membership().removed.contains(&self.replica());
-            let deadline = after(MEMBERSHIP_WAIT);
-            // After a linearizable read, the local membership includes every completed change.
-            let read = self.read_index(MEMBERSHIP_WAIT).map(|read| read.wait_timeout(MEMBERSHIP_WAIT));
-            if !matches!(read, Ok(Ok(Ok(_)))) {
-                wait_until(deadline, || self.shared.is_closed());
+            // Without a leader there is nobody to ask, and a joining replica may never have one.
+            if self.shared.leader().is_some() {
+                let deadline = after(MEMBERSHIP_WAIT);
+                // After a linearizable read, the local membership includes every completed change.
+                let read = self.read_index(MEMBERSHIP_WAIT).map(|read| read.wait_timeout(MEMBERSHIP_WAIT));
+                if !matches!(read, Ok(Ok(Ok(_)))) {
+                    wait_until(deadline, || self.shared.is_closed());
+                }
             }
             wait_until(after(STOP_WAIT), || !is_removed() || self.shared.is_closed());
         }

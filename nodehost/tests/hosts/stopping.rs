@@ -138,6 +138,7 @@ fn data_is_removed_right_after_the_replica() {
     for g in 1..=4 {
         let leader = cluster.leader(g);
         let (gone, asker) = ((leader + g as usize % 2) % 3, if g == 1 { leader } else { (leader + 2) % 3 });
+        until("the replica to know its leader", || cluster.group(gone, g).leader());
         let remove_data = || cluster.host(gone).remove_data(GroupId(g)).and_then(Pending::wait);
         assert_eq!(remove_data(), Err(RequestError::StillRunning(GroupId(g))));
         change(&cluster.group(asker, g), ConfigChange::new().remove(ReplicaId(gone as u64 + 1))).unwrap();
@@ -160,4 +161,14 @@ fn failed_replica_is_not_ready_until_it_is_restarted_or_deleted() {
     assert_eq!(host.wait_ready(PATIENCE), Ok(()));
     host.stop_replica(GroupId(1)).unwrap();
     assert_eq!(host.wait_ready(PATIENCE), Ok(()), "a requested stop is not a failure");
+}
+
+/// If each call waited five seconds for a leader, this would hang for hours.
+#[test]
+fn removing_the_data_of_a_joining_replica_is_refused_without_waiting() {
+    let cluster = Cluster::start(0, 0);
+    cluster.join(1, 1, 2).unwrap();
+    for _ in 0..10_000 {
+        assert_eq!(cluster.host(1).remove_data(GroupId(1)).err(), Some(RequestError::StillRunning(GroupId(1))));
+    }
 }
