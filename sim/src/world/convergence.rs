@@ -2,12 +2,15 @@
 
 use super::World;
 use crate::env::host::SimHost;
+use longboat_logdb::LogDb;
 use longboat_raft::{GroupId, HostId, Time};
 
 /// After all faults healed, every group acknowledges a write within this time, in nanoseconds.
 const PROGRESS_NANOS: u64 = 10_000_000_000;
 /// Or within so many election timeouts, where these are long.
 const PROGRESS_ELECTIONS: u64 = 25;
+/// The size, in percent of its bound, above which a journal needs extra time to be checkpointed.
+const BACKLOG_PERCENT: u32 = 2000;
 /// After all faults healed, all replicas are equal within this time, in nanoseconds: a snapshot transfer whose last
 /// words were lost is given up by its sender after 30 s.
 const CONVERGE_NANOS: u64 = 45_000_000_000;
@@ -22,6 +25,7 @@ impl World {
     /// Checks that every group makes progress and that all replicas come to the same state; and, where groups quiesce, that all
     /// of them do, and wake again.
     pub fn converge(&mut self) {
+        self.drain_journals();
         let healed = self.now();
         self.progress();
         if self.around.swarm.operations.is_on() {
@@ -37,6 +41,21 @@ impl World {
         }
         if self.around.swarm.imports && !self.around.oracle.is_violated() {
             self.import_one();
+        }
+    }
+
+    /// Waits while journals that are far over their bound keep shrinking. They hold proposals back by design, for a time
+    /// that depends on their size.
+    fn drain_journals(&mut self) {
+        let mut before = u64::MAX;
+        while !self.around.oracle.is_violated() {
+            let journals = self.hosts.iter().filter_map(|host| Some(host.life.as_ref()?.host.writer.log().stats()));
+            let backlog = journals.filter(|log| log.pressure_percent > BACKLOG_PERCENT).map(|log| log.live_bytes).sum();
+            if backlog == 0 || backlog >= before {
+                return;
+            }
+            before = backlog;
+            self.run_until(self.now().plus_nanos(PROGRESS_NANOS), |_| false);
         }
     }
 

@@ -86,6 +86,12 @@ fn a_life_on_a_new_store_is_the_newest_whatever_the_clock_says() {
     judge(run(18669, Trace::default()), "");
 }
 
+/// Elections in 181 groups fill hundreds of tiny segments, which one host checkpoints one at a time.
+#[test]
+fn writes_resume_once_a_long_journal_backlog_is_checkpointed() {
+    judge(run(100_985, Trace::default()), "");
+}
+
 /// Without pre-vote its elections would have said so.
 #[test]
 fn a_replica_without_state_tells_its_leader_of_a_later_term() {
