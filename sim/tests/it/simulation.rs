@@ -86,6 +86,12 @@ fn a_life_on_a_new_store_is_the_newest_whatever_the_clock_says() {
     judge(run(18669, Trace::default()), "");
 }
 
+/// A follower asks for a replacement while the group stays in a joint configuration.
+#[test]
+fn a_refused_replacement_is_retried_after_a_pause() {
+    judge(run(102_939, Trace::default()), "");
+}
+
 /// Elections in 181 groups fill hundreds of tiny segments, which one host checkpoints one at a time.
 #[test]
 fn writes_resume_once_a_long_journal_backlog_is_checkpointed() {

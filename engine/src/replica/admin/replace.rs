@@ -24,6 +24,8 @@ enum Step {
     Look(Index),
     /// Its change is proposed.
     Proposed(ChangeState),
+    /// The leader refused the change for a transient reason. The next attempt follows a pause.
+    Refused,
     /// The membership records the intent, and the leader carries it out.
     UnderWay,
     /// Done, and waiting for the remaining members to know that durably. The time bounds the wait on a replica that may
@@ -101,6 +103,7 @@ impl Replace {
             | Step::Asked(_, again)
             | Step::Settling(again)
             | Step::Proposed(ChangeState::Forwarded(_, _, again)) => again.min(self.reply.deadline),
+            Step::Refused => Time::ZERO,
             _ => self.reply.deadline,
         }
     }
@@ -139,7 +142,7 @@ impl Replace {
     pub(crate) fn refused(&mut self, error: &RequestError) {
         match error {
             RequestError::ConfigRefused(why) if !is_transient(*why) => self.reply.resolve(Err(error.clone())),
-            _ => self.ask_again(),
+            _ => self.step = Step::Refused,
         }
     }
 
@@ -164,6 +167,7 @@ impl Replace {
                 let context = replica.ask_for_index(now);
                 self.step = Step::Asked(context, replica.retry_after(now));
             }
+            Step::Refused => self.step = Step::Ask(replica.retry_after(now)),
             Step::Look(index) if replica.core.handed() >= index => self.look(replica, now, sequences),
             Step::UnderWay => match judge(&self.what, replica.core.membership()) {
                 Decision::Done => self.settle(replica, replica.retry_after(now), now),
