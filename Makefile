@@ -3,6 +3,8 @@
 .PHONY: help demo demo-repair check test verify plants models compat chaos fuzz lint fmt bench bench-report setup
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
+# Many tests mostly wait for timers and syncs.
+export RUST_TEST_THREADS ?= $(shell expr 2 \* $$(nproc))
 
 MINUTES = 10
 SECONDS = 60
