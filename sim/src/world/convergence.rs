@@ -11,6 +11,8 @@ const PROGRESS_NANOS: u64 = 10_000_000_000;
 const PROGRESS_ELECTIONS: u64 = 25;
 /// The size, in percent of its bound, above which a journal needs extra time to be checkpointed.
 const BACKLOG_PERCENT: u32 = 2000;
+/// The most extra time that it gets, in nanoseconds.
+const BACKLOG_NANOS: u64 = 180_000_000_000;
 /// After all faults healed, all replicas are equal within this time, in nanoseconds: a snapshot transfer whose last
 /// words were lost is given up by its sender after 30 s.
 const CONVERGE_NANOS: u64 = 45_000_000_000;
@@ -44,18 +46,16 @@ impl World {
         }
     }
 
-    /// Waits while journals that are far over their bound keep shrinking. They hold proposals back by design, for a time
-    /// that depends on their size.
+    /// Waits for journals that are far over their bound. They hold proposals back by design, for a time that depends on
+    /// their size.
     fn drain_journals(&mut self) {
-        let mut before = u64::MAX;
-        while !self.around.oracle.is_violated() {
-            let journals = self.hosts.iter().filter_map(|host| Some(host.life.as_ref()?.host.writer.log().stats()));
-            let backlog = journals.filter(|log| log.pressure_percent > BACKLOG_PERCENT).map(|log| log.live_bytes).sum();
-            if backlog == 0 || backlog >= before {
-                return;
-            }
-            before = backlog;
-            self.run_until(self.now().plus_nanos(PROGRESS_NANOS), |_| false);
+        let has_backlog = |world: &Self| {
+            let mut lives = world.hosts.iter().filter_map(|host| host.life.as_ref());
+            lives.any(|life| life.host.writer.log().stats().pressure_percent > BACKLOG_PERCENT)
+        };
+        let by = self.now().plus_nanos(BACKLOG_NANOS);
+        while has_backlog(self) && self.now() < by && !self.around.oracle.is_violated() {
+            self.run_until(self.now().plus_nanos(PROBE_NANOS), |_| false);
         }
     }
 
