@@ -151,10 +151,9 @@ fn cluster_restarts_with_every_host_at_the_former_address_of_another() {
 fn leader_is_elected_after_all_hosts_restart_with_empty_logs() {
     let mut cluster = Cluster::start(1, 0);
     cluster.put(0, 1, 5);
-    for i in 0..3 {
-        cluster.read(i, 1);
-        compact(&cluster.group(i, 1));
-    }
+    // All catch up first: a follower that installs the leader's snapshot has nothing to save.
+    (0..3).for_each(|i| assert_eq!(cluster.read(i, 1), [5]));
+    (0..3).for_each(|i| compact(&cluster.group(i, 1)));
     (0..3).for_each(|i| cluster.close(i));
     (0..3).for_each(|i| cluster.open(i));
     assert_eq!(cluster.put(1, 1, 6), 2);
