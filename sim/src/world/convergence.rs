@@ -2,17 +2,12 @@
 
 use super::World;
 use crate::env::host::SimHost;
-use longboat_logdb::LogDb;
 use longboat_raft::{GroupId, HostId, Time};
 
 /// After all faults healed, every group acknowledges a write within this time, in nanoseconds.
 const PROGRESS_NANOS: u64 = 10_000_000_000;
 /// Or within so many election timeouts, where these are long.
 const PROGRESS_ELECTIONS: u64 = 25;
-/// The size, in percent of its bound, above which a journal needs extra time to be checkpointed.
-const BACKLOG_PERCENT: u32 = 2000;
-/// The most extra time that it gets, in nanoseconds.
-const BACKLOG_NANOS: u64 = 180_000_000_000;
 /// After all faults healed, all replicas are equal within this time, in nanoseconds: a snapshot transfer whose last
 /// words were lost is given up by its sender after 30 s.
 const CONVERGE_NANOS: u64 = 45_000_000_000;
@@ -27,7 +22,6 @@ impl World {
     /// Checks that every group makes progress and that all replicas come to the same state; and, where groups quiesce, that all
     /// of them do, and wake again.
     pub fn converge(&mut self) {
-        self.drain_journals();
         let healed = self.now();
         self.progress();
         if self.around.swarm.operations.is_on() {
@@ -43,19 +37,6 @@ impl World {
         }
         if self.around.swarm.imports && !self.around.oracle.is_violated() {
             self.import_one();
-        }
-    }
-
-    /// Waits for journals that are far over their bound. They hold proposals back by design, for a time that depends on
-    /// their size.
-    fn drain_journals(&mut self) {
-        let has_backlog = |world: &Self| {
-            let mut lives = world.hosts.iter().filter_map(|host| host.life.as_ref());
-            lives.any(|life| life.host.writer.log().stats().pressure_percent > BACKLOG_PERCENT)
-        };
-        let by = self.now().plus_nanos(BACKLOG_NANOS);
-        while has_backlog(self) && self.now() < by && !self.around.oracle.is_violated() {
-            self.run_until(self.now().plus_nanos(PROBE_NANOS), |_| false);
         }
     }
 
