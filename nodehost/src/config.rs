@@ -101,7 +101,8 @@ pub struct NodeHostConfig {
     pub journal_segment_bytes: u64,
     /// A soft limit on the size of the journal. Default: 1 GiB. Range: twice `journal_segment_bytes` to 1 TiB.
     pub journal_bytes_max: u64,
-    /// The size of each replica's cache of durable, applied entries, which serves slightly lagging followers.
+    /// The size of each replica's cache of durable, applied entries that a lagging follower still needs. All caches
+    /// together are limited to an eighth of `log_memory_bytes_max`.
     /// Default: 1 MiB. Range: 0 to 1 GiB.
     pub log_cache_bytes_max: usize,
     /// The memory limit for the log entries of all replicas on the host. Above it, proposals fail with
@@ -290,9 +291,10 @@ pub struct GroupConfig {
     pub election_timeout_ms: u64,
     /// The interval between a leader's heartbeats. Default: 250 ms. Range: 1 to 60,000 ms.
     ///
-    /// Heartbeats also detect lost messages, and are sent only to followers that are not receiving entries. A quarter
-    /// of the election timeout tolerates three lost or late heartbeats. With thousands of active groups, a shorter
-    /// interval costs CPU time for no benefit.
+    /// Heartbeats detect lost messages. A follower that is up to date gets none, because heartbeats between the hosts
+    /// stand for them. That needs `pre_vote`, `check_quorum`, a `quiesce_after_ms` above 0, and a
+    /// [`suspect_after_ms`](NodeHostConfig::suspect_after_ms) of at most the election timeout. A quarter of the election
+    /// timeout tolerates three lost or late heartbeats.
     pub heartbeat_interval_ms: u64,
     /// The maximum size of unapplied entries in memory. Above it, the group's proposals fail with
     /// [`Busy`](crate::RequestError::Busy). Default: 64 MiB. Range: 64 KiB to 1 GiB.

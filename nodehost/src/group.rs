@@ -127,7 +127,9 @@ impl<S: Machine> Group<S> {
         I::IntoIter: ExactSizeIterator,
     {
         let deadline = self.shared.deadline_after(timeout);
-        self.shared.enqueue::<S>(commands.into_iter(), options, deadline).map(PendingBatch::new)
+        self.shared
+            .enqueue::<S>(commands.into_iter(), options, deadline)
+            .map(|parts| PendingBatch::new(parts.into_vec()))
     }
 
     /// Performs a linearizable read on any replica. The answer reflects every proposal that completed before this call.

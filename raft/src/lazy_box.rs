@@ -24,6 +24,11 @@ impl<T: Emptied> LazyBox<T> {
         self.0.as_deref_mut()
     }
 
+    /// Whether the value is empty. Cheap if it is not allocated.
+    pub fn is_empty(&self) -> bool {
+        self.0.as_deref().is_none_or(T::is_emptied)
+    }
+
     /// Frees the allocation if the value is empty.
     pub fn shrink(&mut self) {
         if self.0.as_deref().is_some_and(T::is_emptied) {
@@ -34,6 +39,29 @@ impl<T: Emptied> LazyBox<T> {
     /// Takes the value and leaves the empty one.
     pub fn take(&mut self) -> T {
         self.0.take().map_or_else(T::default, |held| *held)
+    }
+}
+
+/// Allocations that move between the boxes in use. With thousands of mostly empty boxes, that keeps few allocations, and
+/// those in the CPU cache.
+#[derive(Debug, Default)]
+pub struct BoxPool<T>(Vec<Box<T>>);
+
+impl<T: Emptied> BoxPool<T> {
+    /// The most allocations kept.
+    const SPARES_MAX: usize = 1024;
+
+    /// Gives the box an allocation, unless it has one.
+    pub fn fill(&mut self, lazy: &mut LazyBox<T>) {
+        if lazy.0.is_none() {
+            lazy.0 = self.0.pop();
+        }
+    }
+
+    /// Takes the box's allocation if its value is empty.
+    pub fn recycle(&mut self, lazy: &mut LazyBox<T>) {
+        let spare = lazy.0.take_if(|value| value.is_emptied());
+        self.0.extend(spare.filter(|_| self.0.len() < Self::SPARES_MAX));
     }
 }
 

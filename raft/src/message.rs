@@ -59,13 +59,17 @@ pub enum Body {
         commit: Index,
         /// The leader's newest read round, 0 if none is in progress.
         read_round: u64,
+        /// Offers the follower to stop its election timer, and leave failure detection to its host.
+        delegate: bool,
     },
-    /// The answer to a heartbeat.
+    /// The answer to a heartbeat. Also sent unprompted, to revoke a delegation.
     HeartbeatResponse {
         /// The read round of the heartbeat.
         read_round: u64,
         /// Whether the follower's host has no capacity for entries.
         overloaded: bool,
+        /// Whether the follower has left failure detection to its host.
+        delegated: bool,
     },
     /// The commit index moved and nothing else did.
     Commit {

@@ -9,6 +9,7 @@
 use crate::error::RequestError;
 use crate::sync::{Condvar, Mutex};
 use longboat_raft::plant;
+use smallvec::SmallVec;
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
@@ -37,7 +38,7 @@ impl<T> Slot<T> {
 }
 
 struct Slots<T> {
-    slots: Vec<Slot<T>>,
+    slots: SmallVec<[Slot<T>; 1]>,
     /// Threads blocked in `wait`.
     blocked: u32,
 }
@@ -60,12 +61,12 @@ pub struct Completion<T> {
 impl<T: Send + 'static> Completion<T> {
     /// Creates a completion. Slots are created on first use, so adding a request to a chunk takes no lock here.
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { inner: Mutex::new(Slots { slots: Vec::new(), blocked: 0 }), ready: Condvar::new() })
+        Arc::new(Self { inner: Mutex::new(Slots { slots: SmallVec::new(), blocked: 0 }), ready: Condvar::new() })
     }
 
     /// Resolves consecutive slots, starting at `first`, under one lock. Resolved slots keep their outcome.
     pub fn complete(&self, first: u32, results: impl ExactSizeIterator<Item = Result<T, RequestError>>) {
-        let mut wakers: Vec<Waker> = Vec::new();
+        let mut wakers: SmallVec<[Waker; 2]> = SmallVec::new();
         let before = plant::is("waiters-counted-too-early").then(|| self.inner.lock().blocked > 0);
         let blocked = {
             let mut inner = self.inner.lock();

@@ -26,6 +26,7 @@ mod explore;
 mod forwarded;
 mod hash;
 mod node;
+mod read_checks;
 mod state;
 mod trace;
 

@@ -11,6 +11,7 @@ pub mod origins;
 pub mod quiesce;
 pub mod replay;
 pub mod resources;
+pub mod scale;
 
 /// Planted bugs, each with the scenario that detects it.
 pub const DETECTORS: &[(&str, fn())] = &[

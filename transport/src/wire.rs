@@ -21,8 +21,8 @@ pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
 pub(crate) use downgrade::to_level_zero;
 pub use host::{
-    DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, OriginNotice, QuiescedGroup, QuiescedSum, Side,
-    Starts, StoppedReplica,
+    DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, OriginNotice, QuiescedGroup, QuiescedSum,
+    ReadCheck, Side, Starts, StoppedReplica,
 };
 pub use read::{Incoming, Messages, for_each_group, messages, messages_for};
 
@@ -155,6 +155,8 @@ mod flag {
     pub(super) const GRANTED: u8 = 4;
     /// The sender of a heartbeat response cannot accept more entries.
     pub(super) const OVERLOADED: u8 = 1;
+    /// A heartbeat offers delegation, or its response reports it. Builds that do not know this flag ignore it.
+    pub(super) const DELEGATE: u8 = 2;
     /// A read index response carries an index.
     pub(super) const SOME: u8 = 1;
 }

@@ -14,8 +14,8 @@
 
 use crate::events::ReplicaEvent;
 use crate::shared::{
-    ApplyItem, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Recovery, ReplicaKey, SaveTask,
-    SendTicket, Stalled, Waiter, reason,
+    ApplyItem, ApplyItems, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Recovery, ReplicaKey,
+    SaveTask, SendTicket, Stalled, Waiter, reason,
 };
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
@@ -95,17 +95,19 @@ impl ApplyWorker {
     }
 
     /// Runs one group's items. A panic affects only that group.
-    fn run(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>, round: &mut Round) {
+    fn run(&self, shared: &Arc<GroupShared>, items: ApplyItems, round: &mut Round) {
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| self.run_items(shared, items, round))) {
             shared.machine_failed(format!("invariant violation in an apply task: {}", panic_text(&*panic)));
         }
     }
 
-    fn run_items(&self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>, round: &mut Round) {
-        let (mut items, start) = (VecDeque::from(items), round.now);
+    fn run_items(&self, shared: &Arc<GroupShared>, mut items: ApplyItems, round: &mut Round) {
+        // A single item needs no queue.
+        let mut only = if items.spilled() { None } else { items.pop() };
+        let (mut items, start) = (VecDeque::from(items.into_vec()), round.now);
         let machine = &shared.machine;
         let mut guard = Some(machine.lock());
-        while let Some(mut item) = items.pop_front() {
+        while let Some(mut item) = only.take().or_else(|| items.pop_front()) {
             let failed = shared.refusal().or_else(|| state_lost(shared, &item));
             if needs_no_views(shared, &item, failed.is_none()) {
                 items.push_front(item);

@@ -360,6 +360,13 @@ impl Starter {
         mix(seed, count, 1) | 1
     }
 
+    /// Whether the replica leaves failure detection to the hosts. That must be no slower than its own timeout, and a
+    /// follower that times out by mistake must not disrupt its leader.
+    fn delegates(&self, config: &ReplicaConfig) -> bool {
+        let is_prompt = self.host.config.suspect_after_nanos <= config.election_timeout_nanos;
+        is_prompt && config.pre_vote && config.check_quorum && config.quiesce_after_nanos > 0
+    }
+
     fn core_config(&self, config: &ReplicaConfig, seed: u64) -> CoreConfig {
         CoreConfig {
             replica: config.replica,
@@ -379,6 +386,8 @@ impl Starter {
             preferred: config.preferred,
             witness: config.witness,
             quiesce_after_nanos: config.quiesce_after_nanos,
+            delegates: self.delegates(config),
+            paced_elections: true,
             disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
             ..CoreConfig::default()
         }

@@ -4,4 +4,5 @@ pub(crate) mod failure_detector;
 pub(crate) mod origin;
 pub(crate) mod outbound;
 pub mod outbox;
+pub(crate) mod read_checks;
 pub(crate) mod upgrade;

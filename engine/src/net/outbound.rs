@@ -3,6 +3,7 @@
 use crate::net::failure_detector::{SendToHost, send_gone_to_all};
 use crate::net::origin::send_notices;
 use crate::net::outbox::{Outbox, Unsent};
+use crate::net::read_checks::ReadChecks;
 use crate::shared::{HostShared, Peer};
 use longboat_raft::{GroupId, History, HostId, Message, Time};
 use longboat_transport::Transport;
@@ -18,6 +19,7 @@ const QUEUE_POLL_NANOS: u64 = 20_000_000;
 pub(crate) struct Outbound {
     transport: Arc<dyn Transport>,
     early: Outbox,
+    pub(crate) read_checks: ReadChecks,
     unsent: Vec<(GroupId, Unsent)>,
     /// The peers whose append queues may have waiting groups.
     watched: Vec<Arc<Peer>>,
@@ -28,10 +30,11 @@ pub(crate) struct Outbound {
 }
 
 impl Outbound {
-    pub(crate) fn new(transport: Arc<dyn Transport>) -> Self {
+    pub(crate) fn new(transport: Arc<dyn Transport>, read_checks: ReadChecks) -> Self {
         Self {
             transport,
             early: Outbox::default(),
+            read_checks,
             unsent: Vec::new(),
             watched: Vec::new(),
             poll_at: None,
@@ -86,6 +89,7 @@ impl Outbound {
 
     /// Sends the queued messages. Returns the entries that did not leave this host.
     pub(crate) fn flush(&mut self, now: Time) -> Vec<(GroupId, Unsent)> {
+        self.read_checks.flush(&*self.transport);
         self.early.send(now, &*self.transport, &mut self.unsent);
         std::mem::take(&mut self.unsent)
     }
@@ -107,5 +111,6 @@ impl Outbound {
 
     pub(crate) fn shrink(&mut self) {
         self.early.shrink();
+        self.read_checks.shrink();
     }
 }

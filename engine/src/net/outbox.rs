@@ -1,12 +1,11 @@
 //! Batches a round's messages into one frame per remote host and lane.
 //!
-//! A frame with only commit indexes is delayed by up to `COMMIT_HOLD_NANOS`. The next append usually carries the index
-//! sooner, so a single write wakes each follower once instead of twice. Hosts that forward proposals or request read
-//! indexes are exempt, so the delay never holds up a follower's own requests.
+//! Commit indexes travel with the appends, which saves a frame and a wakeup of the follower's host. A frame with only
+//! commit indexes is delayed by up to `COMMIT_HOLD_NANOS` for the next append. Hosts that forward proposals or request
+//! read indexes get theirs at once on the control lane, so the delay never holds up a follower's own requests.
 //!
-//! Invariants: a delayed message is sent with the next frame to its host, or when the delay ends. Appends to a host
-//! leave in order and without gaps: after a dropped bulk frame the round's later ones are dropped too, and all are
-//! reported.
+//! Invariant: appends to a host leave in order and without gaps. After a dropped bulk frame the round's later ones are
+//! dropped too, and all are reported.
 
 use ahash::AHashMap;
 use longboat_raft::{Body, GroupId, History, HostId, Index, Message, RefusedForward, RefusedReason, ReplicaId, Time};
@@ -16,11 +15,9 @@ use longboat_transport::{Lane, Sent, Transport};
 /// The size at which a frame is finished before the round ends.
 const FRAME_FLUSH_BYTES: usize = 1 << 20;
 
-/// How long a commit index waits to be piggybacked: a few round trips of a sequential client, yet too short to notice
-/// on a follower.
-const COMMIT_HOLD_NANOS: u64 = 250_000;
-/// The most delayed commit indexes per host. A worker with more is busy, and its next round is imminent anyway.
-const COMMITS_HELD_MAX: usize = 8;
+/// How long a commit index waits for an append: longer than the gaps between those of a busy host, yet too short to
+/// notice on a follower.
+const COMMIT_HOLD_NANOS: u64 = 2_000_000;
 /// How long a host is exempt from the delay after a request.
 const PROMPT_NANOS: u64 = 100_000_000;
 
@@ -68,12 +65,13 @@ struct HostOut {
     framed: usize,
     /// The transport has dropped a bulk frame of this round.
     dropped: bool,
-    /// The delayed commit indexes of at most [`COMMITS_HELD_MAX`] groups.
-    commits: Vec<(GroupId, History, Message)>,
-    /// Their deadline, set by the first round that delayed one.
+    /// The bulk frame has more than commit indexes.
+    is_urgent: bool,
+    /// When the delayed commit indexes must leave, set by the first round that delayed one.
     commits_due: Option<Time>,
-    /// Nothing is delayed until this time.
+    /// Nothing is delayed until this time, and whether that was so in the last round.
     prompt_until: Time,
+    is_prompt: bool,
 }
 
 impl HostOut {
@@ -85,7 +83,8 @@ impl HostOut {
             entries: Vec::new(),
             framed: 0,
             dropped: false,
-            commits: Vec::new(),
+            is_urgent: false,
+            is_prompt: false,
             commits_due: None,
             prompt_until: Time::ZERO,
         }
@@ -102,39 +101,17 @@ impl HostOut {
         }
         let first_entry = self.framed;
         if lane == Lane::Bulk {
-            self.framed = self.entries.len();
+            (self.framed, self.is_urgent) = (self.entries.len(), false);
         }
         Some(OutFrame { to: self.host, lane, parts: self.builder(lane).finish(), first_entry })
     }
 
-    /// Delays a commit index if possible. It replaces one for the same member that it subsumes.
-    fn keeps(&mut self, group: GroupId, history: History, message: &Message) -> bool {
-        let is_commit = matches!(message.body, Body::Commit { .. });
-        if is_commit || matches!(message.body, Body::Append { .. }) {
-            self.commits.retain(|(kept, _, of)| (*kept, of.to) != (group, message.to));
-        }
-        let keeps = is_commit && self.commits.len() < COMMITS_HELD_MAX;
-        if keeps {
-            self.commits.push((group, history, message.clone()));
-        }
-        keeps
-    }
-
-    /// Whether only commit indexes are queued and may still wait. Sets their deadline.
+    /// Whether the bulk frame has only commit indexes that may still wait. Sets their deadline.
     fn waits(&mut self, now: Time) -> bool {
-        if self.commits.is_empty() || now < self.prompt_until || !(self.control.is_empty() && self.bulk.is_empty()) {
-            return false;
-        }
-        let due = *self.commits_due.get_or_insert(now.plus_nanos(COMMIT_HOLD_NANOS));
-        now < due
-    }
-
-    /// Releases the delayed commit indexes for sending.
-    fn release(&mut self) {
-        self.commits_due = None;
-        for (group, history, message) in self.commits.drain(..) {
-            self.control.push(group, history, &message);
-        }
+        let may_wait = !(self.bulk.is_empty() || self.is_urgent || self.is_prompt);
+        let due = may_wait.then(|| self.commits_due.unwrap_or(now.plus_nanos(COMMIT_HOLD_NANOS)));
+        self.commits_due = due.filter(|&due| now < due);
+        self.commits_due.is_some()
     }
 }
 
@@ -148,8 +125,9 @@ pub struct Outbox {
 
 impl Outbox {
     /// The lane on which a message travels: bulk never delays control.
-    fn lane(message: &Message) -> Lane {
+    fn lane(message: &Message, is_prompt: bool) -> Lane {
         match &message.body {
+            Body::Commit { .. } if !is_prompt => Lane::Bulk,
             // An empty append that overtook entries would be rejected, and they would be sent again.
             Body::Append { .. } => Lane::Bulk,
             // A query about forwarded runs must follow them.
@@ -169,11 +147,9 @@ impl Outbox {
 
     /// Adds a message for `host`.
     pub fn push(&mut self, host: HostId, group: GroupId, history: History, message: &Message) {
-        let lane = Self::lane(message);
         let out = self.host(host);
-        if out.keeps(group, history, message) {
-            return;
-        }
+        let lane = Self::lane(message, out.is_prompt);
+        out.is_urgent |= lane == Lane::Bulk && !matches!(message.body, Body::Commit { .. });
         out.builder(lane).push(group, history, message);
         out.entries.extend(Unsent::of(message).map(|unsent| (group, unsent)));
         if let Some(frame) = out.finish(lane, FRAME_FLUSH_BYTES) {
@@ -189,12 +165,13 @@ impl Outbox {
 
     /// Suspends the delay for a host that is waiting for a commit index.
     pub fn expedite(&mut self, now: Time, host: HostId) {
-        self.host(host).prompt_until = now.plus_nanos(PROMPT_NANOS);
+        let out = self.host(host);
+        (out.prompt_until, out.is_prompt) = (now.plus_nanos(PROMPT_NANOS), true);
     }
 
     /// Whether nothing is queued.
     pub fn is_empty(&self) -> bool {
-        let is_idle = |h: &HostOut| h.control.is_empty() && h.bulk.is_empty() && h.commits.is_empty();
+        let is_idle = |h: &HostOut| h.control.is_empty() && h.bulk.is_empty();
         self.full.is_empty() && self.hosts.iter().all(is_idle)
     }
 
@@ -221,11 +198,11 @@ impl Outbox {
     fn take_due(&mut self, now: Time) -> Vec<OutFrame> {
         let mut frames = std::mem::take(&mut self.full);
         for h in &mut self.hosts {
-            if h.waits(now) {
-                continue;
+            frames.extend(h.finish(Lane::Control, 0));
+            if !h.waits(now) {
+                frames.extend(h.finish(Lane::Bulk, 0));
             }
-            h.release();
-            frames.extend([Lane::Control, Lane::Bulk].into_iter().filter_map(|lane| h.finish(lane, 0)));
+            h.is_prompt = now < h.prompt_until;
         }
         frames
     }
@@ -296,19 +273,19 @@ mod tests {
         assert!(!outbox.is_empty());
         outbox.push(HOST, GroupId(1), HISTORY, &commit(6));
         assert_eq!(sent(&mut outbox, 9 + COMMIT_HOLD_NANOS), []);
-        assert_eq!(sent(&mut outbox, 10 + COMMIT_HOLD_NANOS), [Body::Commit { commit: Index(6) }]);
+        assert_eq!(sent(&mut outbox, 10 + COMMIT_HOLD_NANOS), [commit(5).body, commit(6).body]);
         assert!(outbox.is_empty() && outbox.due().is_none());
     }
 
     #[test]
-    fn an_append_takes_its_place_and_others_go_with_it() {
+    fn delayed_commit_indexes_share_the_frame_of_the_next_append() {
         let mut outbox = Outbox::default();
         outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
         outbox.push(HOST, GroupId(2), HISTORY, &commit(7));
         assert_eq!(sent(&mut outbox, 10), []);
         let append = Body::Append { prev: LogPos::new(Term(1), Index(5)), commit: Index(5), runs: SmallVec::new() };
         outbox.push(HOST, GroupId(1), HISTORY, &message(2, append.clone()));
-        assert_eq!(sent(&mut outbox, 11), [Body::Commit { commit: Index(7) }, append]);
+        assert_eq!(sent(&mut outbox, 11), [commit(5).body, commit(7).body, append]);
         assert!(outbox.is_empty() && outbox.due().is_none());
     }
 
@@ -318,16 +295,10 @@ mod tests {
         outbox.expedite(Time(10), HOST);
         outbox.push(HOST, GroupId(1), HISTORY, &commit(5));
         assert_eq!(sent(&mut outbox, 10), [Body::Commit { commit: Index(5) }]);
+        assert_eq!(sent(&mut outbox, 10 + PROMPT_NANOS), []);
         outbox.push(HOST, GroupId(1), HISTORY, &commit(6));
         assert_eq!(sent(&mut outbox, 10 + PROMPT_NANOS), []);
         outbox.expedite(Time(11 + PROMPT_NANOS), HOST);
         assert_eq!(sent(&mut outbox, 11 + PROMPT_NANOS), [Body::Commit { commit: Index(6) }]);
-    }
-
-    #[test]
-    fn of_many_groups_none_waits() {
-        let mut outbox = Outbox::default();
-        (0..=COMMITS_HELD_MAX as u64).for_each(|group| outbox.push(HOST, GroupId(group), HISTORY, &commit(group)));
-        assert_eq!(sent(&mut outbox, 10).len(), COMMITS_HELD_MAX + 1);
     }
 }

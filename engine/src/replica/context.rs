@@ -4,12 +4,17 @@
 //! entries are queued for apply. So a commit index written then never points past the journal, no entry is written
 //! twice, and a save follows the recovery and the applies that precede it.
 
+use crate::log::inbox::WriterInbox;
 use crate::log::pipeline::WritePipeline;
 use crate::net::outbound::Outbound;
+use crate::net::read_checks::ReadChecks;
 use crate::replica::Replica;
-use crate::shared::{ApplyItem, ApplyTask, GroupShared, LogRequest, SaveOutcome, SnapshotRequest};
+use crate::replica::pending::PendingRequests;
+use crate::replica::tracker::Tracker;
+use crate::shared::{ApplyItems, ApplyTask, GroupShared, Inbox, LogRequest, SaveOutcome, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use crate::util::SlotRef;
+use longboat_raft::lazy_box::BoxPool;
 use std::sync::Arc;
 
 /// Where a replica puts its writes, messages and apply tasks. The worker flushes it once per round.
@@ -20,6 +25,16 @@ pub(crate) struct StepContext {
     /// The round's tasks, by apply worker.
     apply: Vec<Vec<ApplyTask>>,
     deferred: Vec<(SlotRef, Deferred)>,
+    pub(crate) spares: Spares,
+}
+
+/// Empty request buffers, which a replica holds only while it has requests.
+#[derive(Default)]
+pub(crate) struct Spares {
+    pub(super) trackers: BoxPool<Tracker>,
+    pub(super) pending: BoxPool<PendingRequests>,
+    /// Replaces the next client queue that is drained.
+    pub(super) inbox: Option<Box<Inbox>>,
 }
 
 /// Work that waits until the replica's ready handling is done.
@@ -37,13 +52,15 @@ pub(crate) enum Deferred {
 }
 
 impl StepContext {
-    pub(crate) fn new(pipeline: WritePipeline, io: Arc<SnapshotIo>) -> Self {
+    pub(crate) fn new(worker: usize, writer: Arc<WriterInbox>, io: Arc<SnapshotIo>) -> Self {
         let apply = io.host.apply.iter().map(|_| Vec::new()).collect();
-        Self { outbound: Outbound::new(Arc::clone(&io.transport)), io, pipeline, apply, deferred: Vec::new() }
+        let outbound = Outbound::new(Arc::clone(&io.transport), ReadChecks::new(io.host.config.incarnation, worker));
+        let pipeline = WritePipeline::new(worker, writer);
+        Self { outbound, io, pipeline, apply, deferred: Vec::new(), spares: Spares::default() }
     }
 
     /// Queues work for the replica's state machine.
-    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: Vec<ApplyItem>) {
+    pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: ApplyItems) {
         if !items.is_empty() {
             self.apply[shared.apply_worker].push(ApplyTask { shared: Arc::clone(shared), items });
         }
@@ -65,6 +82,7 @@ impl StepContext {
     }
 
     pub(crate) fn shrink(&mut self) {
+        self.spares = Spares::default();
         self.outbound.shrink();
         self.pipeline.shrink();
         self.deferred.shrink_to_fit();

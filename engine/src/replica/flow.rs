@@ -1,9 +1,9 @@
-//! A replica's part in its worker's backpressure.
+//! A replica's part in its worker's queues and counts.
 
 use crate::replica::Replica;
 use longboat_raft::Time;
 
-/// Tracks which of its worker's backpressure queues a replica is in, so that it is in each at most once.
+/// Tracks which of its worker's queues a replica is in, so that it is in each at most once.
 #[derive(Default)]
 pub(crate) struct FlowState {
     /// The log bytes in memory that are charged to the host's budget.
@@ -14,9 +14,46 @@ pub(crate) struct FlowState {
     evictable: bool,
     /// Its core refuses appends.
     overloaded: bool,
+    campaign: Campaign,
+    /// Its timer is in the queue of idle (true) or of probing (false) replicas.
+    timer: Option<bool>,
+    /// It is counted as quiesced.
+    quiesced: bool,
+}
+
+/// A replica's place in the queues for election permits.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Campaign {
+    #[default]
+    None,
+    Queued,
+    /// A request waits for its leader.
+    Urgent,
 }
 
 impl FlowState {
+    /// Returns whether the replica must be added to that queue.
+    pub(crate) fn queue_campaign(&mut self, wanted: Campaign) -> bool {
+        let is_new = wanted > self.campaign;
+        self.campaign = self.campaign.max(wanted);
+        is_new
+    }
+
+    /// Returns whether the replica was queued. It was not if its turn has come in the other queue.
+    pub(crate) fn leave_campaign_queue(&mut self) -> bool {
+        std::mem::take(&mut self.campaign) != Campaign::None
+    }
+
+    /// Returns whether this is a change.
+    pub(crate) fn set_timer_queued(&mut self, is_idle: Option<bool>) -> bool {
+        std::mem::replace(&mut self.timer, is_idle) != is_idle
+    }
+
+    /// Returns the change in the host's count of quiesced replicas.
+    pub(crate) fn set_quiesced(&mut self, quiesced: bool) -> i64 {
+        i64::from(quiesced) - i64::from(std::mem::replace(&mut self.quiesced, quiesced))
+    }
+
     pub(crate) fn charged_bytes(&self) -> usize {
         self.charged_bytes
     }

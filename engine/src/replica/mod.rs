@@ -8,12 +8,12 @@ pub(crate) mod cold;
 pub(crate) mod context;
 pub(crate) mod flow;
 mod forwarded;
+pub(crate) mod liveness;
 mod log;
 mod origin;
 mod pacing;
 pub(crate) mod pending;
 pub(crate) mod proposals;
-pub(crate) mod quiesce;
 mod reads;
 mod ready;
 mod retention;
@@ -26,11 +26,11 @@ pub(crate) mod wait_applied;
 use crate::config::{ReplicaConfig, ReplicaSettings};
 use crate::replica::admin::AdminState;
 use crate::replica::cold::ColdState;
-use crate::replica::context::StepContext;
+use crate::replica::context::{Spares, StepContext};
 use crate::replica::flow::FlowState;
+use crate::replica::liveness::LivenessEntry;
 use crate::replica::pacing::PacedMembers;
 use crate::replica::pending::PendingRequests;
-use crate::replica::quiesce::Quiesced;
 use crate::replica::reads::ReadState;
 use crate::replica::retention::LogRetention;
 use crate::replica::snapshot::state::SnapshotState;
@@ -42,6 +42,7 @@ use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, ReplicaId, Term, Time};
 use longboat_rsm::RequestError;
+use smallvec::smallvec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -93,8 +94,8 @@ pub struct Replica {
     /// The membership that the replica began with on this host.
     initial_membership: Arc<Membership>,
     sending: OutgoingSnapshots,
-    /// Its entry in the quiesce index.
-    pub(crate) quiesced: Option<Box<Quiesced>>,
+    /// Its entry in the liveness index.
+    pub(crate) liveness: Option<Box<LivenessEntry>>,
     /// The version of the peer suspicions that the core knows.
     suspicions: u64,
     /// The version of the peer store table from which the fenced members were computed.
@@ -131,7 +132,7 @@ impl Replica {
             at: SlotRef { slot: 0, generation: 0 },
             initial_membership,
             sending: OutgoingSnapshots::default(),
-            quiesced: None,
+            liveness: None,
             suspicions: 0,
             fences: 0,
         }
@@ -141,7 +142,7 @@ impl Replica {
     pub(crate) fn load(&mut self, cx: &mut StepContext, at: SlotRef) {
         self.at = at;
         if let Some(meta) = self.cold.get_mut().and_then(|s| s.recover_first.take()) {
-            cx.apply(&self.shared, vec![ApplyItem::Recover(meta)]);
+            cx.apply(&self.shared, smallvec![ApplyItem::Recover(meta)]);
         }
         self.publish();
     }
@@ -174,6 +175,26 @@ impl Replica {
         self.shared.shrink();
     }
 
+    /// Frees the entries that nobody needs, and gives up the buffers of finished requests.
+    pub(crate) fn release(&mut self, spares: &mut Spares) {
+        self.core.trim();
+        spares.trackers.recycle(&mut self.tracker);
+        spares.pending.recycle(&mut self.waiting);
+        if self.core.is_quiesced() {
+            self.shrink();
+        }
+    }
+
+    /// Whether the apply worker has work of this replica, as of [`Replica::take_applied`].
+    pub(crate) fn awaits_apply(&self) -> bool {
+        self.core.applied_index() != self.core.handed() || self.tracker.awaits_apply()
+    }
+
+    /// Whether a client waits for this replica's group.
+    pub(crate) fn has_waiting_requests(&self) -> bool {
+        self.tracker.under_way() + self.waiting.count() + self.admin_count() > 0
+    }
+
     /// When the replica next needs ready handling.
     pub fn deadline(&self) -> Time {
         self.core.deadline().min(self.requests_deadline())
@@ -193,10 +214,10 @@ impl Replica {
         self.core.shared_config().heartbeat_interval_nanos
     }
 
-    /// Fires the core's timers, request timeouts and read retries.
-    pub fn advance(&mut self, now: Time) {
-        self.core.advance(now);
+    /// Fires the core's timers, request timeouts and read retries. Received messages have waited for `backlog_nanos`.
+    pub fn advance(&mut self, now: Time, backlog_nanos: u64) {
         self.take_applied();
+        self.core.advance_behind(now, backlog_nanos);
         self.ask_about_forwards(now);
         if let Some(tracker) = self.tracker.get_mut() {
             tracker.expire(now);
@@ -219,12 +240,16 @@ impl Replica {
 
     /// Whether ready handling is needed after a durability notice or an acknowledgement, which affect only the core.
     pub fn has_ready(&self) -> bool {
-        self.core.has_output() || self.core.is_quiesced() || self.core.is_quiescing()
+        self.core.has_output()
+            || self.core.is_quiesced()
+            || self.core.is_quiescing()
+            || self.core.wants_campaign()
+            || self.core.has_liveness_change()
     }
 
     /// Reads the apply worker's progress, if it has work of this replica.
     pub fn take_applied(&mut self) {
-        if self.core.applied_index() == self.core.handed() && !self.tracker.awaits_apply() {
+        if !self.awaits_apply() {
             return;
         }
         let published = &self.shared.published;
@@ -253,7 +278,7 @@ impl Replica {
                 + self.waiting.count()
                 + self.admin_count()
                 + self.cold.comparisons.len(),
-            reads_taken: self.tracker.reads_handed() + self.waiting.reads() as u64,
+            reads_taken: self.reads.handed() + self.waiting.reads() as u64,
             guarded: self.core.guard() != Guard::None,
         };
         if self.told.replace(now) == Some(now) {

@@ -5,32 +5,53 @@
 use crate::replica::wait_applied::AppliedWaiters;
 use crate::shared::{Chunk, ReadChunk, Timeout};
 use longboat_raft::lazy_box::Emptied;
-use longboat_raft::{Core, Index, Time};
+use longboat_raft::{Core, Index, ReplicaId, Term, Time};
 use longboat_rsm::{RequestError, Stage};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 
 /// Reads that wait for an index.
 #[derive(Debug)]
 pub(crate) struct Asked {
-    pub(crate) context: u64,
+    pub(crate) via: Via,
     pub(crate) since: Time,
     pub(crate) chunk: ReadChunk,
+}
+
+/// How reads are confirmed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Via {
+    /// By the core, under this context.
+    Core(u64),
+    /// By the members' hosts, in the exchange with this number or a later one.
+    Hosts {
+        number: u64,
+        /// The term in which `confirmed` followed this leader.
+        term: Term,
+        confirmed: SmallVec<[ReplicaId; 2]>,
+    },
+}
+
+impl Via {
+    /// Withdraws the request.
+    pub(crate) fn give_up(&self, core: &mut Core) {
+        if let Self::Core(context) = self {
+            core.give_up_read(*context);
+        }
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     /// Chunks that wait for a leader.
     pub(crate) parked: VecDeque<Chunk>,
-    /// Reads that wait for a read index, by context.
+    /// Reads that wait for a read index, oldest first.
     pub(crate) asked: VecDeque<Asked>,
     /// Reads whose index is known and not yet handed to apply.
     pub(crate) confirmed: Vec<(Index, ReadChunk)>,
     /// Reads that need a new read index request.
     pub(crate) unasked: Vec<ReadChunk>,
-    /// How many times the read timeout has doubled because responses were too slow.
-    pub(crate) read_backoff: u32,
-    /// The time of the last doubling. Timeouts of earlier requests do not double it again.
-    pub(crate) backed_off_at: Time,
+
     pub(crate) waits: AppliedWaiters,
     /// The deadlines of requests that run elsewhere: snapshots and compactions.
     timeouts: Vec<Timeout>,
@@ -42,8 +63,7 @@ impl Emptied for PendingRequests {
         asked: VecDeque::new(),
         confirmed: Vec::new(),
         unasked: Vec::new(),
-        read_backoff: 0,
-        backed_off_at: Time::ZERO,
+
         waits: AppliedWaiters::new(),
         timeouts: Vec::new(),
     };
@@ -88,7 +108,7 @@ impl PendingRequests {
         self.asked.retain_mut(|r| {
             let waits = r.chunk.expire(now, &late);
             if !waits {
-                core.give_up_read(r.context);
+                r.via.give_up(core);
             }
             waits
         });

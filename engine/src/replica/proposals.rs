@@ -19,7 +19,9 @@ impl Replica {
         if reasons & reason::MAY_SEND != 0 {
             self.sending.has_turn();
         }
-        if let Some(request) = self.drain_queue(now, take_proposals) {
+        // A request must not wait for this replica's turn to learn that its leader has failed.
+        self.sync_suspicions(now, &cx.io.host.peers);
+        if let Some(request) = self.drain_queue(cx, now, take_proposals) {
             if let Some(timeout) = request.timeout() {
                 self.waiting.watch(timeout);
             }
@@ -36,27 +38,27 @@ impl Replica {
     }
 
     /// Passes the queued requests to the core. `take_proposals` is false while the host has too many unsynced bytes.
-    fn drain_queue(&mut self, now: Time, take_proposals: bool) -> Option<SnapshotRequest> {
+    fn drain_queue(&mut self, cx: &mut StepContext, now: Time, take_proposals: bool) -> Option<SnapshotRequest> {
         let mut inbox = {
             let mut waiting = self.shared.inbox.lock();
-            if waiting.is_some() {
-                super::publish_busy(&mut self.told, &self.shared);
-            }
-            waiting.take()?
+            waiting.as_ref().filter(|inbox| !inbox.is_empty())?;
+            super::publish_busy(&mut self.told, &self.shared);
+            // The client that comes next finds a buffer.
+            std::mem::replace(&mut *waiting, cx.spares.inbox.take())?
         };
+        cx.spares.trackers.fill(&mut self.tracker);
         let extras = inbox.extras.take().map(|e| *e).unwrap_or_default();
         if !extras.waits.is_empty() {
             self.waiting.waits.add(extras.waits);
         }
-        if inbox.reads.is_some() || extras.index_reads.is_some() {
-            self.waiting.unasked.extend(inbox.reads.take().into_iter().chain(extras.index_reads));
-            self.ask_reads(now);
+        for reads in inbox.reads.take().into_iter().chain(extras.index_reads) {
+            self.start_reads(cx, now, reads);
         }
         let snapshot = inbox.snapshot.take();
         self.queued_until = NEVER;
         if !take_proposals || !self.waiting.parked.is_empty() {
             inbox.expire(now);
-            self.put_back(inbox);
+            self.put_back(cx, inbox);
             return snapshot;
         }
         let mut bytes = 0;
@@ -67,18 +69,20 @@ impl Replica {
             self.propose(now, chunk);
             if bytes >= DRAIN_BYTES_MAX && !inbox.chunks.is_empty() {
                 // The drained part is written and replicated while the rest is checksummed and sealed.
-                self.put_back(inbox);
+                self.put_back(cx, inbox);
                 self.queued_until = NEVER;
                 self.shared.ready(reason::QUEUE);
-                break;
+                return snapshot;
             }
         }
+        self.put_back(cx, inbox);
         snapshot
     }
 
-    /// Requeues chunks ahead of those that arrived meanwhile.
-    fn put_back(&mut self, inbox: Box<Inbox>) {
+    /// Requeues chunks ahead of those that arrived meanwhile, or keeps the emptied buffer.
+    fn put_back(&mut self, cx: &mut StepContext, inbox: Box<Inbox>) {
         if inbox.chunks.is_empty() {
+            cx.spares.inbox = Some(inbox);
             return;
         }
         self.queued_until = inbox.chunks.iter().map(|c| c.deadlines.earliest()).fold(NEVER, Time::min);

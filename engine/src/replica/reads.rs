@@ -1,10 +1,13 @@
 //! Linearizable reads: they share a read index request, retry on timeout, and run once that index is applied.
 
 use crate::replica::Replica;
-use crate::replica::pending::Asked;
-use crate::shared::ApplyItem;
+use crate::replica::context::StepContext;
+use crate::replica::liveness::PeerRole;
+use crate::replica::pending::{Asked, Via};
+use crate::shared::{ApplyItem, ApplyItems, ReadChunk};
 use crate::util::NEVER;
-use longboat_raft::{Guard, Index, Time};
+use longboat_raft::{Guard, HostId, Index, Progress, ReplicaId, Time};
+use smallvec::SmallVec;
 
 /// The heartbeat intervals after which a read index request is presumed lost and retried.
 const READ_RETRY_HEARTBEATS: u64 = 2;
@@ -16,12 +19,22 @@ pub(super) struct ReadState {
     next_context: u64,
     /// When to retry the reads that have no read index.
     retry_at: Time,
+    /// The read chunks handed to apply in this incarnation, to match the apply worker's count.
+    handed: u64,
+    /// How many times the timeout has doubled because responses were too slow.
+    backoff: u32,
+    /// The time of the last doubling. Timeouts of earlier requests do not double it again.
+    backed_off_at: Time,
 }
 
 impl ReadState {
     /// Contexts derive from the incarnation, so that a response to an earlier incarnation matches no request.
     pub(super) fn new(incarnation: u64) -> Self {
-        Self { next_context: incarnation | 1, retry_at: NEVER }
+        Self { next_context: incarnation | 1, retry_at: NEVER, handed: 0, backoff: 0, backed_off_at: Time::ZERO }
+    }
+
+    pub(super) fn handed(&self) -> u64 {
+        self.handed
     }
 
     pub(super) fn retry_at(&self) -> Time {
@@ -44,18 +57,82 @@ impl Replica {
         number
     }
 
+    /// Has new reads confirmed: by the members' hosts if this replica leads a quorum of delegated members, else by the core.
+    pub(crate) fn start_reads(&mut self, cx: &mut StepContext, now: Time, chunk: ReadChunk) {
+        cx.spares.pending.fill(&mut self.waiting);
+        if let Some(index) = self.core.confirmed_read_index(|_| false) {
+            return self.waiting.confirmed.push((index, chunk));
+        }
+        let is_delegated =
+            |member| self.core.progress(member).is_some_and(Progress::is_delegated) && !self.core.is_absent(member);
+        let members: SmallVec<[_; 4]> = self.indexed_members().filter(|&(_, member)| is_delegated(member)).collect();
+        if self.core.confirmed_read_index(|id| members.iter().any(|&(_, member)| member == id)).is_none() {
+            self.waiting.unasked.push(chunk);
+            return self.ask_reads(now);
+        }
+        let checks = &mut cx.outbound.read_checks;
+        members.into_iter().for_each(|(host, _)| checks.ask(host, self.at));
+        let via = Via::Hosts { number: checks.number(), term: self.core.term(), confirmed: SmallVec::new() };
+        self.waiting.asked.push_back(Asked { via, since: now, chunk });
+    }
+
+    /// The members that this host's sums count as following this leader in its current term, with their hosts.
+    fn indexed_members(&self) -> impl Iterator<Item = (HostId, ReplicaId)> {
+        let entry = self.liveness.as_deref().filter(|entry| entry.term == self.core.term());
+        entry.into_iter().flat_map(|entry| &entry.roles).filter_map(|&(host, role)| match role {
+            PeerRole::Leads { member, lagging: false } => Some((host, member)),
+            _ => None,
+        })
+    }
+
+    /// Handles a host's reply to the exchanges through `answered`. `agrees` is whether its sum equals this host's. Returns
+    /// whether the replica needs ready handling.
+    pub(crate) fn on_read_reply(&mut self, now: Time, from: HostId, answered: u64, agrees: bool) -> bool {
+        if self.waiting.asked.is_empty() {
+            return false;
+        }
+        let member = self.indexed_members().find(|&(host, _)| host == from && agrees).map(|(_, member)| member);
+        let (mut at, before) = (0, self.waiting.asked.len());
+        while let Some(asked) = self.waiting.asked.get_mut(at) {
+            let Via::Hosts { number, term, confirmed } = &mut asked.via else {
+                at += 1;
+                continue;
+            };
+            if *number > answered {
+                break;
+            }
+            let member = member.filter(|_| *term == self.core.term());
+            confirmed.extend(member.filter(|member| !confirmed.contains(member)));
+            let index = member.and_then(|_| self.core.confirmed_read_index(|id| confirmed.contains(&id)));
+            if member.is_some() && index.is_none() {
+                at += 1;
+                continue;
+            }
+            let Asked { chunk, .. } = self.waiting.asked.remove(at).expect("the position is valid");
+            match index {
+                Some(index) => self.waiting.confirmed.push((index, chunk)),
+                None => self.waiting.unasked.push(chunk),
+            }
+        }
+        let has_changed = self.waiting.asked.len() < before;
+        if has_changed && !self.waiting.unasked.is_empty() {
+            self.ask_reads(now);
+        }
+        has_changed
+    }
+
     /// Requests one read index for all reads that lack one.
     pub(crate) fn ask_reads(&mut self, now: Time) {
         for reads in std::mem::take(&mut self.waiting.unasked) {
             let context = self.ask_for_index(now);
-            self.waiting.asked.push_back(Asked { context, since: now, chunk: reads });
+            self.waiting.asked.push_back(Asked { via: Via::Core(context), since: now, chunk: reads });
         }
         self.reads.retry_at = NEVER;
     }
 
     /// The read index timeout. Late responses are ignored, so it doubles until they arrive in time.
     pub(crate) fn read_timeout_nanos(&self) -> u64 {
-        (READ_RETRY_HEARTBEATS * self.heartbeat_nanos()) << self.waiting.read_backoff
+        (READ_RETRY_HEARTBEATS * self.heartbeat_nanos()) << self.reads.backoff
     }
 
     /// Retries the timed-out reads under a new context, which invalidates the old one.
@@ -63,25 +140,27 @@ impl Replica {
         let timeout = self.read_timeout_nanos();
         while self.waiting.asked.front().is_some_and(|r| r.since.plus_nanos(timeout) <= now) {
             let asked = self.waiting.asked.pop_front().expect("the queue is not empty");
-            self.core.give_up_read(asked.context);
+            asked.via.give_up(&mut self.core);
+            // A host may be alive although its replica does not answer.
+            self.core.wake(now);
             self.reads.retry_at = now;
             // One lost connection may time out many requests.
-            let is_news = asked.since >= self.waiting.backed_off_at;
+            let is_news = asked.since >= self.reads.backed_off_at;
             if is_news {
-                self.waiting.read_backoff = (self.waiting.read_backoff + 1).min(READ_BACKOFF_MAX);
-                self.waiting.backed_off_at = now;
+                self.reads.backoff = (self.reads.backoff + 1).min(READ_BACKOFF_MAX);
+                self.reads.backed_off_at = now;
             }
             self.waiting.unasked.push(asked.chunk);
         }
     }
 
     pub(crate) fn read_ready(&mut self, now: Time, context: u64, index: Option<Index>) {
-        let Some(at) = self.waiting.asked.iter().position(|r| r.context == context) else {
+        let Some(at) = self.waiting.asked.iter().position(|r| r.via == Via::Core(context)) else {
             return self.admin_read_ready(context, index);
         };
         let Asked { since, chunk: reads, .. } = self.waiting.asked.remove(at).expect("the position is valid");
         if now.nanos_since(since) < self.read_timeout_nanos() / 4 {
-            self.waiting.read_backoff = self.waiting.read_backoff.saturating_sub(1);
+            self.reads.backoff = self.reads.backoff.saturating_sub(1);
         }
         match index {
             Some(index) => self.waiting.confirmed.push((index, reads)),
@@ -93,7 +172,7 @@ impl Replica {
     }
 
     /// Queues the reads whose index has been handed to apply.
-    pub(crate) fn hand_reads(&mut self, items: &mut Vec<ApplyItem>) {
+    pub(crate) fn hand_reads(&mut self, items: &mut ApplyItems) {
         // With the state lost, entries handed to apply earlier do not count as applied.
         let lost = self.core.guard() != Guard::None;
         if self.cold.installing.is_some() || lost {
@@ -105,7 +184,8 @@ impl Replica {
         let confirmed = waiting.confirmed.extract_if(.., |(index, _)| *index <= handed).map(|(_, chunk)| chunk);
         for chunk in reached.into_iter().chain(confirmed) {
             let count = chunk.reads.len() as u32;
-            self.tracker.handed_reads(chunk.reads.results(), count, handed, chunk.deadlines);
+            self.reads.handed += 1;
+            self.tracker.handed_reads(chunk.reads.results(), count, (handed, self.reads.handed), chunk.deadlines);
             items.push(ApplyItem::Reads(chunk.reads));
         }
     }

@@ -7,7 +7,7 @@ use crate::events::ReplicaEvent;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::proposals::forward_refusal_of;
-use crate::shared::ApplyItem;
+use crate::shared::{ApplyItem, ApplyItems};
 use longboat_logdb::Update;
 use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Replica {
             cx.outbound.push(self.host_of(message.to), group, history, &message);
         }
         let mut again = self.pace(cx, now, out);
-        let mut items = Vec::with_capacity(out.committed.len());
+        let mut items = ApplyItems::with_capacity(out.committed.len());
         again |= self.digest(now, out, &mut items);
         for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
             cx.outbound.push(self.host_of(message.to), group, history, &message);
@@ -83,7 +83,7 @@ impl Replica {
 
     /// Handles the core's output other than messages and writes, and appends apply work to `items` in order. Returns
     /// whether the core got new input and needs another pass.
-    fn digest(&mut self, now: Time, out: &mut Output, items: &mut Vec<ApplyItem>) -> bool {
+    fn digest(&mut self, now: Time, out: &mut Output, items: &mut ApplyItems) -> bool {
         for refused in out.refused.drain(..) {
             if self.admin_refused(&refused) {
                 continue;

@@ -97,23 +97,16 @@ pub struct Tracker {
     local: VecDeque<Local>,
     forwarded: VecDeque<Forwarded>,
     handed: VecDeque<Handed>,
-    reads_handed: u64,
     /// No deadline is earlier than this.
     deadline: Option<Time>,
 }
 
 impl Emptied for Tracker {
-    const EMPTY: &'static Self = &Self {
-        local: VecDeque::new(),
-        forwarded: VecDeque::new(),
-        handed: VecDeque::new(),
-        reads_handed: 0,
-        deadline: None,
-    };
+    const EMPTY: &'static Self =
+        &Self { local: VecDeque::new(), forwarded: VecDeque::new(), handed: VecDeque::new(), deadline: None };
 
-    /// The count of read chunks must last for the incarnation, to match the apply worker's.
     fn is_emptied(&self) -> bool {
-        self.under_way() == 0 && self.reads_handed == 0
+        self.under_way() == 0
     }
 }
 
@@ -226,11 +219,17 @@ impl Tracker {
         Some(waiter)
     }
 
-    /// Tracks reads that are handed to apply after index `through`.
-    pub fn handed_reads(&mut self, results: Arc<dyn AnyCompletion>, count: u32, through: Index, deadlines: Deadlines) {
+    /// Tracks reads that are handed to apply after index `through`, as the replica's read chunk `number`.
+    pub fn handed_reads(
+        &mut self,
+        results: Arc<dyn AnyCompletion>,
+        count: u32,
+        (through, number): (Index, u64),
+        deadlines: Deadlines,
+    ) {
         self.note(deadlines.earliest());
-        self.reads_handed += 1;
-        let reads = Some(self.reads_handed);
+        let reads = Some(number);
+        reserve_first(&mut self.handed);
         self.handed.push_back(Handed { through, results, slots: 0..count, deadlines, reads });
     }
 
@@ -329,16 +328,14 @@ impl Tracker {
         while self.handed.front().is_some_and(over) {
             self.handed.pop_front();
         }
+        if self.under_way() == 0 {
+            self.deadline = None;
+        }
     }
 
     /// Whether the apply worker has requests that are not known to be complete.
     pub fn awaits_apply(&self) -> bool {
         !self.handed.is_empty()
-    }
-
-    /// The read chunks handed to apply in this incarnation.
-    pub(crate) fn reads_handed(&self) -> u64 {
-        self.reads_handed
     }
 
     /// The number of chunks in flight.

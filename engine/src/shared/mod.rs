@@ -8,7 +8,7 @@ pub mod host;
 pub mod mailbox;
 
 pub(crate) use group::admin::{AdminRequest, Changed, Replacement, Reply, Timeout, Transferred};
-pub(crate) use group::client::{CommandBody, Part, typed};
+pub(crate) use group::client::{CommandBody, Part, Parts, typed};
 pub(crate) use group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
 pub(crate) use group::machine::MachineHandle;
 pub(crate) use group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
@@ -34,4 +34,4 @@ pub(crate) use host::{HostCounters, HostShared};
 pub(crate) use mailbox::apply::ApplyInbox;
 pub(crate) use mailbox::apply_queue::{ApplyQueue, Call, Next, ReplicaKey};
 pub(crate) use mailbox::step::WorkerInbox;
-pub(crate) use mailbox::{ApplyItem, ApplyTask, Command, InFrame, MachineJob, PeerEvent, Recovery, Waiter};
+pub(crate) use mailbox::{ApplyItem, ApplyItems, ApplyTask, Command, InFrame, MachineJob, PeerEvent, Recovery, Waiter};

@@ -54,14 +54,14 @@ impl Backpressure {
     }
 
     /// Moves the paused replicas to `ready` if the disk has caught up.
-    pub(super) fn resume(&mut self, budgets: &Budgets, table: &mut ReplicaTable, ready: &mut Vec<SlotRef>) {
+    pub(super) fn resume(&mut self, budgets: &Budgets, table: &mut ReplicaTable, ready: &mut VecDeque<SlotRef>) {
         if !self.has_paused() || !budgets.takes_proposals() {
             return;
         }
         for at in std::mem::take(&mut self.paused) {
             if let Some(replica) = table.replica_at(at) {
                 replica.flow.set_paused(false);
-                ready.push(at);
+                ready.push_back(at);
             }
         }
     }
@@ -133,7 +133,7 @@ impl Backpressure {
         self.delta_bytes += replica.flow.charge(0);
     }
 
-    /// Updates the host's total, evicts while proposals are refused, and lets replicas accept appends again.
+    /// Updates the host's total, evicts while that is over the cache budget, and lets replicas accept appends again.
     pub(super) fn end_round(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
         let (memory, delta) = (budgets.memory(), std::mem::take(&mut self.delta_bytes));
         if delta != 0 || memory.refuses_proposals() {
@@ -154,7 +154,7 @@ impl Backpressure {
     }
 
     fn evict(&mut self, memory: &LogMemory, table: &mut ReplicaTable) {
-        for _ in (0..self.evictable.len().min(EVICTIONS_MAX)).take_while(|_| memory.refuses_proposals()) {
+        for _ in (0..self.evictable.len().min(EVICTIONS_MAX)).take_while(|_| memory.is_over_cache_budget()) {
             let Some(replica) = self.evictable.pop_front().and_then(|at| table.replica_at(at)) else { continue };
             replica.flow.leave_eviction_queue();
             replica.take_applied();

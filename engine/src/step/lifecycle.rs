@@ -10,6 +10,7 @@ use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Time, sometimes};
 use longboat_rsm::RequestError;
+use smallvec::smallvec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -54,7 +55,7 @@ impl StepWorker {
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica started");
         shared.emit(|| ReplicaEvent::Started);
         replica.core.set_full(now, self.backpressure.is_disk_low());
-        replica.advance(now);
+        replica.advance(now, 0);
         self.table.activate(slot);
         // A stop was accepted after the replica was registered, and its command arrived before the load.
         if shared.stopping.load(Ordering::SeqCst) {
@@ -77,7 +78,7 @@ impl StepWorker {
         let shared = &replica.shared;
         // Handles outlive the replica, and must not keep reporting its last leader.
         shared.published.leader.store(0, Ordering::Release);
-        self.cx.apply(shared, vec![ApplyItem::Close]);
+        self.cx.apply(shared, smallvec![ApplyItem::Close]);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }
 
@@ -116,6 +117,7 @@ impl StepWorker {
     pub(super) fn refuse_commands(&mut self) {
         let error = RequestError::HostFailed(self.host.health.failure().unwrap_or_default());
         drop(self.inbox().take_commands());
+        self.commands.clear();
         for mut replica in self.arrivals.try_iter() {
             replica.shared.close(error.clone());
             replica.fail_all(&error, &error);

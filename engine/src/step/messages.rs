@@ -5,11 +5,11 @@
 
 use crate::config::ROUND_NANOS_MAX;
 use crate::replica::admin::leader_transfer::TransferRequester;
-use crate::shared::{InFrame, WorkerInbox};
+use crate::shared::{GroupShared, InFrame, WorkerInbox};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
-use longboat_raft::{Body, History, HostId, Message, Term, Time};
+use longboat_raft::{Body, GroupId, History, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -17,8 +17,9 @@ use std::sync::atomic::Ordering;
 /// Received frames that have not been stepped yet.
 #[derive(Default)]
 pub(super) struct Inbound {
-    control: VecDeque<InFrame>,
-    bulk: VecDeque<InFrame>,
+    /// Each frame with the time at which it was taken from the mailbox.
+    control: VecDeque<(Time, InFrame)>,
+    bulk: VecDeque<(Time, InFrame)>,
     /// The buffer that is swapped with the mailbox's.
     taken: Vec<InFrame>,
     /// The buffer for decoded messages whose replicas are being prefetched.
@@ -26,16 +27,23 @@ pub(super) struct Inbound {
 }
 
 impl Inbound {
-    fn refill(&mut self, inbox: &WorkerInbox) {
+    fn refill(&mut self, now: Time, inbox: &WorkerInbox) {
         inbox.take_frames(&mut self.taken);
         for frame in self.taken.drain(..) {
             let queue = if frame.lane == Lane::Control { &mut self.control } else { &mut self.bulk };
-            queue.push_back(frame);
+            queue.push_back((now, frame));
         }
     }
 
     fn pop(&mut self, lane: Lane) -> Option<InFrame> {
-        if lane == Lane::Control { self.control.pop_front() } else { self.bulk.pop_front() }
+        let queue = if lane == Lane::Control { &mut self.control } else { &mut self.bulk };
+        queue.pop_front().map(|(_, frame)| frame)
+    }
+
+    /// How long the oldest frame has waited.
+    pub(super) fn backlog_nanos(&self, now: Time) -> u64 {
+        let oldest = self.control.front().into_iter().chain(self.bulk.front());
+        oldest.map(|&(since, _)| now.nanos_since(since)).max().unwrap_or(0)
     }
 
     fn is_empty(&self) -> bool {
@@ -52,7 +60,7 @@ impl StepWorker {
     /// Steps received frames, those of the control lane first, until the round's time is up. Returns whether some are
     /// left.
     pub(super) fn take_frames(&mut self, now: Time) -> bool {
-        self.inbound.refill(&self.host.workers[self.index]);
+        self.inbound.refill(now, &self.host.workers[self.index]);
         self.step_lane(now, Lane::Control, ROUND_NANOS_MAX / 2);
         self.step_lane(now, Lane::Bulk, ROUND_NANOS_MAX);
         !self.inbound.is_empty()
@@ -72,7 +80,10 @@ impl StepWorker {
 
     /// Steps a frame's messages in batches, prefetching their replicas.
     fn step_frame(&mut self, now: Time, frame: InFrame) {
-        let mut messages = wire::messages(frame.frame);
+        // A frame reaches every worker that it concerns, and each decodes only its own messages.
+        let (index, workers) = (self.index, self.host.workers.len());
+        let is_own = |group| workers == 1 || GroupShared::worker_among(workers, group) == index;
+        let mut messages = wire::messages_for(frame.frame, is_own);
         let mut ahead = std::mem::take(&mut self.inbound.ahead);
         let mut good = true;
         while good {
@@ -96,7 +107,7 @@ impl StepWorker {
     fn look_ahead(
         &mut self,
         from: HostId,
-        messages: &mut wire::Messages,
+        messages: &mut wire::Messages<impl FnMut(GroupId) -> bool>,
         ahead: &mut Vec<(SlotRef, wire::Incoming)>,
     ) -> bool {
         let dropped_unknown = self.host.workers.len() == 1;
@@ -157,6 +168,8 @@ impl StepWorker {
             self.cx.outbound.expedite(now, from);
         }
         match message.body {
+            // The candidate may have noticed the leader's failure before this replica's turn to be told.
+            Body::RequestVote { .. } => replica.sync_suspicions(now, &self.host.peers),
             Body::Forward(ref run) if run.has_config() && replica.refuse_misplaced(message.from, run) => {
                 return self.table.activate(slot);
             }
@@ -194,7 +207,7 @@ impl StepWorker {
         let passes = may_pass && stepped.is_ok() && !replica.has_ready() && !replica.is_pacing();
         self.cx.pipeline.wake_when_durable(awaits_disk);
         if passes {
-            return;
+            return self.settle(now, slot);
         }
         self.after_step(slot, stepped);
     }

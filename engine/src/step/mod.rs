@@ -7,31 +7,38 @@
 mod backpressure;
 mod commands;
 mod corruption;
+mod elections;
 mod epochs;
 mod lifecycle;
+mod liveness;
+mod liveness_index;
 mod messages;
 mod persisted;
-mod quiesce;
-mod quiesce_index;
+mod settle;
 pub(crate) mod table;
 mod teardown;
+mod timers;
 
 use crate::log::inbox::WriterInbox;
-use crate::log::pipeline::WritePipeline;
+
 use crate::net::outbox::Unsent;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::{HostShared, WorkerInbox, reason};
+use crate::shared::{Command, HostShared, WorkerInbox, reason};
 use crate::snapshot::SnapshotIo;
 use crate::step::backpressure::Backpressure;
+use crate::step::elections::Elections;
+use crate::step::liveness::Wakeups;
 use crate::step::messages::Inbound;
-use crate::step::quiesce::Wakeups;
+use crate::step::settle::Applying;
 use crate::step::table::{PREFETCH_AHEAD, ReplicaTable};
 use crate::step::teardown::Teardown;
-use crate::util::{NEVER, SlotRef, TimingWheel, Work, Worker};
+use crate::step::timers::Timers;
+use crate::util::{NEVER, SlotRef, Work, Worker};
 use crossbeam_channel::Receiver;
 use longboat_raft::{Output, Time, Violation};
 use longboat_rsm::{RequestError, panic_text};
+use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
@@ -42,6 +49,13 @@ const READY_PASSES_MAX: usize = 3;
 /// about as long as writing a block.
 const WRITE_FIRST_BYTES: u64 = 64 << 10;
 
+/// The most commands run in one round. Starting 100,000 replicas in one would silence the host for a second.
+const COMMANDS_PER_ROUND: usize = 512;
+/// The most replicas whose client queues are drained in one round, and the same while received frames are left over. An
+/// overloaded host thus finishes the requests in progress first, while new ones wait and form larger batches.
+const DRAINS_PER_ROUND: usize = 1024;
+const DRAINS_PER_ROUND_BEHIND: usize = 64;
+
 /// One step worker.
 pub struct StepWorker {
     index: usize,
@@ -49,7 +63,12 @@ pub struct StepWorker {
     /// Started replicas, each announced by a `Command::Start`.
     arrivals: Receiver<Box<Replica>>,
     table: ReplicaTable,
-    wheel: TimingWheel,
+    timers: Timers,
+    elections: Elections,
+    applying: Applying,
+    /// Commands and ready replicas that were taken from the mailbox, and wait for a round.
+    commands: VecDeque<Command>,
+    ready: VecDeque<SlotRef>,
     inbound: Inbound,
     cx: StepContext,
     backpressure: Backpressure,
@@ -57,8 +76,7 @@ pub struct StepWorker {
     teardown: Teardown,
     // Buffers that are reused between rounds.
     out: Option<Box<Output>>,
-    ready: Vec<SlotRef>,
-    expired: Vec<u32>,
+    slots: Vec<u32>,
     failed: bool,
     shrink_seen: u64,
 }
@@ -73,30 +91,39 @@ impl Worker for StepWorker {
             self.flush(now);
             return Work::idle();
         }
-        for command in self.inbox().take_commands() {
-            self.run_command(now, command);
-        }
+        self.run_commands(now);
         self.backpressure.check_disk(now, &self.host.budgets, &mut self.table);
-        self.complete_durable();
-        let more = self.take_frames(now);
-        self.take_ready(now);
+        self.complete_durable(now);
+        let behind = self.take_frames(now);
+        self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
         self.expire(now);
         self.wake_due(now);
         let busy = self.table.has_active();
+        self.settle_applied(now);
         self.handle_active(now);
+        self.start_campaigns(now);
         self.run_deferred();
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
         self.flush(now);
         if self.host.shrink.is_new(&mut self.shrink_seen) {
             self.shrink();
         }
+        let more = behind || !self.commands.is_empty() || !self.ready.is_empty();
+        let deadlines = [
+            self.timers.next(),
+            self.elections.deadline(),
+            self.wakeups.next(),
+            self.cx.outbound.due(),
+            self.backpressure.deadline(),
+        ];
+        let next = deadlines.into_iter().flatten().min();
         Work {
             did: busy,
-            again: more || self.table.has_active() || self.cx.pipeline.missed_wake(&self.host),
-            next: [self.wheel.next(), self.wakeups.next(), self.cx.outbound.due(), self.backpressure.deadline()]
-                .into_iter()
-                .flatten()
-                .min(),
+            again: more
+                || next == Some(Time::ZERO)
+                || self.table.has_active()
+                || self.cx.pipeline.missed_wake(&self.host),
+            next,
         }
     }
 }
@@ -113,15 +140,18 @@ impl StepWorker {
             host: Arc::clone(&io.host),
             arrivals,
             table: ReplicaTable::default(),
-            wheel: TimingWheel::new(io.host.clock.now()),
+            timers: Timers::new(io.host.clock.now()),
+            elections: Elections::new(io.host.workers.len()),
+            applying: Applying::new(),
+            commands: VecDeque::new(),
             inbound: Inbound::default(),
-            cx: StepContext::new(WritePipeline::new(index, writer), io),
+            cx: StepContext::new(index, writer, io),
             backpressure: Backpressure::default(),
             wakeups: Wakeups::default(),
             teardown: Teardown::default(),
             out: None,
-            ready: Vec::new(),
-            expired: Vec::new(),
+            ready: VecDeque::new(),
+            slots: Vec::new(),
             failed: false,
             shrink_seen: 0,
         }
@@ -154,17 +184,26 @@ impl StepWorker {
         }
     }
 
-    fn take_ready(&mut self, now: Time) {
-        let mut ready = std::mem::take(&mut self.ready);
-        self.inbox().take_ready(&mut ready);
-        let take_proposals = self.host.budgets.takes_proposals();
-        for at in ready.drain(..) {
-            if self.table.replica_at(at).is_none() {
-                continue;
-            }
-            self.guarded(at.slot, |w| w.drain(now, at, take_proposals));
+    fn run_commands(&mut self, now: Time) {
+        self.commands.extend(self.inbox().take_commands());
+        for _ in 0..COMMANDS_PER_ROUND {
+            let Some(command) = self.commands.pop_front() else { return };
+            self.run_command(now, command);
         }
-        self.ready = ready;
+    }
+
+    fn take_ready(&mut self, now: Time, drains_max: usize) {
+        self.host.workers[self.index].take_ready(&mut self.ready);
+        let take_proposals = self.host.budgets.takes_proposals();
+        for nth in 0..self.ready.len().min(drains_max) {
+            if nth % PREFETCH_AHEAD == 0 {
+                self.table.prefetch(self.ready.iter().take(PREFETCH_AHEAD).map(|at| at.slot));
+            }
+            let at = self.ready.pop_front().expect("the queue is not empty");
+            if self.table.replica_at(at).is_some() {
+                self.guarded(at.slot, |w| w.drain(now, at, take_proposals));
+            }
+        }
     }
 
     fn drain(&mut self, now: Time, at: SlotRef, take_proposals: bool) {
@@ -181,39 +220,10 @@ impl StepWorker {
         self.table.activate(at.slot);
     }
 
-    fn expire(&mut self, now: Time) {
-        let mut expired = std::mem::take(&mut self.expired);
-        self.wheel.expire(now, &mut expired);
-        for slots in expired.chunks(PREFETCH_AHEAD) {
-            self.table.prefetch(slots.iter().copied());
-            for &slot in slots {
-                if self.table.get(slot).is_some() {
-                    self.guarded(slot, |w| w.expire_one(now, slot));
-                }
-            }
-        }
-        expired.clear();
-        self.expired = expired;
-    }
-
-    /// Usually a no-op: the deadline has been postponed, or the leader's followers are replicating normally.
-    fn expire_one(&mut self, now: Time, slot: u32) {
-        let replica = self.table.replica(slot);
-        let requests = replica.requests_deadline();
-        if replica.core.deadline().min(requests) <= now {
-            replica.advance(now);
-            if requests <= now || replica.has_ready() {
-                return self.table.activate(slot);
-            }
-        }
-        let deadline = self.table.replica(slot).deadline();
-        self.wheel.schedule(slot, deadline);
-    }
-
     /// Handles the output of every active replica. One that becomes active again, for example by proposing parked
     /// chunks to a new leader, gets another pass.
     fn handle_active(&mut self, now: Time) {
-        let mut active = Vec::new();
+        let mut active = std::mem::take(&mut self.slots);
         for _ in 0..READY_PASSES_MAX {
             self.table.swap_active(&mut active);
             for slots in active.chunks(PREFETCH_AHEAD) {
@@ -230,10 +240,22 @@ impl StepWorker {
             }
             active.clear();
             if !self.table.has_active() {
-                // Keeps the larger buffer for the next round.
-                self.table.swap_active(&mut active);
-                return;
+                break;
             }
+        }
+        self.slots = active;
+    }
+
+    /// Starts the campaigns whose turn has come.
+    fn start_campaigns(&mut self, now: Time) {
+        let mut permitted = Vec::new();
+        self.elections.start(now, &mut self.table, |slot| permitted.push(slot));
+        for &slot in &permitted {
+            self.guarded(slot, |w| w.table.replica(slot).core.permit_campaign(now));
+            self.table.activate(slot);
+        }
+        if !permitted.is_empty() {
+            self.handle_active(now);
         }
     }
 
@@ -243,12 +265,16 @@ impl StepWorker {
         let replica = self.table.replica(slot);
         let again = replica.handle_ready(&mut self.cx, now, &mut out);
         self.out = Some(out);
-        self.wheel.schedule(slot, replica.deadline());
+        if replica.awaits_apply() {
+            self.applying.push_back((replica.at(), now));
+        }
+        self.timers.wheel.schedule(slot, replica.deadline());
+        self.elections.note(replica);
         self.backpressure.charge(now, &self.host.budgets, replica);
         if again {
             self.table.activate(slot);
         }
-        self.update_quiesce_index(now, slot);
+        self.update_liveness_index(now, slot);
     }
 
     /// Runs the deferred work of the replicas that have no ready handling left. That of an unloaded replica is dropped.
@@ -300,12 +326,15 @@ impl StepWorker {
     fn shrink(&mut self) {
         self.cx.shrink();
         self.table.shrink();
-        self.wheel.shrink();
+        self.timers.shrink();
+        self.elections.shrink();
+        self.applying.shrink_to_fit();
+        self.commands.shrink_to_fit();
         self.backpressure.shrink(&mut self.table);
         self.teardown.shrink();
         self.inbound.shrink();
         self.ready.shrink_to_fit();
-        self.expired.shrink_to_fit();
+        self.slots.shrink_to_fit();
         self.inbox().shrink();
     }
 }

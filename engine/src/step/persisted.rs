@@ -6,19 +6,19 @@ use crate::replica::context::StepContext;
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
-use longboat_raft::PersistToken;
+use longboat_raft::{PersistToken, Time};
 
 impl StepWorker {
-    pub(super) fn complete_durable(&mut self) {
+    pub(super) fn complete_durable(&mut self, now: Time) {
         let durable = self.inbox().durable.through();
         while let Some(batch) = self.cx.pipeline.pop_durable(durable, &self.host) {
-            self.complete_tokens(batch.tokens);
+            self.complete_tokens(now, batch.tokens);
             batch.after.into_iter().for_each(|after| self.after_durable(after));
         }
         self.backpressure.resume(&self.host.budgets, &mut self.table, &mut self.ready);
     }
 
-    fn complete_tokens(&mut self, tokens: Vec<(SlotRef, PersistToken)>) {
+    fn complete_tokens(&mut self, now: Time, tokens: Vec<(SlotRef, PersistToken)>) {
         let mut tokens = tokens.into_iter();
         while !tokens.as_slice().is_empty() {
             let ahead = tokens.as_slice().iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot);
@@ -34,6 +34,8 @@ impl StepWorker {
                     let stepped = replica.core.persisted(token);
                     if stepped.is_err() || replica.has_ready() {
                         w.after_step(at.slot, stepped);
+                    } else if replica.core.is_resting() {
+                        w.settle(now, at.slot);
                     }
                 });
             }

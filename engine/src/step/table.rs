@@ -78,7 +78,7 @@ impl ReplicaTable {
     }
 
     pub(super) fn get(&self, slot: u32) -> Option<&Replica> {
-        self.slots[slot as usize].replica.as_deref()
+        self.slots.get(slot as usize)?.replica.as_deref()
     }
 
     /// The replica in a slot that is known to be occupied.

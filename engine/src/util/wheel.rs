@@ -1,9 +1,9 @@
 //! A timing wheel with at most one effective deadline per active group.
 //!
 //! Deadlines are postponed far more often than they fire (by every heartbeat), so an entry stays in place and is
-//! checked against the real deadline when due. A wheel is private to its worker; other threads use ready flags.
+//! moved or dropped when due, without touching the replica. A wheel is private to its worker; other threads use ready flags.
 //!
-//! Invariant: `expire` yields every slot at or before its scheduled time.
+//! Invariant: `expire` yields a slot once, within a tick of the time that it was last scheduled for.
 
 use crate::util::NEVER;
 use longboat_raft::Time;
@@ -23,6 +23,15 @@ struct Entry {
     at: Time,
 }
 
+/// The state of one slot. `NEVER` stands for none.
+#[derive(Clone, Copy, Debug)]
+struct Deadline {
+    /// When it is to be yielded.
+    wanted: Time,
+    /// The time of its earliest entry, which is no later.
+    earliest: Time,
+}
+
 /// The wheel of one worker.
 #[derive(Debug)]
 pub struct TimingWheel {
@@ -30,9 +39,12 @@ pub struct TimingWheel {
     occupied: [u64; BUCKETS / 64],
     /// The tick up to which buckets were emptied.
     tick: u64,
-    /// For each slot the time of its earliest entry; `Time(u64::MAX)` when it has none.
-    earliest: Vec<Time>,
+    slots: Vec<Deadline>,
     due: Vec<Entry>,
+}
+
+impl Deadline {
+    const NONE: Self = Self { wanted: NEVER, earliest: NEVER };
 }
 
 impl TimingWheel {
@@ -42,24 +54,23 @@ impl TimingWheel {
             buckets: (0..BUCKETS).map(|_| Vec::new()).collect(),
             occupied: [0; BUCKETS / 64],
             tick: now.0 / TICK_NANOS,
-            earliest: Vec::new(),
+            slots: Vec::new(),
             due: Vec::new(),
         }
     }
 
-    /// Makes sure that `slot` is yielded at `at` or before. Cheap when it already is.
+    /// Replaces the slot's deadline. `NEVER` cancels it.
     pub fn schedule(&mut self, slot: u32, at: Time) {
-        if at == NEVER {
-            return;
-        }
         let index = slot as usize;
-        if self.earliest.len() <= index {
-            self.earliest.resize(index + 1, NEVER);
+        if self.slots.len() <= index {
+            self.slots.resize(index + 1, Deadline::NONE);
         }
-        if self.earliest[index] <= at {
+        let deadline = &mut self.slots[index];
+        deadline.wanted = at;
+        if deadline.earliest <= at {
             return;
         }
-        self.earliest[index] = at;
+        deadline.earliest = at;
         // A deadline inside the current tick waits for the next one: at most a tick late, never lost.
         let tick = at.0.div_ceil(TICK_NANOS).max(self.tick + 1);
         self.insert(tick, Entry { slot, at });
@@ -71,7 +82,7 @@ impl TimingWheel {
         self.occupied[bucket / 64] |= 1 << (bucket % 64);
     }
 
-    /// Appends to `out` the slots whose time has come by `now`. A slot may be yielded early or more than once.
+    /// Appends to `out` the slots whose time has come by `now`.
     pub fn expire(&mut self, now: Time, out: &mut Vec<u32>) {
         let target = now.0 / TICK_NANOS;
         let laps = (target.saturating_sub(self.tick)).min(BUCKETS as u64);
@@ -97,9 +108,9 @@ impl TimingWheel {
             let tick = entry.at.0.div_ceil(TICK_NANOS);
             if tick > target {
                 self.insert(tick, entry);
-            } else if self.earliest[entry.slot as usize] == entry.at {
-                self.earliest[entry.slot as usize] = NEVER;
-                out.push(entry.slot);
+            } else if self.slots[entry.slot as usize].earliest == entry.at {
+                let Deadline { wanted, .. } = std::mem::replace(&mut self.slots[entry.slot as usize], Deadline::NONE);
+                if wanted <= now { out.push(entry.slot) } else { self.schedule(entry.slot, wanted) }
             }
         }
         due.shrink_to(DUE_KEPT);
@@ -108,7 +119,7 @@ impl TimingWheel {
 
     /// Frees unused capacity.
     pub(crate) fn shrink(&mut self) {
-        self.earliest.shrink_to_fit();
+        self.slots.shrink_to_fit();
         self.buckets.iter_mut().for_each(Vec::shrink_to_fit);
     }
 
@@ -184,7 +195,6 @@ mod tests {
         let mut wheel = TimingWheel::new(ms(0));
         wheel.schedule(1, ms(500));
         wheel.schedule(1, ms(20));
-        wheel.schedule(1, ms(300));
         let mut out = Vec::new();
         wheel.expire(ms(20), &mut out);
         assert_eq!(out, [1]);
@@ -192,6 +202,19 @@ mod tests {
         out.clear();
         wheel.expire(ms(450), &mut out);
         assert_eq!(out, [1], "superseded entries are ignored");
+    }
+
+    #[test]
+    fn a_deadline_can_be_postponed_and_cancelled() {
+        let (mut wheel, mut out) = (TimingWheel::new(ms(0)), Vec::new());
+        for (slot, later) in [(1, ms(300)), (2, NEVER)] {
+            wheel.schedule(slot, ms(20));
+            wheel.schedule(slot, later);
+        }
+        wheel.expire(ms(299), &mut out);
+        assert!(out.is_empty());
+        wheel.expire(ms(300), &mut out);
+        assert_eq!((out, wheel.next()), (vec![1], None));
     }
 
     #[test]

@@ -45,8 +45,10 @@ pub trait Machines {
 #[derive(Debug)]
 pub struct ApplyTask {
     pub shared: Arc<GroupShared>,
-    pub items: Vec<ApplyItem>,
+    pub items: ApplyItems,
 }
+
+pub type ApplyItems = Vec<ApplyItem>;
 
 /// A runner's round is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -43,7 +43,7 @@ mod shared {
         }
     }
     pub mod mailbox {
-        pub(crate) use crate::apply::{ApplyItem, ApplyTask, apply_queue};
+        pub(crate) use crate::apply::{ApplyItem, ApplyItems, ApplyTask, apply_queue};
         pub use crate::groups::Command;
         pub use longboat_engine::shared::mailbox::{InFrame, MachineJob};
     }

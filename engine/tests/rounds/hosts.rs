@@ -22,7 +22,7 @@ pub fn alone(scenario: impl FnOnce(Alone)) {
 }
 
 fn heartbeat() -> Body {
-    Body::Heartbeat { commit: Index::ZERO, read_round: 0 }
+    Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false }
 }
 
 /// The questions for a transfer that were asked.

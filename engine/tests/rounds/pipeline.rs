@@ -269,7 +269,7 @@ fn reads_end_though_an_answer_takes_longer_than_heartbeats() {
     let mut answers = VecDeque::new();
     for now in 0..3000 {
         if now % 20 == 0 {
-            alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0 });
+            alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false });
         }
         while answers.front().is_some_and(|(at, _)| *at <= now) {
             let (_, context) = answers.pop_front().unwrap();

@@ -52,7 +52,7 @@ fn reads_that_were_lost_together_are_soon_asked_again() {
     let mut asked = 0;
     for now in 0..400 {
         if now % 20 == 0 {
-            alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0 });
+            alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false });
         }
         if (10..10 + READS).contains(&now) {
             drop(shared.enqueue_reads::<List>(std::iter::once(()), deadline).expect("taken"));

@@ -119,7 +119,7 @@ fn a_replica_that_was_told_what_can_not_be_lets_the_journal_go_on() {
     alone.pass(5);
     hear_of_entries(&mut alone);
     // Of entries that it never acknowledged a leader says that they are committed.
-    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0 });
+    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
     assert!(alone.host.shared.registry.is_quarantined(GROUP));
     write_much(&mut alone, GroupId(2));
     drop(alone);
@@ -137,7 +137,7 @@ fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     entries.push(EntryKind::Command, 0, PAYLOAD);
     let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
     hear(&mut alone, Body::Append { prev: LogPos::ZERO, commit: Index::ZERO, runs });
-    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0 });
+    hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
     assert!(alone.host.shared.registry.is_quarantined(GROUP));
     let path = dir.path().join("journal/00000001.seg");
     let mut bytes = std::fs::read(&path).unwrap();

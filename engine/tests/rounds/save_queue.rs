@@ -32,7 +32,7 @@ fn a_queued_request_can_be_aborted_stopped_or_time_out_and_does_not_pause_its_gr
     alone.pass(50);
     alone.host.snapshots.check_stalls(alone.clock.now());
     assert_eq!(applied(), before + 1);
-    assert!(PendingBatch::new(write).wait()[0].is_ok());
+    assert!(PendingBatch::new(write.into_vec()).wait()[0].is_ok());
     assert_eq!(outcome(repeated), Err(RequestError::Busy));
     assert_eq!(outcome(aborted), Err(RequestError::SnapshotAborted));
     assert_eq!(outcome(stopped), Err(RequestError::Stopped));

@@ -90,7 +90,7 @@ impl Groups {
         self.alone.step();
         self.alone.write();
         self.alone.step();
-        PendingBatch::new(parts.unwrap())
+        PendingBatch::new(parts.unwrap().into_vec())
     }
 
     /// The duration of each apply round in milliseconds, until the worker is idle.

@@ -217,7 +217,7 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(999)), membership: Default::default() };
     let request = SnapshotRequest::periodic(&shared);
     let save = Box::new(SaveTask { meta, previous: Index::ZERO, request });
-    let task = ApplyTask { shared: Arc::clone(&shared), items: vec![ApplyItem::Save(save)] };
+    let task = ApplyTask { shared: Arc::clone(&shared), items: [ApplyItem::Save(save)].into() };
     alone.host.shared.apply[0].push(&mut vec![task]);
     alone.host.applies[0].run_round(alone.clock.now());
     alone.pass(10);

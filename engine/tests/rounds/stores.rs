@@ -128,7 +128,7 @@ fn a_wiped_host_is_not_believed_by_a_group_that_was_quarantined() {
     alone.connect(2, BEFORE);
     alone.run_jobs();
     // Of entries that it never acknowledged a leader says that they are committed.
-    alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index(50), read_round: 0 });
+    alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
     alone.poll();
     alone.step();
     assert_eq!(alone.host.shared.counters.violations.load(Ordering::Relaxed), 1);
@@ -226,7 +226,7 @@ fn a_host_that_was_rolled_back_is_not_believed() {
     assert_eq!(told(&alone).into_iter().filter(|e| *e == event).count(), 1);
     // A new connection does not make it whole.
     alone.connect_as(2, BEFORE, 9);
-    let heartbeat = Body::Heartbeat { commit: Index(1), read_round: 0 };
+    let heartbeat = Body::Heartbeat { commit: Index(1), read_round: 0, delegate: false };
     alone.hear(2, GroupEpoch(1), 2, 9, heartbeat);
     alone.poll();
     alone.step();

@@ -120,7 +120,7 @@ fn a_state_is_not_replaced_by_an_older_one() {
     let items = vec![ApplyItem::Recover(Box::new(meta))];
     // The storage says that it has less, as one would that lost its newest writes.
     let shared = Arc::clone(&one.shared);
-    one.host.shared.apply[0].push(&mut vec![ApplyTask { shared, items }]);
+    one.host.shared.apply[0].push(&mut vec![ApplyTask { shared, items: items.into() }]);
     trio.pass(20);
     let recovered = trio.one(2).storage.lock().recovered;
     trio.put(310..320);

@@ -59,6 +59,12 @@ pub struct CoreConfig {
     /// The caller paces all but small appends, through [`Core::demand`](crate::Core::demand). Repeated probes are then
     /// empty, and a member that makes no progress is retried with backoff. Otherwise replication behaves as in etcd.
     pub paced: bool,
+    /// Leaders offer, and followers accept, to leave failure detection to their hosts. The caller must then watch the
+    /// hosts: see [`Core::is_delegated`](crate::Core::is_delegated).
+    pub delegates: bool,
+    /// A replica whose election timeout has passed waits for
+    /// [`Core::permit_campaign`](crate::Core::permit_campaign), and one of two concurrent pre-candidates yields.
+    pub paced_elections: bool,
 }
 
 impl Default for CoreConfig {
@@ -88,6 +94,8 @@ impl Default for CoreConfig {
             change_checks: ChangeChecks::Full,
             commit_by_append: false,
             paced: false,
+            delegates: false,
+            paced_elections: false,
         }
     }
 }

@@ -4,6 +4,7 @@
 //! elected by a quorum of the configuration that it has in effect; a replica campaigns only when every config entry
 //! that it knows to be committed is in effect.
 
+use super::delegation::Delegation;
 use super::progress::{Progress, ProgressState};
 use super::quiesce::Phase;
 use super::{Core, Guard, Role};
@@ -29,23 +30,51 @@ impl Emptied for Votes {
 impl Core {
     /// Acts on deadlines that have passed.
     pub fn advance(&mut self, now: Time) {
+        self.advance_behind(now, 0);
+    }
+
+    /// Like [`Core::advance`], for a caller that has yet to step the messages of the last `backlog_nanos`. Timeouts that
+    /// one of those could prevent are postponed by that much, and [`Core::deadline`] stays in the past meanwhile.
+    pub fn advance_behind(&mut self, now: Time, backlog_nanos: u64) {
         self.set_time(now);
+        let heard_until = Time(self.now.0.saturating_sub(backlog_nanos));
         if self.is_quiesced() {
             return;
         }
         if self.role == Role::Leader {
-            self.advance_leader();
-        } else if self.now >= self.election_deadline() {
+            self.advance_leader(heard_until);
+        } else if self.is_delegated() {
+            if heard_until >= self.delegated_deadline() {
+                self.wake(now);
+            }
+        } else if heard_until >= self.election_deadline() && !self.campaign_due {
             self.transfer_is_decided(None);
             if self.may_time_out() {
                 // The leader has timed out. A replica that cannot campaign, or only queries its removal, stays a
                 // follower and restarts its timer. Unless it forgets the leader, it would treat it as live forever and
                 // refuse to vote.
                 self.forget_leader();
-                self.election_base = self.now;
-                self.back_off_election();
-                self.hup(false);
+                self.campaign_due = true;
+                if !self.config.paced_elections {
+                    self.permit_campaign(now);
+                }
             }
+        }
+    }
+
+    /// Whether the election timeout has passed, and the replica waits for [`Core::permit_campaign`]. It has no deadline
+    /// meanwhile.
+    pub fn wants_campaign(&self) -> bool {
+        self.campaign_due
+    }
+
+    /// Starts the campaign that is due, if there is one.
+    pub fn permit_campaign(&mut self, now: Time) {
+        self.set_time(now);
+        if std::mem::take(&mut self.campaign_due) {
+            self.election_base = self.now;
+            self.back_off_election();
+            self.hup(false);
         }
     }
 
@@ -68,6 +97,7 @@ impl Core {
                 let heartbeat = self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos);
                 heartbeat.min(self.election_base.plus_nanos(self.config.election_timeout_nanos))
             }
+            _ if self.campaign_due => Time(u64::MAX),
             _ if self.may_time_out() || self.transfer.awaited.is_some() => self.election_deadline(),
             _ => Time(u64::MAX),
         }
@@ -84,6 +114,8 @@ impl Core {
     pub fn forget_leader(&mut self) {
         if self.role == Role::Follower && self.leader.is_some() {
             self.leader = None;
+            self.set_delegated(false);
+            self.delegation.changed = true;
             self.fail_reads();
         }
     }
@@ -116,8 +148,17 @@ impl Core {
         self.election_base.plus_nanos(self.election_timeout_nanos)
     }
 
-    fn advance_leader(&mut self) {
-        if self.now >= self.election_base.plus_nanos(self.config.election_timeout_nanos) {
+    fn advance_leader(&mut self, heard_until: Time) {
+        if self.delegation.resting {
+            if self.now < self.deadline() {
+                return;
+            }
+            // The next heartbeat is due at once.
+            let due = self.heartbeat_base;
+            self.restart_leader_timers();
+            self.heartbeat_base = due;
+        }
+        if heard_until >= self.election_base.plus_nanos(self.config.election_timeout_nanos) {
             self.election_base = self.now;
             let yields = self.yields();
             // A removed leader that reaches no quorum is no longer needed, or will be asked again.
@@ -139,6 +180,7 @@ impl Core {
                 self.broadcast_heartbeats();
             }
         }
+        self.update_rest();
     }
 
     /// Whether the oldest in-flight batch has exceeded the disk timeout.
@@ -169,13 +211,13 @@ impl Core {
     /// Whether a quorum has responded since the last check.
     fn quorum_is_active(&mut self) -> bool {
         let id = self.id;
-        let answered = |p: &Progress| Some(p.id == id || p.active);
+        let answered = |p: &Progress| Some(p.id == id || p.active || self.is_covered(p));
         let result = quorum::joint_vote(
             self.peers.iter().filter(|p| p.incoming).map(answered),
             self.peers.iter().filter(|p| p.outgoing).map(answered),
         );
-        for peer in &mut self.peers {
-            peer.active = peer.id == id;
+        for at in 0..self.peers.len() {
+            self.peers[at].active = self.peers[at].id == id || self.is_covered(&self.peers[at]);
         }
         result == VoteResult::Won
     }
@@ -236,6 +278,8 @@ impl Core {
         // A pre-vote changes neither term nor vote. Withdraw any agreement to quiesce, or the replica would quiesce as
         // a candidate once its response is durable.
         self.quiesce.phase = Phase::Awake;
+        self.set_delegated(false);
+        self.campaign_due = false;
         self.role = Role::PreCandidate;
         self.leader = None;
         self.fail_reads();
@@ -307,6 +351,10 @@ impl Core {
         self.pending_change = last;
         // An entry of its own term, because only through one can it commit those of earlier terms (paper section 5.4.2).
         self.append_empty();
+        if self.config.delegates {
+            // Offers delegation at once. These heartbeats detect no loss: the first appends follow them.
+            (0..self.peers.len()).for_each(|at| self.send_heartbeat(at));
+        }
     }
 
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
@@ -323,7 +371,12 @@ impl Core {
         let later = term != self.term;
         sometimes!(later && self.role == Role::Leader, "leader-deposed-by-a-later-term");
         sometimes!(self.role == Role::Candidate && later, "candidate-begins-anew");
+        if !later {
+            self.release_followers();
+        }
         self.quiesce.reset(later, self.now);
+        self.delegation = Delegation { changed: true, ..Delegation::default() };
+        self.campaign_due = false;
         if later {
             self.term = term;
             self.vote = ReplicaId::ZERO;
@@ -416,7 +469,9 @@ impl Core {
 
     /// Whether a leader was heard within the election timeout.
     fn hears_leader(&self) -> bool {
-        self.leader.is_some() && self.now.nanos_since(self.election_base) < self.config.election_timeout_nanos
+        self.leader.is_some()
+            && (self.delegation.resting
+                || self.now.nanos_since(self.election_base) < self.config.election_timeout_nanos)
     }
 
     /// A message of an earlier term.
@@ -459,6 +514,10 @@ impl Core {
         if granted && !pre {
             self.vote = from;
             self.election_base = self.now;
+            self.campaign_due = false;
+        }
+        if granted && pre && self.config.paced_elections {
+            self.yield_to(from, last);
         }
         let answer = Body::VoteResponse { pre, granted };
         self.send_held(from, answer);
@@ -468,6 +527,16 @@ impl Core {
         }
         if last < self.log.last() && self.role == Role::Follower && self.membership.is_voter(from) {
             self.help_out();
+        }
+    }
+
+    /// Gives way to a pre-candidate that was granted this replica's vote. Two that grant each other's would split the
+    /// real vote, and waiting for a permit aligns their timing.
+    fn yield_to(&mut self, from: ReplicaId, last: LogPos) {
+        let is_preferred = last > self.log.last() || from < self.id;
+        if self.role == Role::PreCandidate && is_preferred && self.is_voter && self.membership.is_voter(from) {
+            sometimes!("pre-candidate-yields");
+            (self.role, self.votes) = (Role::Follower, LazyBox::default());
         }
     }
 
@@ -499,7 +568,8 @@ impl Core {
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
         if self.full {
             // Declining keeps leadership from circling between full hosts. The reply spares the leader its timeout.
-            return self.send_early(from, self.term, Body::HeartbeatResponse { read_round: 0, overloaded: true });
+            let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
+            return self.send_early(from, self.term, body);
         }
         // Only its leader, or one of a later term, can ask it to.
         if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_stalled {

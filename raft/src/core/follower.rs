@@ -3,7 +3,7 @@
 //! Invariants: entries are appended only after an entry that matches the leader's; committed entries are never
 //! overwritten; the commit index advances only over entries known to match the leader's.
 
-use super::{Core, Guard, Role};
+use super::{Ack, Core, Guard, Role};
 use crate::error::Violation;
 use crate::ids::{Index, LogPos, ReplicaId, Term};
 use crate::lazy_box::LazyBox;
@@ -25,6 +25,7 @@ impl Core {
             Some(leader) if leader == from => {
                 self.election_base = self.now;
                 self.asked_to_help = false;
+                self.campaign_due = false;
             }
             Some(first) => return Err(Violation::TwoLeaders { first, second: from, term }),
             // Candidates of this term lost; a follower that did not know, or forgot, knows now.
@@ -128,15 +129,13 @@ impl Core {
     /// Queues an acknowledgement, held until the log is durable. Consecutive ones to the same leader are merged.
     fn accept(&mut self, to: ReplicaId, matched: Index) {
         let term = self.term;
-        if let Some(last) = self.outbox.held.last_mut()
-            && let Body::AppendAccepted { matched: earlier } = &mut last.body
-            && last.to == to
-            && last.term == term
-        {
-            *earlier = matched.max(*earlier);
-            return;
+        match &mut self.outbox.ack {
+            Some(ack) if (ack.to, ack.term) == (to, term) => ack.matched = ack.matched.max(matched),
+            _ => {
+                self.queue_ack();
+                self.outbox.ack = Some(Ack { to, term, matched });
+            }
         }
-        self.send_held(to, Body::AppendAccepted { matched });
     }
 
     /// Adopts the leader's commit index, as far as the local log is known to match the leader's.
@@ -152,8 +151,15 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn on_heartbeat(&mut self, from: ReplicaId, commit: Index, read_round: u64) -> Result<(), Violation> {
+    pub(super) fn on_heartbeat(
+        &mut self,
+        from: ReplicaId,
+        commit: Index,
+        read_round: u64,
+        delegate: bool,
+    ) -> Result<(), Violation> {
         self.hear_leader(from)?;
+        self.on_offer(delegate);
         if self.guard != Guard::None {
             self.ask_for_snapshot(from);
             if self.has_lost_log() {
@@ -166,8 +172,13 @@ impl Core {
             return Err(Violation::CommitPastLog { from, commit, last });
         }
         self.commit_to(commit);
-        self.send_early(from, self.term, Body::HeartbeatResponse { read_round, overloaded: self.overloaded });
+        self.respond_to_heartbeat(from, read_round);
         Ok(())
+    }
+
+    pub(super) fn respond_to_heartbeat(&mut self, leader: ReplicaId, read_round: u64) {
+        let body = Body::HeartbeatResponse { read_round, overloaded: self.overloaded, delegated: self.is_delegated() };
+        self.send_early(leader, self.term, body);
     }
 
     /// Whether entries that this replica acknowledged may be gone.

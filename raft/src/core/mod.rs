@@ -2,7 +2,8 @@
 //!
 //! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
 //! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
-//! `pacing`, `forwards`, `read`, `transfer`, `promotion`, `removal`, `quiesce`, and `ready` (building the output).
+//! `pacing`, `forwards`, `read`, `transfer`, `promotion`, `removal`, `delegation`, `quiesce`, and `ready` (building
+//! the output).
 //!
 //! An entry is *handed out* when it is returned to the caller to be applied.
 //!
@@ -10,6 +11,7 @@
 //! only a leader has `peers`. The core must not depend on clocks, disks, sockets or hosts.
 
 pub(crate) mod config;
+mod delegation;
 pub(crate) mod durability;
 mod election;
 mod follower;
@@ -39,6 +41,7 @@ use crate::message::{Body, Message, SnapshotMeta};
 use crate::plant;
 use crate::rng::Rng;
 use config::CoreConfig;
+use delegation::Delegation;
 use durability::{Ballot, Durability, PersistToken};
 use election::Votes;
 use forwards::Fences;
@@ -118,7 +121,7 @@ pub enum Role {
 /// The typical number of voters.
 const MEMBERS_USUAL: usize = 3;
 
-/// Message vectors are moved out with their allocation, so each new one reserves only its likely size.
+/// Message vectors are freed after each output, so each new one reserves only its likely size.
 fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
     if messages.capacity() == 0 {
         messages.reserve_exact(capacity);
@@ -130,7 +133,29 @@ fn reserve_first(messages: &mut Vec<Message>, capacity: usize) {
 struct Outbox {
     early: Vec<Message>,
     held: Vec<Message>,
+    /// The newest held message, if it is an acknowledgement. This spares most rounds of a follower an allocation.
+    ack: Option<Ack>,
     cold: LazyBox<ColdOutput>,
+}
+
+impl Outbox {
+    fn has_held(&self) -> bool {
+        self.ack.is_some() || !self.held.is_empty()
+    }
+}
+
+/// A [`Body::AppendAccepted`] that later ones can be merged into.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Ack {
+    to: ReplicaId,
+    term: Term,
+    matched: Index,
+}
+
+impl Ack {
+    fn into_message(self, from: ReplicaId) -> Message {
+        Message { from, to: self.to, term: self.term, body: Body::AppendAccepted { matched: self.matched } }
+    }
 }
 
 /// Infrequent output, allocated on demand.
@@ -239,6 +264,9 @@ pub struct Core {
     /// Leader: forwarded proposals that must no longer be appended.
     fences: LazyBox<Fences>,
     quiesce: QuiesceState,
+    delegation: Delegation,
+    /// The election timeout has passed, and the campaign waits for the caller's permission.
+    campaign_due: bool,
     last_ticket: u64,
     outbox: Outbox,
     /// The role, leader and term last reported in events.
@@ -315,6 +343,8 @@ impl Core {
             reads: LazyBox::default(),
             fences: LazyBox::default(),
             quiesce: QuiesceState::restored(hard_state.commit),
+            delegation: Delegation::default(),
+            campaign_due: false,
             last_ticket: 0,
             outbox: Outbox::default(),
             announced: (Role::Follower, None, hard_state.term),
@@ -356,10 +386,12 @@ impl Core {
             Body::Append { prev, commit, runs } => self.on_append(from, prev, commit, &runs)?,
             Body::AppendAccepted { matched } => self.on_accepted(from, matched),
             Body::AppendRejected { rejected, hint } => self.on_rejected(from, rejected, hint),
-            Body::Heartbeat { commit, read_round } => self.on_heartbeat(from, commit, read_round)?,
+            Body::Heartbeat { commit, read_round, delegate } => {
+                self.on_heartbeat(from, commit, read_round, delegate)?
+            }
             Body::AppendPaused { matched } => self.on_paused(from, matched),
-            Body::HeartbeatResponse { read_round, overloaded } => {
-                self.on_heartbeat_response(from, read_round, overloaded);
+            Body::HeartbeatResponse { read_round, overloaded, delegated } => {
+                self.on_heartbeat_response(from, read_round, overloaded, delegated);
                 if overloaded {
                     self.transfer_declined(from);
                 }
@@ -387,6 +419,7 @@ impl Core {
             Body::QuiesceResponse { round, agreed } => self.on_quiesce_response(from, round, agreed),
             Body::Removed { change } => self.on_removed(change),
         }
+        self.update_rest();
         Ok(())
     }
 
@@ -444,6 +477,7 @@ impl Core {
             self.count_own_log();
         }
         self.maybe_quiesce();
+        self.update_rest();
         Ok(())
     }
 
@@ -479,11 +513,17 @@ impl Core {
         peers ^ self.log.newest_run_count() as u64
     }
 
-    /// Evicts durable, applied runs beyond `log_cache_bytes_max`. Runs that a member still needs are fetched from disk
-    /// later. A non-leader evicts them all: it does not need them, and each may pin a receive buffer that also holds
-    /// other groups' entries.
+    /// Evicts durable, applied runs: those that every member has, and others beyond `log_cache_bytes_max`, which are
+    /// fetched from disk later. Nothing is kept for absent members. A non-leader evicts them all: it does not need them,
+    /// and each may pin a receive buffer that also holds other groups' entries.
     pub fn trim(&mut self) {
-        self.trim_to(if self.role == Role::Leader { self.config.log_cache_bytes_max } else { 0 });
+        let evictable = self.needed_after();
+        if self.log.cached_from() > evictable {
+            return;
+        }
+        let present = self.peers.iter().filter(|p| !self.is_absent(p.id));
+        self.log.evict(present.map(|p| p.matched).fold(evictable, Index::min), 0);
+        self.log.evict(evictable, self.config.log_cache_bytes_max);
     }
 
     /// Like [`Core::trim`], with an explicit limit.
@@ -572,8 +612,14 @@ impl Core {
     }
 
     fn send_held(&mut self, to: ReplicaId, body: Body) {
+        self.queue_ack();
         reserve_first(&mut self.outbox.held, 1);
         self.outbox.held.push(Message { from: self.id, to, term: self.term, body });
+    }
+
+    /// Queues the open acknowledgement, so that other held messages can follow it.
+    fn queue_ack(&mut self) {
+        self.outbox.held.extend(self.outbox.ack.take().map(|ack| ack.into_message(self.id)));
     }
 
     fn ballot(&self) -> Ballot {

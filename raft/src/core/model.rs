@@ -57,6 +57,8 @@ impl Core {
             reads,
             fences,
             quiesce,
+            delegation,
+            campaign_due,
             last_ticket,
             outbox: _,
             announced,
@@ -75,6 +77,7 @@ impl Core {
         peers.hash(state);
         (dirty, asked_to_help, helps_out, transferee).hash(state);
         (reads, fences, last_ticket, announced).hash(state);
+        (delegation.delegated, delegation.resting, campaign_due).hash(state);
         self.hash_quiesce(quiesce, state);
     }
 

@@ -120,6 +120,12 @@ impl Core {
         }
     }
 
+    /// A member on a suspected host gets no heartbeats that it could leave unanswered.
+    pub(super) fn mark_unresponsive(&mut self, at: usize) {
+        self.peers[at].unanswered = if self.config.paced { u16::MAX } else { 0 };
+        drop(self.peers[at].cold.take());
+    }
+
     /// The appends in flight to a member that returns were probably lost, and it would reject those that follow. So it
     /// counts as unresponsive until it has responded to an append.
     pub(super) fn count_heartbeat_response(&mut self, at: usize) {

@@ -126,6 +126,8 @@ pub struct Progress {
     pub(super) failures: u8,
     /// The heartbeat intervals until the next attempt.
     pub(super) backoff: u8,
+    /// It has left failure detection to its host, as far as the leader knows.
+    pub(super) delegated: bool,
     pacing: Pacing,
     inflights: Inflights,
 }
@@ -158,6 +160,7 @@ impl Progress {
             unanswered: 0,
             failures: 0,
             backoff: 0,
+            delegated: false,
             pacing: if paced { Pacing::Exempt } else { Pacing::Off },
             inflights: Inflights::default(),
         }
@@ -181,6 +184,11 @@ impl Progress {
     /// Whether the member answered recently.
     pub fn is_active(&self) -> bool {
         self.active
+    }
+
+    /// Whether the member has left failure detection to its host, as far as the leader knows.
+    pub fn is_delegated(&self) -> bool {
+        self.delegated
     }
 
     /// The number of appends that were not acknowledged yet.

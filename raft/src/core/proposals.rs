@@ -25,7 +25,7 @@ impl Core {
         origin: Origin,
         options: ProposeOptions,
     ) -> Result<Proposed, Refused> {
-        self.wake(now);
+        self.note_request(now);
         assert!(!chunk.is_empty(), "cannot propose an empty chunk");
         // Requests complete when they are applied locally, and a witness applies nothing.
         if self.is_witness {
@@ -76,7 +76,7 @@ impl Core {
         origin: Origin,
         options: ProposeOptions,
     ) -> Result<Proposed, Refused> {
-        self.wake(now);
+        self.note_request(now);
         let refused = |reason| Err(Refused { reason, chunk: RunBuilder::new() });
         let mut chunk = RunBuilder::new();
         chunk.push(EntryKind::Config, sequence, &change.encode());

@@ -1,4 +1,4 @@
-//! Quiescing idle groups, and waking them.
+//! Quiescing idle groups, and waking them. A group may also stop its heartbeats earlier, by `delegation`.
 //!
 //! A leader that has been idle for [`crate::CoreConfig::quiesce_after_nanos`], and whose followers all have its log and
 //! commit index, sends them [`crate::Body::Quiesce`]. A follower that agrees stops its election timer. When all have
@@ -9,7 +9,8 @@
 //! # Liveness
 //!
 //! An awake replica sends within bounded time and retries until it is heard: a leader sends heartbeats, and a voter
-//! without a leader requests votes. Every message other than a response wakes its receiver. A group can therefore be
+//! without a leader requests votes. Every message other than a response wakes its receiver, unless both ends
+//! are covered by `delegation`. A group can therefore be
 //! stuck only if all replicas are quiesced, and those either agree or differ in a way that their hosts detect:
 //! - A follower quiesces only at the request of its term's leader. A leader quiesces only when all have agreed in the
 //!   same numbered round. Any activity ends the round.
@@ -131,7 +132,11 @@ impl QuiesceState {
         }
     }
 
-    fn is_absent(&self, replica: ReplicaId) -> bool {
+    pub(super) fn has_absent(&self) -> bool {
+        !(self.lists.suspected.is_empty() && self.lists.gone.is_empty())
+    }
+
+    pub(super) fn is_absent(&self, replica: ReplicaId) -> bool {
         self.lists.suspected.contains(&replica) || self.lists.gone.contains(&replica)
     }
 }
@@ -158,9 +163,22 @@ impl Core {
         self.quiesce.lists.gone.contains(&replica)
     }
 
-    /// Wakes a quiesced replica: a leader sends heartbeats at once, and a follower restarts its election timer.
+    /// Whether this member has stopped or is on a suspected host.
+    pub fn is_absent(&self, replica: ReplicaId) -> bool {
+        self.quiesce.is_absent(replica)
+    }
+
+    /// Ends quiescence and delegation: a leader sends heartbeats at once, and a follower restarts its election timer.
     pub fn wake(&mut self, now: Time) {
         self.set_time(now);
+        self.revoke();
+        if self.delegation.resting || self.peers.iter().any(|p| p.delegated) {
+            self.peers.iter_mut().for_each(|p| p.delegated = false);
+            self.delegation.changed = true;
+            if self.quiesce.phase == Phase::Awake {
+                return self.resume_heartbeats();
+            }
+        }
         self.unquiesce();
     }
 
@@ -172,7 +190,7 @@ impl Core {
             return;
         }
         sometimes!(self.is_quiesced(), "leaders-host-suspected-in-silence");
-        self.unquiesce();
+        self.wake(now);
         if !plant::is("suspected-leader-kept") {
             self.forget_leader();
         }
@@ -183,7 +201,7 @@ impl Core {
     }
 
     /// Sets whether a member's host is suspected. The group quiesces without such members, and a leader that skipped
-    /// one wakes when the suspicion is cleared.
+    /// one wakes when the suspicion is cleared. With delegation, a follower gives up a suspected leader.
     pub fn set_suspected(&mut self, now: Time, replica: ReplicaId, suspected: bool) {
         self.set_time(now);
         let at = self.quiesce.lists.suspected.iter().position(|r| *r == replica);
@@ -196,7 +214,14 @@ impl Core {
                     self.unquiesce();
                 }
             }
-            _ => {}
+            _ => return,
+        }
+        self.delegation.changed = true;
+        if self.config.delegates {
+            self.on_member_suspected(replica, suspected);
+            if suspected && self.leader == Some(replica) {
+                self.suspect_leader(now);
+            }
         }
     }
 
@@ -211,8 +236,12 @@ impl Core {
             self.quiesce.lists.gone.retain(|r| members.contains(*r));
             self.quiesce.lists.gone.push(replica);
         }
+        self.delegation.changed = true;
         match self.role {
-            Role::Leader => self.unquiesce(),
+            Role::Leader => {
+                self.peers.iter_mut().for_each(|p| p.delegated &= p.id != replica);
+                self.unquiesce();
+            }
             _ if self.leader == Some(replica) => self.suspect_leader(now),
             _ => {}
         }
@@ -220,6 +249,16 @@ impl Core {
 }
 
 impl Core {
+    pub(super) fn is_suspected(&self, replica: ReplicaId) -> bool {
+        self.quiesce.lists.suspected.contains(&replica)
+    }
+
+    /// Records a request that changes the log. It ends quiescence, but not delegation.
+    pub(super) fn note_request(&mut self, now: Time) {
+        self.set_time(now);
+        self.unquiesce();
+    }
+
     /// Wakes a replica that is quiesced or about to quiesce.
     pub(super) fn unquiesce(&mut self) {
         let before = std::mem::take(&mut self.quiesce.phase);
@@ -228,6 +267,7 @@ impl Core {
         }
         sometimes!(before == Phase::Quiesced, "woken-from-silence");
         sometimes!(before != Phase::Quiesced, "woken-while-falling-silent");
+        self.delegation.changed = true;
         self.quiesce.idle_since = self.now;
         self.quiesce.end_round();
         if self.role != Role::Leader {
@@ -237,16 +277,22 @@ impl Core {
             return;
         }
         if before == Phase::Quiesced {
-            // No heartbeats were sent while quiesced, so start a fresh check-quorum interval.
-            self.election_base = self.now;
-            let id = self.id;
-            self.peers.iter_mut().for_each(|p| p.active = p.id == id);
+            self.restart_leader_timers();
         }
-        // Wake the followers that agreed.
+        self.resume_heartbeats();
+    }
+
+    /// Sends heartbeats to the members that are not delegated, which wakes those that agreed to quiesce.
+    pub(super) fn resume_heartbeats(&mut self) {
+        if self.delegation.resting {
+            self.restart_leader_timers();
+        }
         self.heartbeat_base = self.now;
         for at in 0..self.peers.len() {
-            self.peers[at].heartbeat_pending = true;
-            self.send_heartbeat(at);
+            if !self.peers[at].delegated {
+                self.peers[at].heartbeat_pending = true;
+                self.send_heartbeat(at);
+            }
         }
     }
 
@@ -254,22 +300,27 @@ impl Core {
     pub(super) fn heard(&mut self, from: ReplicaId, body: &Body) {
         if !self.quiesce.lists.gone.is_empty() {
             self.quiesce.lists.gone.retain(|r| *r != from);
+            self.delegation.changed = true;
         }
-        // Late responses need no action: their sender is either quiesced too or will send something else. The handlers
-        // of quiesce messages decide for themselves whether to wake.
-        let wakes = !matches!(
-            body,
-            Body::Quiesce { .. }
-                | Body::QuiesceResponse { .. }
-                | Body::HeartbeatResponse { .. }
-                | Body::AppendAccepted { .. }
-        );
-        if wakes {
-            self.unquiesce();
+        match body {
+            // Late responses need no action: their sender is either quiesced too or will send something else.
+            Body::QuiesceResponse { .. } | Body::HeartbeatResponse { .. } | Body::AppendAccepted { .. } => {}
+            // Their handlers decide.
+            Body::Quiesce { .. } | Body::Heartbeat { delegate: true, .. } => {}
+            Body::ReadIndex { .. } | Body::ReadIndexResponse { .. } => self.wake_for_read(),
+            // The sender doubts the leader, which must prove itself by a heartbeat.
+            Body::RequestVote { .. } => {
+                self.revoke();
+                if let Some(at) = self.peer(from) {
+                    self.set_member_delegated(at, false);
+                }
+                self.unquiesce();
+            }
+            _ => self.unquiesce(),
         }
     }
 
-    /// The deadline imposed by quiescing; `None` while the normal timers apply.
+    /// The deadline imposed by quiescing or delegation; `None` while the normal timers apply.
     pub(super) fn quiesce_deadline(&self) -> Option<Time> {
         match self.quiesce.phase {
             Phase::Quiesced => Some(Time(u64::MAX)),
@@ -277,8 +328,19 @@ impl Core {
                 let quorum_check = self.election_base.plus_nanos(self.config.election_timeout_nanos);
                 Some(since.plus_nanos(self.quiesce_timeout_nanos()).min(quorum_check))
             }
+            Phase::Awake if self.delegation.resting => Some(self.idle_deadline()),
+            Phase::Awake | Phase::Agreeing if self.delegation.delegated => Some(self.delegated_deadline()),
             Phase::Awake | Phase::Agreeing => None,
         }
+    }
+
+    /// When a resting leader next tries to quiesce.
+    fn idle_deadline(&self) -> Time {
+        let idle = match self.config.quiesce_after_nanos {
+            0 => Time(u64::MAX),
+            nanos => self.quiesce.idle_since.plus_nanos(nanos),
+        };
+        idle.max(self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos))
     }
 
     /// How long a leader waits for all responses. Well below the minimum election timeout, because followers that have
@@ -292,15 +354,23 @@ impl Core {
         if self.config.quiesce_after_nanos == 0 {
             return false;
         }
-        let (last, commit) = (self.log.last().index, self.commit);
-        let activity =
-            Activity { last, commit, change_id: self.membership.change_id, reads: self.reads.newest_round() };
-        if activity != self.quiesce.activity || !self.is_idle() {
-            self.quiesce.activity = activity;
+        if self.note_activity() || !self.is_idle() {
             self.quiesce.idle_since = self.now;
             return false;
         }
         self.now.nanos_since(self.quiesce.idle_since) >= self.config.quiesce_after_nanos && self.ask_to_quiesce()
+    }
+
+    /// Restarts the idle time if the group was used since the last call, and returns whether it was.
+    pub(super) fn note_activity(&mut self) -> bool {
+        let (last, commit) = (self.log.last().index, self.commit);
+        let reads = if self.reads.newest_round() == 0 || self.all_delegated() { 0 } else { self.reads.newest_round() };
+        let activity = Activity { last, commit, change_id: self.membership.change_id, reads };
+        let was_used = std::mem::replace(&mut self.quiesce.activity, activity) != activity;
+        if was_used {
+            self.quiesce.idle_since = self.now;
+        }
+        was_used
     }
 
     /// Abandons a round that has timed out. Returns whether one was in progress.
@@ -318,19 +388,18 @@ impl Core {
     fn is_idle(&self) -> bool {
         let last = self.log.last();
         self.role == Role::Leader
-            && self.membership.is_voter(self.id)
-            && !self.membership.is_joint()
-            && !self.helps_out
-            && self.transferee.is_none()
-            && self.reads.is_idle()
+&& (self.reads.is_idle() || self.all_delegated())
             && last.term == self.term
             // Then all is committed, durable and handed out.
             && self.apply.applied == last.index
             && !self.has_pending_admin_work()
     }
 
-    /// Whether a promotion or a transfer to the preferred replica is due, and its target is present.
-    fn has_pending_admin_work(&self) -> bool {
+    /// Whether a membership change or a transfer is in progress, or one is due and its target is present.
+    pub(super) fn has_pending_admin_work(&self) -> bool {
+        if !self.is_voter || self.membership.is_joint() || self.helps_out || self.transferee.is_some() {
+            return true;
+        }
         let here = |replica: &ReplicaId| !self.quiesce.is_absent(*replica);
         let (id, members) = (self.id, &self.membership);
         let may_lead = |p: &ReplicaId| members.voters.contains(p) && !members.witnesses.contains(p);
@@ -402,7 +471,7 @@ impl Core {
 && self.guard == Guard::None;
         let agreed = matches && settled && self.config.quiesce_after_nanos > 0;
         if !agreed {
-            self.unquiesce();
+            self.wake(self.now);
         } else if self.quiesce.phase != Phase::Quiesced {
             self.quiesce.phase = Phase::Agreeing;
             self.save_commit();
@@ -435,13 +504,14 @@ impl Core {
     pub(super) fn maybe_quiesce(&mut self) {
         let ready = match self.quiesce.phase {
             Phase::Asking { .. } => self.quiesce.lists.asked.iter().all(|a| a.1) && self.is_idle(),
-            Phase::Agreeing => self.outbox.held.is_empty(),
-            Phase::Awake | Phase::Quiesced => false,
+            Phase::Agreeing => !self.outbox.has_held(),
+            Phase::Awake | Phase::Quiesced => return,
         };
         let saved =
             self.quiesce.sealed_commit == self.commit && !self.quiesce.save_commit && !self.durability.in_flight();
         if ready && (saved || plant::is("quiesce-before-commit-durable")) {
             self.quiesce.phase = Phase::Quiesced;
+            self.delegation.changed = true;
             if let Some(lists) = self.quiesce.lists.get_mut() {
                 lists.asked = Vec::new();
             }

@@ -12,7 +12,7 @@ use super::output::ReadReady;
 use super::{Core, Role};
 use crate::ids::{Index, ReplicaId, Term, Time};
 use crate::lazy_box::Emptied;
-use crate::membership::quorum;
+use crate::membership::quorum::{self, VoteResult};
 use crate::message::Body;
 use crate::plant;
 use crate::sometimes;
@@ -86,7 +86,8 @@ impl Core {
     /// Requests an index for a linearizable read. The result arrives in [`crate::Output::reads`]. Never reuse a
     /// context: a stale response would be mistaken for the new one.
     pub fn read_index(&mut self, now: Time, context: u64) {
-        self.wake(now);
+        self.set_time(now);
+        self.wake_for_read();
         // A witness serves nobody, and neither does a replica that has no state to read.
         if self.cannot_lead() {
             return self.outbox.cold.reads.push(ReadReady { context, index: None });
@@ -98,6 +99,30 @@ impl Core {
                 self.send_early(leader, Term::ZERO, Body::ReadIndex { context });
             }
             _ => self.outbox.cold.reads.push(ReadReady { context, index: None }),
+        }
+    }
+
+    /// The index at which reads can be served if the members for which `confirmed` holds have followed this leader, in
+    /// its current term, at some time after those reads arrived. `None` if that is no quorum, or if this replica is not a
+    /// leader that knows the commit index.
+    pub fn confirmed_read_index(&self, confirmed: impl Fn(ReplicaId) -> bool) -> Option<Index> {
+        let vote = |p: &crate::Progress| Some(p.id == self.id || confirmed(p.id));
+        let result = quorum::joint_vote(
+            self.peers.iter().filter(|p| p.incoming).map(vote),
+            self.peers.iter().filter(|p| p.outgoing).map(vote),
+        );
+        (self.role == Role::Leader && self.knows_commit() && result == VoteResult::Won).then_some(self.commit)
+    }
+
+    /// Before its first commit in its own term a leader may not know of what its predecessors committed.
+    fn knows_commit(&self) -> bool {
+        self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit")
+    }
+
+    /// A read leaves a delegated group quiesced: its heartbeats change nothing, and the caller retries if they are lost.
+    pub(super) fn wake_for_read(&mut self) {
+        if !self.timers_may_wait() {
+            self.unquiesce();
         }
     }
 
@@ -137,8 +162,7 @@ impl Core {
     }
 
     fn gather_read(&mut self, read: ReadRequest) {
-        // Before its first commit in its own term a leader may not know of what its predecessors committed.
-        let knows = self.log.term_at(self.commit) == Some(self.term) || plant::is("read-before-own-commit");
+        let knows = self.knows_commit();
         sometimes!(!knows, "read-before-the-terms-first-commit");
         if !knows || self.reads.gathered.len() >= READS_MAX {
             return self.answer_read(read, None);

@@ -6,7 +6,7 @@
 //! everything accepted before the message was created.
 
 use super::output::{Event, Fetch, Output, Persist};
-use super::{ApplyCursor, ColdOutput, Core, Guard, Role};
+use super::{ApplyCursor, Core, Guard, Role};
 use crate::ids::{Index, ReplicaId, Time};
 use crate::lazy_box::Emptied;
 use crate::log::Slice;
@@ -23,13 +23,11 @@ use std::sync::Arc;
 /// The approximate size of one cold read for the state machine, in bytes.
 const FETCH_BYTES_MAX: usize = 1 << 20;
 
-/// Appends `from` to `to`, moving the allocation if possible. Otherwise thousands of cores would each keep a buffer
-/// that is out of the CPU cache by its next use.
+/// Appends `from` to `to`, and frees its buffer. Otherwise thousands of cores would each keep one that is out of the CPU
+/// cache by its next use.
 fn move_all(from: &mut Vec<Message>, to: &mut Vec<Message>) {
-    if to.is_empty() {
-        *to = std::mem::take(from);
-    } else {
-        to.append(from);
+    if !from.is_empty() {
+        to.append(&mut std::mem::take(from));
     }
 }
 
@@ -56,9 +54,16 @@ impl Core {
     /// For an idle replica this only checks a few fields.
     pub fn take_output(&mut self, now: Time, out: &mut Output) {
         self.set_time(now);
-        if !self.has_output() {
-            return;
+        if self.has_output() {
+            self.collect_output(out);
         }
+        self.update_rest();
+    }
+
+    fn collect_output(&mut self, out: &mut Output) {
+        // The round's messages are queued straight into the caller's buffer.
+        move_all(&mut self.outbox.early, &mut out.early);
+        std::mem::swap(&mut self.outbox.early, &mut out.early);
         self.round_bytes = 0;
         // The commit index goes out before changes take effect: also to members that those remove, or they would never
         // learn of it.
@@ -69,7 +74,7 @@ impl Core {
         let install = self.outbox.cold.get_mut().and_then(|cold| cold.install.take());
         self.seal(install.as_deref().cloned(), out);
         out.install = install.map(|b| *b).or(out.install.take());
-        move_all(&mut self.outbox.early, &mut out.early);
+        out.early = std::mem::take(&mut self.outbox.early);
         if let Some(cold) = self.outbox.cold.get_mut() {
             out.recover = cold.recover.take().map(|b| *b).or(out.recover.take());
             out.reads.append(&mut cold.reads);
@@ -91,8 +96,8 @@ impl Core {
         let o = &self.outbox;
         self.dirty
             || !o.early.is_empty()
-            || !o.held.is_empty()
-            || *o.cold != *ColdOutput::EMPTY
+            || o.has_held()
+            || !o.cold.is_empty()
             || (self.apply.handed < self.may_hand_out()
                 && self.apply.cold.ticket.is_none()
                 && self.reads_on_when_applied().is_none())
@@ -188,7 +193,11 @@ impl Core {
         self.is_voter = self.membership.is_voter(self.id);
         self.record_removed(&gone);
         self.outbox.cold.events.push(Event::MembershipChanged(index));
+        self.delegation.changed = true;
         if self.role != Role::Leader {
+            if !self.membership.contains(self.id) {
+                self.revoke();
+            }
             return;
         }
         sometimes!(self.membership.is_joint(), "leader-enters-a-joint-configuration");
@@ -232,8 +241,9 @@ impl Core {
         if !dirty && !self.durability.in_flight() {
             // Everything that was accepted is durable already: nothing to wait for.
             move_all(&mut self.outbox.held, &mut self.outbox.early);
+            self.outbox.early.extend(self.outbox.ack.take().map(|ack| ack.into_message(self.id)));
         }
-        if !dirty && self.outbox.held.is_empty() {
+        if !dirty && !self.outbox.has_held() {
             return;
         }
         let (unsealed, token) = self.durability.seal(self.now, last, ballot);
@@ -245,6 +255,7 @@ impl Core {
         }
         out.token = Some(token);
         move_all(&mut self.outbox.held, &mut out.held);
+        out.held.extend(self.outbox.ack.take().map(|ack| ack.into_message(self.id)));
     }
 
     /// Planted bugs: releases messages before the state they depend on is durable.
@@ -252,6 +263,7 @@ impl Core {
     fn let_planted_messages_out(&mut self) {
         let clean = !self.durability.is_dirty(self.log.last().index, self.ballot());
         let mut kept = Vec::new();
+        self.queue_ack();
         for message in std::mem::take(&mut self.outbox.held) {
             let too_early = match &message.body {
                 Body::RequestVote { .. } => plant::is("request-vote-before-durable"),

@@ -149,6 +149,12 @@ impl Core {
         self.notify_removed();
     }
 
+    /// Leader: whether [`Core::confirm_removals`] has an entry to append or notices to send.
+    pub(super) fn has_removals_to_confirm(&self) -> bool {
+        let is_unconfirmed = !self.membership.removed.is_empty() && self.removal.proposed < self.membership.change_id;
+        self.config.see_off_removed && (is_unconfirmed || !self.removal.leaving.is_empty())
+    }
+
     /// Appends an empty entry, which confirms the membership in effect.
     pub(super) fn append_empty(&mut self) {
         let change = self.membership.change_id;

@@ -379,12 +379,16 @@ impl Core {
         peer.keeps_log = peer.snapshot_wanted;
     }
 
-    /// Sends the periodic heartbeats, skipping members with recent appends and acknowledgements, which serve the same
-    /// purpose. If either stops, heartbeats resume one interval later.
+    /// Sends the periodic heartbeats. It skips covered members, and those with recent appends and acknowledgements, which
+    /// serve the same purpose: if either stops, heartbeats resume one interval later.
     pub(super) fn broadcast_heartbeats(&mut self) {
         let interval = self.config.heartbeat_interval_nanos;
         for at in 0..self.peers.len() {
-            if !self.peers[at].flows(self.now, interval) {
+            let peer = &self.peers[at];
+            // Only a heartbeat can offer delegation. A suspected host is probed by host heartbeats instead.
+            let awaits_offer = self.config.delegates && !peer.delegated;
+            let is_probed = self.config.delegates && self.is_suspected(peer.id);
+            if !(self.is_covered(peer) || is_probed || (peer.flows(self.now, interval) && !awaits_offer)) {
                 self.peers[at].heartbeat_pending = true;
                 self.count_heartbeat(at);
                 self.send_heartbeat(at);
@@ -399,11 +403,17 @@ impl Core {
         }
         // Not more than it has acknowledged: its log may differ after that.
         let commit = self.commit.min(peer.matched);
-        let body = Body::Heartbeat { commit, read_round: self.open_read_round() };
+        let body = Body::Heartbeat { commit, read_round: self.open_read_round(), delegate: self.config.delegates };
         self.send_early(peer.id, self.term, body);
     }
 
-    pub(super) fn on_heartbeat_response(&mut self, from: ReplicaId, read_round: u64, overloaded: bool) {
+    pub(super) fn on_heartbeat_response(
+        &mut self,
+        from: ReplicaId,
+        read_round: u64,
+        overloaded: bool,
+        delegated: bool,
+    ) {
         let Some(at) = self.peer(from) else {
             self.dropped += 1;
             return;
@@ -422,6 +432,7 @@ impl Core {
             self.check_for_loss(at);
         }
         self.confirm_read_round(at, read_round);
+        self.set_member_delegated(at, delegated);
     }
 
     /// Follows unacknowledged appends with another, which may be empty. The member rejects it if they were lost. If the

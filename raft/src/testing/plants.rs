@@ -11,6 +11,8 @@ pub const PLANTS: &[(&str, &str)] = &[
     ("quiesce-without-match", "a group quiesces although a follower's log or commit index differs from the leader's"),
     ("quiesce-before-commit-durable", "a replica quiesces before its commit index is durable"),
     ("suspected-leader-kept", "a follower whose leader's host is suspected does not forget that leader"),
+    ("rest-before-match", "a leader stops its heartbeats although a member lacks entries"),
+    ("lost-commit-not-noticed", "a delegated follower waits forever for a commit index that was lost"),
     ("payload-to-witness", "a leader sends a witness the payloads of commands"),
     ("witness-campaigns", "a witness campaigns and leads"),
     ("two-changes-in-flight", "a leader proposes a membership change before the previous one is in effect"),

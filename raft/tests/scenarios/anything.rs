@@ -120,8 +120,8 @@ pub fn any_message(b: &mut Input<'_>, core: &Core) -> Message {
         }
         4 => Body::AppendAccepted { matched: index(b) },
         5 => Body::AppendRejected { rejected: index(b), hint: place(b) },
-        6 => Body::Heartbeat { commit: index(b), read_round: b.near(1) },
-        7 => Body::HeartbeatResponse { read_round: b.near(1), overloaded: b.flag() },
+        6 => Body::Heartbeat { commit: index(b), read_round: b.near(1), delegate: false },
+        7 => Body::HeartbeatResponse { read_round: b.near(1), overloaded: b.flag(), delegated: false },
         8 => Body::Commit { commit: index(b) },
         9 => Body::RequestVote { pre: b.flag(), transfer: b.flag(), last: place(b) },
         10 => Body::VoteResponse { pre: b.flag(), granted: b.flag() },

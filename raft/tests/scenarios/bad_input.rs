@@ -20,7 +20,7 @@ fn violation(message: Message) -> Option<Violation> {
 
 #[test]
 fn a_heartbeat_that_commits_past_the_log_is_a_violation() {
-    let beat = Body::Heartbeat { commit: Index(9), read_round: 0 };
+    let beat = Body::Heartbeat { commit: Index(9), read_round: 0, delegate: false };
     let expected = Violation::CommitPastLog { from: id(1), commit: Index(9), last: Index(3) };
     assert_eq!(violation(message(1, 2, 2, beat)), Some(expected));
 }
@@ -136,7 +136,7 @@ fn answers_of_unknown_replicas_are_dropped() {
         Body::AppendAccepted { matched: Index(2) },
         Body::AppendRejected { rejected: Index(2), hint: LogPos::ZERO },
         Body::AppendPaused { matched: Index(2) },
-        Body::HeartbeatResponse { read_round: 0, overloaded: true },
+        Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: false },
     ];
     are_dropped(&mut c, 1, bodies.into_iter().map(|body| message(9, 1, 1, body)).collect());
 }
@@ -155,7 +155,7 @@ fn what_a_leader_of_a_lower_term_says_is_dropped() {
     let meta = SnapshotMeta { pos: pos(1, 9), membership: voters(&[1, 2, 3]) };
     let bodies = [
         Body::Append { prev: pos(1, 3), commit: Index(3), runs: [run(1, 4, &["x"])].into_iter().collect() },
-        Body::Heartbeat { commit: Index(3), read_round: 1 },
+        Body::Heartbeat { commit: Index(3), read_round: 1, delegate: false },
         Body::Commit { commit: Index(3) },
         Body::Snapshot(Box::new(meta)),
         Body::TimeoutNow,
@@ -173,7 +173,7 @@ fn answers_to_a_lower_term_are_dropped() {
         Body::AppendAccepted { matched: Index(3) },
         Body::AppendRejected { rejected: Index(3), hint: LogPos::ZERO },
         Body::VoteResponse { pre: false, granted: true },
-        Body::HeartbeatResponse { read_round: 0, overloaded: false },
+        Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false },
     ];
     are_dropped(&mut c, 1, bodies.into_iter().map(|body| message(2, 1, 1, body)).collect());
 }
@@ -243,7 +243,7 @@ fn a_term_of_zero_is_dropped_where_one_is_claimed_and_in_entries() {
     let messages = vec![
         append(1, 2, 0, pos(1, 3), 3, &[run(2, 4, &["x"])]),
         append(1, 2, 2, pos(0, 0), 3, &[run(0, 1, &["x"])]),
-        message(1, 2, 0, Body::Heartbeat { commit: Index(3), read_round: 0 }),
+        message(1, 2, 0, Body::Heartbeat { commit: Index(3), read_round: 0, delegate: false }),
         message(3, 2, 0, Body::RequestVote { pre: false, transfer: false, last: pos(5, 5) }),
         message(1, 2, 0, Body::TimeoutNow),
         message(1, 2, 0, Body::Snapshot(Box::new(meta(1)))),
@@ -264,7 +264,7 @@ fn a_witness_takes_no_payload() {
         append(1, 2, 2, LogPos::ZERO, 0, &[full.strip(), run(2, 2, &["payload"])]),
         message(1, 2, 2, Body::Snapshot(Box::new(meta))),
     ];
-    c.give(message(1, 2, 2, Body::Heartbeat { commit: Index(0), read_round: 0 }));
+    c.give(message(1, 2, 2, Body::Heartbeat { commit: Index(0), read_round: 0, delegate: false }));
     are_dropped(&mut c, 2, messages);
     c.give(append(1, 2, 2, LogPos::ZERO, 0, &[full.strip()]));
     assert_eq!(c.core(2).last(), pos(2, 1));
@@ -319,7 +319,7 @@ fn numbers_that_cannot_be_counted_on_are_dropped_wherever_they_stand() {
         Body::Append { prev: pos(1, HUGE), commit: Index(3), runs: [].into_iter().collect() },
         Body::Append { prev: pos(1, 3), commit: Index(HUGE), runs: [].into_iter().collect() },
         Body::Append { prev: pos(1, 3), commit: Index(3), runs: [run(2, HUGE, &["x"])].into_iter().collect() },
-        Body::Heartbeat { commit: Index(HUGE), read_round: 0 },
+        Body::Heartbeat { commit: Index(HUGE), read_round: 0, delegate: false },
         Body::Commit { commit: Index(HUGE) },
         Body::AppendAccepted { matched: Index(HUGE) },
         Body::AppendRejected { rejected: Index(HUGE), hint: pos(1, 1) },
@@ -365,8 +365,8 @@ fn any_body() -> impl Strategy<Value = Body> {
         4 => appends.prop_map(|(prev, commit, runs)| Body::Append { prev, commit, runs: runs.into() }),
         3 => index().prop_map(|matched| Body::AppendAccepted { matched }),
         1 => (index(), any_pos()).prop_map(|(rejected, hint)| Body::AppendRejected { rejected, hint }),
-        1 => (index(), any_number()).prop_map(|(commit, read_round)| Body::Heartbeat { commit, read_round }),
-        1 => any_number().prop_map(|n| Body::HeartbeatResponse { read_round: n, overloaded: n % 7 == 0 }),
+        1 => (index(), any_number()).prop_map(|(commit, read_round)| Body::Heartbeat { commit, read_round, delegate: false }),
+        1 => any_number().prop_map(|n| Body::HeartbeatResponse { read_round: n, overloaded: n % 7 == 0, delegated: false }),
         1 => index().prop_map(|commit| Body::Commit { commit }),
         2 => (any::<bool>(), any::<bool>(), any_pos())
             .prop_map(|(pre, transfer, last)| Body::RequestVote { pre, transfer, last }),

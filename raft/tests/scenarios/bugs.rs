@@ -371,7 +371,7 @@ fn a_new_leader_serves_no_read_before_it_has_committed() {
     c.end_round(2);
     // A majority follows it. It does not know yet what that means for the commit index.
     for round in 0..3 {
-        c.give(message(3, 2, 2, Body::HeartbeatResponse { read_round: round, overloaded: false }));
+        c.give(message(3, 2, 2, Body::HeartbeatResponse { read_round: round, overloaded: false, delegated: false }));
     }
     assert_eq!(c.node(2).reads, [ReadReady { context: 1, index: None }]);
 }

@@ -172,7 +172,7 @@ fn a_vote_of_a_later_term_is_no_vote() {
 fn a_leader_that_hears_of_a_later_term_steps_down() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
-    c.give(message(2, 1, 9, Body::HeartbeatResponse { read_round: 0, overloaded: false }));
+    c.give(message(2, 1, 9, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
     assert_eq!((c.core(1).role(), c.core(1).term(), c.core(1).leader()), (Role::Follower, Term(9), None));
 }
 

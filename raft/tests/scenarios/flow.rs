@@ -118,7 +118,7 @@ fn a_probe_is_not_repeated_for_an_answer_that_confirms_a_read() {
     let now = c.now;
     c.core(1).read_index(now, 7);
     c.end_round(1);
-    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 1, overloaded: false }));
+    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 1, overloaded: false, delegated: false }));
     assert_eq!((c.node(1).reads.len(), probes(&c)), (1, 1), "the first one is still on its way");
 }
 
@@ -131,7 +131,7 @@ fn a_member_that_has_room_again_is_sent_to_as_soon_as_it_says_so() {
     c.end_round(1);
     for (overloaded, sent) in [(true, 0), (false, 1)] {
         // No heartbeat of the timer is out: this confirms reads.
-        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded }));
+        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded, delegated: false }));
         assert_eq!(c.flying(|m| appends(m) && m.to == id(3)), sent);
     }
 }

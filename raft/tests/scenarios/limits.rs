@@ -100,7 +100,7 @@ fn a_removed_replica_that_does_not_answer_is_told_eight_times() {
     };
     let before = told_within(&mut c, 20);
     let later = c.core(1).term().0 + 1;
-    c.give(message(2, 1, later, Body::HeartbeatResponse { read_round: 0, overloaded: false }));
+    c.give(message(2, 1, later, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
     assert_eq!(c.core(1).role(), Role::Follower);
     let now = c.now;
     c.core(1).campaign(now);

@@ -6,6 +6,7 @@ mod bad_input;
 mod bugs;
 mod cluster;
 mod decoding;
+mod delegation;
 mod edge_cases;
 mod elections;
 mod flow;

@@ -122,7 +122,7 @@ proptest! {
                     gathered.push(context);
                 }
                 _ => {
-                    let body = Body::HeartbeatResponse { read_round: round, overloaded: false };
+                    let body = Body::HeartbeatResponse { read_round: round, overloaded: false, delegated: false };
                     let (now, answer) = (c.now, message(from, 1, 1, body));
                     c.core(1).step(now, answer).unwrap();
                     if round <= newest && membership.is_voter(id(from)) {

@@ -23,7 +23,7 @@ fn heartbeat(c: &mut Cluster) {
     c.now = c.now.plus_nanos(HEARTBEAT);
     let now = c.now;
     c.core(1).advance(now);
-    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded: false }));
+    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_member_that_makes_no_progress_is_retried_with_backoff_and_reported_once() {
         assert_eq!(c.node(1).events.iter().filter(|event| **event == stalled).count(), 1);
         // The followers hear their leader before their timers run.
         for to in [2, 3] {
-            c.give(message(1, to, 1, Body::Heartbeat { commit: Index(1), read_round: 0 }));
+            c.give(message(1, to, 1, Body::Heartbeat { commit: Index(1), read_round: 0, delegate: false }));
         }
         c.pass(3 * ELECTION);
         assert_eq!((c.node(3).payloads(), c.leaders()), (vec!["a".to_owned()], vec![1]));
@@ -97,7 +97,7 @@ fn no_acknowledgement_is_expected_from_an_overloaded_member() {
     c.end_round(1);
     assert_eq!(take_appends(&mut c), [(1, 1)]);
     for overloaded in [true, false] {
-        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded }));
+        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded, delegated: false }));
         assert_eq!(c.core(1).replicating(id(3)).is_none(), overloaded);
     }
 }

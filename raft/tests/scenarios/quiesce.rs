@@ -279,7 +279,7 @@ fn a_leader_that_is_deposed_while_it_asks_waits_for_its_successor() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     c.net.clear();
-    c.give(message(2, 1, 7, Body::HeartbeatResponse { read_round: 0, overloaded: false }));
+    c.give(message(2, 1, 7, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
     assert_eq!((c.core(1).role(), c.core(1).is_quiescing()), (Role::Follower, false));
     assert!(c.core(1).deadline() >= c.now.plus_nanos(ELECTION));
 }

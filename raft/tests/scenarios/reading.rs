@@ -115,8 +115,8 @@ fn answers_to_rounds_that_never_were_confirm_nothing() {
     read(&mut c, 1, 1);
     c.end_round(1);
     for n in [2, 3] {
-        c.give(message(n, 1, 1, Body::HeartbeatResponse { read_round: 99, overloaded: false }));
-        c.give(message(n, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded: false }));
+        c.give(message(n, 1, 1, Body::HeartbeatResponse { read_round: 99, overloaded: false, delegated: false }));
+        c.give(message(n, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
     }
     assert!(answers(&mut c, 1).is_empty());
 }

@@ -68,7 +68,7 @@ fn a_replica_behind_its_machine_does_not_campaign() {
 fn a_replica_that_lost_entries_acknowledges_nothing() {
     let mut c = guarded(2, Guard::LostLog { through: Index(3) });
     c.give(append(1, 2, 1, pos(1, 3), 3, &[run(1, 4, &["c"])]));
-    c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0 }));
+    c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0, delegate: false }));
     let asks = message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(3) });
     assert!(c.net.iter().all(|m| *m == asks), "{:?}", c.net);
     assert_eq!((c.net.len(), c.core(2).last()), (2, pos(1, 3)));
@@ -122,7 +122,7 @@ fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
     assert_eq!(read(&mut c, Err(FetchError::Damaged)), Index(2));
     assert!(c.node(2).fetches.is_empty(), "it is read again and again");
     assert_eq!((c.core(2).guard(), c.core(2).handed()), (Guard::NeedsSnapshot { through: Index(2) }, Index(1)));
-    c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0 }));
+    c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0, delegate: false }));
     assert!(c.net.contains(&message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(2) })), "{:?}", c.net);
     let snapshot =
         |index| Body::Snapshot(Box::new(SnapshotMeta { pos: pos(1, index), membership: voters(&[1, 2, 3]) }));

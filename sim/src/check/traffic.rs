@@ -16,6 +16,8 @@ const MESSAGES_PER_HEARTBEAT: u64 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     since: Time,
+    /// All messages of the run.
+    total: u64,
     groups: BTreeMap<GroupId, Unproductive>,
 }
 
@@ -28,7 +30,12 @@ struct Unproductive {
 
 impl Traffic {
     pub(crate) fn sent(&mut self, group: GroupId) {
+        self.total += 1;
         self.groups.entry(group).or_default().messages += 1;
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.total
     }
 
     /// Records a write to a replica's store, or a new request.

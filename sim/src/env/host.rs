@@ -457,6 +457,11 @@ impl Life {
         replicas.find(|r| r.config.group == group).map(|r| &r.core)
     }
 
+    /// The protocol state of every replica here.
+    pub(crate) fn cores(&self) -> impl Iterator<Item = &Core> {
+        self.host.steps.iter().flat_map(|s| s.replicas()).map(|r| &r.core)
+    }
+
     /// Whether this host takes another one to be dead.
     pub fn suspects(&self, other: HostId) -> bool {
         self.host.shared.peers.is_suspected(other)

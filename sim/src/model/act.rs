@@ -3,6 +3,7 @@
 use super::configs::Config;
 use super::hash::{ByHash, Hash128, Interner};
 use super::node::{HEARTBEAT, LONG, Node, Rules, Said};
+use super::read_checks::ReadChecks;
 use super::state::{BUDGETS, Budget, Packet, READS_MAX, Read, Sent, State, TERMS_MAX};
 use longboat_raft::{
     Body, ConfigChange, EntryKind, Membership, Origin, ProposeOptions, Proposed, ReplicaId, Role, RunBuilder, Term,
@@ -201,7 +202,7 @@ impl Model {
             if left(Budget::Losses) {
                 actions.push(Action::Lose { packet });
             }
-            let is_raft = matches!(self.packets.at(packet).packet, Packet::Raft(_));
+            let is_raft = !matches!(self.packets.at(packet).packet, Packet::Snapshot(..) | Packet::Report { .. });
             // Nobody repeats a forwarded run: a link is a stream, and its entries would be applied twice.
             let is_forward = |p: &Packet| matches!(p, Packet::Raft(m) if matches!(m.body, Body::Forward(_)));
             if left(Budget::Copies) && is_raft && !is_forward(&self.packets.at(packet).packet) {
@@ -228,7 +229,7 @@ impl Model {
             here.core.role() != Role::Follower || view.would_campaign
         };
         // A quiesced replica has no timer.
-        if self.config.silent && left(Budget::Suspicions) {
+        if (self.config.silent || self.config.delegates) && left(Budget::Suspicions) {
             actions.push(Action::Suspect { node });
             let others = (0..state.nodes.len() as u8).filter(|of| *of != node && view.leads);
             actions.extend(others.flat_map(|of| [true, false].map(|still| Action::Doubt { node, of, still })));
@@ -473,6 +474,7 @@ impl Model {
                 stalls = stall;
                 node.clock += LONG;
                 node.core.advance(node.now());
+                node.core.permit_campaign(node.now());
             }
             A::Heartbeat { .. } => {
                 node.clock += HEARTBEAT;
@@ -509,7 +511,10 @@ impl Model {
                     ProposeOptions::default(),
                 );
             }
-            A::Read { .. } => node.core.read_index(node.now(), number),
+            A::Read { .. } => {
+                let now = node.now();
+                node.read_checks.start(&mut node.core, now, number, said);
+            }
             A::Close { .. } => {
                 if let Some(forwards) = node.forwarded.to_close(node.core.term()) {
                     node.core.close_forwards(node.now(), forwards);
@@ -550,6 +555,15 @@ impl Model {
             }
             Packet::Report { of, ok, .. } => {
                 node.core.snapshot_finished(of, ok);
+                return None;
+            }
+            Packet::ReadCheck { from, number, .. } => {
+                said.packets.push(ReadChecks::reply(&node.core, from, number));
+                return None;
+            }
+            Packet::ReadReply { from, number, follows, .. } => {
+                let refused = node.read_checks.on_reply(&node.core, (from, number, follows), said);
+                refused.into_iter().for_each(|context| node.core.read_index(now, context));
                 return None;
             }
         };

@@ -10,13 +10,14 @@
 //! - There is one committed history. It grows only at a leader, is durable on a majority, is never lost from a disk,
 //!   and is in the log of every later leader. No replica that lacks part of it could be elected.
 //! - A read index is at least the commit index at the time of the request (checked in `act`).
+//! - When a leader has stopped its heartbeats, a follower without a timer has its log and commit index.
 //! - A command reported as lost is never committed.
 
 use super::act::{Committed, Model, View};
 use super::hash::Hash128;
 use super::node::{Mark, Node, Said};
 use super::state::State;
-use longboat_raft::{Index, LogPos, Membership, ReplicaId, Role};
+use longboat_raft::{Core, Index, LogPos, Membership, ReplicaId, Role};
 use std::collections::BTreeSet;
 
 /// Whether the replicas of `mask` are majorities of both halves of a configuration.
@@ -38,6 +39,9 @@ impl Model {
             said.wrong(|| {
                 format!("replica {id} quiesces with commit index {}, but {saved} on its disk", core.commit())
             });
+        }
+        if core.is_delegated() && (core.role() != Role::Follower || core.leader().is_none()) {
+            said.wrong(|| format!("replica {id} is delegated without a leader"));
         }
         if node.history.iter().any(|m| m.config) {
             self.check_membership(node, handed, said);
@@ -100,6 +104,7 @@ impl Model {
         self.check_electable(now)?;
         self.check_lost(now)?;
         self.check_not_stranded(now)?;
+        self.check_delegation(now)?;
         self.check_silence(now)
     }
 
@@ -256,6 +261,26 @@ impl Model {
             if let Some(at) = known.iter().position(|(mark, _)| node.forwarded.is_lost(mark)) {
                 let (id, index) = (node.id(), at + 1);
                 return Err(format!("replica {id} reports a command as lost, but it is committed at {index}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// A resting leader sends nothing, and the hosts' sums agree about its delegated followers. So these must be up to date,
+    /// or have a timer.
+    fn check_delegation(&self, now: &State) -> Result<(), String> {
+        let cores = || now.nodes.iter().map(|id| &self.nodes.at(*id).core);
+        for leader in cores().filter(|core| core.is_resting()) {
+            let (id, term) = (leader.replica(), leader.term());
+            let follows = |core: &&Core| core.is_delegated() && (core.term(), core.leader()) == (term, Some(id));
+            for follower in cores().filter(follows).filter(|core| !leader.is_absent(core.replica())) {
+                let has_timer = follower.deadline().0 < u64::MAX;
+                if follower.last() != leader.last() || (follower.commit() != leader.commit() && !has_timer) {
+                    return Err(format!(
+                        "leader {id} rests in term {term}, but replica {} is behind",
+                        follower.replica()
+                    ));
+                }
             }
         }
         Ok(())

@@ -35,6 +35,8 @@ pub struct Config {
     pub(crate) cold: bool,
     /// Idle groups quiesce.
     pub(crate) silent: bool,
+    /// Failure detection is left to the hosts, which also confirm reads.
+    pub(crate) delegates: bool,
     /// Besides the group that never ran: one that replica 1 leads in term 1.
     pub(crate) led: bool,
 }
@@ -70,6 +72,7 @@ impl Config {
             single: false,
             cold: false,
             silent: false,
+            delegates: false,
             led: true,
         };
         config.allow(&LEAST);
@@ -104,6 +107,8 @@ impl Config {
             // Two heartbeats at which nothing has happened.
             quiesce_after_nanos: if self.silent { HEARTBEAT } else { 0 },
             check_quorum: self.check_quorum,
+            delegates: self.delegates,
+            paced_elections: self.delegates,
             step_down_on_removal: self.step_down,
             witness: self.witnesses.contains(&(u64::from(at) + 1)),
             ..CoreConfig::default()
@@ -130,6 +135,8 @@ pub fn all() -> Vec<Config> {
         transfer_prevote(),
         read_index(),
         quiesce(),
+        delegation(),
+        host_reads(),
         remove_readd(),
         forwards(),
     ]
@@ -216,6 +223,29 @@ fn quiesce() -> Config {
     c.allow(&[(Budget::Heartbeats, 6), (Budget::Suspicions, 2), (Budget::Stalls, 1)]);
     (c.silent, c.lanes) = (true, true);
     c.plants = &["quiesce-without-match", "quiesce-before-commit-durable", "suspected-leader-kept"];
+    c
+}
+
+fn delegation() -> Config {
+    let mut c =
+        Config::new("delegation", "three voters that leave failure detection to their hosts, and quiesce", &[1, 2, 3]);
+    c.allow(&[
+        (Budget::Heartbeats, 6),
+        (Budget::Suspicions, 3),
+        (Budget::Stalls, 1),
+        (Budget::Timeouts, 8),
+        (Budget::Lapses, 2),
+    ]);
+    (c.delegates, c.silent, c.lanes, c.pre_vote, c.check_quorum) = (true, true, true, true, true);
+    c.plants = &["rest-before-match", "lost-commit-not-noticed"];
+    c
+}
+
+fn host_reads() -> Config {
+    let mut c = Config::new("host-reads", "three voters whose hosts confirm the leader's reads", &[1, 2, 3]);
+    c.allow(&[(Budget::Reads, 3), (Budget::Suspicions, 2), (Budget::Stalls, 1), (Budget::Delays, 2)]);
+    (c.delegates, c.lanes) = (true, true);
+    c.plants = &["leader-reads-alone", "read-before-own-commit"];
     c
 }
 

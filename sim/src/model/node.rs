@@ -8,6 +8,7 @@
 
 use super::forwarded::Forwarded;
 use super::hash::Hash128;
+use super::read_checks::ReadChecks;
 use super::state::Packet;
 use longboat_raft::{
     Body, ConfigChange, Core, CoreConfig, EntryKind, Event, Fetch, FetchError, HardState, Index, LogPos, Membership,
@@ -81,6 +82,8 @@ pub(crate) struct Node {
     pub(crate) promised: Vec<(Term, ReplicaId)>,
     /// The commands that it has forwarded.
     pub(crate) forwarded: Forwarded,
+    /// The reads that wait for hosts.
+    pub(crate) read_checks: ReadChecks,
     /// Not part of the state, see the module `model`.
     pub(crate) clock: u64,
 }
@@ -126,19 +129,21 @@ impl Node {
             gone: false,
             promised: Vec::new(),
             forwarded: Forwarded::default(),
+            read_checks: ReadChecks::default(),
             clock: 0,
         }
     }
 
     /// The hash of all that decides what it will do and say.
     pub(crate) fn hash(&self) -> [u64; 2] {
-        let Self { core, disk, flying, written, history, fetches, gone, promised, forwarded, clock: _ } = self;
+        let Self { core, disk, flying, written, history, fetches, gone, promised, forwarded, read_checks, clock: _ } =
+            self;
         let mut hash = Hash128::new();
         core.replica().hash(&mut hash);
         core.hash_timeless(&mut hash);
         disk.hash(&mut hash);
         flying.hash(&mut hash);
-        (written, history, gone, promised, forwarded).hash(&mut hash);
+        (written, history, gone, promised, forwarded, read_checks).hash(&mut hash);
         for Fetch { ticket, lo, hi, bytes_max: _ } in fetches {
             (ticket, lo, hi).hash(&mut hash);
         }
@@ -350,6 +355,7 @@ impl Node {
         self.flying.clear();
         self.fetches.clear();
         self.forwarded.forget();
+        self.read_checks = ReadChecks::default();
         self.written = 0;
         self.history = self.disk.history.clone();
         match Core::new(config, self.disk.restored(), self.now()) {

@@ -2,7 +2,7 @@
 
 use super::hash::Hash128;
 use super::node::Mark;
-use longboat_raft::{Body, Message, ReplicaId};
+use longboat_raft::{Body, Message, ReplicaId, Term};
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 
@@ -57,6 +57,10 @@ pub(crate) enum Packet {
     Raft(Message),
     /// A snapshot, with the log that it stands for.
     Snapshot(Message, Vec<Mark>),
+    /// A leader's host asks a member's host to confirm reads.
+    ReadCheck { from: ReplicaId, to: ReplicaId, number: u64 },
+    /// The reply, with the term in which the member is delegated to that leader.
+    ReadReply { from: ReplicaId, to: ReplicaId, number: u64, follows: Option<Term> },
     /// The sender's snapshot connection tells how it ended.
     Report {
         /// Who sent the snapshot and is told.
@@ -75,6 +79,7 @@ impl Packet {
             Self::Raft(m) => (m.from, m.to, lanes && matches!(m.body, Body::Append { .. })),
             Self::Snapshot(m, _) => (m.from, m.to, true),
             Self::Report { to, of, .. } => (*of, *to, true),
+            Self::ReadCheck { from, to, .. } | Self::ReadReply { from, to, .. } => (*from, *to, false),
         };
         (from.0 as u32) << 16 | (to.0 as u32) << 8 | u32::from(lane)
     }
@@ -82,7 +87,7 @@ impl Packet {
     pub(crate) fn to(&self) -> ReplicaId {
         match self {
             Self::Raft(m) | Self::Snapshot(m, _) => m.to,
-            Self::Report { to, .. } => *to,
+            Self::Report { to, .. } | Self::ReadCheck { to, .. } | Self::ReadReply { to, .. } => *to,
         }
     }
 }

@@ -119,6 +119,10 @@ fn name(model: &Model, action: Action) -> String {
         Packet::Raft(m) | Packet::Snapshot(m, _) => {
             format!("{} -> {} in term {}: {:?}", m.from, m.to, m.term, m.body)
         }
+        Packet::ReadCheck { from, to, number } => format!("{from}>{to} read check {number}"),
+        Packet::ReadReply { from, to, number, follows } => {
+            format!("{from}>{to} read reply {number}: follows in {follows:?}")
+        }
         Packet::Report { to, of, ok } => format!("{to} is told: snapshot to {of} arrived: {ok}"),
     };
     let stalls = |stall: bool| if stall { " (and its disk stalls)" } else { "" };

@@ -11,21 +11,21 @@ const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLI;
 const GROUPS: u64 = 12;
 
-fn pass(world: &mut World, nanos: u64) {
+pub(super) fn pass(world: &mut World, nanos: u64) {
     let until = world.now().plus_nanos(nanos);
     world.run_until(until, |_| false);
     assert_eq!(world.around.oracle.violation(), None);
 }
 
 /// Runs until the condition holds.
-fn until(world: &mut World, what: &str, nanos: u64, holds: impl Fn(&World) -> bool) {
+pub(super) fn until(world: &mut World, what: &str, nanos: u64, holds: impl Fn(&World) -> bool) {
     let by = world.now().plus_nanos(nanos);
     let held = world.run_until(by, |w| holds(w));
     assert_eq!(world.around.oracle.violation(), None);
     assert!(held, "timed out after {} ms waiting until: {what}", nanos / MILLI);
 }
 
-fn all_silent(world: &World) -> bool {
+pub(super) fn all_silent(world: &World) -> bool {
     world.hosts.iter().filter_map(|h| h.life.as_ref()).all(|life| life.awake().is_none())
 }
 
@@ -45,7 +45,7 @@ fn groups() -> impl Iterator<Item = GroupId> {
     (1..=GROUPS).map(GroupId)
 }
 
-fn core(world: &World, host: HostId, group: GroupId) -> Option<&Core> {
+pub(super) fn core(world: &World, host: HostId, group: GroupId) -> Option<&Core> {
     world.hosts[host.0 as usize - 1].life.as_ref()?.core(group)
 }
 
@@ -53,7 +53,7 @@ fn role(world: &World, host: HostId, group: GroupId) -> Option<Role> {
     core(world, host, group).map(Core::role)
 }
 
-fn leader_of(world: &World, group: GroupId) -> Option<HostId> {
+pub(super) fn leader_of(world: &World, group: GroupId) -> Option<HostId> {
     (1..=3).map(HostId).find(|host| role(world, *host, group) == Some(Role::Leader))
 }
 
@@ -62,7 +62,7 @@ fn silent_on(world: &World, host: HostId, group: GroupId) -> bool {
     life.and_then(|l| l.core(group)).is_some_and(|core| core.is_quiesced())
 }
 
-fn others(host: HostId) -> impl Iterator<Item = HostId> {
+pub(super) fn others(host: HostId) -> impl Iterator<Item = HostId> {
     (1..=3).map(HostId).filter(move |h| *h != host)
 }
 
@@ -84,7 +84,7 @@ fn works(world: &mut World) {
     until(world, "all groups are quiesced again", 20 * SECOND, all_silent);
 }
 
-fn write(world: &mut World, group: GroupId, host: HostId) {
+pub(super) fn write(world: &mut World, group: GroupId, host: HostId) {
     let deadline = world.now().plus_nanos(2 * SECOND);
     let shared = world.replica(host, group).expect("it runs");
     world.clients.write(host, &shared, 8, deadline);

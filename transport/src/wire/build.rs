@@ -129,17 +129,17 @@ impl FrameBuilder {
                 self.push_u64s([rejected.0, hint.term.0, hint.index.0]);
                 (kind::APPEND_REJECTED, 0, 0)
             }
-            Body::Heartbeat { commit, read_round } => {
+            Body::Heartbeat { commit, read_round, delegate } => {
                 self.push_u64s([commit.0, *read_round]);
-                (kind::HEARTBEAT, 0, 0)
+                (kind::HEARTBEAT, on(*delegate, flag::DELEGATE), 0)
             }
             Body::AppendPaused { matched } => {
                 self.push_u64s([matched.0]);
                 (kind::APPEND_PAUSED, 0, 0)
             }
-            Body::HeartbeatResponse { read_round, overloaded } => {
+            Body::HeartbeatResponse { read_round, overloaded, delegated } => {
                 self.push_u64s([*read_round]);
-                (kind::HEARTBEAT_RESPONSE, on(*overloaded, flag::OVERLOADED), 0)
+                (kind::HEARTBEAT_RESPONSE, on(*overloaded, flag::OVERLOADED) | on(*delegated, flag::DELEGATE), 0)
             }
             Body::Commit { .. } => unreachable!("commits are packed by push_commit"),
             Body::RequestVote { pre, transfer, last } => {

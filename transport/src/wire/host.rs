@@ -1,4 +1,4 @@
-//! Host-level messages: heartbeats, reconciliation of quiesced groups, and store rollback checks.
+//! Host-level messages: heartbeats, reconciliation of quiesced groups, read checks and store rollback checks.
 //!
 //! Each is one frame on the control lane; see `docs/wire-format.md`. The engine decides when to send them.
 
@@ -113,6 +113,17 @@ pub struct OriginNotice {
     pub wants_reply: bool,
 }
 
+/// Identifies one exchange that confirms reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadCheck {
+    /// The incarnation of the host that asks.
+    pub incarnation: u64,
+    /// Its step worker.
+    pub worker: u64,
+    /// Increases with each exchange of that worker.
+    pub number: u64,
+}
+
 /// A message between hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostMessage {
@@ -128,6 +139,10 @@ pub enum HostMessage {
     Gone(Vec<StoppedReplica>),
     /// Origins to compare, at most [`HOST_ITEMS_MAX`]. Needs feature level 1.
     Origins(Vec<OriginNotice>),
+    /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted delegation.
+    ReadCheck(ReadCheck),
+    /// The reply: the sum over those followers, as in [`HostHeartbeat::followed`].
+    ReadReply(ReadCheck, QuiescedSum),
     /// A rollback check: does the history of the receiver's store include this incarnation and position?
     RollbackCheck {
         /// The store.
@@ -158,6 +173,8 @@ const GONE: u8 = 5;
 const ASKED: u8 = 6;
 const ANSWERED: u8 = 7;
 const ORIGINS: u8 = 8;
+const READ_CHECK: u8 = 9;
+const READ_REPLY: u8 = 10;
 /// Later kinds are not sent to a peer at feature level 0.
 pub(super) const LEVEL_ZERO_KIND_MAX: u8 = ANSWERED;
 
@@ -169,6 +186,8 @@ const GONE_BYTES: usize = 40;
 const ASKED_BYTES: usize = 32;
 const ANSWERED_BYTES: usize = 32;
 const ORIGIN_BYTES: usize = 32;
+const READ_CHECK_BYTES: usize = 24;
+const READ_REPLY_BYTES: usize = 40;
 
 impl HostMessage {
     /// Whether a frame body has the kind of a host message. Does not validate it.
@@ -185,6 +204,8 @@ impl HostMessage {
             Self::Differing(list) => (DIFFERING, 0, list.len(), DIFFERING_BYTES),
             Self::Gone(list) => (GONE, 0, list.len(), GONE_BYTES),
             Self::Origins(list) => (ORIGINS, 0, list.len(), ORIGIN_BYTES),
+            Self::ReadCheck(_) => (READ_CHECK, 0, 0, READ_CHECK_BYTES),
+            Self::ReadReply(..) => (READ_REPLY, 0, 0, READ_REPLY_BYTES),
             Self::RollbackCheck { .. } => (ASKED, 0, 0, ASKED_BYTES),
             Self::RollbackReply { .. } => (ANSWERED, 0, 0, ANSWERED_BYTES),
         };
@@ -219,6 +240,8 @@ impl HostMessage {
                     put(&[n.group.0, n.history.0, n.replica.0, u64::from(n.has_data) | u64::from(n.wants_reply) << 1]);
                 }
             }
+            Self::ReadCheck(c) => put(&[c.incarnation, c.worker, c.number]),
+            Self::ReadReply(c, followed) => put(&[c.incarnation, c.worker, c.number, followed.count, followed.sum]),
             Self::RollbackCheck { store, incarnation, place } => {
                 put(&[store.0 as u64, (store.0 >> 64) as u64, *incarnation, *place])
             }
@@ -248,11 +271,13 @@ impl HostMessage {
             DIFFERING => DIFFERING_BYTES,
             GONE => GONE_BYTES,
             ORIGINS => ORIGIN_BYTES,
+            READ_CHECK => READ_CHECK_BYTES,
+            READ_REPLY => READ_REPLY_BYTES,
             ASKED => ASKED_BYTES,
             ANSWERED => ANSWERED_BYTES,
             kind => return Err(WireError::Kind { what: "host message", kind }),
         };
-        let items = if matches!(kind, BEAT | DIGEST | ASKED | ANSWERED) { 1 } else { count };
+        let items = if matches!(kind, BEAT | DIGEST | ASKED | ANSWERED | READ_CHECK | READ_REPLY) { 1 } else { count };
         // Before anything is allocated: the count is bounded, and the bytes are there.
         if items > HOST_ITEMS_MAX {
             return Err(WireError::Malformed("too many list items"));
@@ -301,6 +326,11 @@ impl HostMessage {
                 };
                 Self::Origins((0..items).map(item).collect())
             }
+            READ_CHECK => Self::ReadCheck(ReadCheck { incarnation: word(), worker: word(), number: word() }),
+            READ_REPLY => Self::ReadReply(
+                ReadCheck { incarnation: word(), worker: word(), number: word() },
+                QuiescedSum { count: word(), sum: word() },
+            ),
             ASKED => {
                 let (low, high) = (word(), word());
                 let store = StoreId(u128::from(high) << 64 | u128::from(low));
@@ -350,7 +380,11 @@ mod tests {
             let (group, history, replica) = (GroupId(group), History(history), ReplicaId(replica));
             OriginNotice { group, history, replica, has_data, wants_reply }
         });
+        let check =
+            || any::<[u64; 3]>().prop_map(|[incarnation, worker, number]| ReadCheck { incarnation, worker, number });
         prop_oneof![
+            check().prop_map(HostMessage::ReadCheck),
+            (check(), any_sum()).prop_map(|(check, followed)| HostMessage::ReadReply(check, followed)),
             vec(origin, 0..20).prop_map(HostMessage::Origins),
             (any::<[u64; 5]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Heartbeat(
                 HostHeartbeat {

@@ -237,10 +237,16 @@ impl<F: FnMut(GroupId) -> bool> Messages<F> {
                 rejected: Index(fields.u64()?),
                 hint: LogPos::new(Term(fields.u64()?), Index(fields.u64()?)),
             },
-            kind::HEARTBEAT => Body::Heartbeat { commit: Index(fields.u64()?), read_round: fields.u64()? },
-            kind::HEARTBEAT_RESPONSE => {
-                Body::HeartbeatResponse { read_round: fields.u64()?, overloaded: on(flag::OVERLOADED) }
-            }
+            kind::HEARTBEAT => Body::Heartbeat {
+                commit: Index(fields.u64()?),
+                read_round: fields.u64()?,
+                delegate: on(flag::DELEGATE),
+            },
+            kind::HEARTBEAT_RESPONSE => Body::HeartbeatResponse {
+                read_round: fields.u64()?,
+                overloaded: on(flag::OVERLOADED),
+                delegated: on(flag::DELEGATE),
+            },
             kind::APPEND_PAUSED => Body::AppendPaused { matched: Index(fields.u64()?) },
             kind::SNAPSHOT_NEEDED => Body::SnapshotNeeded { at_least: Index(fields.u64()?) },
             kind::REMOVED => Body::Removed { change: Index(fields.u64()?) },

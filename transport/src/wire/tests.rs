@@ -97,9 +97,16 @@ fn any_body() -> impl Strategy<Value = Body> {
         }),
         index().prop_map(|matched| Body::AppendAccepted { matched }),
         (index(), any_pos()).prop_map(|(rejected, hint)| Body::AppendRejected { rejected, hint }),
-        (index(), any::<u64>()).prop_map(|(commit, read_round)| Body::Heartbeat { commit, read_round }),
-        (any::<u64>(), any::<bool>())
-            .prop_map(|(read_round, overloaded)| Body::HeartbeatResponse { read_round, overloaded }),
+        (index(), any::<u64>(), any::<bool>()).prop_map(|(commit, read_round, delegate)| Body::Heartbeat {
+            commit,
+            read_round,
+            delegate
+        }),
+        any::<(u64, bool, bool)>().prop_map(|(read_round, overloaded, delegated)| Body::HeartbeatResponse {
+            read_round,
+            overloaded,
+            delegated
+        }),
         index().prop_map(|matched| Body::AppendPaused { matched }),
         index().prop_map(|at_least| Body::SnapshotNeeded { at_least }),
         index().prop_map(|change| Body::Removed { change }),

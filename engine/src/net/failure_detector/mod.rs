@@ -1,17 +1,17 @@
 //! Detects failures per host instead of per group.
 //!
 //! Hosts that share a group exchange host heartbeats on the control lane, four per shortest election timeout. Any frame
-//! proves liveness. A host that sends none for an election timeout is *suspected*: the quiesced groups that it led wake
-//! at a bounded rate and forget their leader. Groups with only a follower there stay quiesced.
+//! proves liveness. A host that sends none for an election timeout is *suspected*: the delegated and quiesced followers
+//! that it led forget their leader at a bounded rate. Groups with only a follower there continue without it.
 //!
 //! A live host does not imply that its replicas run or agree. So each heartbeat carries the count and hash sum of
-//! (group, epoch, member, term, leader) for the sender's quiesced leaders with a member on the receiver, and for its
-//! quiesced followers with a leader there. The receiver compares each with its own opposite side. After two consecutive
+//! (group, epoch, member, term, leader) for the delegated or quiesced members that the sender leads on the receiver, and
+//! for its own such followers with a leader there. The receiver compares each with its own opposite side. After two consecutive
 //! mismatches the hosts exchange sums per bucket, then list the differing buckets, and both wake the differing groups.
 //!
 //! A leader that quiesced without a member on a suspected host hashes that member as *lagging*. This never matches, so
 //! the leader wakes when the host returns. A stopping replica notifies its peers; if the notice is lost, the sums
-//! differ. Heartbeats also count replica starts, because a joining replica may know no peers (see `replica::quiesce`).
+//! differ. Heartbeats also count replica starts, because a joining replica may know no peers (see `replica::liveness`).
 //!
 //! Invariants: the detector runs on the polling thread, at a cost per host and heartbeat, never per group. It knows no
 //! Raft state, and reaches replicas only through worker commands.
@@ -21,11 +21,12 @@ pub(crate) mod rollback_check;
 use crate::net::failure_detector::rollback_check::RollbackCheck;
 use crate::net::origin::{send_notices, stored_notice};
 use crate::shared::{Command, HostShared, InFrame, Peer, PeerEvent, QuiesceSums, StorePosition};
+use crate::util::NEVER;
 use ahash::AHashMap;
 use bytes::Bytes;
 use longboat_raft::{Body, GroupId, HostId, StoreId, Time, plant};
 use longboat_transport::wire::{
-    Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, Incoming, QuiescedGroup, QuiescedSum, Side, Starts,
+    Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, Incoming, QuiescedGroup, QuiescedSum, ReadCheck, Side, Starts,
     StoppedReplica,
 };
 use longboat_transport::{Transport, wire};
@@ -72,6 +73,8 @@ pub(crate) struct FailureDetector {
     watches: BTreeMap<HostId, Watch>,
     last_heartbeat: Option<Time>,
     last_round: Time,
+    /// No peer times out before this, or before the next heartbeat.
+    timeout_at: Time,
     /// Peers' store positions have advanced since they were last persisted.
     positions_dirty: bool,
     persisted_at: Time,
@@ -89,6 +92,7 @@ impl FailureDetector {
             watches,
             last_heartbeat: None,
             last_round,
+            timeout_at: NEVER,
             positions_dirty: false,
             persisted_at,
             released: Vec::new(),
@@ -113,18 +117,29 @@ impl FailureDetector {
         let slept = now.nanos_since(self.last_round);
         self.last_round = now;
         if now < due {
-            return due;
+            return due.min(self.check_timeouts(now, slept, shortest));
         }
         self.last_heartbeat = Some(now);
         let beats = self.may_heartbeat(now, shortest);
+        self.timeout_at = Time::ZERO;
+        let timeout_at = self.check_timeouts(now, slept, shortest);
         for peer in self.host.peers.all() {
-            self.watch(now, &peer, slept, shortest);
             if beats && self.expects_heartbeats(now, &peer) {
                 self.beat(now, &peer, interval);
             }
         }
         self.transport.check_connections();
-        now.plus_nanos(interval)
+        now.plus_nanos(interval).min(timeout_at)
+    }
+
+    /// Suspects the peers whose timeout has passed, and returns the next timeout. This does not wait for a heartbeat, so
+    /// that the survivors of a failure suspect the host at the same time.
+    fn check_timeouts(&mut self, now: Time, slept: u64, shortest: u64) -> Time {
+        if now >= self.timeout_at {
+            let peers = self.host.peers.all();
+            self.timeout_at = peers.iter().map(|peer| self.watch(now, peer, slept, shortest)).fold(NEVER, Time::min);
+        }
+        self.timeout_at
     }
 
     /// A host sends no heartbeats if its store has failed, or its disk has stalled for an election timeout.
@@ -154,19 +169,24 @@ impl FailureDetector {
         HostMessage::Heartbeat(beat).send(&*self.transport, peer.host);
     }
 
-    fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) {
+    /// Returns when the peer times out, unless it has.
+    fn watch(&mut self, now: Time, peer: &Arc<Peer>, slept: u64, shortest: u64) -> Time {
         self.discount_pause(now, peer, slept, shortest);
         if peer.shares.load(Ordering::Relaxed) == 0 {
             // No traffic is expected, so this idle time must not count once the hosts share a group.
             self.watches.get_mut(&peer.host).expect("the peer is watched").last_heard = now;
         }
         let watch = &self.watches[&peer.host];
-        let silent = now.nanos_since(watch.last_heard) > self.timeout(shortest, watch);
-        if silent && peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst) {
+        let timeout_at = watch.last_heard.plus_nanos(self.timeout(shortest, watch).saturating_add(1));
+        if now < timeout_at {
+            return timeout_at;
+        }
+        if peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst) {
             tracing::warn!(host = %peer.host, "peer is suspected: nothing received for an election timeout");
             self.host.peers.suspect(peer, true);
             self.broadcast(&PeerEvent::Suspected(peer.host));
         }
+        NEVER
     }
 
     /// Discounts the time that this host was paused, since frames sent meanwhile may not have arrived yet. They will
@@ -195,6 +215,7 @@ impl FailureDetector {
         // The next heartbeat's sums reveal the groups that quiesced without it.
         watch.differing = MISMATCHES_MAX;
         self.host.peers.suspect(&watch.peer, false);
+        self.broadcast(&PeerEvent::Reachable(from));
     }
 
     /// Records the store ID from a handshake. Incarnations are per store, so a new store resets them.
@@ -274,12 +295,26 @@ impl FailureDetector {
                 let replies: Vec<_> = asked.filter_map(|n| stored_notice(&self.host, n.group, n.history)).collect();
                 send_notices(&*self.transport, from, &replies);
             }
+            HostMessage::ReadCheck(check) => {
+                let followed = self.watches.get(&from).map(|watch| watch.peer.followed.total()).unwrap_or_default();
+                HostMessage::ReadReply(check, followed).send(&*self.transport, from);
+            }
+            HostMessage::ReadReply(check, followed) => self.on_read_reply(from, check, followed),
             HostMessage::RollbackCheck { store, incarnation, place } => {
                 self.on_asked(from, StorePosition { store, incarnation, place });
             }
             HostMessage::RollbackReply { asked, place, incarnation, follows } => {
                 self.on_answered(from, (asked, place), incarnation, follows);
             }
+        }
+    }
+
+    /// Passes a reply to the worker that asked. Like a Raft message, it counts only if its sender passed the rollback check.
+    fn on_read_reply(&self, from: HostId, check: ReadCheck, followed: QuiescedSum) {
+        let is_trusted = self.watches.get(&from).is_some_and(|watch| watch.rollback_check.is_none());
+        let worker = usize::try_from(check.worker).ok().and_then(|worker| self.host.workers.get(worker));
+        if let Some(worker) = worker.filter(|_| is_trusted && check.incarnation == self.host.config.incarnation) {
+            worker.command(Command::Peer(PeerEvent::ReadReply { from, number: check.number, followed: followed.sum }));
         }
     }
 

@@ -48,7 +48,7 @@ impl Replica {
         let (group, replica, index) = (self.config.group, self.config.replica, meta.pos.index);
         if resets_log && self.cold.installing == Some(index) {
             self.cold.installing = None;
-            cx.apply(&self.shared, vec![ApplyItem::Recover(meta)]);
+            cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Recover(meta)]);
         }
         let shared = &self.shared;
         shared.published.counters.installed.fetch_add(1, Ordering::Relaxed);

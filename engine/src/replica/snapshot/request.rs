@@ -64,7 +64,7 @@ impl Replica {
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };
         let previous = self.snapshots.begin_save(index, export);
         tracing::debug!(%group, %replica, %index, export, "snapshot save queued");
-        cx.apply(&self.shared, vec![ApplyItem::Save(Box::new(SaveTask { meta, previous, request }))]);
+        cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Save(Box::new(SaveTask { meta, previous, request }))]);
     }
 }
 

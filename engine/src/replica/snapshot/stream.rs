@@ -5,7 +5,7 @@
 use crate::events::ReplicaEvent;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, SendTicket, SnapshotRequest};
+use crate::shared::{ApplyItem, ApplyItems, SendTicket, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use longboat_raft::{Guard, HostId, Index, LogPos, Output, Progress, ReplicaId, SnapshotMeta};
 use longboat_rsm::MachineKind;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 impl Replica {
     /// Starts the transfers that the core has asked for, and those that waited for a permit. An on-disk state machine
     /// is streamed after the applies in `items`.
-    pub(crate) fn serve_snapshots(&mut self, cx: &mut StepContext, out: &mut Output, items: &mut Vec<ApplyItem>) {
+    pub(crate) fn serve_snapshots(&mut self, cx: &mut StepContext, out: &mut Output, items: &mut ApplyItems) {
         let mut missing = false;
         let turn = self.sending.take_turn();
         for to in out.snapshots_wanted.drain(..).chain(turn.iter().flatten().copied()) {
@@ -51,7 +51,7 @@ impl Replica {
     }
 
     /// Streams the state machine as of the last entry handed to apply, without a local file.
-    fn stream_state(&mut self, io: &SnapshotIo, to: ReplicaId, items: &mut Vec<ApplyItem>) {
+    fn stream_state(&mut self, io: &SnapshotIo, to: ReplicaId, items: &mut ApplyItems) {
         let index = self.core.handed();
         let is_useful =
             self.core.membership().contains(to) && index >= self.core.snapshot_floor(to) && !index.is_zero();

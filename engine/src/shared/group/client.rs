@@ -30,6 +30,8 @@ const ADMIN_WAITING_MAX: u32 = 1024;
 
 /// Slots of one completion.
 pub type Part<T> = (Arc<Completion<T>>, Range<u32>);
+/// The slots of one call, which may have filled more than one chunk.
+pub type Parts<T> = SmallVec<[Part<T>; 1]>;
 
 /// The queue's state before a batch, restored if one of its commands is refused.
 pub(crate) struct Mark {
@@ -80,7 +82,7 @@ impl GroupShared {
         commands: impl ExactSizeIterator<Item = S::Command>,
         options: ProposeOptions,
         deadline: Time,
-    ) -> Result<Vec<Part<S::Output>>, RequestError> {
+    ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
         self.check_takes_commands()?;
         self.enqueue_admitted::<S>(commands, options, deadline, false)
@@ -94,7 +96,7 @@ impl GroupShared {
         &self,
         commands: impl ExactSizeIterator<Item = S::Command>,
         deadline: Time,
-    ) -> Result<Vec<Part<S::Output>>, RequestError> {
+    ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
         if self.host.is_out_of_memory() {
             return Err(RequestError::Busy);
@@ -109,8 +111,8 @@ impl GroupShared {
         options: ProposeOptions,
         deadline: Time,
         deletes: bool,
-    ) -> Result<Vec<Part<S::Output>>, RequestError> {
-        let mut parts = Vec::with_capacity(1);
+    ) -> Result<Parts<S::Output>, RequestError> {
+        let mut parts = Parts::new();
         let mut commands = commands;
         let count = commands.len();
         // Outside the lock: compression is the slowest part, and both the worker and the caller's iterator may need the
@@ -245,7 +247,7 @@ impl GroupShared {
         call: Option<SessionCall>,
         options: ProposeOptions,
         deadline: Time,
-        parts: &mut Vec<Part<S::Output>>,
+        parts: &mut Parts<S::Output>,
     ) -> Result<(), RequestError> {
         let entries_max = self.host.config.chunk_entries_max;
         let full =
@@ -292,6 +294,9 @@ impl GroupShared {
     }
 
     pub(crate) fn begin_chunk<S: Machine>(&self, inbox: &mut Inbox, options: ProposeOptions) {
+        if inbox.chunks.capacity() == 0 {
+            inbox.chunks.reserve_exact(1);
+        }
         inbox.chunks.push_back(Chunk {
             builder: RunBuilder::new(),
             completion: Completion::<S::Output>::new(),

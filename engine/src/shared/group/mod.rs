@@ -197,7 +197,12 @@ impl GroupShared {
 
     /// The step worker that the group is assigned to.
     pub fn worker_for(host: &HostShared, group: GroupId) -> usize {
-        spread(group) % host.workers.len()
+        Self::worker_among(host.workers.len(), group)
+    }
+
+    /// The same, on a host with this many step workers.
+    pub(crate) fn worker_among(workers: usize, group: GroupId) -> usize {
+        spread(group) % workers
     }
 
     /// Creates the handle of a replica that is not loaded yet.
@@ -278,8 +283,9 @@ impl GroupShared {
         stop
     }
 
-    /// Drops a quiesced group's check hashes, and all cold state unless a snapshot needs it.
+    /// Drops a quiesced group's queue buffer and check hashes, and all cold state unless a snapshot needs it.
     pub(crate) fn shrink(&self) {
+        drop(self.inbox.lock().take_if(|inbox| inbox.is_empty()));
         let mut cold = self.cold.lock();
         let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();

@@ -3,7 +3,7 @@
 //! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
 
 use crate::config::FIRST_EPOCH;
-use crate::shared::{CommandBody, GroupShared, Part};
+use crate::shared::{CommandBody, GroupShared, Part, Parts};
 use bytes::BytesMut;
 use longboat_raft::{ProposeOptions, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
@@ -35,7 +35,7 @@ impl GroupShared {
         deadline: Time,
     ) -> Result<Part<S::Output>, RequestError> {
         self.check_sessions::<S>()?;
-        let mut parts = Vec::with_capacity(1);
+        let mut parts = Parts::new();
         let mut packed = PackedBatch::default();
         if self.entry_compression != Compression::None {
             self.pack_one(&mut packed, &mut BytesMut::new(), command)?;

@@ -1,7 +1,7 @@
 //! The host-wide budget for log entries in memory.
 //!
-//! Over the limit, replicas take turns to evict durable, applied entries; followers that need them are served from the
-//! store. Unapplied entries cannot be evicted, so proposals are refused as busy and, beyond `APPENDS_PERCENT` of the
+//! Over the cache budget, replicas take turns to evict durable, applied entries; followers that need them are served from
+//! the store. Unapplied entries cannot be evicted, so over the limit proposals are refused as busy and, beyond `APPENDS_PERCENT` of the
 //! limit, so are appends. That threshold is higher so that hosts full of their own proposals still accept each other's,
 //! which could otherwise never be applied.
 //!
@@ -24,6 +24,8 @@ const APPENDS_PERCENT: u64 = 200;
 /// A follower with unapplied entries refuses appends above the limit divided by this. Otherwise one stalled state
 /// machine could use the whole budget and block all clients of the host.
 const OF_ONE_GROUP: u64 = 4;
+/// Applied entries are cached only while the total is below the limit divided by this.
+const CACHE_SHARE: u64 = 8;
 /// The percentage of a threshold at which its restriction is lifted, to avoid flapping.
 const RELIEF_PERCENT: u64 = 75;
 
@@ -51,6 +53,11 @@ impl LogMemory {
     /// Whether proposals are refused.
     pub fn refuses_proposals(&self) -> bool {
         self.proposals_full.load(Ordering::Relaxed)
+    }
+
+    /// Whether applied entries are to be evicted, although a follower may still need them.
+    pub(crate) fn is_over_cache_budget(&self) -> bool {
+        self.bytes() > self.bytes_max / CACHE_SHARE || self.refuses_proposals()
     }
 
     pub(crate) fn refuses_appends(&self) -> bool {

@@ -1,7 +1,7 @@
-//! The peers that share groups with this host, and the hash sums of their quiesced groups. Used by the poller and all
-//! workers.
+//! The peers that share groups with this host, and the hash sums of their delegated and quiesced members. Used by
+//! the poller and all workers.
 //!
-//! Invariant: except during an update, a peer's sums match the workers' quiesce indexes. They are maintained
+//! Invariant: except during an update, a peer's sums match the workers' liveness indexes. They are maintained
 //! incrementally and never recomputed.
 
 use crate::shared::AppendQueue;
@@ -19,12 +19,14 @@ pub type HostListener = Box<dyn Fn(HostId, bool) + Send + Sync>;
 #[derive(Debug)]
 pub struct QuiesceSums {
     count: AtomicU64,
+    /// The sum of all buckets, which read checks need as of one moment.
+    sum: AtomicU64,
     buckets: [AtomicU64; DIGEST_BUCKETS],
 }
 
 impl Default for QuiesceSums {
     fn default() -> Self {
-        Self { count: AtomicU64::new(0), buckets: std::array::from_fn(|_| AtomicU64::new(0)) }
+        Self { count: AtomicU64::new(0), sum: AtomicU64::new(0), buckets: std::array::from_fn(|_| AtomicU64::new(0)) }
     }
 }
 
@@ -32,11 +34,13 @@ impl QuiesceSums {
     pub(crate) fn add(&self, silent: &QuiescedGroup) {
         self.buckets[bucket_of(silent.group)].fetch_add(hash_of(silent), Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Relaxed);
+        self.sum.fetch_add(hash_of(silent), Ordering::SeqCst);
     }
 
     pub(crate) fn remove(&self, silent: &QuiescedGroup) {
         self.buckets[bucket_of(silent.group)].fetch_sub(hash_of(silent), Ordering::Relaxed);
         self.count.fetch_sub(1, Ordering::Relaxed);
+        self.sum.fetch_sub(hash_of(silent), Ordering::SeqCst);
     }
 
     /// The sum of each bucket.
@@ -46,8 +50,7 @@ impl QuiesceSums {
 
     /// The total over all buckets.
     pub fn total(&self) -> QuiescedSum {
-        let sum = self.buckets().iter().fold(0u64, |sum, bucket| sum.wrapping_add(*bucket));
-        QuiescedSum { count: self.count.load(Ordering::Relaxed), sum }
+        QuiescedSum { count: self.count.load(Ordering::Relaxed), sum: self.sum.load(Ordering::SeqCst) }
     }
 }
 
@@ -58,9 +61,9 @@ pub struct Peer {
     pub host: HostId,
     /// Replicas here whose group has a member there.
     pub shares: AtomicU64,
-    /// Quiesced local leaders with a member on the peer.
+    /// Local leaders with a delegated or quiesced member on the peer.
     pub led: QuiesceSums,
-    /// Quiesced local followers with their leader on the peer.
+    /// Delegated or quiesced local followers with their leader on the peer.
     pub followed: QuiesceSums,
     /// Nothing was received from it for an election timeout.
     pub suspected: AtomicBool,
@@ -135,6 +138,13 @@ impl PeerTable {
             })
         };
         Arc::clone(self.peers.write().entry(host).or_insert_with(make))
+    }
+
+    /// Adjusts the number of quiesced replicas.
+    pub(crate) fn count_quiesced(&self, change: i64) {
+        if change != 0 {
+            self.quiesced.fetch_add(change as u64, Ordering::Relaxed);
+        }
     }
 
     /// All peers, in ID order.

@@ -15,7 +15,7 @@
 //! The normal path reads no clock and takes one lock per task, contended only by the watchdog twice a second.
 
 use crate::shared::group::GroupShared;
-use crate::shared::mailbox::{ApplyItem, ApplyTask, MachineJob};
+use crate::shared::mailbox::{ApplyItem, ApplyItems, ApplyTask, MachineJob};
 use crate::util::sync::Mutex;
 use longboat_raft::{GroupId, ReplicaId, plant};
 use std::collections::VecDeque;
@@ -116,7 +116,7 @@ impl State {
         let Busy { holder, waiting, who } = self.busy.swap_remove(at);
         match holder {
             Holder::Job(shared) | Holder::Views(shared) | Holder::Preempted(shared) => {
-                self.tasks.push_front(ApplyTask { shared, items: waiting.into() });
+                self.tasks.push_front(ApplyTask { shared, items: waiting.into_iter().collect() });
             }
             Holder::Runner { .. } => unreachable!("{who:?} is resumed by its own runner"),
         }
@@ -300,7 +300,7 @@ impl ApplyQueue {
     /// Gives a replaced runner its group's new items. If there are none, or a job holds the group, it returns to the
     /// queue's owner. That owner may since have stalled in the group too, in which case this runner must not release
     /// it.
-    pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<Vec<ApplyItem>> {
+    pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<ApplyItems> {
         let mut queue = self.0.lock();
         let at = queue.busy_at(ReplicaKey::of(shared))?;
         let is_own = |of: u64| of == runner || plant::is("group-of-another-runner-given-back");
@@ -308,7 +308,7 @@ impl ApplyQueue {
             return None;
         }
         if !queue.busy[at].waiting.is_empty() {
-            return Some(std::mem::take(&mut queue.busy[at].waiting).into());
+            return Some(queue.busy[at].waiting.drain(..).collect());
         }
         queue.busy.swap_remove(at);
         None

@@ -10,6 +10,7 @@ use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, Sn
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
+use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
@@ -89,6 +90,17 @@ pub struct InFrame {
 pub enum PeerEvent {
     /// The peer is suspected.
     Suspected(HostId),
+    /// The peer is no longer suspected.
+    Reachable(HostId),
+    /// The peer's reply to a read check.
+    ReadReply {
+        /// The peer.
+        from: HostId,
+        /// The number of the exchange.
+        number: u64,
+        /// The sum over its followers that are led from here.
+        followed: u64,
+    },
     /// The peer has restarted, so its replicas no longer lead.
     Restarted(HostId),
     /// The peer has started replicas, so a stopped member may be back.
@@ -132,8 +144,11 @@ pub struct ApplyTask {
     /// The group.
     pub shared: Arc<GroupShared>,
     /// The items, in order.
-    pub items: Vec<ApplyItem>,
+    pub items: ApplyItems,
 }
+
+/// The items of a task. Most tasks have one.
+pub type ApplyItems = SmallVec<[ApplyItem; 1]>;
 
 /// One operation on a state machine.
 #[derive(Debug)]

@@ -50,8 +50,8 @@ impl WorkerInbox {
     }
 
     /// Appends the replicas that are listed.
-    pub fn take_ready(&self, out: &mut Vec<SlotRef>) {
-        out.append(&mut self.ready.lock());
+    pub fn take_ready(&self, out: &mut impl Extend<SlotRef>) {
+        out.extend(self.ready.lock().drain(..));
     }
 
     /// Queues a command and wakes the worker. If that has exited, the command is dropped, which fails its request.

@@ -123,7 +123,7 @@ impl Told {
 
     /// A leader of this term says that so much is committed.
     fn hears_of_commit(&self, term: u64, commit: u64) {
-        self.says(3, 1, term, Body::Heartbeat { commit: Index(commit), read_round: 0 });
+        self.says(3, 1, term, Body::Heartbeat { commit: Index(commit), read_round: 0, delegate: false });
     }
 
     fn sees(&self, core: &Core, applied: u64) {

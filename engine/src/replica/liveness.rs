@@ -1,19 +1,19 @@
-//! A replica's quiesced state, and how a quiesced leader learns that a stopped member has returned.
+//! What a replica leaves to its host's failure detector, and how a leader learns that a stopped member has returned.
 //!
-//! A quiesced leader sends no heartbeats, and a joining or non-campaigning replica cannot announce itself. Host
+//! A resting or quiesced leader sends no heartbeats, and a joining or non-campaigning replica cannot announce itself. Host
 //! heartbeats therefore count replica starts. A stop notice is stored with that count ([`Starts`]), and is valid until
 //! the member's host starts another replica.
 //!
-//! Invariant: a quiesced leader omits a member from its sums only while the stop notice is valid. Otherwise the member
+//! Invariant: such a leader omits a member from its sums only while the stop notice is valid. Otherwise the member
 //! is *lagging*, like one on a suspected host: the sums differ until the hosts compare their groups, and the member
 //! responds or the notice is repeated. This holds if the notice and the heartbeat are reordered or lost.
 
 use crate::replica::Replica;
 use crate::shared::{Peer, PeerTable};
-use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, Role, Term, Time};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Progress, ReplicaId, Role, Term, Time};
 use longboat_transport::wire::{QuiescedGroup, Side, Starts};
-use smallvec::SmallVec;
-use std::collections::BTreeMap;
+use smallvec::{SmallVec, smallvec};
+
 use std::sync::Arc;
 
 impl Replica {
@@ -62,49 +62,64 @@ impl Replica {
         }
     }
 
-    /// The state to index for a quiesced replica, or `None` if a relevant member's host is unknown.
-    pub(crate) fn quiesced_state(&self, peers: &PeerTable) -> Option<Quiesced> {
+    /// What this replica leaves to its host's failure detector, if anything.
+    pub(crate) fn liveness_entry(&self, peers: &PeerTable) -> Result<Option<LivenessEntry>, UnknownHost> {
         let core = &self.core;
-        let (own, leader) = (self.shared.host.config.host, core.leader()?);
-        let mut quiesced = Quiesced {
-            group: self.config.group,
-            epoch: self.shared.epoch(),
-            replica: self.config.replica,
-            term: core.term(),
-            leader,
-            roles: SmallVec::new(),
+        let Some(leader) = core.leader() else {
+            return if core.is_quiesced() { Err(UnknownHost) } else { Ok(None) };
         };
-        if core.role() != Role::Leader {
-            quiesced.roles.push((self.host_of(leader).filter(|h| *h != own)?, PeerRole::Follows));
-            return Some(quiesced);
-        }
-        // A host has one replica per group. If a membership violates that, the first one wins.
-        let mut roles: BTreeMap<HostId, PeerRole> = BTreeMap::new();
+        let roles = if core.role() == Role::Leader {
+            self.member_roles(peers)?
+        } else if core.is_delegated() || core.is_quiesced() {
+            let host = self.host_of(leader).filter(|host| *host != self.shared.host.config.host);
+            smallvec![(host.ok_or(UnknownHost)?, PeerRole::Follows)]
+        } else {
+            SmallVec::new()
+        };
+        let (group, epoch, replica, term) = (self.config.group, self.shared.epoch(), self.config.replica, core.term());
+        Ok((!roles.is_empty()).then_some(LivenessEntry { group, epoch, replica, term, leader, roles }))
+    }
+
+    /// A leader's relation to the hosts of the members that it sends no heartbeats.
+    fn member_roles(&self, peers: &PeerTable) -> Result<PeerRoles, UnknownHost> {
+        let (core, mut roles) = (&self.core, PeerRoles::new());
         for member in core.membership().replicas().filter(|r| *r != self.config.replica) {
-            let host = self.host_of(member)?;
-            let role = match core.lagging().contains(&member) {
+            let is_delegated = core.progress(member).is_some_and(Progress::is_delegated);
+            let is_skipped = core.shared_config().delegates && core.is_absent(member) && !is_delegated;
+            if !(is_delegated || is_skipped || core.is_quiesced()) {
+                continue;
+            }
+            let host = self.host_of(member).ok_or(UnknownHost)?;
+            let role = match if core.is_quiesced() { core.lagging().contains(&member) } else { is_skipped } {
                 true if self.misses(member, &peers.peer(host)) => PeerRole::Misses,
                 lagging => PeerRole::Leads { member, lagging },
             };
-            roles.entry(host).or_insert(role);
+            // A host has one replica per group. If a membership violates that, the first one wins.
+            if roles.iter().all(|(other, _)| *other != host) {
+                roles.push((host, role));
+            }
         }
-        quiesced.roles = roles.into_iter().collect();
-        Some(quiesced)
+        Ok(roles)
     }
 }
 
-/// A quiesced replica's view of its group.
+/// The replica relies on the host of a member, but does not know that host.
+pub(crate) struct UnknownHost;
+
+type PeerRoles = SmallVec<[(HostId, PeerRole); 2]>;
+
+/// A delegated or quiesced replica's view of its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Quiesced {
+pub(crate) struct LivenessEntry {
     pub(crate) group: GroupId,
     pub(crate) epoch: GroupEpoch,
     pub(crate) replica: ReplicaId,
     pub(crate) term: Term,
     pub(crate) leader: ReplicaId,
-    pub(crate) roles: SmallVec<[(HostId, PeerRole); 2]>,
+    pub(crate) roles: PeerRoles,
 }
 
-/// A quiesced replica's relation to one peer.
+/// Such a replica's relation to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerRole {
     /// It leads this member, which is `lagging` if it was omitted without being known to have stopped.
@@ -115,7 +130,7 @@ pub(crate) enum PeerRole {
     Follows,
 }
 
-impl Quiesced {
+impl LivenessEntry {
     /// Its contribution to the sums for `host`.
     pub(crate) fn summary_for(&self, host: HostId) -> Option<(Side, QuiescedGroup)> {
         self.roles.iter().find(|t| t.0 == host).and_then(|t| self.told(t.1))

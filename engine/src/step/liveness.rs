@@ -1,4 +1,4 @@
-//! Maintains a step worker's quiesce index, and wakes quiesced replicas at a bounded rate.
+//! Maintains a step worker's liveness index, and passes peer events to the indexed replicas at a bounded rate.
 //!
 //! Invariants: a replica is queued at most once, so peers cannot grow the queue beyond the number of replicas. Peer
 //! events are hints that a woken replica verifies itself: they may be late, duplicated or stale, and nothing waits for
@@ -7,10 +7,10 @@
 use crate::net::failure_detector::gone_of;
 use crate::net::origin::stored_notice;
 use crate::replica::Replica;
-use crate::replica::quiesce::{PeerRole, Quiesced};
+use crate::replica::liveness::{LivenessEntry, PeerRole, UnknownHost};
 use crate::shared::{PeerEvent, hosts_of};
 use crate::step::StepWorker;
-use crate::step::quiesce_index::QuiesceIndex;
+use crate::step::liveness_index::LivenessIndex;
 use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId, ReplicaId, Role, Time, plant, sometimes};
@@ -30,6 +30,8 @@ enum WakeReason {
     Suspected(HostId),
     /// Its leader's host has restarted, so the leader is gone.
     Restarted(HostId),
+    /// A member's host is suspected or reachable again. Ready handling tells the core.
+    Member,
     /// A peer disagrees about its state.
     Differs,
     /// A member has stopped, as of this start count.
@@ -85,7 +87,7 @@ impl Queue {
 /// A worker's pending wakeups.
 #[derive(Default)]
 pub(super) struct Wakeups {
-    index: QuiesceIndex,
+    index: LivenessIndex,
     queue: Queue,
     /// When the next ones may be woken.
     at: Time,
@@ -101,8 +103,16 @@ impl Wakeups {
 impl StepWorker {
     pub(super) fn on_peer_event(&mut self, now: Time, news: PeerEvent) {
         match news {
-            PeerEvent::Suspected(host) => self.wake_led_by(host, WakeReason::Suspected(host)),
-            PeerEvent::Restarted(host) => self.wake_led_by(host, WakeReason::Restarted(host)),
+            PeerEvent::Suspected(host) => {
+                self.wake_side(host, Side::Followed, WakeReason::Suspected(host));
+                self.wake_side(host, Side::Led, WakeReason::Member);
+            }
+            PeerEvent::Reachable(host) => self.wake_side(host, Side::Led, WakeReason::Member),
+            PeerEvent::Restarted(host) => {
+                self.wake_side(host, Side::Followed, WakeReason::Restarted(host));
+                self.wake_side(host, Side::Led, WakeReason::Differs);
+            }
+            PeerEvent::ReadReply { from, number, followed } => self.on_read_reply(now, from, number, followed),
             PeerEvent::Started(host) => {
                 let missing = self.wakeups.index.missing(host).collect();
                 self.wake_later(missing, WakeReason::Differs);
@@ -125,9 +135,23 @@ impl StepWorker {
         }
     }
 
-    fn wake_led_by(&mut self, host: HostId, why: WakeReason) {
-        let led_there = self.wakeups.index.slots(host, Side::Followed, u64::MAX).collect();
-        self.wake_later(led_there, why);
+    fn wake_side(&mut self, host: HostId, side: Side, why: WakeReason) {
+        let slots = self.wakeups.index.slots(host, side, u64::MAX).collect();
+        self.wake_later(slots, why);
+    }
+
+    /// Passes a peer's reply to the replicas whose reads wait for it. See `net::read_checks`.
+    fn on_read_reply(&mut self, now: Time, from: HostId, number: u64, followed: u64) {
+        let agrees = self.host.peers.known(from).is_some_and(|peer| peer.led.total().sum == followed);
+        while let Some(at) = self.cx.outbound.read_checks.next_answered(from, number) {
+            if self.table.replica_at(at).is_some() {
+                self.guarded(at.slot, |w| {
+                    if w.table.replica(at.slot).on_read_reply(now, from, number, agrees) {
+                        w.table.activate(at.slot);
+                    }
+                });
+            }
+        }
     }
 
     fn wake_later(&mut self, slots: Vec<u32>, why: WakeReason) {
@@ -157,7 +181,7 @@ impl StepWorker {
         let parts = slots.len().div_ceil(HOST_ITEMS_MAX);
         let from = (turn % parts as u64) as usize * HOST_ITEMS_MAX;
         let told = |slot: &u32| {
-            let quiesced = self.table.get(*slot)?.quiesced.as_deref()?;
+            let quiesced = self.table.get(*slot)?.liveness.as_deref()?;
             quiesced.summary_for(to).filter(|t| t.0 == side).map(|t| t.1)
         };
         let list: Vec<QuiescedGroup> = slots[from..].iter().take(HOST_ITEMS_MAX).filter_map(told).collect();
@@ -175,7 +199,7 @@ impl StepWorker {
                 && replica.core.is_quiescing()
                 && replica.core.role() == Role::Leader
                 && replica.core.term() == theirs.term;
-            let ours = replica.quiesced.as_deref().and_then(|s| s.summary_for(from));
+            let ours = replica.liveness.as_deref().and_then(|s| s.summary_for(from));
             let equal = ours.is_some_and(|(our_side, ours)| our_side != side && ours == *theirs);
             if !equal && !asking {
                 differing.push(theirs.group);
@@ -215,6 +239,7 @@ impl StepWorker {
                     replica.core.suspect_leader(now);
                 }
             }
+            WakeReason::Member => {}
             WakeReason::Differs => replica.core.wake(now),
             WakeReason::Gone(gone, as_of) => {
                 sometimes!("told-that-a-replica-is-gone");
@@ -224,39 +249,44 @@ impl StepWorker {
         self.table.activate(at.slot);
     }
 
-    /// Updates the index and the sums after ready handling.
-    pub(super) fn update_quiesce_index(&mut self, now: Time, slot: u32) {
+    /// Updates the index and the sums after ready handling, before the round's messages leave.
+    pub(super) fn update_liveness_index(&mut self, now: Time, slot: u32) {
         let replica = self.table.replica(slot);
-        if replica.quiesced.is_none() && !replica.core.is_quiesced() {
+        if !replica.core.take_liveness_change() {
             return;
         }
-        let quiesced = if replica.core.is_quiesced() { replica.quiesced_state(&self.host.peers) } else { None };
-        if replica.core.is_quiesced() && quiesced.is_none() {
-            // A mismatch with a member whose host is unknown could never be detected.
-            replica.core.wake(now);
-            self.table.activate(slot);
-        }
+        let fresh = match replica.liveness_entry(&self.host.peers) {
+            Ok(fresh) => fresh,
+            Err(UnknownHost) => {
+                // A mismatch with that member could never be detected.
+                replica.core.wake(now);
+                self.table.activate(slot);
+                None
+            }
+        };
         let replica = self.table.replica(slot);
-        if replica.quiesced.as_deref() == quiesced.as_ref() {
-            return;
-        }
-        let (fresh, stale) = (quiesced.map(Box::new), replica.quiesced.take());
-        replica.quiesced.clone_from(&fresh);
-        if let Some(stale) = stale {
-            self.wakeups.index.remove(&self.host.peers, slot, &stale);
-        }
-        if let Some(fresh) = fresh {
+        let change = replica.flow.set_quiesced(replica.core.is_quiesced());
+        self.host.peers.count_quiesced(change);
+        if change > 0 {
             replica.shrink();
             self.backpressure.charge(now, &self.host.budgets, replica);
+        }
+        if replica.liveness.as_deref() == fresh.as_ref() {
+            return;
+        }
+        if let Some(stale) = std::mem::replace(&mut replica.liveness, fresh.clone().map(Box::new)) {
+            self.wakeups.index.remove(slot, &stale);
+        }
+        if let Some(fresh) = fresh {
             self.wakeups.index.insert(&self.host.peers, slot, &fresh);
             self.wake_if_suspected(slot, &fresh);
         }
     }
 
-    /// A suspicion event reaches only the replicas already quiesced. A follower that was still waiting for its disk
+    /// A suspicion event reaches only the replicas already indexed. A follower that was still waiting for its disk
     /// would miss it, and follow a dead leader forever. The peer is marked before the event is sent, so either the mark
     /// is seen here or the event finds this replica in the index.
-    fn wake_if_suspected(&mut self, slot: u32, quiesced: &Quiesced) {
+    fn wake_if_suspected(&mut self, slot: u32, quiesced: &LivenessEntry) {
         for (host, _) in quiesced.roles.iter().filter(|(_, role)| *role == PeerRole::Follows) {
             if self.host.peers.is_suspected(*host) && !plant::is("suspicion-missed-while-agreeing") {
                 self.wake_later(vec![slot], WakeReason::Suspected(*host));
@@ -276,8 +306,9 @@ impl StepWorker {
 
     /// Removes an unloaded replica from the index.
     pub(super) fn unindex(&mut self, replica: &mut Replica) {
-        if let Some(quiesced) = replica.quiesced.take() {
-            self.wakeups.index.remove(&self.host.peers, replica.at().slot, &quiesced);
+        self.host.peers.count_quiesced(replica.flow.set_quiesced(false));
+        if let Some(entry) = replica.liveness.take() {
+            self.wakeups.index.remove(replica.at().slot, &entry);
         }
     }
 

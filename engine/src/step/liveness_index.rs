@@ -1,17 +1,16 @@
-//! Indexes a worker's quiesced replicas by peer, to wake them when that peer is suspected or disagrees.
+//! Indexes a worker's delegated and quiesced replicas by peer, to wake them when that peer is suspected or disagrees.
 //!
-//! Invariant: from the ready handling in which a replica quiesces to the one in which it wakes, the index and the
-//! heartbeat sums match its [`Quiesced`]. It costs four bytes per follower, and per member of a leader.
+//! Invariant: after a replica's ready handling, the index and the heartbeat sums match its
+//! [`LivenessEntry`]. It costs four bytes per follower, and per member of a leader.
 
-use crate::replica::quiesce::{PeerRole, Quiesced};
+use crate::replica::liveness::{LivenessEntry, PeerRole};
 use crate::shared::{Peer, PeerTable, bucket_of};
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId};
 use longboat_transport::wire::{DIGEST_BUCKETS, Side};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-/// The slots of a worker's quiesced replicas that involve one peer.
+/// The slots of a worker's indexed replicas that involve one peer.
 struct PeerSlots {
     peer: Arc<Peer>,
     led: [Vec<u32>; DIGEST_BUCKETS],
@@ -31,13 +30,12 @@ impl PeerSlots {
 }
 
 #[derive(Default)]
-pub(super) struct QuiesceIndex {
+pub(super) struct LivenessIndex {
     by_host: AHashMap<HostId, PeerSlots>,
 }
 
-impl QuiesceIndex {
-    pub(super) fn insert(&mut self, table: &PeerTable, slot: u32, quiesced: &Quiesced) {
-        table.quiesced.fetch_add(1, Ordering::Relaxed);
+impl LivenessIndex {
+    pub(super) fn insert(&mut self, table: &PeerTable, slot: u32, quiesced: &LivenessEntry) {
         for (host, role) in &quiesced.roles {
             let make = || PeerSlots {
                 peer: table.peer(*host),
@@ -53,8 +51,7 @@ impl QuiesceIndex {
         }
     }
 
-    pub(super) fn remove(&mut self, table: &PeerTable, slot: u32, quiesced: &Quiesced) {
-        table.quiesced.fetch_sub(1, Ordering::Relaxed);
+    pub(super) fn remove(&mut self, slot: u32, quiesced: &LivenessEntry) {
         for (host, role) in &quiesced.roles {
             let slots = self.by_host.get_mut(host).expect("the host is indexed");
             let list = slots.list(quiesced.group, *role);
@@ -91,8 +88,8 @@ mod tests {
     use super::*;
     use longboat_raft::{GroupEpoch, ReplicaId, Term};
 
-    fn quiesced(group: u64, roles: &[(u64, PeerRole)]) -> Quiesced {
-        Quiesced {
+    fn quiesced(group: u64, roles: &[(u64, PeerRole)]) -> LivenessEntry {
+        LivenessEntry {
             group: GroupId(group),
             epoch: GroupEpoch(1),
             replica: ReplicaId(1),
@@ -105,11 +102,11 @@ mod tests {
     #[test]
     fn what_leads_here_and_what_follows_there_have_equal_sums() {
         let (here, there) = (PeerTable::default(), PeerTable::default());
-        let (mut led, mut followed) = (QuiesceIndex::default(), QuiesceIndex::default());
+        let (mut led, mut followed) = (LivenessIndex::default(), LivenessIndex::default());
         for group in 1..50 {
             let role = PeerRole::Leads { member: ReplicaId(7), lagging: false };
             led.insert(&here, group as u32, &quiesced(group, &[(2, role)]));
-            let follower = Quiesced { replica: ReplicaId(7), ..quiesced(group, &[(1, PeerRole::Follows)]) };
+            let follower = LivenessEntry { replica: ReplicaId(7), ..quiesced(group, &[(1, PeerRole::Follows)]) };
             followed.insert(&there, group as u32, &follower);
         }
         assert_eq!(here.peer(HostId(2)).led.total(), there.peer(HostId(1)).followed.total());
@@ -125,14 +122,14 @@ mod tests {
     #[test]
     fn a_lagging_member_makes_a_difference_and_a_stopped_one_does_not() {
         let table = PeerTable::default();
-        let mut index = QuiesceIndex::default();
+        let mut index = LivenessIndex::default();
         let lagging =
             quiesced(1, &[(2, PeerRole::Leads { member: ReplicaId(7), lagging: true }), (3, PeerRole::Misses)]);
         index.insert(&table, 4, &lagging);
         assert_eq!(table.peer(HostId(2)).led.total().count, 1);
         assert_eq!(table.peer(HostId(3)).led.total().count, 0);
         assert_eq!(index.missing(HostId(3)).collect::<Vec<_>>(), [4]);
-        index.remove(&table, 4, &lagging);
+        index.remove(4, &lagging);
         assert_eq!((table.peer(HostId(2)).led.total().sum, index.missing(HostId(3)).count()), (0, 0));
     }
 }

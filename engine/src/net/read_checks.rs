@@ -1,0 +1,71 @@
+//! Confirms all of a round's reads in one exchange with each peer host, instead of heartbeats in each group.
+//!
+//! The peer replies with the hash sum over its followers that are delegated to this host. If that equals this host's sum
+//! over the same members, then each of them was still in its leader's term after the reads arrived, which is what a
+//! heartbeat response would prove. No clock is involved. If the sums differ, the reads fall back to heartbeats.
+//!
+//! Invariant: an exchange is sent after the reads that carry its number have arrived.
+
+use crate::net::failure_detector::SendToHost;
+use crate::util::SlotRef;
+use ahash::AHashMap;
+use longboat_raft::HostId;
+use longboat_transport::Transport;
+use longboat_transport::wire::{HostMessage, ReadCheck};
+use std::collections::VecDeque;
+
+/// The most replicas that wait for one host's replies. Older ones are forgotten, and their reads are retried.
+const WAITING_MAX: usize = 64 << 10;
+
+/// The exchanges of one step worker.
+pub(crate) struct ReadChecks {
+    /// The exchange of the current round.
+    open: ReadCheck,
+    /// The hosts that it goes to.
+    due: Vec<HostId>,
+    /// The replicas that wait for each host, by ascending exchange number.
+    waiting: AHashMap<HostId, VecDeque<(u64, SlotRef)>>,
+}
+
+impl ReadChecks {
+    pub(crate) fn new(incarnation: u64, worker: usize) -> Self {
+        let open = ReadCheck { incarnation, worker: worker as u64, number: 1 };
+        Self { open, due: Vec::new(), waiting: AHashMap::new() }
+    }
+
+    /// The number of the exchange that reads join now.
+    pub(crate) fn number(&self) -> u64 {
+        self.open.number
+    }
+
+    /// Includes `host` in that exchange, for the replica.
+    pub(crate) fn ask(&mut self, host: HostId, at: SlotRef) {
+        let waiting = self.waiting.entry(host).or_default();
+        if waiting.back().is_none_or(|&(number, _)| number != self.open.number) {
+            self.due.push(host);
+        }
+        if waiting.len() >= WAITING_MAX {
+            waiting.pop_front();
+        }
+        waiting.push_back((self.open.number, at));
+    }
+
+    /// Sends the round's exchange, if it has reads.
+    pub(crate) fn flush(&mut self, transport: &dyn Transport) {
+        if !self.due.is_empty() {
+            self.due.drain(..).for_each(|host| HostMessage::ReadCheck(self.open).send(transport, host));
+            self.open.number += 1;
+        }
+    }
+
+    /// The next replica for which `host`'s reply to exchange `number` counts. It also counts for earlier exchanges.
+    pub(crate) fn next_answered(&mut self, host: HostId, number: u64) -> Option<SlotRef> {
+        let waiting = self.waiting.get_mut(&host).filter(|_| number < self.open.number)?;
+        waiting.front().filter(|&&(asked, _)| asked <= number)?;
+        waiting.pop_front().map(|(_, at)| at)
+    }
+
+    pub(crate) fn shrink(&mut self) {
+        self.waiting.retain(|_, waiting| !waiting.is_empty());
+    }
+}

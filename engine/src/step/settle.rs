@@ -1,0 +1,39 @@
+//! Releases what a replica no longer needs, without ready handling.
+//!
+//! The apply worker does not report back, and a delegated replica may get no other ready handling for seconds. So each
+//! replica is checked again shortly after it handed work to apply, while its memory is still in the CPU cache.
+
+use crate::step::StepWorker;
+use crate::util::SlotRef;
+use longboat_raft::Time;
+use std::collections::VecDeque;
+
+/// How long a replica's apply work is waited for. Anything slower is noticed by its next ready handling.
+const APPLY_WAIT_NANOS: u64 = 20_000_000;
+
+/// The replicas that have handed work to apply and when, oldest first.
+pub(super) type Applying = VecDeque<(SlotRef, Time)>;
+
+impl StepWorker {
+    /// Settles the replicas whose work has been applied.
+    pub(super) fn settle_applied(&mut self, now: Time) {
+        while let Some(&(at, since)) = self.applying.front() {
+            if let Some(replica) = self.table.replica_at(at) {
+                replica.take_applied();
+                if replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS {
+                    return;
+                }
+                self.guarded(at.slot, |w| w.settle(now, at.slot));
+            }
+            self.applying.pop_front();
+        }
+    }
+
+    /// Frees the replica's finished requests and evictable entries, and cancels the deadlines that no longer apply.
+    pub(super) fn settle(&mut self, now: Time, slot: u32) {
+        let replica = self.table.replica(slot);
+        replica.release(&mut self.cx.spares);
+        self.backpressure.charge(now, &self.host.budgets, replica);
+        self.timers.wheel.schedule(slot, replica.deadline());
+    }
+}
