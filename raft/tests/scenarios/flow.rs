@@ -387,16 +387,21 @@ fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
 }
 
 #[test]
-fn a_follower_keeps_nothing_in_memory_that_it_has_applied() {
+fn applied_entries_stay_in_memory_only_at_a_leader_whose_follower_lacks_them() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
+    let held = |c: &mut Cluster| {
+        [1, 2, 3].map(|n| {
+            c.core(n).trim();
+            c.core(n).cached_bytes() > 0
+        })
+    };
+    c.isolate(3);
     c.write(1, &["a", "b"]);
-    c.pass(HEARTBEAT);
-    let held = [1, 2, 3].map(|n| {
-        c.core(n).trim();
-        c.core(n).cached_bytes()
-    });
-    assert!(held[0] > 0 && held[1..] == [0, 0], "{held:?}");
+    assert_eq!(held(&mut c), [true, false, false]);
+    c.heal();
+    c.pass(2 * HEARTBEAT);
+    assert_eq!(held(&mut c), [false; 3]);
 }
 
 /// It came in a buffer with much else, which would stay in memory for as long as the run does.
