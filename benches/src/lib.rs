@@ -1,4 +1,4 @@
-//! Longboat's load generator: a cluster of three hosts, clients and reports.
+//! Longboat's load generator: clusters, clients and reports.
 //!
 //! It uses the public API like any other program; the engine has no benchmark-only path. The one exception is
 //! [`scenarios::journal`], which measures the log store directly.

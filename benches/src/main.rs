@@ -7,8 +7,10 @@ use longboat_bench::BoxError;
 use longboat_bench::harness::probe::Probe;
 use longboat_bench::harness::process;
 use longboat_bench::scenarios::busy_neighbour::{self, BusyNeighbourReport};
+use longboat_bench::scenarios::clients::{self, ClientsReport};
 use longboat_bench::scenarios::contrast::{ContrastReport, Scenario};
 use longboat_bench::scenarios::create::CreateReport;
+use longboat_bench::scenarios::failover::{self, FailoverReport};
 use longboat_bench::scenarios::idle::IdleReport;
 use longboat_bench::scenarios::interference::InterferenceReport;
 use longboat_bench::scenarios::kill::KillReport;
@@ -32,7 +34,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Benchmarks for Longboat and for the machine that it runs on.
 ///
-/// Three hosts run in this process and communicate over loopback TCP; every write is synced before it counts.
+/// Unless noted, three hosts run in this process and communicate over loopback TCP; every write is synced before it counts.
 /// Logs go to standard error; RUST_LOG sets the level.
 #[derive(Parser)]
 #[command(version, propagate_version = true)]
@@ -43,7 +45,19 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Measure throughput and latency with a fixed number of operations in flight per group.
+    /// Measure a database's load: independent clients, each with one request at a time to a random group.
+    ///
+    /// Each client is a tokio task that calls `propose` or `read` at the group's leader. --rate offers a fixed load
+    /// instead, and --surge measures the recovery from an overload.
+    #[command(after_long_help = CLIENTS_FIELDS)]
+    Clients(clients::Options),
+    /// Time the creation of many groups, the loss of a host and a restart of all hosts (three host processes).
+    ///
+    /// The host that leads the most groups is killed with SIGKILL. Once the others lead all groups they are killed too,
+    /// and all three are started again.
+    #[command(after_long_help = FAILOVER_FIELDS)]
+    Failover(failover::Options),
+    /// Measure batch calls: throughput and latency with a fixed number of operations in flight per group.
     ///
     /// Operations go to the group's leader through the public API. Each completed operation is replaced immediately.
     #[command(after_long_help = THROUGHPUT_FIELDS)]
@@ -65,7 +79,7 @@ enum Command {
     Restart(restart::Options),
     /// Measure the CPU time, memory and messages of idle groups, awake or quiesced.
     Idle(idle::Options),
-    /// Run all scenarios, each in its own process (under six minutes).
+    /// Run all scenarios, each in its own process (about ten minutes).
     All(all::Options),
     /// Give one group batches of slow commands and measure the pauses of the others.
     BusyNeighbour(busy_neighbour::Options),
@@ -100,6 +114,55 @@ enum Command {
 
 /// The default log filter. Hosts learn each other's ports one by one and refuse early connections, which is harmless.
 const LOG_DEFAULT: &str = "warn,longboat_transport=error";
+
+const CLIENTS_FIELDS: &str = "\
+Fields of the JSON line. Counts and times cover the measured interval unless noted.
+  system, scenario              longboat, clients
+  groups, hosts, payload, reads, zipf, rtt_ms, rate, client_threads
+                                as given
+  clients                       as given; 0 with --rate
+  ready                         whether all groups had leaders within --ready-limit; if not, there was no load
+  leaderless                    groups without a leader at that limit
+  start_s, elected_s            from opening the first host until all replicas were started, and until all groups had
+                                leaders; null if not reached
+  ops_per_s                     completed requests per second: the sum of proposals_per_s and reads_per_s
+  cpu_us_per_op                 user and system time of the whole process, clients and relays included, per request
+  cores                         CPU time over elapsed time
+  p50_us, p99_us, p999_us, max_us
+                                latency of completed requests; with --rate it includes any lag of the load generator
+                                beyond the 2 ms of its timer
+  errors, errors_by_cause       failed requests, which are not retried; `unsent` ones were beyond --inflight-max
+  elections                     the increase of all groups' terms
+  fdatasyncs, entries_per_fdatasync
+                                syncs of all journals, and log entries per sync
+  rss_mb, peak_rss_mb           resident memory at the end, and its peak since the process started
+  rss_per_replica_kb            memory per replica once all groups have leaders, before load
+  series                        ops_per_s, p99_us and rss_mb of each second
+  roles                         per kind of thread (core, poll, step, apply, log, housekeeping, snapshot, rocksdb,
+                                clients, relay and others): threads, cores, system_cores (the part in the kernel),
+                                busiest_cores (of one thread) and cpu_us_per_op
+  surge                         null without --surge; it follows the measured interval
+    offered_per_s, ops_per_s    requests per second that were due, and that completed, during the surge
+    recovered_s                 from the end of the surge to the end of the first second in which the ordinary load
+                                is back at 90% of its rate, also on average with the next two; null if not reached
+    after_per_s                 the ordinary load's rate in each second after the surge
+    errors_by_cause, elections, peak_rss_mb
+                                as above, for the surge and the recovery";
+
+const FAILOVER_FIELDS: &str = "\
+Fields of the JSON line. A time is null if it was not reached within --limit; later phases are then skipped.
+  system, scenario, groups      longboat, failover, as given
+  ready                         whether all three phases finished
+  election_timeout_s            the groups' shortest election timeout
+  groups_lost                   groups that the killed host led
+  create, loss, restart         the phases, timed from the first start call, the kill, and the start of the first process:
+    started_s                   until all replicas were started; 0 for the loss
+    leaders_s                   until every running replica knew a running leader and had applied its commit index
+    probes, served              random groups that were sent a write every 50 ms from started_s on, and those that
+                                completed one; for the loss, groups that the killed host led
+    served_p50_s, served_max_s  until a probed group completed a write
+    served_p50_timeouts, served_max_timeouts
+                                the same in election timeouts";
 
 const THROUGHPUT_FIELDS: &str = "\
 Fields of the JSON line. Counts and times cover the measured interval unless noted.
@@ -167,6 +230,14 @@ fn load(options: &throughput::Options) -> Result<(), BoxError> {
 
 fn run(command: Command) -> Result<(), BoxError> {
     match command {
+        Command::Clients(options) => in_dir(options.dir.clone(), |dir| {
+            let report = clients::run(&options, dir)?;
+            print(options.json, &report, ClientsReport::table)
+        }),
+        Command::Failover(options) => in_dir(options.dir.clone(), |dir| {
+            let Some(report) = failover::run(&options, dir)? else { return Ok(()) };
+            print(options.json, &report, FailoverReport::table)
+        }),
         Command::Throughput(options) => load(&options),
         Command::Reads(options) => load(&options.with_reads(100)),
         Command::Mixed(options) => load(&options.with_reads(50)),

@@ -135,6 +135,11 @@ pub fn rows(rows: &[(&str, String)]) -> String {
     rows.iter().map(|(name, value)| format!("  {name:<32} {value:>16}\n")).collect()
 }
 
+/// A time in seconds for a table, or `otherwise` if it was not reached.
+pub fn time_or(seconds: Option<f64>, otherwise: &str) -> String {
+    seconds.map_or(otherwise.to_owned(), |seconds| format!("{seconds:.2} s"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,8 +2,10 @@
 
 pub mod all;
 pub mod busy_neighbour;
+pub mod clients;
 pub mod contrast;
 pub mod create;
+pub mod failover;
 pub mod idle;
 pub mod interference;
 pub mod journal;

@@ -30,8 +30,8 @@ pub(crate) type Groups<S> = BTreeMap<u64, Group<S>>;
 /// Resolves to the reply line, without its first word.
 pub(crate) type Reply = Pin<Box<dyn Future<Output = String>>>;
 
-/// Runs host `id` until standard input closes. Handles `address`, `peer ID ADDRESS`, `start FIRST LAST` and
-/// `join FIRST LAST`, and passes all other commands to `handle`.
+/// Runs host `id` until standard input closes. Handles `address`, `peer ID ADDRESS`, `start FIRST LAST`,
+/// `join FIRST LAST` and `resume`, and passes all other commands to `handle`.
 pub(crate) fn serve<S: StateMachine + Default>(
     id: u64,
     dir: &Path,
@@ -58,6 +58,14 @@ pub(crate) fn serve<S: StateMachine + Default>(
                 (start, GroupConfig { group: GroupId(group), replica: ReplicaId(id), ..template.clone() }, S::default())
             });
             groups.extend(host.start_replicas(specs)?.into_iter().map(|group| (group.id().0, group)));
+            Ok(ready(String::new()))
+        }
+        "resume" => {
+            let resumed = host.resume_all(template, |_, _| S::default());
+            if let Some((group, error)) = resumed.failed.first() {
+                return Err(format!("cannot resume group {group}: {error}").into());
+            }
+            groups.extend(resumed.groups.into_iter().map(|group| (group.id().0, group)));
             Ok(ready(String::new()))
         }
         _ => handle(&groups, command),

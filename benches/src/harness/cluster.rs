@@ -1,6 +1,7 @@
-//! Three hosts in this process, over loopback TCP, with every group on each of them.
+//! Hosts in this process, over loopback TCP, with three replicas of each group spread over them.
 
 use crate::harness::process;
+use crate::harness::slow_link::{Link, Relay};
 use longboat::{
     Compression, Group, GroupConfig, GroupId, HostId, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart, StateMachine,
     Threads,
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Hosts of a cluster, and replicas of each of its groups.
+/// Replicas of each group, and hosts of a cluster unless it is configured with more.
 pub const HOSTS: usize = 3;
 /// Between two looks for leaders that are not elected yet.
 const LEADER_LOOK: Duration = Duration::from_millis(2);
@@ -30,6 +31,10 @@ pub struct ClusterConfig {
     pub dir: PathBuf,
     /// Groups.
     pub groups: usize,
+    /// Hosts; at least [`HOSTS`] are opened.
+    pub hosts: usize,
+    /// The time that relays add to a round trip between two hosts; zero for direct connections.
+    pub round_trip: Duration,
     /// Step workers of a host.
     pub step_workers: usize,
     /// Apply workers of a host.
@@ -52,10 +57,11 @@ pub struct ClusterConfig {
 #[derive(Debug)]
 pub struct Cluster<S: StateMachine> {
     hosts: Vec<NodeHost>,
+    _relays: Vec<Relay>,
     /// A host that was closed.
     closed: Option<usize>,
     dirs: Vec<PathBuf>,
-    /// Per group, its handle on each host.
+    /// Per group, the handles of its replicas in the order of their hosts.
     pub groups: Vec<[Group<S>; HOSTS]>,
     /// From the first host's opening until all hosts were open.
     pub opened: Duration,
@@ -107,33 +113,62 @@ impl<S: StateMachine + Default> Cluster<S> {
     /// As [`Cluster::start`].
     pub fn open(config: &ClusterConfig) -> Result<Self, BoxError> {
         let begun = Instant::now();
+        let mut cluster = Self::launch(config)?;
+        cluster.require_leaders()?;
+        cluster.elected = begun.elapsed();
+        Ok(cluster)
+    }
+
+    /// As [`Cluster::open`], without waiting for leaders: `elected` stays zero.
+    ///
+    /// # Errors
+    /// When a host can't be opened or a replica not be started.
+    pub fn launch(config: &ClusterConfig) -> Result<Self, BoxError> {
+        let begun = Instant::now();
         let dirs = host_dirs(config);
         let mut hosts = Vec::new();
         for (n, dir) in dirs.iter().enumerate() {
             hosts.push(open_host(config, n as u64 + 1, dir)?);
         }
-        introduce(&hosts);
+        let _relays = introduce(&hosts, config.round_trip)?;
         let opened = begun.elapsed();
         let groups = start_groups(config, &hosts)?;
         let started = begun.elapsed();
-        let mut cluster = Self { hosts, closed: None, dirs, groups, opened, started, elected: Duration::ZERO };
-        cluster.await_leaders()?;
-        cluster.elected = begun.elapsed();
-        Ok(cluster)
+        Ok(Self { hosts, _relays, closed: None, dirs, groups, opened, started, elected: Duration::ZERO })
     }
 
-    fn await_leaders(&self) -> Result<(), BoxError> {
-        let begun = Instant::now();
-        for handles in &self.groups {
-            // Ignore the stale view of a closed host.
-            while leader_of(handles).is_none_or(|leader| Some(leader) == self.closed) {
-                if begun.elapsed() > ELECTION_PATIENCE {
-                    return Err(format!("group {} has no leader after {ELECTION_PATIENCE:?}", handles[0].id()).into());
-                }
-                thread::sleep(LEADER_LOOK);
+    /// Waits until one pass finds a leader in every group. Returns the number of groups without one at `deadline`.
+    pub fn await_leaders(&self, deadline: Instant) -> usize {
+        let mut from = 0;
+        // Each pass starts at the group that ended the last one, so that most passes are short.
+        while let Some(group) = (from..self.groups.len()).chain(0..from).find(|&group| !self.has_leader(group)) {
+            if Instant::now() >= deadline {
+                return (0..self.groups.len()).filter(|&group| !self.has_leader(group)).count();
             }
+            from = group;
+            thread::sleep(LEADER_LOOK);
         }
-        Ok(())
+        0
+    }
+
+    fn has_leader(&self, group: usize) -> bool {
+        // Ignore the stale view of a closed host.
+        let is_closed =
+            |replica: usize| self.closed.is_some_and(|host| host == placement(group, self.hosts.len())[replica]);
+        self.groups[group].iter().enumerate().any(|(replica, handle)| handle.is_leader() && !is_closed(replica))
+    }
+
+    fn require_leaders(&self) -> Result<(), BoxError> {
+        match self.await_leaders(Instant::now() + ELECTION_PATIENCE) {
+            0 => Ok(()),
+            count => Err(format!("{count} groups have no leader after {ELECTION_PATIENCE:?}").into()),
+        }
+    }
+
+    /// The sum of all groups' terms. Every election raises it.
+    pub fn terms(&self) -> u64 {
+        let term = |handles: &[Group<S>; HOSTS]| handles.iter().map(|handle| handle.info().term.0).max();
+        self.groups.iter().filter_map(term).sum()
     }
 
     /// What the hosts' journals have done so far.
@@ -179,9 +214,8 @@ impl<S: StateMachine + Default> Cluster<S> {
     /// The first host's that does not close.
     pub fn stop(self) -> Result<(), BoxError> {
         drop(self.groups);
-        for host in self.hosts {
-            host.close(CLOSE_PATIENCE)?;
-        }
+        // All at once, or the remaining hosts would hold elections.
+        on_each(&self.hosts, |_, host| host.close(CLOSE_PATIENCE)).into_iter().collect::<Result<(), _>>()?;
         Ok(())
     }
 
@@ -206,7 +240,7 @@ impl<S: StateMachine + Default> Cluster<S> {
     pub fn close_host(&mut self, host: usize) -> Result<(), BoxError> {
         self.hosts[host].close(CLOSE_PATIENCE)?;
         self.closed = Some(host);
-        self.await_leaders()
+        self.require_leaders()
     }
 
     /// Bytes on the disk under the hosts' directories.
@@ -216,7 +250,7 @@ impl<S: StateMachine + Default> Cluster<S> {
 }
 
 fn host_dirs(config: &ClusterConfig) -> Vec<PathBuf> {
-    (1..=HOSTS).map(|n| config.dir.join(format!("host-{n}"))).collect()
+    (1..=config.hosts.max(HOSTS)).map(|n| config.dir.join(format!("host-{n}"))).collect()
 }
 
 /// Which host leads a group, as a position in its handles.
@@ -237,13 +271,42 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
     })?)
 }
 
-/// The system chose the ports: now everyone can be told.
-fn introduce(hosts: &[NodeHost]) {
-    for host in hosts {
-        for (n, other) in hosts.iter().enumerate() {
-            host.set_peer_address(HostId(n as u64 + 1), other.local_address());
+/// The system chose the ports: now everyone can be told. Returns the relays that delay the traffic, if any.
+fn introduce(hosts: &[NodeHost], round_trip: Duration) -> Result<Vec<Relay>, BoxError> {
+    let mut relays = Vec::new();
+    for (n, target) in hosts.iter().enumerate() {
+        let mut address = target.local_address();
+        if !round_trip.is_zero() {
+            let relay = Relay::start(address, &Link::new(u64::MAX, round_trip / 2))?;
+            address = relay.address();
+            relays.push(relay);
+        }
+        for host in hosts {
+            host.set_peer_address(HostId(n as u64 + 1), address);
         }
     }
+    Ok(relays)
+}
+
+/// The hosts of a group's replicas, in ascending order. They are random, but the same in every run.
+fn placement(group: usize, hosts: usize) -> [usize; HOSTS] {
+    let mut random = fastrand::Rng::with_seed(group as u64);
+    loop {
+        let mut chosen = [(); HOSTS].map(|()| random.usize(..hosts));
+        chosen.sort_unstable();
+        if chosen.is_sorted_by(|a, b| a < b) {
+            return chosen;
+        }
+    }
+}
+
+/// Calls `work` for all hosts in parallel.
+fn on_each<T: Send>(hosts: &[NodeHost], work: impl Fn(usize, &NodeHost) -> T + Sync) -> Vec<T> {
+    thread::scope(|scope| {
+        let work = &work;
+        let threads: Vec<_> = hosts.iter().enumerate().map(|(n, host)| scope.spawn(move || work(n, host))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("calls of a host do not panic")).collect()
+    })
 }
 
 /// Starts all groups, on all hosts at once, each host's replicas in one batch. Those that were there before are resumed.
@@ -251,31 +314,25 @@ fn start_groups<S: StateMachine + Default>(
     config: &ClusterConfig,
     hosts: &[NodeHost],
 ) -> Result<Vec<[Group<S>; HOSTS]>, BoxError> {
-    let members = |_| (1..=HOSTS as u64).map(|n| (ReplicaId(n), HostId(n)));
+    let placements: Vec<_> = (0..config.groups).map(|group| placement(group, hosts.len())).collect();
     let start = |n: usize, host: &NodeHost| {
-        if host.has_replica(GroupId(1)) {
+        if !host.stopped_groups().is_empty() {
             let template = group_config(config, GroupId::ZERO, ReplicaId::ZERO);
             let resumed = host.resume_all(&template, |_, _| S::default());
             return resumed.failed.into_iter().next().map_or(Ok(resumed.groups), |(_, error)| Err(error));
         }
-        host.start_replicas((1..=config.groups as u64).map(|group| {
-            let group = group_config(config, GroupId(group), ReplicaId(n as u64 + 1));
-            (ReplicaStart::bootstrap(members(())), group, S::default())
+        host.start_replicas((1..).zip(&placements).filter_map(|(group, placement)| {
+            let replica = ReplicaId(placement.iter().position(|&host| host == n)? as u64 + 1);
+            let members = (1..).zip(placement).map(|(replica, &host)| (ReplicaId(replica), HostId(host as u64 + 1)));
+            Some((ReplicaStart::bootstrap(members), group_config(config, GroupId(group), replica), S::default()))
         }))
     };
-    let mut per_host = Vec::new();
-    thread::scope(|scope| {
-        let threads: Vec<_> = hosts.iter().enumerate().map(|(n, host)| scope.spawn(move || start(n, host))).collect();
-        for thread in threads {
-            per_host.push(thread.join().expect("starting replicas does not panic"));
-        }
-    });
     let mut columns = Vec::new();
-    for handles in per_host {
+    for handles in on_each(hosts, start) {
         columns.push(handles?.into_iter());
     }
-    let row = |_| std::array::from_fn(|n| columns[n].next().expect("every host started every group"));
-    Ok((0..config.groups).map(row).collect())
+    let mut next = |host: usize| columns[host].next().expect("every host started its replicas, in order");
+    Ok(placements.into_iter().map(|placement| placement.map(&mut next)).collect())
 }
 
 fn group_config(config: &ClusterConfig, group: GroupId, replica: ReplicaId) -> GroupConfig {
@@ -291,4 +348,21 @@ fn group_config(config: &ClusterConfig, group: GroupId, replica: ReplicaId) -> G
         group.heartbeat_interval_ms = config.heartbeat_interval_ms;
     }
     group
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn three_hosts_hold_replica_n_on_host_n() {
+        assert!((0..100).all(|group| placement(group, HOSTS) == [0, 1, 2]));
+    }
+
+    #[test]
+    fn replicas_are_spread_evenly_over_more_hosts() {
+        let mut replicas = [0; 25];
+        (0..10_000).flat_map(|group| placement(group, 25)).for_each(|host| replicas[host] += 1);
+        assert!(replicas.iter().all(|count| (1_050..1_350).contains(count)), "{replicas:?}");
+    }
 }

@@ -4,8 +4,9 @@ use crate::harness::client::{ClientConfig, Counts};
 use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS};
 use crate::harness::load::{self, Class, Measured};
 use crate::harness::process;
+use crate::harness::tuning::Tuning;
 use crate::report::Report;
-use longboat::{Compression, Threads};
+use longboat::Compression;
 use std::path::PathBuf;
 
 /// How much load, for how long.
@@ -46,27 +47,12 @@ pub struct Options {
     /// [default: no limit]
     #[arg(long)]
     pub call_max: Option<usize>,
-    /// Step workers of a host [default: the engine's]
-    #[arg(long, default_value_t = 0, hide_default_value = true)]
-    pub step_workers: usize,
-    /// Apply workers of a host [default: the engine's]
-    #[arg(long, default_value_t = 0, hide_default_value = true)]
-    pub apply_workers: usize,
-    /// How workers are assigned to threads.
-    #[arg(long, value_enum, default_value_t = Layout::Auto)]
-    pub threads: Layout,
-    /// Applied entries between snapshots of a group; 0 disables snapshots.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub snapshot_entries: u64,
+    /// The settings of hosts and groups.
+    #[command(flatten)]
+    pub tuning: Tuning,
     /// Command compression. The payload repeats one byte, so this shows the minimum cost.
     #[arg(long, value_enum, default_value_t = Compress::None)]
     pub compress: Compress,
-    /// Smallest election timeout of a group, in milliseconds [default: the engine's]
-    #[arg(long, value_name = "MS", default_value_t = 0, hide_default_value = true)]
-    pub election_ms: u64,
-    /// Time between a leader's heartbeats, in milliseconds [default: the engine's]
-    #[arg(long, value_name = "MS", default_value_t = 0, hide_default_value = true)]
-    pub heartbeat_ms: u64,
 }
 
 impl Options {
@@ -89,17 +75,6 @@ pub enum Compress {
     Zstd,
 }
 
-/// How a host's workers share threads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Layout {
-    /// Chosen by the engine from the number of cores.
-    Auto,
-    /// One thread per worker, and one for the sockets.
-    Separate,
-    /// One thread for all workers, and one for the log writer.
-    Compact,
-}
-
 pub(crate) fn seconds(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(s) if (0.0..=86_400.0).contains(&s) => Ok(s),
@@ -108,7 +83,7 @@ pub(crate) fn seconds(text: &str) -> Result<f64, String> {
     }
 }
 
-fn rate(text: &str) -> Result<f64, String> {
+pub(crate) fn rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(n) if (1.0..=1e9).contains(&n) => Ok(n),
         Ok(n) => Err(format!("expected 1 to 1000000000 operations per second, got {n}")),
@@ -135,24 +110,12 @@ impl Options {
 
     fn cluster_config(&self, dir: PathBuf) -> ClusterConfig {
         ClusterConfig {
-            dir,
-            groups: self.groups as usize,
-            step_workers: self.step_workers,
-            apply_workers: self.apply_workers,
-            threads: match self.threads {
-                Layout::Auto => Threads::Auto,
-                Layout::Separate => Threads::Separate,
-                Layout::Compact => Threads::Compact,
-            },
-            snapshot_entries: self.snapshot_entries,
             entry_compression: match self.compress {
                 Compress::None => Compression::None,
                 Compress::Lz4 => Compression::Lz4,
                 Compress::Zstd => Compression::Zstd,
             },
-            election_timeout_ms: self.election_ms,
-            heartbeat_interval_ms: self.heartbeat_ms,
-            ..ClusterConfig::default()
+            ..self.tuning.cluster_config(dir, self.groups as usize)
         }
     }
 }

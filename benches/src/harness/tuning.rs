@@ -1,0 +1,60 @@
+//! The command-line flags that change settings of hosts and groups.
+
+use crate::harness::cluster::ClusterConfig;
+use longboat::Threads;
+use std::path::PathBuf;
+
+/// Settings that differ from the engine's defaults.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Tuning {
+    /// Step workers of a host [default: the engine's]
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    pub step_workers: usize,
+    /// Apply workers of a host [default: the engine's]
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    pub apply_workers: usize,
+    /// How workers are assigned to threads.
+    #[arg(long, value_enum, default_value_t = Layout::Auto)]
+    pub threads: Layout,
+    /// Applied entries between snapshots of a group; 0 disables snapshots.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub snapshot_entries: u64,
+    /// Smallest election timeout of a group, in milliseconds [default: the engine's]
+    #[arg(long, value_name = "MS", default_value_t = 0, hide_default_value = true)]
+    pub election_ms: u64,
+    /// Time between a leader's heartbeats, in milliseconds [default: the engine's]
+    #[arg(long, value_name = "MS", default_value_t = 0, hide_default_value = true)]
+    pub heartbeat_ms: u64,
+}
+
+/// How a host's workers share threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Layout {
+    /// Chosen by the engine from the number of cores.
+    Auto,
+    /// One thread per worker, and one for the sockets.
+    Separate,
+    /// One thread for all workers, and one for the log writer.
+    Compact,
+}
+
+impl Tuning {
+    /// A cluster of `groups` under `dir` with these settings.
+    pub fn cluster_config(&self, dir: PathBuf, groups: usize) -> ClusterConfig {
+        ClusterConfig {
+            dir,
+            groups,
+            step_workers: self.step_workers,
+            apply_workers: self.apply_workers,
+            threads: match self.threads {
+                Layout::Auto => Threads::Auto,
+                Layout::Separate => Threads::Separate,
+                Layout::Compact => Threads::Compact,
+            },
+            snapshot_entries: self.snapshot_entries,
+            election_timeout_ms: self.election_ms,
+            heartbeat_interval_ms: self.heartbeat_ms,
+            ..ClusterConfig::default()
+        }
+    }
+}

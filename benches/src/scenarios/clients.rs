@@ -1,0 +1,276 @@
+//! Measures a database's load: independent clients with single calls to random groups, and the recovery from a surge.
+
+mod report;
+
+pub use report::ClientsReport;
+
+use crate::harness::cluster::{BoxError, Cluster, ClusterConfig, HOSTS};
+use crate::harness::generator::{Arrivals, Generator, Requests, Tally, Targets};
+use crate::harness::process;
+use crate::harness::roles::ThreadTimes;
+use crate::harness::tuning::Tuning;
+use crate::machines::counter::Counter;
+use crate::scenarios::throughput::{rate, seconds};
+use clap::value_parser;
+use report::Surge;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// The most hosts with --rtt-ms: every relayed connection takes four threads.
+const RELAYED_HOSTS_MAX: u32 = 9;
+/// A surge offers this multiple of the measured rate.
+const SURGE_FACTOR: f64 = 5.0;
+/// The share of the measured rate that counts as recovered.
+const RECOVERED_SHARE: f64 = 0.9;
+/// The seconds for which that share must hold on average, so that one burst does not count.
+const RECOVERED_SECONDS: usize = 3;
+
+/// The cluster and its load.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Raft groups, each with three replicas.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    pub groups: u32,
+    /// Clients, each with one request at a time; 0 leaves the groups idle.
+    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(0..=1_000_000))]
+    pub clients: u32,
+    /// Size of a command, in bytes.
+    #[arg(long, default_value_t = 128, value_parser = value_parser!(u32).range(0..=4 << 20))]
+    pub payload: u32,
+    /// Percentage of requests that are linearizable reads; the rest are proposals.
+    #[arg(long, value_name = "PCT", default_value_t = 0, value_parser = value_parser!(u32).range(0..=100))]
+    pub reads: u32,
+    /// Hosts in this process. Each group has replicas on three of them, chosen at random.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(3..=64))]
+    pub hosts: u32,
+    /// Choose groups by Zipf's law with this exponent, such as 0.99; 0 is uniform.
+    #[arg(long, value_name = "EXPONENT", default_value_t = 0.0, value_parser = exponent)]
+    pub zipf: f64,
+    /// Add this many milliseconds to each round trip between hosts, with relays in this process (at most 9 hosts).
+    #[arg(long, value_name = "MS", default_value_t = 0, value_parser = value_parser!(u32).range(0..=1_000))]
+    pub rtt_ms: u32,
+    /// Send this many requests per second, whether or not earlier ones have completed (open loop).
+    #[arg(long, value_name = "N", value_parser = rate, conflicts_with = "clients")]
+    pub rate: Option<f64>,
+    /// After the measurement, offer five times its rate for S seconds (30 without a value), then time the recovery.
+    #[arg(long, value_name = "S", num_args = 0..=1, default_missing_value = "30", value_parser = seconds)]
+    pub surge: Option<f64>,
+    /// The most requests in flight from --rate, and from --surge.
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u32).range(1..=10_000_000))]
+    pub inflight_max: u32,
+    /// Timeout of a request, in seconds.
+    #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = seconds)]
+    pub timeout: f64,
+    /// Seconds of load before the measurement starts.
+    #[arg(long, value_name = "S", default_value_t = 3.0, value_parser = seconds)]
+    pub warmup: f64,
+    /// Duration of the measurement, in seconds.
+    #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = seconds)]
+    pub duration: f64,
+    /// Seconds to wait until all groups have leaders, and for the recovery from a surge.
+    #[arg(long, value_name = "S", default_value_t = 60.0, value_parser = seconds)]
+    pub ready_limit: f64,
+    /// Threads that run the clients, each with its own tokio runtime [default: a quarter of the cores, at least 1]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1024))]
+    pub client_threads: Option<u32>,
+    /// The settings of hosts and groups.
+    #[command(flatten)]
+    pub tuning: Tuning,
+    /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
+    #[arg(long)]
+    pub dir: Option<PathBuf>,
+    /// Print one line of JSON instead of a table.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A cluster under its ordinary load.
+struct Loaded<'a> {
+    options: &'a Options,
+    cluster: &'a Cluster<Counter>,
+    targets: Arc<Targets>,
+    requests: Requests,
+    generator: Generator,
+}
+
+/// Runs the load in a temporary directory under `dir`. A cluster that does not become ready is a result, not an error.
+///
+/// # Errors
+/// When the options conflict, or the cluster or the clients can't be started.
+pub fn run(options: &Options, dir: &Path) -> Result<ClientsReport, BoxError> {
+    if options.rtt_ms > 0 && options.hosts > RELAYED_HOSTS_MAX {
+        return Err(
+            format!("--rtt-ms supports at most {RELAYED_HOSTS_MAX} hosts, got --hosts {}", options.hosts).into()
+        );
+    }
+    let dir = tempfile::tempdir_in(dir)?;
+    let mut report = ClientsReport::new(options);
+    let (before, begun) = (process::memory(), Instant::now());
+    let deadline = begun + Duration::from_secs_f64(options.ready_limit);
+    let cluster = launch(options, dir.path(), deadline)?;
+    if let Some(cluster) = &cluster {
+        report.start_s = Some(cluster.started.as_secs_f64());
+        report.leaderless = cluster.await_leaders(deadline);
+    }
+    let memory = process::memory();
+    (report.rss_mb, report.peak_rss_mb) = (megabytes(memory.resident_kb), megabytes(memory.peak_kb));
+    let Some(cluster) = cluster else { return Ok(report) };
+    if report.leaderless == 0 {
+        (report.ready, report.elected_s) = (true, Some(begun.elapsed().as_secs_f64()));
+        let replicas = (HOSTS * cluster.groups.len()) as f64;
+        report.rss_per_replica_kb = memory.resident_kb.saturating_sub(before.resident_kb) as f64 / replicas;
+        let loaded = Loaded::start(options, &cluster)?;
+        thread::sleep(Duration::from_secs_f64(options.warmup));
+        loaded.measure(&mut report);
+        report.surge = options.surge.map(|lasts_s| loaded.surge(lasts_s, report.ops_per_s)).transpose()?;
+    }
+    // An overloaded host may miss its deadline, which does not invalidate the measurement.
+    if let Err(error) = cluster.stop() {
+        eprintln!("note: {error}");
+    }
+    Ok(report)
+}
+
+/// Starts the cluster. Returns `None` at `deadline`, and leaves the start running, since it cannot be cancelled.
+fn launch(options: &Options, dir: &Path, deadline: Instant) -> Result<Option<Cluster<Counter>>, BoxError> {
+    let config = ClusterConfig {
+        hosts: options.hosts as usize,
+        round_trip: Duration::from_millis(options.rtt_ms.into()),
+        ..options.tuning.cluster_config(dir.to_path_buf(), options.groups as usize)
+    };
+    let (sender, launched) = crossbeam_channel::bounded(1);
+    thread::spawn(move || drop(sender.send(Cluster::launch(&config))));
+    match launched.recv_deadline(deadline) {
+        Ok(cluster) => cluster.map(Some),
+        Err(error) if error.is_timeout() => Ok(None),
+        Err(_) => Err("starting the cluster panicked".into()),
+    }
+}
+
+impl Options {
+    fn client_threads(&self) -> usize {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        self.client_threads.map_or((cores / 4).max(1), |threads| threads as usize)
+    }
+
+    fn open_loop(&self, per_s: f64, lasts: Duration) -> Arrivals {
+        Arrivals::Open { per_s, lasts, inflight_max: self.inflight_max as usize }
+    }
+}
+
+impl<'a> Loaded<'a> {
+    fn start(options: &'a Options, cluster: &'a Cluster<Counter>) -> Result<Self, BoxError> {
+        let targets = Targets::new(cluster.groups.clone(), options.zipf);
+        // Lives as long as the process: commands share it without counting references.
+        let payload = Vec::leak(vec![7; options.payload as usize]);
+        let requests =
+            Requests { payload, reads_percent: options.reads, timeout: Duration::from_secs_f64(options.timeout) };
+        let closed = Arrivals::Closed { clients: options.clients as usize };
+        let arrivals = options.rate.map_or(closed, |per_s| options.open_loop(per_s, Duration::MAX));
+        let generator = Generator::start(&targets, requests, arrivals, options.client_threads())?;
+        Ok(Self { options, cluster, targets, requests, generator })
+    }
+
+    fn measure(&self, report: &mut ClientsReport) {
+        // These two visit every group, so they stay outside the interval whose CPU time is measured.
+        let (terms, log) = (self.cluster.terms(), self.cluster.log_figures());
+        let (threads, cpu) = (ThreadTimes::read(), process::cpu_time());
+        self.generator.take();
+        let (begun, mut sum) = (Instant::now(), Tally::default());
+        for (tally, elapsed_s) in self.each_second(self.options.duration) {
+            report.series.ops_per_s.push((tally.completed() as f64 / elapsed_s).round());
+            report.series.p99_us.push(tally.latencies.micros(0.99).round());
+            report.series.rss_mb.push(megabytes(process::memory().resident_kb).round());
+            sum.merge(&tally);
+        }
+        let (elapsed_s, cpu_s) = (begun.elapsed().as_secs_f64(), (process::cpu_time() - cpu).as_secs_f64());
+        report.roles = ThreadTimes::read().since(&threads, elapsed_s, sum.completed());
+        let (memory, log_after) = (process::memory(), self.cluster.log_figures());
+        (report.rss_mb, report.peak_rss_mb) = (megabytes(memory.resident_kb), megabytes(memory.peak_kb));
+        report.elections = self.cluster.terms() - terms;
+        report.fdatasyncs = log_after.syncs - log.syncs;
+        report.entries_per_fdatasync = (log_after.entries - log.entries) as f64 / report.fdatasyncs.max(1) as f64;
+        report.record(sum, elapsed_s, cpu_s);
+    }
+
+    /// Adds an open-loop load for `lasts_s`. It is tallied apart, so that draining its backlog does not count as recovery.
+    fn surge(&self, lasts_s: f64, before_per_s: f64) -> Result<Surge, BoxError> {
+        let options = self.options;
+        let terms = self.cluster.terms();
+        let ordinary_per_s = options.rate.unwrap_or(0.0);
+        let offered_per_s = (SURGE_FACTOR * before_per_s).max(ordinary_per_s);
+        let arrivals = options.open_loop(offered_per_s - ordinary_per_s, Duration::from_secs_f64(lasts_s));
+        let extra = Generator::start(&self.targets, self.requests, arrivals, options.client_threads())?;
+        self.generator.take();
+        let begun = Instant::now();
+        thread::sleep(Duration::from_secs_f64(lasts_s));
+        let mut sum = self.generator.take();
+        sum.merge(&extra.take());
+        let ops_per_s = sum.completed() as f64 / begun.elapsed().as_secs_f64();
+        let (mut after_per_s, mut recovered_s) = (Vec::new(), None);
+        for (tally, elapsed_s) in self.each_second(options.ready_limit) {
+            after_per_s.push((tally.completed() as f64 / elapsed_s).round());
+            sum.merge(&tally);
+            recovered_s = recovery(&after_per_s, before_per_s);
+            if recovered_s.is_some() {
+                break;
+            }
+        }
+        sum.merge(&extra.take());
+        let (elections, peak_rss_mb) = (self.cluster.terms() - terms, megabytes(process::memory().peak_kb));
+        Ok(Surge {
+            offered_per_s,
+            ops_per_s,
+            recovered_s,
+            after_per_s,
+            errors_by_cause: sum.errors,
+            elections,
+            peak_rss_mb,
+        })
+    }
+
+    /// Sleeps through `duration_s`, and yields the ordinary load's tally of each second with its exact length.
+    fn each_second(&self, duration_s: f64) -> impl Iterator<Item = (Tally, f64)> {
+        let begun = Instant::now();
+        let mut last = begun;
+        (1..=duration_s.ceil() as u32).map(move |second| {
+            let end = begun + Duration::from_secs_f64(duration_s.min(second.into()));
+            thread::sleep(end.saturating_duration_since(Instant::now()));
+            let (tally, now) = (self.generator.take(), Instant::now());
+            (tally, (now - std::mem::replace(&mut last, now)).as_secs_f64())
+        })
+    }
+}
+
+/// The number of the first second, from 1, in which the rate is back and after which it stays.
+fn recovery(after_per_s: &[f64], before_per_s: f64) -> Option<usize> {
+    let needed = RECOVERED_SHARE * before_per_s;
+    let is_back = |rates: &[f64]| rates[0] >= needed && rates.iter().sum::<f64>() >= needed * rates.len() as f64;
+    after_per_s.windows(RECOVERED_SECONDS).position(is_back).map(|second| second + 1)
+}
+
+fn megabytes(kb: u64) -> f64 {
+    kb as f64 / 1024.0
+}
+
+fn exponent(text: &str) -> Result<f64, String> {
+    match text.parse::<f64>() {
+        Ok(exponent) if (0.0..=10.0).contains(&exponent) => Ok(exponent),
+        Ok(exponent) => Err(format!("expected an exponent from 0 to 10, got {exponent}")),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_good_second_is_not_a_recovery() {
+        assert_eq!(recovery(&[0.0, 120.0, 10.0, 50.0, 95.0, 85.0, 100.0], 100.0), Some(5));
+        assert_eq!(recovery(&[90.0, 90.0, 90.0], 100.0), Some(1));
+        assert_eq!(recovery(&[89.0, 89.0, 89.0, 200.0], 100.0), None);
+    }
+}
