@@ -1,7 +1,7 @@
 //! Runs all scenarios, each in its own process, and tabulates the results.
 
 use crate::BoxError;
-use crate::report::plot;
+use crate::report::plot::{self, Point};
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -11,22 +11,41 @@ use std::time::Instant;
 /// Every run: a title, and the arguments.
 const RUNS: &[(&str, &str)] = &[
     ("the machine", "probe"),
-    ("one client", "throughput --groups 1 --inflight 1 --warmup 1 --duration 4"),
-    ("one group", "throughput --groups 1 --inflight 2048 --warmup 2 --duration 5"),
-    ("one group, 1 KB", "throughput --groups 1 --inflight 2048 --payload 1024 --warmup 2 --duration 5"),
-    ("48 groups", "throughput --groups 48 --inflight 256 --warmup 2 --duration 5"),
-    ("48 groups, deep", "throughput --groups 48 --inflight 2048 --warmup 2 --duration 5"),
-    ("48 groups, 1 KB", "throughput --groups 48 --inflight 256 --payload 1024 --warmup 2 --duration 5"),
+    ("256 clients, 1 group", "clients --groups 1 --duration 6"),
+    ("256 clients, 100 groups", "clients --groups 100 --duration 6"),
+    ("256 clients, 1,000 groups", "clients --groups 1000 --duration 6"),
+    ("256 clients, 10,000 groups", "clients --groups 10000 --duration 6"),
+    ("256 clients, 30,000 groups", "clients --groups 30000 --duration 6"),
+    ("256 clients, 100,000 groups", "clients --groups 100000 --duration 6"),
+    ("16 clients", "clients --clients 16 --duration 6"),
+    ("4,096 clients", "clients --clients 4096 --duration 6"),
+    ("256 clients, 95% reads", "clients --reads 95 --duration 6"),
+    ("256 clients, 25 hosts", "clients --hosts 25 --duration 6"),
+    ("clients offer 10,000/s", "clients --rate 10000 --warmup 2 --duration 4"),
+    ("clients offer 25,000/s", "clients --rate 25000 --warmup 2 --duration 4"),
+    ("clients offer 50,000/s", "clients --rate 50000 --warmup 2 --duration 4"),
+    ("clients offer 100,000/s", "clients --rate 100000 --warmup 2 --duration 4"),
+    ("clients offer 200,000/s", "clients --rate 200000 --warmup 2 --duration 4"),
+    ("clients offer 400,000/s", "clients --rate 400000 --warmup 2 --duration 4"),
+    ("clients after a surge", "clients --duration 5 --surge 30"),
+    ("failover, 10,000 groups", "failover --groups 10000"),
+    ("failover, 100,000 groups", "failover --groups 100000"),
+    ("batch calls: one client", "throughput --groups 1 --inflight 1 --warmup 1 --duration 4"),
+    ("batch calls: one group", "throughput --groups 1 --inflight 2048 --warmup 2 --duration 5"),
+    ("batch calls: one group, 1 KB", "throughput --groups 1 --inflight 2048 --payload 1024 --warmup 2 --duration 5"),
+    ("batch calls: 48 groups", "throughput --groups 48 --inflight 256 --warmup 2 --duration 5"),
+    ("batch calls: 48 groups, deep", "throughput --groups 48 --inflight 2048 --warmup 2 --duration 5"),
+    ("batch calls: 48 groups, 1 KB", "throughput --groups 48 --inflight 256 --payload 1024 --warmup 2 --duration 5"),
     (
-        "48 groups, 1 KB, snapshots",
+        "batch calls: 48 groups, 1 KB, snapshots",
         "throughput --groups 48 --inflight 256 --payload 1024 --snapshot-entries 20000 --warmup 2 --duration 5",
     ),
-    ("1,000 groups", "throughput --groups 1000 --inflight 16 --warmup 2 --duration 5"),
-    ("1,000 groups, deep", "throughput --groups 1000 --inflight 128 --warmup 2 --duration 5"),
-    ("10,000 groups", "throughput --groups 10000 --inflight 4 --warmup 4 --duration 6"),
-    ("48 groups, reads", "throughput --groups 48 --inflight 256 --reads 100 --warmup 2 --duration 4"),
-    ("1,000 groups, reads", "throughput --groups 1000 --inflight 16 --reads 100 --warmup 2 --duration 4"),
-    ("48 groups, half reads", "throughput --groups 48 --inflight 256 --reads 50 --warmup 2 --duration 4"),
+    ("batch calls: 1,000 groups", "throughput --groups 1000 --inflight 16 --warmup 2 --duration 5"),
+    ("batch calls: 1,000 groups, deep", "throughput --groups 1000 --inflight 128 --warmup 2 --duration 5"),
+    ("batch calls: 10,000 groups", "throughput --groups 10000 --inflight 4 --warmup 4 --duration 6"),
+    ("batch calls: 48 groups, reads", "throughput --groups 48 --inflight 256 --reads 100 --warmup 2 --duration 4"),
+    ("batch calls: 1,000 groups, reads", "throughput --groups 1000 --inflight 16 --reads 100 --warmup 2 --duration 4"),
+    ("batch calls: 48 groups, half reads", "throughput --groups 48 --inflight 256 --reads 50 --warmup 2 --duration 4"),
     ("one group takes half", "skewed --warmup 2 --duration 4"),
     ("a slow follower", "slow-follower --warmup 2 --duration 4"),
     ("a dead follower", "dead-follower --warmup 2 --duration 4"),
@@ -38,7 +57,7 @@ const RUNS: &[(&str, &str)] = &[
     ("replicas replaced", "replace --groups 200"),
 ];
 
-/// Fields that the table shows, where a run has them, with what they are called there.
+/// Fields that the table shows, where a run has them, with what they are called there. A slash descends into an object.
 const COLUMNS: &[(&str, &str)] = &[
     ("proposals_per_s", "proposals/s"),
     ("reads_per_s", "reads/s"),
@@ -50,6 +69,13 @@ const COLUMNS: &[(&str, &str)] = &[
     ("writer_cpu_us_per_entry", "writer's CPU us per entry"),
     ("p50_us", "p50 us"),
     ("p99_us", "p99 us"),
+    ("leaderless", "not ready: groups without a leader"),
+    ("elections", "elections"),
+    ("surge/recovered_s", "recovered within s"),
+    ("create/leaders_s", "created after s"),
+    ("loss/served_max_s", "served after a host's loss in s"),
+    ("loss/leaders_s", "all leaders after the loss in s"),
+    ("restart/leaders_s", "restarted after s"),
     ("create_s", "created after s"),
     ("open_s", "open after s"),
     ("leaders_s", "all leaders after s"),
@@ -64,13 +90,46 @@ const COLUMNS: &[(&str, &str)] = &[
     ("errors", "errors"),
 ];
 
+/// A plot of throughput and p99, drawn if any of its runs was made.
+struct Plot {
+    file: &'static str,
+    title: &'static str,
+    /// The field on the horizontal axis, and its label.
+    axis: (&'static str, &'static str),
+    shows: fn(&Outcome) -> bool,
+}
+
+const PLOTS: &[Plot] = &[
+    Plot {
+        file: "clients-groups.svg",
+        title: "256 independent clients, writes of 128 bytes",
+        axis: ("groups", "groups"),
+        shows: |run| run.arguments.starts_with("clients --groups"),
+    },
+    Plot {
+        file: "clients-load.svg",
+        title: "Open loop on 1,000 groups, writes of 128 bytes",
+        axis: ("rate", "offered requests per second"),
+        shows: |run| run.arguments.starts_with("clients --rate"),
+    },
+    Plot {
+        file: "latest.svg",
+        title: "Batch calls with deep queues, writes of 16 bytes",
+        axis: ("groups", "groups"),
+        shows: |run| {
+            let writes = run.number("payload") == Some(16.0) && run.number("reads_per_s") == Some(0.0);
+            writes && run.number("inflight") > Some(1.0)
+        },
+    },
+];
+
 /// What to do with the results.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     /// Parent of the hosts' temporary data directories [default: a new directory in the current one]
     #[arg(long)]
     pub dir: Option<PathBuf>,
-    /// Also write `latest.json`, `latest.md` and `latest.svg` to this directory.
+    /// Also write `latest.json`, `latest.md` and the plots (SVG) to this directory.
     #[arg(long)]
     pub out: Option<PathBuf>,
     /// Print one line of JSON instead of a table.
@@ -108,8 +167,15 @@ pub fn run(options: &Options, dir: &Path) -> Result<String, BoxError> {
     if let Some(out) = &options.out {
         std::fs::create_dir_all(out)?;
         std::fs::write(out.join("latest.json"), format!("{json}\n"))?;
-        std::fs::write(out.join("latest.md"), markdown(&outcomes))?;
-        std::fs::write(out.join("latest.svg"), plot::throughput_by_groups(&points(&outcomes))?)?;
+        let mut page = markdown(&outcomes);
+        for plot in PLOTS {
+            let points = plot.points(&outcomes);
+            if !points.is_empty() {
+                std::fs::write(out.join(plot.file), plot::throughput_and_p99(plot.title, plot.axis.1, &points)?)?;
+                page.push_str(&format!("\n![{}]({})\n", plot.title, plot.file));
+            }
+        }
+        std::fs::write(out.join("latest.md"), page)?;
     }
     Ok(if options.json { json } else { table })
 }
@@ -148,7 +214,9 @@ impl Outcome {
     }
 
     fn number(&self, field: &str) -> Option<f64> {
-        self.report.get(field).and_then(Value::as_f64)
+        let mut path = field.split('/');
+        let first = self.report.get(path.next()?)?;
+        path.try_fold(first, |object, name| object.get(name))?.as_f64()
     }
 
     /// What the table shows of it. The machine's own figures have names that say what they are.
@@ -156,7 +224,7 @@ impl Outcome {
         if self.arguments == "probe" {
             return flat(&self.report);
         }
-        let zero = |field: &str| matches!(field, "proposals_per_s" | "reads_per_s" | "errors");
+        let zero = |field: &str| matches!(field, "proposals_per_s" | "reads_per_s" | "leaderless" | "errors");
         let column = |&(field, name): &(&str, &'static str)| {
             self.number(field).filter(|v| !(*v == 0.0 && zero(field))).map(|v| (name, v))
         };
@@ -178,40 +246,35 @@ fn table(outcomes: &[Outcome]) -> String {
     let mut out = String::new();
     for outcome in outcomes {
         let shown: Vec<String> = outcome.shown().iter().map(|(name, v)| format!("{name} {}", amount(*v))).collect();
-        out.push_str(&format!("{:<28} {}\n", outcome.title, shown.join(", ")));
+        out.push_str(&format!("{:<40} {}\n", outcome.title, shown.join(", ")));
     }
     out
 }
 
 fn markdown(outcomes: &[Outcome]) -> String {
     let mut out = String::from(
-        "# The last report\n\nThree hosts in one process over loopback TCP, fsync on. Written by `make bench-report`.\n\n\
+        "# The last report\n\nUnless noted, three hosts in one process over loopback TCP, fsync on. Written by `make bench-report`.\n\n\
          | run | arguments | result |\n| --- | --- | --- |\n",
     );
     for outcome in outcomes {
         let shown: Vec<String> = outcome.shown().iter().map(|(name, v)| format!("{name} {}", amount(*v))).collect();
         out.push_str(&format!("| {} | `{}` | {} |\n", outcome.title, outcome.arguments, shown.join("; ")));
     }
-    out.push_str("\n![Throughput and p99 against groups](latest.svg)\n");
     out
 }
 
-/// Proposals of 16 bytes by number of groups: of several runs of as many groups the one with the most in flight.
-fn points(outcomes: &[Outcome]) -> Vec<plot::Point> {
-    let mut points: Vec<plot::Point> = Vec::new();
-    for outcome in outcomes {
-        let fields = ["groups", "inflight", "payload", "proposals_per_s", "reads_per_s", "p99_us"];
-        let Some(values) = fields.iter().map(|f| outcome.number(f)).collect::<Option<Vec<f64>>>() else { continue };
-        let [groups, inflight, payload, per_s, reads, p99_us] = values[..] else { continue };
-        if payload != 16.0 || reads > 0.0 || inflight < 2.0 {
-            continue;
-        }
-        points.retain(|p| p.groups != groups || p.inflight > inflight);
-        if points.iter().all(|p| p.groups != groups) {
-            points.push(plot::Point { groups, inflight, per_s, p99_ms: p99_us / 1e3 });
-        }
+impl Plot {
+    /// In ascending order. Of several runs at one position, the one with the most in flight is shown.
+    fn points(&self, outcomes: &[Outcome]) -> Vec<Point> {
+        let point = |run: &Outcome| {
+            let (x, per_s, p99_us) = (run.number(self.axis.0)?, run.number("proposals_per_s")?, run.number("p99_us")?);
+            Some((Point { x, per_s, p99_ms: p99_us / 1e3 }, run.number("inflight").unwrap_or(0.0)))
+        };
+        let mut points: Vec<_> = outcomes.iter().filter(|run| (self.shows)(run)).filter_map(point).collect();
+        points.sort_by(|(a, a_inflight), (b, b_inflight)| a.x.total_cmp(&b.x).then(b_inflight.total_cmp(a_inflight)));
+        points.dedup_by_key(|(point, _)| point.x);
+        points.into_iter().map(|(point, _)| point).collect()
     }
-    points
 }
 
 #[cfg(test)]
@@ -230,14 +293,20 @@ mod tests {
             );
             outcome("throughput", &json)
         };
-        let points = points(&[run(48, 256, 10.0), run(48, 2048, 20.0), run(1000, 16, 5.0), run(1, 1, 1.0)]);
-        let seen: Vec<_> = points.iter().map(|p| (p.groups, p.per_s, p.p99_ms)).collect();
+        let points = PLOTS[2].points(&[run(48, 256, 10.0), run(48, 2048, 20.0), run(1000, 16, 5.0), run(1, 1, 1.0)]);
+        let seen: Vec<_> = points.iter().map(|p| (p.x, p.per_s, p.p99_ms)).collect();
         assert_eq!(seen, [(48.0, 20.0, 5.0), (1000.0, 5.0, 5.0)]);
+    }
+
+    #[test]
+    fn the_table_shows_fields_of_nested_objects() {
+        let text = table(&[outcome("failover", r#"{"create":{"leaders_s":2.0},"loss":{"leaders_s":null}}"#)]);
+        assert_eq!(text.trim_end(), format!("{:<40} created after s 2", "t"));
     }
 
     #[test]
     fn the_table_leaves_out_what_a_run_has_nothing_of() {
         let text = table(&[outcome("throughput", r#"{"proposals_per_s":12345.6,"reads_per_s":0.0,"p99_us":1.25}"#)]);
-        assert_eq!(text.trim_end(), format!("{:<28} proposals/s 12346, p99 us 1.250", "t"));
+        assert_eq!(text.trim_end(), format!("{:<40} proposals/s 12346, p99 us 1.250", "t"));
     }
 }
