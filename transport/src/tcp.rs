@@ -22,6 +22,7 @@ mod hello;
 mod inbound;
 mod outbound;
 mod poller;
+mod readiness;
 mod receive;
 pub mod sockets;
 mod stall;
@@ -43,9 +44,8 @@ use longboat_raft::{HostId, StoreId};
 use outbound::Peer;
 use parking_lot::{Mutex, RwLock};
 use poller::Poller;
-use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
-use sockets::{Listener, Sockets};
+use sockets::{EventFlags, Listener, Sockets};
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -158,7 +158,7 @@ pub enum BindError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// Setting up epoll failed, usually because the process has run out of file descriptors.
+    /// Setting up socket polling failed, usually because the process has run out of file descriptors.
     #[error("cannot set up socket polling; check the open file limit")]
     Polling(#[source] io::Error),
 }
@@ -254,7 +254,7 @@ impl TcpTransport {
     pub fn bind(config: TcpConfig, registry: Arc<dyn Registry>) -> Result<Arc<Self>, BindError> {
         config.validate()?;
         let address = config.listen_address;
-        let system = System::new().map_err(|errno| BindError::Polling(errno.into()))?;
+        let system = System::new().map_err(BindError::Polling)?;
         let (listener, local) = system.listen(address).map_err(|source| BindError::Address { address, source })?;
         Self::over(config, registry, Arc::new(system), listener, local)
     }

@@ -60,7 +60,8 @@ fn a_sleeper_with_work_is_woken() {
 }
 
 fn who_waits_for_sockets_is_woken() {
-    takes_all(Some(Arc::new(Sockets(Waker::new(Bell::default())))));
+    let bell = Bell::default();
+    takes_all(Some(Arc::new(Sockets(Waker::new(bell.clone()), bell))));
 }
 
 /// A second thread takes the first one's place while others leave things, as a spare does of a thread that hangs.
@@ -91,11 +92,11 @@ fn who_takes_a_place_is_woken_in_it() {
     other.join().unwrap();
 }
 
-/// A descriptor that is readable once it was rung, until it is silenced.
-#[derive(Debug, Default)]
+/// Ends one wait after it was rung.
+#[derive(Clone, Debug, Default)]
 pub struct Bell {
-    rung: Mutex<bool>,
-    condition: Condvar,
+    rung: Arc<Mutex<bool>>,
+    condition: Arc<Condvar>,
 }
 
 impl Bell {
@@ -104,20 +105,17 @@ impl Bell {
         self.condition.notify_all();
     }
 
-    pub fn silence(&self) {
-        *self.rung.lock() = false;
-    }
-
     fn wait(&self) {
         let mut rung = self.rung.lock();
         while !*rung {
             self.condition.wait(&mut rung);
         }
+        *rung = false;
     }
 }
 
 /// Sockets on which nothing ever comes: a wait ends by the transport's own waker alone.
-struct Sockets(Waker);
+struct Sockets(Waker, Bell);
 
 impl Transport for Sockets {
     fn send(&self, _: HostId, _: Lane, _: &[Bytes]) -> Sent {
@@ -130,10 +128,9 @@ impl Transport for Sockets {
 
     fn wait(&self, _: Duration) {
         if self.0.park() {
-            self.0.bell().wait();
+            self.1.wait();
         }
         self.0.unpark();
-        self.0.bell().silence();
     }
 
     fn wake(&self) {

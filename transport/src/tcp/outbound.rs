@@ -8,7 +8,7 @@
 
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError, Process};
-use super::sockets::Connection;
+use super::sockets::{Connection, EventFlags};
 use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, StallDetector};
 use super::{Shared, token};
 use crate::counters::bump;
@@ -16,7 +16,6 @@ use crate::{Lane, Sent};
 use bytes::{Buf, Bytes, BytesMut};
 use longboat_raft::{HostId, Rng};
 use parking_lot::Mutex;
-use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
 use smallvec::SmallVec;
 use std::collections::VecDeque;

@@ -4,7 +4,6 @@
 //! mid-frame failures. Handshakes, framing, queueing and reconnection use the same code over both.
 
 use bytes::BytesMut;
-pub use rustix::event::epoll::EventFlags;
 pub use rustix::io::Errno;
 use std::fmt::Debug;
 use std::io::{self, IoSlice};
@@ -13,6 +12,23 @@ use std::time::{Duration, Instant};
 
 /// A readiness event: the socket's token and its flags.
 pub type Event = (u64, EventFlags);
+
+bitflags::bitflags! {
+    /// What a socket is ready for.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+    pub struct EventFlags: u8 {
+        /// A read or an accept would not block.
+        const IN = 1;
+        /// A write would not block, or connecting has ended.
+        const OUT = 1 << 1;
+        /// The peer sends nothing more.
+        const RDHUP = 1 << 2;
+        /// Both directions are closed. Always watched.
+        const HUP = 1 << 3;
+        /// The connection has failed. Always watched.
+        const ERR = 1 << 4;
+    }
+}
 
 /// One end of a connection. It is closed when it is dropped.
 pub trait Connection: Debug + Send + Sync {

@@ -1,24 +1,20 @@
 //! Operating system sockets. This is the crate's only module with unsafe code.
 
-use super::sockets::{Connection, Event, Listener, Sockets};
-use super::token;
+use super::readiness::{self, Poll, Registry, Watch};
+use super::sockets::{Connection, Event, EventFlags, Listener, Sockets};
 use super::wake::Waker;
 use crate::sync::Bell;
 use bytes::BytesMut;
-use rustix::event::epoll::{self, EventData, EventFlags};
-use rustix::fd::OwnedFd;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
-use rustix::time::Timespec;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
 use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The maximum number of events per `epoll_wait`. The rest are returned by the next call.
-const EVENTS_MAX: usize = 256;
 /// How long a peer may be unresponsive before the kernel closes the connection. A host that lost its power sends no
 /// reset, and by default the kernel would retry for a quarter of an hour. The limit also applies while a slow peer's
 /// receive window is closed, so it is generous; receipts detect a dead connection sooner.
@@ -32,16 +28,16 @@ const BACKLOG: i32 = 1024;
 /// The sockets of this process that one transport has.
 #[derive(Debug)]
 pub(super) struct System {
-    epoll: Arc<OwnedFd>,
+    poll: Mutex<Poll>,
+    registry: Arc<Registry>,
     waker: Waker,
 }
 
 impl System {
-    pub(super) fn new() -> rustix::io::Result<Self> {
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let waker = Waker::new(Bell::new()?);
-        epoll::add(&epoll, waker.bell(), EventData::new_u64(token::WAKE), EventFlags::IN)?;
-        Ok(Self { epoll: Arc::new(epoll), waker })
+    pub(super) fn new() -> io::Result<Self> {
+        let poll = Poll::new()?;
+        let waker = Waker::new(Bell(mio::Waker::new(poll.mio(), readiness::WAKE)?));
+        Ok(Self { registry: Arc::clone(poll.registry()), poll: Mutex::new(poll), waker })
     }
 
     /// Listens on `address` and returns the bound address.
@@ -57,24 +53,7 @@ impl System {
     }
 
     pub(super) fn adopt(&self, socket: Socket) -> SystemSocket {
-        SystemSocket { socket, epoll: Arc::clone(&self.epoll) }
-    }
-
-    fn take_events(&self, timeout: Duration, events: &mut Vec<Event>) {
-        // A timeout that the system can't express is cut; the caller waits again.
-        let timeout = timeout.min(Duration::from_secs(3600));
-        let timeout = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        let mut room = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS_MAX];
-        match epoll::wait(&self.epoll, &mut room[..], Some(&timeout)) {
-            Ok((found, _)) => {
-                events.extend(found.iter().map(|event| ({ event.data }.u64(), event.flags)));
-                if events.iter().any(|(name, _)| *name == token::WAKE) {
-                    self.waker.bell().silence();
-                }
-            }
-            Err(Errno::INTR) => {}
-            Err(errno) => tracing::error!(%errno, "epoll failed"),
-        }
+        SystemSocket::new(socket, &self.registry)
     }
 }
 
@@ -95,12 +74,12 @@ impl Sockets for System {
 
     fn wait(&self, timeout: Duration, is_busy: &dyn Fn() -> bool, events: &mut Vec<Event>) {
         let may_block = self.waker.park() && !is_busy();
-        self.take_events(if may_block { timeout } else { Duration::ZERO }, events);
+        self.poll.lock().poll(if may_block { timeout } else { Duration::ZERO }, events);
         self.waker.unpark();
     }
 
     fn gather(&self, events: &mut Vec<Event>) {
-        self.take_events(Duration::ZERO, events);
+        self.poll.lock().poll(Duration::ZERO, events);
     }
 
     fn wake(&self) {
@@ -111,25 +90,26 @@ impl Sockets for System {
 /// A socket, of a connection or to listen.
 #[derive(Debug)]
 pub(super) struct SystemSocket {
+    /// Declared first, so that it is dropped while the socket is open.
+    watch: Watch,
     socket: Socket,
-    epoll: Arc<OwnedFd>,
 }
 
 impl SystemSocket {
+    fn new(socket: Socket, registry: &Arc<Registry>) -> Self {
+        Self { watch: Watch::new(Arc::clone(registry), socket.as_raw_fd()), socket }
+    }
+
     fn tell(&self, name: u64, events: EventFlags) -> Result<(), Errno> {
-        match epoll::modify(&self.epoll, &self.socket, EventData::new_u64(name), events) {
-            Err(Errno::NOENT) => epoll::add(&self.epoll, &self.socket, EventData::new_u64(name), events),
-            told => told,
-        }
+        self.watch.set(name, events).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
     }
 }
 
 impl Drop for SystemSocket {
     /// Closing the descriptor is not enough, because a child process holds a copy between `fork` and `exec`. Meanwhile
-    /// the port would stay bound, the peer would see no close, and epoll would report events that cannot be cleared.
+    /// the port would stay bound, and the peer would see no close.
     fn drop(&mut self) {
-        // They fail where there is nothing to undo: the socket was never watched, or is not connected.
-        let _ = epoll::delete(&self.epoll, &self.socket);
+        // It fails where there is nothing to undo: the socket is not connected.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 }
@@ -161,7 +141,9 @@ impl Connection for SystemSocket {
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno> {
         // NOSIGNAL: a broken connection is an error to handle, not a signal to the process.
         let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-        match sendmsg(&self.socket, buffers, &mut SendAncillaryBuffer::default(), flags) {
+        let send = || sendmsg(&self.socket, buffers, &mut SendAncillaryBuffer::default(), flags);
+        let is_full = |sent: &_| is_short(*sent, buffers.iter().map(|buffer| buffer.len()).sum());
+        match self.watch.consume(EventFlags::OUT, send, is_full) {
             Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => Ok(0),
             written => written,
         }
@@ -170,10 +152,10 @@ impl Connection for SystemSocket {
     fn read(&self, into: &mut BytesMut, bytes_max: usize) -> Result<usize, Errno> {
         let room = into.spare_capacity_mut();
         let bytes_max = room.len().min(bytes_max);
-        let read = match recv(&self.socket, &mut room[..bytes_max], RecvFlags::DONTWAIT) {
-            Ok(((filled, _), _)) => filled.len(),
+        let receive = || recv(&self.socket, &mut room[..bytes_max], RecvFlags::DONTWAIT).map(|((got, _), _)| got.len());
+        let read = match self.watch.consume(EventFlags::IN, receive, |read| is_short(*read, bytes_max)) {
             Err(Errno::INTR) => return Err(Errno::AGAIN),
-            Err(errno) => return Err(errno),
+            read => read?,
         };
         let len = into.len() + read;
         // SAFETY: `recv` has just initialised the first `read` bytes of the spare capacity, which starts at the old length.
@@ -188,13 +170,18 @@ impl Listener for SystemSocket {
     }
 
     fn accept(&self) -> io::Result<(Box<dyn Connection>, Option<SocketAddr>)> {
-        let (socket, address) = self.socket.accept()?;
+        let is_empty = |result: &io::Result<_>| result.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
+        let (socket, address) = self.watch.consume(EventFlags::IN, || self.socket.accept(), is_empty)?;
         let prepared = socket.set_nonblocking(true).and_then(|()| set_options(&socket));
         // Treat a connection that has already failed as aborted before the accept.
         prepared.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
-        let connection = SystemSocket { socket, epoll: Arc::clone(&self.epoll) };
-        Ok((Box::new(connection), address.as_socket()))
+        Ok((Box::new(Self::new(socket, self.watch.registry())), address.as_socket()))
     }
+}
+
+/// Whether a read or write of `bytes` has emptied or filled the socket's buffer.
+fn is_short(result: Result<usize, Errno>, bytes: usize) -> bool {
+    result.map_or_else(|errno| errno == Errno::AGAIN, |done| done < bytes)
 }
 
 /// Sets the options shared by inbound and outbound connections.
@@ -214,7 +201,91 @@ fn set_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Read;
+    use std::io::{Read, Write};
+
+    /// Longer than any test: a wait that depends on it hangs.
+    const FOREVER: Duration = Duration::from_secs(3600);
+
+    fn watched_pair(system: &System, events: EventFlags) -> (SystemSocket, Socket) {
+        let (near, far) = Socket::pair(Domain::UNIX, Type::STREAM, None).expect("descriptors");
+        near.set_nonblocking(true).and(far.set_nonblocking(true)).expect("sockets");
+        let near = system.adopt(near);
+        near.tell(7, events).expect("watched");
+        (near, far)
+    }
+
+    fn wait(system: &System, timeout: Duration) -> Vec<Event> {
+        let mut events = Vec::new();
+        system.wait(timeout, &|| false, &mut events);
+        events
+    }
+
+    #[test]
+    fn a_socket_is_reported_until_it_is_drained() {
+        let system = System::new().expect("descriptors");
+        let (near, mut far) = watched_pair(&system, EventFlags::IN);
+        let mut into = BytesMut::with_capacity(64);
+        for _ in 0..2 {
+            far.write_all(b"abc").expect("room");
+            assert_eq!(wait(&system, FOREVER), [(7, EventFlags::IN)]);
+            assert_eq!(wait(&system, FOREVER), [(7, EventFlags::IN)]);
+            assert_eq!(near.read(&mut into, 2), Ok(2));
+            assert_eq!(wait(&system, FOREVER), [(7, EventFlags::IN)]);
+            assert_eq!(near.read(&mut into, 2), Ok(1));
+            assert_eq!(wait(&system, Duration::ZERO), []);
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_stream_is_reported_after_a_short_read() {
+        let system = System::new().expect("descriptors");
+        let (near, mut far) = watched_pair(&system, EventFlags::IN);
+        far.write_all(b"abc").and_then(|()| far.shutdown(Shutdown::Write)).expect("room");
+        let mut into = BytesMut::with_capacity(64);
+        for expected in [3, 0] {
+            assert_eq!(wait(&system, FOREVER), [(7, EventFlags::IN)]);
+            assert_eq!(near.read(&mut into, 64), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn data_that_arrives_unwatched_is_reported_once_it_is_watched() {
+        let system = System::new().expect("descriptors");
+        let (near, mut far) = watched_pair(&system, EventFlags::RDHUP);
+        far.write_all(b"abc").expect("room");
+        assert_eq!(wait(&system, Duration::ZERO), []);
+        near.tell(8, EventFlags::IN).expect("watched");
+        assert_eq!(wait(&system, FOREVER), [(8, EventFlags::IN)]);
+    }
+
+    #[test]
+    fn a_socket_is_writable_until_it_is_full_and_again_when_it_has_room() {
+        let system = System::new().expect("descriptors");
+        let (near, mut far) = watched_pair(&system, EventFlags::OUT);
+        let mut block = [0; 4096];
+        loop {
+            assert_eq!(wait(&system, Duration::ZERO), [(7, EventFlags::OUT)]);
+            if near.write(&[IoSlice::new(&block)]).expect("connected") < block.len() {
+                break;
+            }
+        }
+        assert_eq!(wait(&system, Duration::ZERO), []);
+        while far.read(&mut block).is_ok() {}
+        assert_eq!(wait(&system, FOREVER), [(7, EventFlags::OUT)]);
+    }
+
+    #[test]
+    fn an_event_during_a_call_that_found_nothing_is_kept() {
+        let system = System::new().expect("descriptors");
+        let (near, mut far) = watched_pair(&system, EventFlags::IN);
+        let mut arrive = || {
+            far.write_all(b"a").expect("room");
+            wait(&system, FOREVER)
+        };
+        arrive();
+        near.watch.consume(EventFlags::IN, arrive, |_| true);
+        assert_eq!(wait(&system, Duration::ZERO), [(7, EventFlags::IN)]);
+    }
 
     #[test]
     fn the_user_timeout_leaves_time_for_every_keepalive_probe() -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! Epoll event tokens, which encode a connection's slot and generation.
+//! Event tokens, which encode a connection's slot and generation.
 
 /// Generations wrap at 30 bits: an event is handled long before a slot has been used that often.
 pub(super) const GENERATION_MASK: u32 = (1 << 30) - 1;

@@ -17,11 +17,6 @@ impl Waker {
         Self { bell, parked: AtomicBool::new(false), notified: AtomicBool::new(false) }
     }
 
-    /// The descriptor that the polling thread waits on, beside its sockets.
-    pub(super) fn bell(&self) -> &Bell {
-        &self.bell
-    }
-
     pub(super) fn wake(&self) {
         if !self.notified.swap(true, SeqCst) && self.parked.load(SeqCst) {
             self.bell.ring();
