@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair check test verify plants models compat chaos fuzz lint fmt bench bench-report setup
+.PHONY: help demo demo-repair check test verify plants portable models compat chaos fuzz lint fmt bench bench-report setup
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -32,10 +32,13 @@ test: lint ## what CI runs: lint, 200 simulator seeds, then every ordinary test
 	$(BIN)/longboat-sim --seeds 0..200 --threads $$(nproc) --json
 	@scripts/cargo.sh test --no-fail-fast
 
-verify: plants models compat chaos fuzz ## the long checks: the next five targets
+verify: plants portable models compat chaos fuzz ## the long checks: the next six targets
 
 plants: setup ## check that the simulator, models, interleaving tests and chaos run catch the planted bugs
 	@scripts/cargo.sh test --features plant --test plants --test interleavings
+
+portable: setup ## test the transport, the log store and whole hosts on the fallbacks for systems other than Linux
+	@scripts/cargo.sh test --features longboat-io/portable --test transport --test log_db --test hosts
 
 models: setup ## model-check every configuration to STATES states (default 3000000)
 	@scripts/cargo.sh build --bin longboat-sim

@@ -3,6 +3,7 @@
 //! Metadata calls are synchronous. The latency-critical operation, write and sync, is submitted and polled. A real file
 //! blocks in the submit call; a simulated one completes later, so that events during an fsync can be simulated.
 
+use crate::platform::DATA_LOSS;
 use rustix::io::Errno;
 use std::fmt;
 use std::io;
@@ -11,8 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 mod real;
-#[cfg(target_os = "linux")]
-mod writeback;
 pub use real::RealDisk;
 
 /// A file system.
@@ -66,27 +65,12 @@ pub fn allow_open_files() {
 /// Returns random bytes from the operating system, without opening a file.
 ///
 /// # Errors
-/// If `getrandom` fails.
+/// If the system has no source of randomness.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    let mut had = 0;
-    while had < N {
-        match rustix::rand::getrandom(&mut bytes[had..], rustix::rand::GetRandomFlags::empty()) {
-            Ok(more) => had += more,
-            Err(Errno::INTR) => {}
-            Err(errno) => return Err(errno.into()),
-        }
-    }
+    getrandom::fill(&mut bytes)?;
     Ok(bytes)
 }
-
-/// Errors that mean data loss: a device failure, or a block checksum failure, which some file systems and devices
-/// report as `EBADMSG` or `EILSEQ`.
-#[cfg(not(target_os = "linux"))]
-const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
-/// Linux adds medium errors, remote I/O errors and file system corruption.
-#[cfg(target_os = "linux")]
-const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::REMOTEIO, Errno::UCLEAN];
 
 /// Whether a read error means data loss: a device error, corrupt file system metadata or a truncated file.
 ///
@@ -94,12 +78,12 @@ const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, 
 /// read may succeed, so the file must not be discarded.
 pub fn is_lost_on_disk(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
-    error.kind() == io::ErrorKind::UnexpectedEof || errno.is_some_and(|errno| LOST.contains(&errno))
+    error.kind() == io::ErrorKind::UnexpectedEof || errno.is_some_and(|errno| DATA_LOSS.contains(&errno))
 }
 
 /// Like [`is_lost_on_disk`], for a library's error message that ends with the system's error text.
 pub fn says_lost_on_disk(message: &str) -> bool {
-    LOST.iter().any(|errno| message.ends_with(&system_text(*errno)))
+    DATA_LOSS.iter().any(|errno| message.ends_with(&system_text(*errno)))
 }
 
 /// The system's text for an error, without the number that the standard library appends.
@@ -144,7 +128,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         self.write_all_at(&vec![0; len as usize], offset)?;
         self.sync_data()
     }
-    /// Makes all data durable (`fdatasync`). Blocks.
+    /// Makes all data durable (`fdatasync`, or `F_FULLFSYNC` on macOS). Blocks.
     fn sync_data(&mut self) -> io::Result<()>;
     /// Starts writing `parts` consecutively at `offset`, followed by a data sync. Only one write may be in flight. The
     /// bytes are written or copied before this returns. A single part whose offset, address and length are multiples of
@@ -180,7 +164,7 @@ mod tests {
     #[test]
     fn a_message_says_that_bytes_are_lost_if_it_ends_with_the_systems_words_for_that() {
         let message = |errno| format!("While reading /some/file: {}", system_text(errno));
-        for lost in LOST {
+        for lost in DATA_LOSS {
             assert!(says_lost_on_disk(&message(*lost)), "{}", message(*lost));
         }
         for passing in [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOSPC, Errno::INTR, Errno::ACCESS] {

@@ -2,45 +2,12 @@
 //!
 //! Callers decide when to use them; this module must not know who uses the memory.
 
+pub use crate::platform::{prefer_huge_pages, trim_heap as trim};
+
 /// The size and alignment of a huge page on supported machines.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// The bytes of a page.
-#[cfg(target_os = "linux")]
-const PAGE_BYTES: usize = 4 << 10;
 
-/// Requests huge pages for this memory, where whole ones fit. Meant for untouched direct I/O buffers: devices transfer
-/// contiguous ranges, and a megabyte of small pages is 256 of them.
-///
-/// This is only a hint. It reports no result and does not populate the memory.
-pub fn prefer_huge_pages<T>(memory: &[T]) {
-    #[cfg(target_os = "linux")]
-    if size_of_val(memory) > 0 {
-        let start = memory.as_ptr() as usize / PAGE_BYTES * PAGE_BYTES;
-        let end = (memory.as_ptr() as usize + size_of_val(memory)).next_multiple_of(PAGE_BYTES);
-        // SAFETY: each page of the range has some of `memory` in it, so all are mapped. The call changes no byte of them, nor
-        // who may use them, but only how large the pages are with which the kernel provides what is touched later.
-        unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_HUGEPAGE) };
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = memory;
-}
-
-/// Returns the allocator's free pages to the operating system. Takes milliseconds per 100 MB of heap and may block
-/// other threads' allocations, so do not call it on a thread that serves requests.
-///
-/// Has little or no effect without glibc's allocator.
-pub fn trim() {
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    {
-        unsafe extern "C" {
-            fn malloc_trim(pad: usize) -> std::ffi::c_int;
-        }
-        // SAFETY: malloc_trim(3) may be called by any thread at any time, and touches no memory that is in use.
-        unsafe { malloc_trim(0) };
-    }
-}
-
-#[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+#[cfg(all(test, target_os = "linux", target_env = "gnu", not(feature = "portable")))]
 mod tests {
     use super::*;
 

@@ -184,10 +184,7 @@ fn pool(name: &str, threads: usize) -> std::io::Result<ThreadPool> {
     rayon::ThreadPoolBuilder::new()
         .num_threads(threads)
         .thread_name(move |i| format!("{name}-{i}"))
-        .start_handler(|_| {
-            // On Linux this affects only the calling thread. On failure it keeps the default priority.
-            let _ = rustix::process::setpriority_process(None, NICENESS);
-        })
+        .start_handler(|_| crate::platform::set_thread_niceness(NICENESS))
         .build()
         .map_err(std::io::Error::other)
 }

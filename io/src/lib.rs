@@ -3,6 +3,8 @@
 //! Higher crates reach files, time and thread pools only through these traits, so the simulator can run the production
 //! code. This crate knows nothing about Raft logs, groups or hosts.
 
+#![deny(unsafe_code)]
+
 pub mod clock;
 pub mod descriptors;
 pub mod disk;
@@ -11,6 +13,8 @@ pub mod job;
 mod job_pool;
 mod line;
 mod plants;
+#[allow(unsafe_code)]
+pub mod platform;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod sync;

@@ -7,12 +7,12 @@
 
 use super::{Disk, DiskFile, DiskLock};
 use crate::heap::{HUGE_PAGE_BYTES, prefer_huge_pages};
-use rustix::event::{EventfdFlags, eventfd};
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, OFlags};
+use crate::platform;
+use rustix::fs::FlockOperation;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ impl Disk for RealDisk {
     }
 
     fn spare_descriptor(&self) -> io::Result<Option<OwnedFd>> {
-        Ok(Some(eventfd(0, EventfdFlags::CLOEXEC)?))
+        platform::spare_descriptor().map(Some)
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -171,12 +171,10 @@ impl RealFile {
             return None;
         }
         if let Direct::Untried = self.direct {
-            let flags = OFlags::DIRECT.bits() as i32;
-            let opened = OpenOptions::new().write(true).custom_flags(flags).open(&self.path);
             // The name may be another file's by now.
             let inode = |f: &File| f.metadata().map(|m| (m.dev(), m.ino())).ok();
             let same = |f: &File| inode(f) == inode(&self.file);
-            self.direct = opened.ok().filter(same).map_or(Direct::Impossible, Direct::Open);
+            self.direct = platform::open_direct(&self.path).filter(same).map_or(Direct::Impossible, Direct::Open);
         }
         let Direct::Open(file) = &self.direct else { return None };
         match file.write_all_at(bytes, offset) {
@@ -219,12 +217,7 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&mut self, len: u64) -> io::Result<()> {
-        match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            Ok(()) => Ok(()),
-            // A file system without reservation still works: its blocks come with the first write.
-            Err(rustix::io::Errno::OPNOTSUPP) => self.file.set_len(len.max(self.len()?)),
-            Err(e) => Err(e.into()),
-        }
+        platform::allocate(&self.file, len)
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
@@ -232,17 +225,15 @@ impl DiskFile for RealFile {
     }
 
     fn will_read(&self) {
-        // Only a hint: the read itself reports any error.
-        let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::WillNeed);
+        platform::will_read(&self.file);
     }
 
     fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(buf, offset)
     }
 
-    #[cfg(target_os = "linux")]
     fn will_sync(&self, offset: u64, len: u64) {
-        super::writeback::begin(&self.file, offset, len);
+        platform::start_writeback(&self.file, offset, len);
     }
 
     fn write_zeros(&mut self, offset: u64, len: u64) -> io::Result<()> {
@@ -395,6 +386,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_file_system_without_sizes_is_not_full() {
         assert_eq!(RealDisk.free_bytes(Path::new("/proc")).map_err(|e| e.kind()), Err(io::ErrorKind::Unsupported));
     }

@@ -5,13 +5,14 @@ use super::sockets::{Connection, Event, EventFlags, Listener, Sockets};
 use super::wake::Waker;
 use crate::sync::Bell;
 use bytes::BytesMut;
+use longboat_io::platform;
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, recv, sendmsg};
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -139,9 +140,7 @@ impl Connection for SystemSocket {
     }
 
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno> {
-        // NOSIGNAL: a broken connection is an error to handle, not a signal to the process.
-        let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-        let send = || sendmsg(&self.socket, buffers, &mut SendAncillaryBuffer::default(), flags);
+        let send = || sendmsg(&self.socket, buffers, &mut SendAncillaryBuffer::default(), platform::SEND_FLAGS);
         let is_full = |sent: &_| is_short(*sent, buffers.iter().map(|buffer| buffer.len()).sum());
         match self.watch.consume(EventFlags::OUT, send, is_full) {
             Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => Ok(0),
@@ -190,9 +189,9 @@ fn set_options(socket: &Socket) -> io::Result<()> {
     set_timeout(socket, TIMEOUT)
 }
 
-/// `TCP_USER_TIMEOUT` overrides the keepalive count (see tcp(7)), so the probes are timed to end when it expires.
+/// On Linux the timeout overrides the keepalive count (see tcp(7)), so the probes are timed to end when it expires.
 fn set_timeout(socket: &Socket, timeout: Duration) -> io::Result<()> {
-    socket.set_tcp_user_timeout(Some(timeout))?;
+    platform::set_unacknowledged_timeout(socket.as_fd(), timeout)?;
     let interval = timeout / (KEEPALIVE_PROBES + 2);
     let keepalive = TcpKeepalive::new().with_time(2 * interval).with_interval(interval);
     socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))
@@ -288,13 +287,13 @@ mod tests {
     }
 
     #[test]
-    fn the_user_timeout_leaves_time_for_every_keepalive_probe() -> io::Result<()> {
+    fn the_keepalive_probes_end_with_the_timeout() -> io::Result<()> {
         let connection = System::new()?.adopt(Socket::new(Domain::IPV4, Type::STREAM, None)?);
         let socket = &connection.socket;
         set_options(socket)?;
-        for _ in 0..2 {
+        for timeout in [TIMEOUT, SHORT_TIMEOUT] {
             let probing = socket.tcp_keepalive_interval()? * socket.tcp_keepalive_retries()?;
-            assert_eq!(socket.tcp_user_timeout()?, Some(socket.tcp_keepalive_time()? + probing));
+            assert_eq!(socket.tcp_keepalive_time()? + probing, timeout);
             connection.shorten_timeout();
         }
         Ok(())

@@ -1,0 +1,112 @@
+//! The Linux calls. This is the crate's only module with unsafe code.
+
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::{Advice, FallocateFlags, OFlags};
+use rustix::io::Errno;
+use rustix::net::SendFlags;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// Read errors that mean data loss: device and medium failures, block checksum failures and file system corruption.
+pub const DATA_LOSS: &[Errno] =
+    &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::REMOTEIO, Errno::UCLEAN];
+
+/// Flags for a send that neither blocks nor raises `SIGPIPE`.
+pub const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
+
+/// Opens a file for aligned writes that bypass the page cache, if its file system supports them.
+pub fn open_direct(path: &Path) -> Option<File> {
+    OpenOptions::new().write(true).custom_flags(OFlags::DIRECT.bits() as i32).open(path).ok()
+}
+
+/// Extends a file with zeros to at least `len` bytes, and reserves their blocks.
+///
+/// # Errors
+/// The file system's, such as a full disk.
+pub fn allocate(file: &File, len: u64) -> io::Result<()> {
+    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
+        // A file system without reservation still works: its blocks come with the first write.
+        Err(Errno::OPNOTSUPP) => file.set_len(len.max(file.metadata()?.len())),
+        result => Ok(result?),
+    }
+}
+
+/// Starts reading a file into the page cache.
+pub fn will_read(file: &File) {
+    // Only a hint: the read itself reports any error.
+    let _ = rustix::fs::fadvise(file, 0, None, Advice::WillNeed);
+}
+
+/// Starts background writeback of a range's dirty pages.
+pub fn start_writeback(file: &File, offset: u64, len: u64) {
+    let (Ok(offset), Ok(len)) = (i64::try_from(offset), i64::try_from(len)) else { return };
+    // SAFETY: the call takes numbers and a descriptor, which is open as long as `file` is borrowed; it touches no memory of ours.
+    // What it returns is of no interest: a sync comes later and tells what went wrong.
+    let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+/// Opens a descriptor that only occupies a slot.
+///
+/// # Errors
+/// If no descriptor is available.
+pub fn spare_descriptor() -> io::Result<OwnedFd> {
+    Ok(eventfd(0, EventfdFlags::CLOEXEC)?)
+}
+
+/// Sets the calling thread's nice value. On failure the thread keeps its priority.
+pub fn set_thread_niceness(niceness: i32) {
+    let _ = rustix::process::setpriority_process(None, niceness);
+}
+
+/// Makes a TCP connection fail when sent data or keepalive probes stay unacknowledged for `timeout`.
+///
+/// # Errors
+/// If `socket` is not a TCP socket.
+pub fn set_unacknowledged_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
+    let timeout_ms = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
+    Ok(rustix::net::sockopt::set_tcp_user_timeout(socket, timeout_ms.unsigned_abs())?)
+}
+
+/// Requests huge pages for this memory, where whole ones fit. Meant for untouched direct I/O buffers: devices transfer
+/// contiguous ranges, and a megabyte of small pages is 256 of them.
+///
+/// This is only a hint. It reports no result and does not populate the memory.
+pub fn prefer_huge_pages<T>(memory: &[T]) {
+    if size_of_val(memory) > 0 {
+        let page_bytes = rustix::param::page_size();
+        let start = memory.as_ptr() as usize / page_bytes * page_bytes;
+        let end = (memory.as_ptr() as usize + size_of_val(memory)).next_multiple_of(page_bytes);
+        // SAFETY: each page of the range has some of `memory` in it, so all are mapped. The call changes no byte of them, nor
+        // who may use them, but only how large the pages are with which the kernel provides what is touched later.
+        unsafe { libc::madvise(start as *mut libc::c_void, end - start, libc::MADV_HUGEPAGE) };
+    }
+}
+
+/// Returns the allocator's free pages to the operating system. Takes milliseconds per 100 MB of heap and may block
+/// other threads' allocations, so do not call it on a thread that serves requests.
+///
+/// Has little or no effect without glibc's allocator.
+pub fn trim_heap() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: malloc_trim(3) may be called by any thread at any time, and touches no memory that is in use.
+    let _ = unsafe { libc::malloc_trim(0) };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::net::{AddressFamily, SocketType, socket, sockopt};
+    use std::os::fd::AsFd;
+
+    #[test]
+    fn the_kernel_gets_the_tcp_timeout_in_milliseconds() -> io::Result<()> {
+        let socket = socket(AddressFamily::INET, SocketType::STREAM, None)?;
+        set_unacknowledged_timeout(socket.as_fd(), Duration::from_secs(5))?;
+        assert_eq!(sockopt::tcp_user_timeout(&socket)?, 5_000);
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! The fallbacks, which use only what every Unix system has.
+
+use rustix::io::Errno;
+use rustix::net::SendFlags;
+use std::fs::File;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::time::Duration;
+
+/// Read errors that mean data loss: device failures and block checksum failures.
+pub const DATA_LOSS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
+
+/// Flags for a send that does not block. On Apple's systems `socket2` disables `SIGPIPE` for each socket instead.
+#[cfg(target_vendor = "apple")]
+pub const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT;
+/// Flags for a send that neither blocks nor raises `SIGPIPE`.
+#[cfg(not(target_vendor = "apple"))]
+pub const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
+
+/// Returns `None`: all writes go through the page cache.
+pub fn open_direct(_path: &Path) -> Option<File> {
+    None
+}
+
+/// Extends a file with zeros to at least `len` bytes. Their blocks are allocated by the first write.
+///
+/// # Errors
+/// The file system's.
+pub fn allocate(file: &File, len: u64) -> io::Result<()> {
+    file.set_len(len.max(file.metadata()?.len()))
+}
+
+/// Leaves read-ahead to the system.
+pub fn will_read(_file: &File) {}
+
+/// Leaves all writeback to the sync.
+pub fn start_writeback(_file: &File, _offset: u64, _len: u64) {}
+
+/// Opens a descriptor that only occupies a slot.
+///
+/// # Errors
+/// If no descriptor is available.
+pub fn spare_descriptor() -> io::Result<OwnedFd> {
+    Ok(File::open("/dev/null")?.into())
+}
+
+/// Does nothing: outside Linux, the nice value belongs to the whole process.
+pub fn set_thread_niceness(_niceness: i32) {}
+
+/// Leaves it to keepalive probes and the transport's receipts to detect a dead peer.
+///
+/// # Errors
+/// None.
+pub fn set_unacknowledged_timeout(_socket: BorrowedFd<'_>, _timeout: Duration) -> io::Result<()> {
+    Ok(())
+}
+
+/// Leaves the page size to the system.
+pub fn prefer_huge_pages<T>(_memory: &[T]) {}
+
+/// Leaves free pages to the allocator.
+pub fn trim_heap() {}
