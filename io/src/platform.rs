@@ -24,6 +24,7 @@ mod tests {
         ($name:ident, $platform:path) => {
             mod $name {
                 use platform::*;
+                use rustix::event::{PollFd, PollFlags, poll};
                 use rustix::io::{Errno, FdFlags};
                 use std::io::{self, Read, Write};
                 use std::net::{TcpListener, TcpStream};
@@ -83,6 +84,16 @@ mod tests {
                     let mut byte = [0];
                     listener.accept()?.0.read_exact(&mut byte)?;
                     assert_eq!(&byte, b"a");
+                    Ok(())
+                }
+
+                #[test]
+                fn a_poll_timer_that_has_a_descriptor_makes_it_readable() -> io::Result<()> {
+                    let mut timer = PollTimer::new()?;
+                    timer.prepare(Duration::from_micros(250));
+                    if let Some(descriptor) = timer.descriptor() {
+                        assert_eq!(poll(&mut [PollFd::new(&descriptor, PollFlags::IN)], None)?, 1);
+                    }
                     Ok(())
                 }
 

@@ -4,12 +4,15 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{Advice, FallocateFlags, OFlags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Read errors that mean data loss: device and medium failures, block checksum failures and file system corruption.
 pub const DATA_LOSS: &[Errno] =
@@ -17,6 +20,52 @@ pub const DATA_LOSS: &[Errno] =
 
 /// Flags for a send that neither blocks nor raises `SIGPIPE`.
 pub const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
+
+/// Ends a poll on time when its timeout is below a millisecond, which `epoll_wait` would round up.
+#[derive(Debug)]
+pub struct PollTimer {
+    timer: OwnedFd,
+    deadline: Option<Instant>,
+}
+
+impl PollTimer {
+    /// Longer timeouts are left to the poll, so that they cost no system call.
+    const SHORT: Duration = Duration::from_millis(1);
+    /// Deadlines this close count as the same. It is the kernel's default timer slack.
+    const SLACK: Duration = Duration::from_micros(50);
+
+    /// Creates a timer that is not armed.
+    ///
+    /// # Errors
+    /// If no descriptor is available.
+    pub fn new() -> io::Result<Self> {
+        let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
+        Ok(Self { timer, deadline: None })
+    }
+
+    /// The descriptor to register for edge-triggered reads. Each expiry is an edge, so it need never be read.
+    pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.timer.as_fd())
+    }
+
+    /// Call this before a poll. The timer is never disarmed, so it may end one later poll early.
+    pub fn prepare(&mut self, timeout: Duration) {
+        if !timeout.is_zero() && timeout < Self::SHORT {
+            self.arm(Instant::now(), timeout);
+        }
+    }
+
+    fn arm(&mut self, now: Instant, timeout: Duration) {
+        let deadline = now + timeout;
+        if self.deadline.is_some_and(|armed| armed > now && (armed - now).abs_diff(timeout) <= Self::SLACK) {
+            return;
+        }
+        let it_value = Timespec { tv_sec: 0, tv_nsec: timeout.subsec_nanos().into() };
+        let once = Itimerspec { it_interval: Timespec::default(), it_value };
+        // On failure the poll's own timeout still applies.
+        self.deadline = timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once).ok().map(|_| deadline);
+    }
+}
 
 /// Opens a file for aligned writes that bypass the page cache, if its file system supports them.
 pub fn open_direct(path: &Path) -> Option<File> {
@@ -100,7 +149,22 @@ pub fn trim_heap() {
 mod tests {
     use super::*;
     use rustix::net::{AddressFamily, SocketType, socket, sockopt};
-    use std::os::fd::AsFd;
+
+    #[test]
+    fn the_timer_is_armed_only_for_a_short_timeout_with_a_new_deadline() -> io::Result<()> {
+        let (mut timer, start, us) = (PollTimer::new()?, Instant::now(), Duration::from_micros);
+        timer.prepare(Duration::ZERO);
+        timer.prepare(PollTimer::SHORT);
+        assert_eq!(timer.deadline, None);
+        // The time, the timeout and the expected deadline. The last finds the timer expired.
+        for (now, timeout, deadline) in
+            [(0, 250, 250), (100, 160, 250), (110, 20, 130), (120, 500, 620), (620, 10, 630)]
+        {
+            timer.arm(start + us(now), us(timeout));
+            assert_eq!(timer.deadline, Some(start + us(deadline)), "at {now} us");
+        }
+        Ok(())
+    }
 
     #[test]
     fn the_kernel_gets_the_tcp_timeout_in_milliseconds() -> io::Result<()> {

@@ -18,6 +18,28 @@ pub const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT;
 #[cfg(not(target_vendor = "apple"))]
 pub const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 
+/// Leaves short timeouts to the poll: kqueue takes them in nanoseconds.
+#[derive(Debug)]
+pub struct PollTimer(());
+
+impl PollTimer {
+    /// Creates a timer that holds no resource.
+    ///
+    /// # Errors
+    /// None.
+    pub fn new() -> io::Result<Self> {
+        Ok(Self(()))
+    }
+
+    /// Returns `None`: there is nothing to register.
+    pub fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
+
+    /// Does nothing.
+    pub fn prepare(&mut self, _timeout: Duration) {}
+}
+
 /// Returns `None`: all writes go through the page cache.
 pub fn open_direct(_path: &Path) -> Option<File> {
     None

@@ -9,11 +9,12 @@
 use super::sockets::{Event, EventFlags};
 use super::token;
 use ahash::AHashMap;
+use longboat_io::platform::PollTimer;
 use mio::unix::SourceFd;
 use mio::{Interest, Token};
 use parking_lot::Mutex;
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -30,6 +31,7 @@ const ONE_EVENT: u32 = 1 << u8::BITS;
 pub(super) struct Poll {
     poll: mio::Poll,
     found: mio::Events,
+    timer: PollTimer,
     registry: Arc<Registry>,
     /// The sockets that the last poll reported.
     ready: Vec<Arc<State>>,
@@ -63,9 +65,13 @@ struct State {
 impl Poll {
     pub(super) fn new() -> io::Result<Self> {
         let poll = mio::Poll::new()?;
+        let timer = PollTimer::new()?;
+        if let Some(descriptor) = timer.descriptor() {
+            poll.registry().register(&mut SourceFd(&descriptor.as_raw_fd()), WAKE, Interest::READABLE)?;
+        }
         let mio = poll.registry().try_clone()?;
         let registry = Arc::new(Registry { mio, watched: Mutex::default(), next_token: AtomicUsize::new(0) });
-        Ok(Self { poll, found: mio::Events::with_capacity(EVENTS_MAX), registry, ready: Vec::new() })
+        Ok(Self { poll, found: mio::Events::with_capacity(EVENTS_MAX), timer, registry, ready: Vec::new() })
     }
 
     pub(super) fn registry(&self) -> &Arc<Registry> {
@@ -81,6 +87,7 @@ impl Poll {
     pub(super) fn poll(&mut self, timeout: Duration, events: &mut Vec<Event>) {
         self.ready.retain(|state| state.event().is_some());
         let timeout = if self.ready.is_empty() { timeout } else { Duration::ZERO };
+        self.timer.prepare(timeout);
         match self.poll.poll(&mut self.found, Some(timeout)) {
             Ok(()) => self.record(events),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -175,5 +182,29 @@ impl Drop for Watch {
             // On failure the system may still report the token, which is now unknown and ignored.
             let _ = self.registry.mio.deregister(&mut SourceFd(&self.descriptor));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A poll that ends by its own timeout has no event, so this needs no clock.
+    #[test]
+    fn every_expiry_of_the_timer_ends_a_poll() -> io::Result<()> {
+        let mut poll = Poll::new()?;
+        if poll.timer.descriptor().is_none() {
+            return Ok(());
+        }
+        for _ in 0..3 {
+            let mut events = Vec::new();
+            poll.poll(Duration::from_micros(250), &mut events);
+            if events.is_empty() {
+                // The kernel delivered the two timeouts out of order.
+                poll.poll(Duration::from_secs(3600), &mut events);
+            }
+            assert_eq!(events, [(token::WAKE, EventFlags::IN)]);
+        }
+        Ok(())
     }
 }
