@@ -1,4 +1,4 @@
-//! The RESP server: a few threads, each running an epoll loop over its connections.
+//! The RESP server: a few threads, each running an event loop over its connections.
 //!
 //! Each pass reads all readable connections, submits one batch per group, and writes the replies of completed batches.
 //! It never blocks on a group.
@@ -13,11 +13,12 @@ use admin::{Admin, Answering};
 use commands::{Outcome, Task, Work};
 use conn::{Conn, Place, Sink};
 use longboat::{PendingBatch, RequestError};
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Poll, Token};
 use rounds::{ConnId, Op, Ready, Rounds};
-use rustix::event::{Timespec, epoll};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::OwnedFd;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -65,8 +66,8 @@ const ACCEPT_DELAY: Duration = Duration::from_millis(10);
 const READ_BYTES: usize = 64 << 10;
 /// Events taken in one pass.
 const EVENTS: usize = 256;
-const LISTENER: u64 = u64::MAX;
-const READY: u64 = u64::MAX - 1;
+const LISTENER: Token = Token(usize::MAX);
+const READY: Token = Token(usize::MAX - 1);
 
 /// Server statistics.
 #[derive(Debug, Default)]
@@ -100,7 +101,7 @@ impl Server {
             let mut event_loop = EventLoop::new(listener.try_clone()?, Arc::clone(&shards), Arc::clone(&counters))?;
             let (ready, stop) = (Arc::clone(event_loop.rounds.ready()), Arc::clone(&stop));
             let thread = std::thread::Builder::new().name(format!("resp-{n}")).spawn(move || {
-                let mut events = Vec::with_capacity(EVENTS);
+                let mut events = Events::with_capacity(EVENTS);
                 while !stop.load(Ordering::Relaxed) {
                     event_loop.pass(&mut events)?;
                 }
@@ -145,18 +146,21 @@ impl Drop for Server {
 struct Slot {
     conn: Option<Conn>,
     generation: u32,
-    interest: Option<epoll::EventFlags>,
     /// Whether the connection is in `listed`.
     listed: bool,
 }
 
 struct EventLoop<S> {
-    epoll: OwnedFd,
+    poll: Poll,
     listener: TcpListener,
+    /// Connections may be waiting to be accepted.
+    acceptable: bool,
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Connections to process in this pass.
     listed: Vec<u32>,
+    /// Connections to read in the next pass. mio reports only new input, not what is left over.
+    unread: Vec<u32>,
     rounds: Rounds<S>,
     counters: Arc<Counters>,
     buffer: Vec<u8>,
@@ -164,17 +168,17 @@ struct EventLoop<S> {
 
 impl<S: Shards> EventLoop<S> {
     fn new(listener: TcpListener, shards: Arc<S>, counters: Arc<Counters>) -> io::Result<Self> {
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let rounds = Rounds::new(shards)?;
-        let listening = epoll::EventFlags::IN | epoll::EventFlags::EXCLUSIVE;
-        epoll::add(&epoll, &listener, epoll::EventData::new_u64(LISTENER), listening)?;
-        epoll::add(&epoll, rounds.ready(), epoll::EventData::new_u64(READY), epoll::EventFlags::IN)?;
+        let poll = Poll::new()?;
+        let rounds = Rounds::new(shards, mio::Waker::new(poll.registry(), READY)?);
+        poll.registry().register(&mut SourceFd(&listener.as_raw_fd()), LISTENER, Interest::READABLE)?;
         Ok(Self {
-            epoll,
+            poll,
             listener,
+            acceptable: false,
             slots: Vec::new(),
             free: Vec::new(),
             listed: Vec::new(),
+            unread: Vec::new(),
             rounds,
             counters,
             buffer: vec![0; READ_BYTES],
@@ -182,15 +186,17 @@ impl<S: Shards> EventLoop<S> {
     }
 
     /// Waits for events and handles them.
-    fn pass(&mut self, events: &mut Vec<epoll::Event>) -> io::Result<()> {
+    fn pass(&mut self, events: &mut Events) -> io::Result<()> {
         self.wait(events)?;
-        for event in events.drain(..) {
-            match event.data.u64() {
-                LISTENER => self.accept(),
-                READY => self.rounds.ready().reset(),
-                slot => self.react(slot as u32, event.flags),
+        for event in &*events {
+            match event.token() {
+                LISTENER => self.acceptable = true,
+                READY => {}
+                Token(slot) => self.react(slot as u32, event),
             }
         }
+        self.accept();
+        self.read();
         self.rounds.add_due_retries(Instant::now());
         loop {
             self.take_commands();
@@ -202,23 +208,24 @@ impl<S: Shards> EventLoop<S> {
         }
     }
 
-    fn wait(&self, events: &mut Vec<epoll::Event>) -> io::Result<()> {
-        let timeout = self.rounds.next_retry().map(|at| {
-            let left = at.saturating_duration_since(Instant::now());
-            Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) }
-        });
-        match epoll::wait(&self.epoll, rustix::buffer::spare_capacity(events), timeout.as_ref()) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(error.into()),
+    fn wait(&mut self, events: &mut Events) -> io::Result<()> {
+        let retry = self.rounds.next_retry().map(|at| at.saturating_duration_since(Instant::now()));
+        let is_busy = self.acceptable || !self.unread.is_empty();
+        match self.poll.poll(events, if is_busy { Some(Duration::ZERO) } else { retry }) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
+            result => result,
         }
     }
 
     fn accept(&mut self) {
-        loop {
+        while self.acceptable {
             let stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.acceptable = false;
+                    return;
+                }
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     // Probably out of file descriptors. The connection is still pending, so back off.
@@ -243,18 +250,38 @@ impl<S: Shards> EventLoop<S> {
             };
             self.counters.connections.fetch_add(1, Ordering::Relaxed);
             self.counters.connections_total.fetch_add(1, Ordering::Relaxed);
+            let (token, interest) = (Token(slot as usize), Interest::READABLE | Interest::WRITABLE);
+            let registered = self.poll.registry().register(&mut SourceFd(&stream.as_raw_fd()), token, interest);
             self.slots[slot as usize].conn = Some(Conn::new(stream));
-            self.list(slot);
+            if registered.is_err() {
+                self.close(slot);
+            }
         }
     }
 
-    fn react(&mut self, slot: u32, flags: epoll::EventFlags) {
+    fn react(&mut self, slot: u32, event: &mio::event::Event) {
         let Some(conn) = self.slots.get_mut(slot as usize).and_then(|slot| slot.conn.as_mut()) else { return };
-        let broken = flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);
-        if broken || (conn.wants_input() && conn.read(&mut self.buffer).is_err()) {
+        if event.is_error() || (event.is_read_closed() && event.is_write_closed()) {
             return self.close(slot);
         }
+        if event.is_readable() {
+            conn.input_arrived(event.is_read_closed());
+            self.unread.push(slot);
+        }
         self.list(slot);
+    }
+
+    /// Reads once from every connection that has input and room for it.
+    fn read(&mut self) {
+        self.unread.sort_unstable();
+        self.unread.dedup();
+        while let Some(slot) = self.unread.pop() {
+            let Some(conn) = self.slots[slot as usize].conn.as_mut().filter(|conn| conn.can_read()) else { continue };
+            match conn.read(&mut self.buffer) {
+                Ok(()) => self.list(slot),
+                Err(_) => self.close(slot),
+            }
+        }
     }
 
     fn list(&mut self, slot: u32) {
@@ -279,35 +306,19 @@ impl<S: Shards> EventLoop<S> {
             while flushed.is_ok() && conn.advance(sink) {
                 flushed = conn.flush();
             }
-            if flushed.is_err() || conn.is_over() || self.watch(n).is_err() {
+            if flushed.is_err() || conn.is_over() {
                 self.close(n);
+            } else if conn.can_read() {
+                self.unread.push(n);
             }
         }
     }
 
-    /// Asks for the events that the connection can use now.
-    fn watch(&mut self, n: u32) -> io::Result<()> {
-        let slot = &mut self.slots[n as usize];
-        let Some(conn) = &slot.conn else { return Ok(()) };
-        let mut wanted = epoll::EventFlags::empty();
-        wanted.set(epoll::EventFlags::IN, conn.wants_input());
-        wanted.set(epoll::EventFlags::OUT, conn.wants_output());
-        let data = epoll::EventData::new_u64(n.into());
-        match slot.interest {
-            None => epoll::add(&self.epoll, &conn.stream, data, wanted)?,
-            Some(now) if now != wanted => epoll::modify(&self.epoll, &conn.stream, data, wanted)?,
-            Some(_) => {}
-        }
-        slot.interest = Some(wanted);
-        Ok(())
-    }
-
     fn close(&mut self, n: u32) {
         let slot = &mut self.slots[n as usize];
-        // Closing the socket takes it out of the epoll set.
+        // Closing the socket also ends its registration.
         if slot.conn.take().is_some() {
             slot.generation = slot.generation.wrapping_add(1);
-            slot.interest = None;
             self.free.push(n);
             self.counters.connections.fetch_sub(1, Ordering::Relaxed);
         }

@@ -90,9 +90,27 @@ fn main() -> ExitCode {
     }
 }
 
+/// A signal also ends a process that is stopped.
+#[cfg(target_os = "linux")]
+fn die_with_parent() -> std::io::Result<()> {
+    Ok(rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn die_with_parent() -> std::io::Result<()> {
+    let parent = std::os::unix::process::parent_id();
+    let watch = move || {
+        while std::os::unix::process::parent_id() == parent {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        std::process::exit(1)
+    };
+    std::thread::Builder::new().spawn(watch).map(drop)
+}
+
 fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     if options.die_with_parent {
-        rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+        die_with_parent()?;
     }
     let peers: BTreeMap<_, _> = options.peers.iter().copied().collect();
     if peers.len() < options.peers.len() {

@@ -41,6 +41,10 @@ pub(crate) struct Conn {
     ending: bool,
     /// The client ended its side; what it sent before is still carried out.
     end_of_input: bool,
+    /// The socket may have input that no new event will announce.
+    readable: bool,
+    /// The socket has received the end of the input, which a short read leaves unread.
+    read_closed: bool,
 }
 
 /// A command that waits for its reply.
@@ -102,16 +106,24 @@ impl Conn {
             held: None,
             ending: false,
             end_of_input: false,
+            readable: false,
+            read_closed: false,
         }
     }
 
-    /// Whether there is room for more input.
-    pub(crate) fn wants_input(&self) -> bool {
-        !self.ending && !self.end_of_input && self.can_take()
+    /// Records that the socket has new input, which may include its end.
+    pub(crate) fn input_arrived(&mut self, closed: bool) {
+        self.readable = true;
+        self.read_closed |= closed;
+    }
+
+    /// Whether the socket may have input, and there is room for it.
+    pub(crate) fn can_read(&self) -> bool {
+        self.readable && !self.ending && !self.end_of_input && self.can_take()
     }
 
     /// Whether replies wait for the socket.
-    pub(crate) fn wants_output(&self) -> bool {
+    fn wants_output(&self) -> bool {
         self.sent < self.output.len()
     }
 
@@ -129,9 +141,12 @@ impl Conn {
         loop {
             match self.stream.read(buffer) {
                 Ok(0) => self.end_of_input = true,
-                Ok(bytes) => self.input.extend_from_slice(&buffer[..bytes]),
+                Ok(bytes) => {
+                    self.input.extend_from_slice(&buffer[..bytes]);
+                    self.readable = bytes == buffer.len() || self.read_closed;
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.readable = false,
                 Err(error) => return Err(error),
             }
             return Ok(());

@@ -7,16 +7,14 @@ use super::conn::Place;
 use crate::kv::{Answer, Command, Output, Query};
 use longboat::{PendingBatch, RequestError};
 use parking_lot::Mutex;
-use rustix::event::EventfdFlags;
 use std::collections::VecDeque;
 use std::future::Future;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
-use std::{io, mem};
 
 /// Tasks in one batch: more are split, so that a batch always fits a group's queue.
 const BATCH_TASKS_MAX: usize = 1024;
@@ -92,22 +90,22 @@ pub(crate) struct Rounds<S> {
 }
 
 impl<S: Shards> Rounds<S> {
-    pub(crate) fn new(shards: Arc<S>) -> io::Result<Self> {
+    pub(crate) fn new(shards: Arc<S>, waker: mio::Waker) -> Self {
         let open = (0..shards.count()).map(|_| Open::default()).collect();
-        Ok(Self {
+        Self {
             shards,
             open,
             touched: Vec::new(),
             number: 1,
             in_flight: Vec::new(),
             free: Vec::new(),
-            ready: Arc::new(Ready::new()?),
+            ready: Arc::new(Ready { ids: Mutex::default(), signaled: AtomicBool::new(false), waker }),
             retries: VecDeque::new(),
             collected: Collected::default(),
-        })
+        }
     }
 
-    /// Becomes readable when a batch completes or [`Ready::signal`] is called.
+    /// Wakes the loop when a batch completes or [`Ready::signal`] is called.
     pub(crate) fn ready(&self) -> &Arc<Ready> {
         &self.ready
     }
@@ -278,44 +276,29 @@ fn split<W: Weight>(ops: Vec<Op<W>>) -> Vec<Vec<Op<W>>> {
     batches
 }
 
-/// The list of completed batches, and the eventfd that wakes the loop.
+/// The list of completed batches, and the waker of the loop.
 #[derive(Debug)]
 pub(crate) struct Ready {
     ids: Mutex<Vec<u32>>,
     /// Set from the first signal until the loop looks.
     signaled: AtomicBool,
-    event: OwnedFd,
+    waker: mio::Waker,
 }
 
 impl Ready {
-    fn new() -> io::Result<Self> {
-        let event = rustix::event::eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?;
-        Ok(Self { ids: Mutex::new(Vec::new()), signaled: AtomicBool::new(false), event })
-    }
-
     /// Wakes the loop.
     pub(crate) fn signal(&self) {
-        if !self.signaled.swap(true, Ordering::AcqRel) {
-            // It can only fail when the counter is full, and then the loop is awake.
-            let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
+        if !self.signaled.swap(true, Ordering::AcqRel)
+            && let Err(error) = self.waker.wake()
+        {
+            tracing::error!(%error, "cannot wake a RESP thread");
         }
-    }
-
-    /// Makes the event unreadable until the next signal.
-    pub(crate) fn reset(&self) {
-        let _ = rustix::io::read(&self.event, &mut [0_u8; 8]);
     }
 
     fn take(&self) -> Vec<u32> {
         // Clear before reading the list, so that any later addition signals again.
         self.signaled.store(false, Ordering::Release);
         mem::take(&mut *self.ids.lock())
-    }
-}
-
-impl AsFd for Ready {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.event.as_fd()
     }
 }
 
