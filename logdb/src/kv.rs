@@ -10,6 +10,8 @@ use longboat_raft::run::RunError;
 use longboat_raft::{GroupId, Index, Run};
 use std::ops::Range;
 
+#[cfg(feature = "rocksdb")]
+mod bindings;
 mod mem;
 #[cfg(feature = "rocksdb")]
 mod rebuild;

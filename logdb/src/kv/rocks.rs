@@ -1,11 +1,12 @@
 //! The RocksDB store. Its write-ahead log is off, and both column families are flushed atomically.
 
+use super::bindings::{self, DB};
 use super::{Kv, KvBatch, KvError, KvResult, Row, TABLES, Table};
 use crate::{OpenError, RocksEnv};
 use longboat_io::says_lost_on_disk;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, FlushOptions,
-    IteratorMode, Options, WriteBatch, WriteOptions,
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DBCompressionType, Direction, ErrorKind,
+    FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
 };
 use std::ops::Range;
 use std::path::Path;
@@ -16,6 +17,8 @@ use std::sync::OnceLock;
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 /// Memory for rows that are not yet flushed, in bytes, per column family. A pass ends with a flush of its own.
 const WRITE_BUFFER_BYTES: [usize; 2] = [8 << 20, 32 << 20];
+/// The newest table format that every supported RocksDB reads. Version 7 needs RocksDB 10.4.
+const TABLE_FORMAT: i32 = 6;
 /// Open table files: a quarter of the descriptors that a process usually has.
 const OPEN_FILES_MAX: i32 = 256;
 /// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt blocks.
@@ -63,7 +66,7 @@ impl RocksKv {
 
     fn open_with(dir: &Path, env: Option<&RocksEnv>, corrupt: bool) -> Result<Self, OpenError> {
         let failed = |e: rocksdb::Error| OpenError::KeyValue(e.to_string());
-        let mut options = Self::options().map_err(failed)?;
+        let mut options = Self::options(dir)?;
         if let Some(RocksEnv(env)) = env {
             options.set_env(env);
         }
@@ -71,8 +74,11 @@ impl RocksKv {
             let mut family = Options::default();
             family.set_write_buffer_size(buffer);
             family.set_max_write_buffer_number(2);
+            // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
+            family.set_compression_type(DBCompressionType::None);
             family.set_level_compaction_dynamic_level_bytes(true);
             let mut blocks = BlockBasedOptions::default();
+            blocks.set_format_version(TABLE_FORMAT);
             blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES / TABLES.len()));
             blocks.set_block_size(16 << 10);
             if *name == TABLES[Table::Log as usize] {
@@ -92,14 +98,12 @@ impl RocksKv {
         Ok(Self { db, no_wal, failed: OnceLock::new() })
     }
 
-    fn options() -> Result<Options, rocksdb::Error> {
+    fn options(dir: &Path) -> Result<Options, OpenError> {
         // Disable automatic resume: the host stops on the first error, and a resumed store could have lost rows. Also
-        // disable the flush on close, since flushing is up to checkpoints. The bindings have no setters for these
-        // options.
-        let mut options = Options::default()
-            .get_options_from_string("max_bgerror_resume_count=0;avoid_flush_during_shutdown=true")?;
-        // Each flush and compaction would reserve tens of megabytes, which may be all that the disk has left.
-        options = options.get_options_from_string("allow_fallocate=false")?;
+        // disable the flush on close, since flushing is up to checkpoints. With fallocate, each flush and compaction
+        // would reserve tens of megabytes, which may be all that the disk has left.
+        let settings = "max_bgerror_resume_count=0\navoid_flush_during_shutdown=true\nallow_fallocate=false";
+        let mut options = bindings::options_with(settings, dir).map_err(|e| OpenError::KeyValue(e.to_string()))?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         // A checkpoint spans both column families, and there is no write-ahead log to repair either.
@@ -180,7 +184,7 @@ impl Kv for RocksKv {
     }
 
     fn log_file_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
-        self.db.get_approximate_sizes_cf(self.family(Table::Log), &[rocksdb::Range::new(&keys.start, &keys.end)])[0]
+        bindings::file_bytes(&self.db, self.family(Table::Log), &keys.start, &keys.end)
     }
 
     fn compact_log(&self, keys: &Range<Vec<u8>>) {
@@ -217,7 +221,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let _kv = RocksKv::open(dir.path(), None).expect("opens");
         let options = options_in_effect(dir.path());
-        for wanted in ["max_bgerror_resume_count=0", "atomic_flush=true"] {
+        let portable = ["format_version=6", "compression=kNoCompression"];
+        for wanted in
+            ["max_bgerror_resume_count=0", "atomic_flush=true", "allow_fallocate=false"].into_iter().chain(portable)
+        {
             assert!(options.lines().any(|l| l.trim() == wanted), "{wanted} is not in effect:\n{options}");
         }
     }
