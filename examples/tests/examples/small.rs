@@ -1,0 +1,34 @@
+//! Runs the one-file examples and checks what they print.
+
+use std::process::Command;
+
+fn lines(program: &str) -> Vec<String> {
+    let output = Command::new(program).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn tokio_tasks_get_distinct_tickets() {
+    assert_eq!(
+        lines(env!("CARGO_BIN_EXE_tokio_tasks")),
+        ["100 tasks took 1000 different tickets", "the last ticket is 1000"]
+    );
+}
+
+#[test]
+fn on_disk_applies_no_command_again_after_its_restart() {
+    let first = ["the file holds 0", "applying +40", "the counter is 40"];
+    let second = ["the file holds 40", "applying +2", "the counter is 42"];
+    assert_eq!(lines(env!("CARGO_BIN_EXE_on_disk")), [first, second].concat());
+}
+
+#[test]
+fn export_import_restores_the_state_at_the_export() {
+    let expected = [
+        "exported 17 bytes of state",
+        "host 1 reads: before the export, and after it",
+        "host 2 reads: before the export, and after the import",
+    ];
+    assert_eq!(lines(env!("CARGO_BIN_EXE_export_import")), expected);
+}
