@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair check test verify plants portable models compat chaos fuzz lint fmt bench bench-report setup
+.PHONY: help demo demo-repair check test verify plants portable models compat chaos fuzz package lint fmt bench bench-report setup
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -53,6 +53,9 @@ chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (
 
 fuzz: setup ## run each fuzz target for SECONDS (default 60)
 	@scripts/fuzz.sh all $(SECONDS)
+
+package: ## build the packages, then run the README's example from them and from a git URL, and install the CLI
+	@scripts/package.sh
 
 lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff and mypy, with warnings as errors
 	@scripts/lint.sh

@@ -3,6 +3,8 @@
 
 #[cfg(doctest)]
 mod pages {
+    #[doc = include_str!("../README.md")]
+    struct Readme;
     #[doc = include_str!("tutorial.md")]
     struct Tutorial;
     #[doc = include_str!("sessions.md")]

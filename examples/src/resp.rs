@@ -245,7 +245,7 @@ mod tests {
     /// Every input that a fuzzer found worth keeping: its first byte says where the others are cut.
     #[test]
     fn commands_are_the_same_however_they_are_cut() {
-        let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/resp");
+        let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/resp");
         let mut files: Vec<_> = std::fs::read_dir(corpus).unwrap().map(|file| file.unwrap().path()).collect();
         files.sort();
         for file in files {

@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn the_fuzz_corpus_brings_refusals_at_worst() {
-        let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/journal");
+        let corpus = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/journal");
         let kept = std::fs::read_dir(corpus).expect("kept inputs");
         let mut files: Vec<_> = kept.map(|f| f.expect("one").path()).collect();
         files.sort();

@@ -137,11 +137,6 @@ pub use session::PendingSession;
 #[doc(no_inline)]
 pub use self::{InitialMembers as FirstMembers, RetryError as GaveUp, Verdict as ConsistencyReport};
 
-/// Runs the README's examples as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
-
 /// Returns the deadline `timeout` from now, capped so that `Duration::MAX` does not overflow.
 pub(crate) fn after(timeout: std::time::Duration) -> std::time::Instant {
     const NEVER: std::time::Duration = std::time::Duration::from_secs(1 << 32);

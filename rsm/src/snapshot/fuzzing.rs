@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_fuzz_corpus_brings_refusals_at_worst() {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
         for (name, target) in [("snapshot", snapshot as fn(&[u8])), ("export", export)] {
             let kept = std::fs::read_dir(corpus.join(name)).expect("kept inputs");
             let mut files: Vec<_> = kept.map(|f| f.expect("one").path()).collect();

@@ -165,7 +165,7 @@ mod tests {
     use std::path::Path;
 
     fn corpus(name: &str) -> std::path::PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(name)
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name)
     }
 
     #[test]
