@@ -1,6 +1,9 @@
 //! Compiles the Rust samples in the manual as doctests. List every page that has one.
 #![forbid(unsafe_code)]
 
+#[cfg(test)]
+mod checks;
+
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../README.md")]

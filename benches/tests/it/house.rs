@@ -173,18 +173,3 @@ fn formats_are_written_down() {
         }
     }
 }
-
-#[test]
-fn links_between_documents_lead_somewhere() {
-    for path in files(&[".md"]) {
-        let text = fs::read_to_string(&path).expect("a document");
-        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let file = target.split('#').next().expect("split yields at least one part");
-            if file.is_empty() || file.contains("://") {
-                continue;
-            }
-            let to = path.parent().expect("a file is in a directory").join(file);
-            assert!(to.exists(), "{}: link to {target} leads nowhere", path.display());
-        }
-    }
-}
