@@ -17,7 +17,7 @@ pub const SNAPSHOT_BUFFER_BYTES: u64 = 64 << 20;
 /// advertises no window. Every release accepts twice as much.
 pub const SNAPSHOT_WINDOW_BYTES: u64 = 1 << 20;
 /// The time after which a round ends and flushes its output.
-pub const ROUND_NANOS_MAX: u64 = 200_000;
+pub const ROUND_NANOS_MAX: u64 = 1_000_000;
 /// The interval between housekeeping checks of the store while the host is busy.
 pub const HOUSEKEEPING_NANOS: u64 = 10_000_000;
 

@@ -24,6 +24,11 @@ impl<T: Emptied> LazyBox<T> {
         self.0.as_deref_mut()
     }
 
+    /// Prefetches the value, if it is allocated.
+    pub fn prefetch(&self) {
+        self.0.as_deref().into_iter().for_each(crate::prefetch::prefetch);
+    }
+
     /// Whether the value is empty. Cheap if it is not allocated.
     pub fn is_empty(&self) -> bool {
         self.0.as_deref().is_none_or(T::is_emptied)

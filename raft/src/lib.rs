@@ -19,6 +19,8 @@ pub mod ids;
 pub mod lazy_box;
 pub mod membership;
 pub mod message;
+#[allow(unsafe_code, reason = "calls the processor's prefetch instruction")]
+pub mod prefetch;
 
 mod core;
 mod error;

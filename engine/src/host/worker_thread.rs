@@ -81,13 +81,19 @@ impl WorkerThread {
             self.notifier.take();
             let stopping = self.stop.load(Ordering::SeqCst);
             let Some((mut again, mut next)) = self.run_workers() else { return };
+            let mut applied = false;
             for worker in &mut applies {
                 let Some(work) = round_or_end(&self.shared, worker) else { return };
                 if worker.is_replaced() {
                     return;
                 }
+                applied |= work.did;
                 again |= work.again;
                 next = earlier(next, work.next);
+            }
+            if applied {
+                let now = clock.now();
+                self.workers.lock().iter_mut().for_each(|worker| worker.after_apply(now));
             }
             if stopping && !again {
                 return;

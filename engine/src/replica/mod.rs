@@ -40,6 +40,7 @@ use crate::shared::{ApplyItem, GroupShared, reason};
 use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
+use longboat_raft::prefetch::prefetch;
 use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, ReplicaId, Term, Time};
 use longboat_rsm::RequestError;
 use smallvec::smallvec;
@@ -202,8 +203,8 @@ impl Replica {
 
     /// Like [`Replica::deadline`], excluding the core.
     pub(crate) fn requests_deadline(&self) -> Time {
-        let waiting =
-            self.waiting.deadline(self.read_timeout_nanos()).min(self.queued_until).min(self.admin_deadline());
+        let pending = if self.waiting.is_empty() { NEVER } else { self.waiting.deadline(self.read_timeout_nanos()) };
+        let waiting = pending.min(self.queued_until).min(self.admin_deadline());
         let waiting =
             waiting.min(self.retention.deadline()).min(self.reads.retry_at()).min(self.comparisons_deadline());
         self.tracker.deadline().min(waiting)
@@ -299,15 +300,20 @@ impl Replica {
         p.needs_snapshot.store(now.guarded, Ordering::Relaxed);
     }
 
-    /// Prefetches the memory that ready handling uses, and returns a meaningless mix of it. With thousands of groups it
-    /// is not cached; touching several replicas first lets the cache misses overlap.
-    pub fn prefetch(&self) -> u64 {
-        self.core.prefetch() ^ self.told.map_or(0, |t| t.last.0) ^ self.queued_until.0 ^ self.origin.start
+    /// Prefetches what stepping a message needs, once the replica itself is in the cache.
+    pub(crate) fn prefetch_heap(&self) {
+        self.core.prefetch_heap();
+        self.tracker.prefetch();
+        self.waiting.prefetch();
+        prefetch(&*self.shared);
     }
 
-    /// Like [`Replica::prefetch`], one pointer deeper.
-    pub fn prefetch_deep(&self) -> u64 {
-        self.core.prefetch_deep() ^ self.tracker.under_way() as u64
+    /// Prefetches what ready handling needs besides, once that is in the cache.
+    pub(crate) fn prefetch_requests(&self) {
+        self.tracker.prefetch_queues();
+        if self.core.handed() < self.core.commit() || !self.waiting.confirmed.is_empty() {
+            self.shared.machine.prefetch();
+        }
     }
 
     /// Fails the requests not yet given to the core, which will never be applied.

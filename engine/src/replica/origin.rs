@@ -51,7 +51,8 @@ impl Replica {
         is_message: bool,
     ) -> bool {
         let may_ask = self.record_mismatch(now, host, theirs, is_message) || is_message;
-        let (state, leader, is_fenced) = (self.stored_state(), self.core.leader(), self.is_fenced(theirs.replica));
+        let (state, leader, is_fenced) =
+            (self.stored_state(), self.core.leader(), self.is_fenced(&cx.io.host.stores, theirs.replica));
         let (own, members) = (notice(&state), self.core.membership());
         if theirs.wants_reply {
             // Only a notice tells whether the peer has data.

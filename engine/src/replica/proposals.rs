@@ -62,26 +62,32 @@ impl Replica {
             return snapshot;
         }
         let mut bytes = 0;
-        while let Some(chunk) = inbox.chunks.pop_front() {
-            inbox.entries -= chunk.builder.count();
-            inbox.bytes -= chunk.builder.payload_bytes();
+        let fits = |chunk: &&Chunk| {
+            let before = bytes;
             bytes += chunk.builder.encoded_len();
+            before < DRAIN_BYTES_MAX
+        };
+        let count = inbox.chunks.iter().take_while(fits).count();
+        let Inbox { chunks, entries, bytes, .. } = &mut *inbox;
+        for chunk in chunks.drain(..count) {
+            *entries -= chunk.builder.count();
+            *bytes -= chunk.builder.payload_bytes();
             self.propose(now, chunk);
-            if bytes >= DRAIN_BYTES_MAX && !inbox.chunks.is_empty() {
-                // The drained part is written and replicated while the rest is checksummed and sealed.
-                self.put_back(cx, inbox);
-                self.queued_until = NEVER;
-                self.shared.ready(reason::QUEUE);
-                return snapshot;
-            }
         }
+        let has_more = !inbox.chunks.is_empty();
         self.put_back(cx, inbox);
+        if has_more {
+            // The drained part is written and replicated while the rest is checksummed and sealed.
+            self.queued_until = NEVER;
+            self.shared.ready(reason::QUEUE);
+        }
         snapshot
     }
 
     /// Requeues chunks ahead of those that arrived meanwhile, or keeps the emptied buffer.
-    fn put_back(&mut self, cx: &mut StepContext, inbox: Box<Inbox>) {
+    fn put_back(&mut self, cx: &mut StepContext, mut inbox: Box<Inbox>) {
         if inbox.chunks.is_empty() {
+            inbox.chunks.shrink_to_fit();
             cx.spares.inbox = Some(inbox);
             return;
         }

@@ -24,14 +24,16 @@ impl Replica {
         // depend on.
         self.persist(cx, now, out);
         let (group, history) = (self.config.group, self.history);
-        for message in out.early.drain(..) {
-            cx.outbound.push(self.host_of(message.to), group, history, &message);
+        for message in &out.early {
+            cx.outbound.push(self.host_of(message.to), group, history, message);
         }
         let mut again = self.pace(cx, now, out);
         let mut items = ApplyItems::with_capacity(out.committed.len());
         again |= self.digest(now, out, &mut items);
-        for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
-            cx.outbound.push(self.host_of(message.to), group, history, &message);
+        if self.admin.is_some() || !self.cold.comparisons.is_empty() {
+            for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
+                cx.outbound.push(self.host_of(message.to), group, history, &message);
+            }
         }
         self.discard_uninstalled(&cx.io);
         self.serve_snapshots(cx, out, &mut items);

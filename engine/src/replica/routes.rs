@@ -2,6 +2,7 @@
 
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
+use crate::shared::PeerStores;
 use longboat_logdb::{Record, Update};
 use longboat_raft::{Event, History, HostId, Output, ReplicaId};
 use std::sync::Arc;
@@ -29,8 +30,7 @@ impl Replica {
     }
 
     /// Whether the member's host has lost its store, so that the member may contradict its earlier promises.
-    pub(crate) fn is_fenced(&mut self, from: ReplicaId) -> bool {
-        let stores = &self.shared.host.stores;
+    pub(crate) fn is_fenced(&mut self, stores: &PeerStores, from: ReplicaId) -> bool {
         let version = stores.version();
         if self.fences != version {
             self.fences = version;

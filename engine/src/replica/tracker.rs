@@ -9,6 +9,7 @@
 
 use crate::shared::{Deadlines, Waiter};
 use longboat_raft::lazy_box::Emptied;
+use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};
 use std::collections::VecDeque;
@@ -116,6 +117,14 @@ impl Tracker {
         self.local.shrink_to_fit();
         self.forwarded.shrink_to_fit();
         self.handed.shrink_to_fit();
+    }
+
+    /// Prefetches the oldest chunk, and the place where it goes next.
+    pub(super) fn prefetch_queues(&self) {
+        if let Some(local) = self.local.front() {
+            prefetch(local);
+            prefetch_range(self.handed.as_slices().0.as_ptr().addr(), size_of::<Handed>());
+        }
     }
 
     /// When to call [`Tracker::expire`].

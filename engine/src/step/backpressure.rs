@@ -133,12 +133,18 @@ impl Backpressure {
         self.delta_bytes += replica.flow.charge(0);
     }
 
-    /// Updates the host's total, evicts while that is over the cache budget, and lets replicas accept appends again.
-    pub(super) fn end_round(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
+    /// Updates the host's total.
+    pub(super) fn publish_memory(&mut self, budgets: &Budgets) {
         let (memory, delta) = (budgets.memory(), std::mem::take(&mut self.delta_bytes));
         if delta != 0 || memory.refuses_proposals() {
             memory.add(delta);
         }
+    }
+
+    /// Updates the host's total, evicts while that is over the cache budget, and lets replicas accept appends again.
+    pub(super) fn end_round(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
+        self.publish_memory(budgets);
+        let memory = budgets.memory();
         self.evict(memory, table);
         if memory.refuses_appends() || self.is_storage_full(budgets) {
             return;

@@ -8,8 +8,8 @@ use crate::replica::admin::leader_transfer::TransferRequester;
 use crate::shared::{GroupShared, InFrame, WorkerInbox};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
-use crate::util::SlotRef;
-use longboat_raft::{Body, GroupId, History, HostId, Message, Term, Time};
+
+use longboat_raft::{Body, History, HostId, Message, Term, Time};
 use longboat_transport::{Lane, wire};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ pub(super) struct Inbound {
     /// The buffer that is swapped with the mailbox's.
     taken: Vec<InFrame>,
     /// The buffer for decoded messages whose replicas are being prefetched.
-    ahead: Vec<(SlotRef, wire::Incoming)>,
+    ahead: Vec<wire::Incoming>,
 }
 
 impl Inbound {
@@ -85,55 +85,39 @@ impl StepWorker {
         let is_own = |group| workers == 1 || GroupShared::worker_among(workers, group) == index;
         let mut messages = wire::messages_for(frame.frame, is_own);
         let mut ahead = std::mem::take(&mut self.inbound.ahead);
-        let mut good = true;
-        while good {
-            good = self.look_ahead(frame.from, &mut messages, &mut ahead);
-            self.table.prefetch(ahead.iter().map(|(at, _)| at.slot));
-            if ahead.is_empty() {
+        let mut slots = [None; PREFETCH_AHEAD];
+        loop {
+            for decoded in messages.by_ref().take(PREFETCH_AHEAD) {
+                match decoded {
+                    // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
+                    Ok(incoming) if !matches!(incoming.message.body, Body::Snapshot(_)) => ahead.push(incoming),
+                    _ => {
+                        self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
+            }
+            if ahead.is_empty() && messages.is_finished() {
                 break;
             }
-            for (at, incoming) in ahead.drain(..) {
+            // A loop of its own lets the lookups' cache misses overlap.
+            slots.iter_mut().zip(&ahead).for_each(|(slot, incoming)| *slot = self.table.find(incoming.group));
+            self.table.prefetch(slots[..ahead.len()].iter().flatten().copied());
+            for (slot, incoming) in slots.into_iter().zip(ahead.drain(..)) {
                 // An earlier message may have stopped the replica.
-                if self.table.replica_at(at).is_some() {
-                    self.guarded(at.slot, |w| w.deliver(now, at.slot, incoming.history, frame.from, incoming.message));
+                match slot.filter(|&slot| self.table.get(slot).is_some()) {
+                    Some(slot) => {
+                        self.guarded(slot, |w| w.deliver(now, slot, incoming.history, frame.from, incoming.message))
+                    }
+                    // With several workers the poller has done this.
+                    None if slot.is_none() && workers == 1 => {
+                        self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
+                        self.on_unknown_group(frame.from, &incoming);
+                    }
+                    None => {}
                 }
             }
         }
         self.inbound.ahead = ahead;
-    }
-
-    /// Decodes the next messages and looks up their replicas. Returns false at the end of the frame, or if the rest is
-    /// malformed.
-    fn look_ahead(
-        &mut self,
-        from: HostId,
-        messages: &mut wire::Messages<impl FnMut(GroupId) -> bool>,
-        ahead: &mut Vec<(SlotRef, wire::Incoming)>,
-    ) -> bool {
-        let dropped_unknown = self.host.workers.len() == 1;
-        while ahead.len() < PREFETCH_AHEAD {
-            let incoming = match messages.next() {
-                Some(Ok(incoming)) => incoming,
-                Some(Err(_)) => {
-                    self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
-                    return false;
-                }
-                None => return false,
-            };
-            match self.table.find(incoming.group) {
-                // Snapshot messages are valid only from the snapshot receiver, once the files are durable.
-                Some(_) if matches!(incoming.message.body, Body::Snapshot(_)) => {
-                    self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
-                }
-                Some(slot) => ahead.push((self.table.slot_ref(slot), incoming)),
-                None if dropped_unknown => {
-                    self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
-                    self.on_unknown_group(from, &incoming);
-                }
-                None => {}
-            }
-        }
-        true
     }
 
     /// Delivers a snapshot message from the snapshot receiver.
@@ -157,7 +141,7 @@ impl StepWorker {
             self.host.counters.dropped_unknown.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        if replica.is_fenced(message.from) {
+        if replica.is_fenced(&self.host.stores, message.from) {
             self.host.counters.dropped_fenced.fetch_add(1, Ordering::Relaxed);
             return;
         }

@@ -126,6 +126,13 @@ impl Worker for StepWorker {
             next,
         }
     }
+
+    fn after_apply(&mut self, now: Time) {
+        if !self.applying.is_empty() {
+            self.settle_applied(now);
+            self.backpressure.publish_memory(&self.host.budgets);
+        }
+    }
 }
 
 impl StepWorker {
@@ -197,7 +204,9 @@ impl StepWorker {
         let take_proposals = self.host.budgets.takes_proposals();
         for nth in 0..self.ready.len().min(drains_max) {
             if nth % PREFETCH_AHEAD == 0 {
-                self.table.prefetch(self.ready.iter().take(PREFETCH_AHEAD).map(|at| at.slot));
+                let slots = self.ready.iter().take(PREFETCH_AHEAD).map(|at| at.slot);
+                self.table.prefetch(slots.clone());
+                self.table.each(slots, |replica| replica.shared.prefetch_queue());
             }
             let at = self.ready.pop_front().expect("the queue is not empty");
             if self.table.replica_at(at).is_some() {
@@ -227,7 +236,8 @@ impl StepWorker {
         for _ in 0..READY_PASSES_MAX {
             self.table.swap_active(&mut active);
             for slots in active.chunks(PREFETCH_AHEAD) {
-                self.table.prefetch(slots.iter().copied());
+                slots.iter().for_each(|&slot| self.timers.wheel.prefetch(slot));
+                self.table.each(slots.iter().copied(), Replica::prefetch_requests);
                 for &slot in slots {
                     self.table.deactivate(slot);
                     if self.table.get(slot).is_some() {

@@ -6,6 +6,7 @@ use crate::replica::context::StepContext;
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
+use longboat_raft::prefetch::prefetch;
 use longboat_raft::{PersistToken, Time};
 
 impl StepWorker {
@@ -22,8 +23,8 @@ impl StepWorker {
         let mut tokens = tokens.into_iter();
         while !tokens.as_slice().is_empty() {
             let ahead = tokens.as_slice().iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot);
-            let mix = ahead.filter_map(|slot| self.table.get(slot)).fold(0, |mix, r| mix ^ r.core.prefetch_durable());
-            std::hint::black_box(mix);
+            self.table.each(ahead.clone(), |replica| prefetch(&replica.core));
+            self.table.each(ahead, |replica| replica.core.prefetch_heap());
             for (at, token) in tokens.by_ref().take(PREFETCH_AHEAD) {
                 // The tokens of an unloaded replica are dropped.
                 if self.table.replica_at(at).is_none() {

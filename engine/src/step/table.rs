@@ -8,6 +8,7 @@ use crate::shared::GroupShared;
 use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::GroupId;
+use longboat_raft::prefetch::prefetch;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -124,11 +125,15 @@ impl ReplicaTable {
         self.by_group.shrink_to_fit();
     }
 
-    /// Prefetches the memory that these replicas' ready handling uses.
+    /// Prefetches these replicas, and the memory that they point to.
     pub(super) fn prefetch(&self, slots: impl Iterator<Item = u32> + Clone) {
-        let replica = |slot: u32| self.get(slot);
-        let near = slots.clone().filter_map(replica).map(Replica::prefetch).fold(0, |a, b| a ^ b);
-        let far = slots.filter_map(replica).map(Replica::prefetch_deep).fold(0, |a, b| a ^ b);
-        std::hint::black_box(near ^ far);
+        slots.clone().filter_map(|slot| self.slots.get(slot as usize)).for_each(prefetch);
+        self.each(slots.clone(), prefetch);
+        self.each(slots, Replica::prefetch_heap);
+    }
+
+    /// Calls `visit` for the replicas in these slots.
+    pub(super) fn each(&self, slots: impl Iterator<Item = u32>, visit: impl Fn(&Replica)) {
+        slots.filter_map(|slot| self.get(slot)).for_each(visit);
     }
 }

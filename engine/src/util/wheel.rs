@@ -59,6 +59,11 @@ impl TimingWheel {
         }
     }
 
+    /// Prefetches what [`TimingWheel::schedule`] reads.
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.slots.get(slot as usize).into_iter().for_each(longboat_raft::prefetch::prefetch);
+    }
+
     /// Replaces the slot's deadline. `NEVER` cancels it.
     pub fn schedule(&mut self, slot: u32, at: Time) {
         let index = slot as usize;

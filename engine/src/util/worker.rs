@@ -29,4 +29,8 @@ impl Work {
 pub trait Worker: Send {
     /// Runs one round. Never blocks on other workers; only the log writer may block, on its disk.
     fn run_round(&mut self, now: Time) -> Work;
+
+    /// Called after an apply round on the same thread, while its memory is in the CPU cache. Anything that it does must
+    /// otherwise be done by the next round, and it may only postpone deadlines.
+    fn after_apply(&mut self, _now: Time) {}
 }

@@ -91,11 +91,6 @@ impl Durability {
         self.durable
     }
 
-    /// Prefetches the oldest in-flight batch.
-    pub(super) fn prefetch(&self) -> u64 {
-        self.batches.first().map_or(0, |batch| batch.sequence) ^ self.durable.0
-    }
-
     /// Releases unused capacity.
     pub(super) fn shrink(&mut self) {
         self.batches.shrink_to_fit();

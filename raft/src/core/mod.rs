@@ -493,24 +493,11 @@ impl Core {
         self.log.compact(to);
     }
 
-    /// Prefetches this core into the CPU cache by reading a few of its fields. The result is meaningless. Calling it on
-    /// several cores in a row overlaps their cache misses.
-    pub fn prefetch(&self) -> u64 {
-        let ids = self.id.0 ^ self.term.0 ^ self.commit.0 ^ self.log.last().index.0 ^ self.last_ticket;
-        let times = self.election_base.0 ^ self.heartbeat_base.0 ^ self.announced.2.0 ^ self.apply.handed.0;
-        let lens = self.outbox.early.len() ^ self.log.cached_bytes();
-        ids ^ times ^ lens as u64 ^ self.durability.durable().0
-    }
-
-    /// Like [`Core::prefetch`], for the fields that [`Core::persisted`] reads.
-    pub fn prefetch_durable(&self) -> u64 {
-        self.durability.prefetch() ^ self.log.last().index.0 ^ self.commit.0 ^ self.term.0
-    }
-
-    /// Like [`Core::prefetch`], for data behind a pointer: the peers and the newest run.
-    pub fn prefetch_deep(&self) -> u64 {
-        let peers = self.peers.iter().map(|p| p.matched.0 ^ p.read_round).fold(0, |a, b| a ^ b);
-        peers ^ self.log.newest_run_count() as u64
+    /// Prefetches the memory that a message or proposal needs, other than the core itself.
+    #[inline]
+    pub fn prefetch_heap(&self) {
+        crate::prefetch::prefetch(&self.peers[..]);
+        self.log.prefetch();
     }
 
     /// Evicts durable, applied runs: those that every member has, and others beyond `log_cache_bytes_max`, which are

@@ -89,9 +89,10 @@ impl Log {
         self.last
     }
 
-    /// The number of entries in the newest cached run. Used for prefetching.
-    pub(crate) fn newest_run_count(&self) -> usize {
-        self.runs.back().map_or(0, Run::count)
+    /// Prefetches the oldest cached run, or the place of the next one. Most logs cache at most one.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        crate::prefetch::prefetch_range(self.runs.as_slices().0.as_ptr().addr(), size_of::<Run>());
     }
 
     /// Bytes of runs in memory.

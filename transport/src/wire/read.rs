@@ -158,6 +158,11 @@ impl<F: FnMut(GroupId) -> bool> Iterator for Messages<F> {
 }
 
 impl<F: FnMut(GroupId) -> bool> Messages<F> {
+    /// Whether the iterator has ended, at the end of the frame or after an error.
+    pub fn is_finished(&self) -> bool {
+        self.state == State::Over
+    }
+
     /// The next wanted message, or `None` at a well-formed end.
     fn advance(&mut self) -> Result<Option<Incoming>, WireError> {
         if self.state == State::Unopened {

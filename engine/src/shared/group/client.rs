@@ -69,6 +69,8 @@ impl GroupShared {
     /// The deadline for a new request, rounded up to a millisecond so that concurrent requests share it.
     pub fn deadline_after(&self, timeout: Duration) -> Time {
         const TICK: u64 = 1_000_000;
+        // The request is about to use most of this handle.
+        longboat_raft::prefetch::prefetch(self);
         let at = self.host.clock.now().plus_nanos(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX));
         Time(at.0.saturating_add(TICK - 1) / TICK * TICK)
     }
@@ -124,7 +126,7 @@ impl GroupShared {
             let inbox = slot.get_or_insert_with(Box::default);
             self.check_capacity(inbox, count)?;
             let mark = self.mark(inbox);
-            if count > 0 && inbox.chunks.back().is_some_and(|c| deletes || c.options != options) {
+            if count > 0 && inbox.chunks.last().is_some_and(|c| deletes || c.options != options) {
                 self.begin_chunk::<S>(inbox, options);
             }
             let mut left = count;
@@ -144,7 +146,7 @@ impl GroupShared {
                 Err(panic) => self.take_back(inbox, &mark, panic),
             }
             if deletes {
-                inbox.chunks.range_mut(mark.chunks..).for_each(|chunk| (chunk.closed, chunk.deletes) = (true, true));
+                inbox.chunks[mark.chunks..].iter_mut().for_each(|chunk| (chunk.closed, chunk.deletes) = (true, true));
             }
         }
         if !parts.is_empty() {
@@ -183,7 +185,7 @@ impl GroupShared {
             push(&mut builder, sequence);
             let mut deadlines = Deadlines::default();
             deadlines.note(0, deadline);
-            inbox.chunks.push_back(Chunk {
+            inbox.chunks.push(Chunk {
                 builder,
                 completion,
                 first_sequence: sequence,
@@ -253,10 +255,10 @@ impl GroupShared {
         let full =
             |c: &Chunk| c.closed || c.builder.encoded_len() >= CHUNK_BYTES_MAX || c.builder.count() >= entries_max;
         let sequence = self.sequence.load(Ordering::Relaxed);
-        if inbox.chunks.back().is_none_or(full) {
+        if inbox.chunks.last().is_none_or(full) {
             self.begin_chunk::<S>(inbox, options);
         }
-        let chunk = inbox.chunks.back_mut().expect("an open chunk exists");
+        let chunk = inbox.chunks.last_mut().expect("an open chunk exists");
         let slot = chunk.builder.count() as u32;
         let limit = self.host.config.payload_bytes_max;
         let pushed = match (body, call) {
@@ -286,7 +288,7 @@ impl GroupShared {
     /// Reserves space in the open chunk for the rest of the batch, up to the chunk's limit.
     fn expect_more(&self, inbox: &mut Inbox, commands: usize) {
         if commands > 0
-            && let Some(chunk) = inbox.chunks.back_mut()
+            && let Some(chunk) = inbox.chunks.last_mut()
         {
             let entries = commands.min(self.host.config.chunk_entries_max.saturating_sub(chunk.builder.count()));
             chunk.builder.expect_more(entries, CHUNK_BYTES_MAX);
@@ -294,10 +296,7 @@ impl GroupShared {
     }
 
     pub(crate) fn begin_chunk<S: Machine>(&self, inbox: &mut Inbox, options: ProposeOptions) {
-        if inbox.chunks.capacity() == 0 {
-            inbox.chunks.reserve_exact(1);
-        }
-        inbox.chunks.push_back(Chunk {
+        inbox.chunks.push(Chunk {
             builder: RunBuilder::new(),
             completion: Completion::<S::Output>::new(),
             first_sequence: self.sequence.load(Ordering::Relaxed),
@@ -311,7 +310,7 @@ impl GroupShared {
     pub(crate) fn mark(&self, inbox: &Inbox) -> Mark {
         Mark {
             chunks: inbox.chunks.len(),
-            last: inbox.chunks.back().map(|c| (c.builder.count(), c.builder.payload_bytes())),
+            last: inbox.chunks.last().map(|c| (c.builder.count(), c.builder.payload_bytes())),
             entries: inbox.entries,
             bytes: inbox.bytes,
             sequence: self.sequence.load(Ordering::Relaxed),
@@ -320,7 +319,7 @@ impl GroupShared {
 
     pub(crate) fn rollback(&self, inbox: &mut Inbox, mark: &Mark) {
         inbox.chunks.truncate(mark.chunks);
-        if let (Some(chunk), Some((count, bytes))) = (inbox.chunks.back_mut(), mark.last) {
+        if let (Some(chunk), Some((count, bytes))) = (inbox.chunks.last_mut(), mark.last) {
             chunk.builder.truncate(count, bytes);
             chunk.deadlines.forget_from(count as u32);
         }

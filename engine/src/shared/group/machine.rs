@@ -4,6 +4,7 @@ use crate::events::ReplicaEvent;
 use crate::shared::{GroupShared, reason};
 use crate::util::BatchSize;
 use longboat_raft::Index;
+use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_rsm::snapshot::SharedMachine;
 use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, TimeSlice, WitnessMachine, panic_text};
 use parking_lot::{Mutex, MutexGuard};
@@ -12,12 +13,17 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// How much of a state machine is prefetched.
+const PREFETCH_BYTES: usize = 128;
+
 /// A replica's state machine and its availability.
 pub struct MachineHandle {
     /// Locked once per batch by the apply worker, and by stale reads if there are no `lookups`.
     machine: SharedMachine,
     /// Answers reads without the lock, for the kinds of state machine that can.
     lookups: Option<Arc<dyn Lookups>>,
+    /// Where the state machine was allocated, for prefetching without its lock.
+    address: usize,
     machine_type: TypeId,
     kind: MachineKind,
     pub(crate) batch_size: BatchSize,
@@ -30,12 +36,19 @@ impl MachineHandle {
         Self {
             kind: machine.kind(),
             lookups: machine.lookups(),
+            address: std::ptr::from_ref(&*machine).addr(),
             machine: Arc::new(Mutex::new(machine)),
             machine_type,
             batch_size: BatchSize::new(),
             lost: AtomicBool::new(false),
             released: AtomicBool::new(false),
         }
+    }
+
+    /// Prefetches the lock and the start of the state machine.
+    pub(crate) fn prefetch(&self) {
+        prefetch(&*self.machine);
+        prefetch_range(self.address, PREFETCH_BYTES);
     }
 
     /// The kind of state machine.

@@ -14,6 +14,7 @@ pub mod verify;
 use crate::events::{HostEvent, ReplicaEvent};
 use crate::shared::{HostShared, Inbox, MachineHandle};
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
+use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{DynMachine, RequestError};
@@ -247,6 +248,11 @@ impl GroupShared {
     /// The index of its step worker.
     pub fn worker(&self) -> usize {
         self.flags.worker()
+    }
+
+    /// Prefetches the contents of the client queue.
+    pub(crate) fn prefetch_queue(&self) {
+        self.inbox.lock().as_deref().into_iter().for_each(prefetch);
     }
 
     /// Takes the reasons. The queues must be drained after this, not before.

@@ -8,7 +8,7 @@ use crate::util::NEVER;
 use longboat_raft::{Index, ProposeOptions, RunBuilder, Time};
 use longboat_rsm::{AnyCompletion, AnyReads, RequestError, Stage};
 use smallvec::SmallVec;
-use std::collections::VecDeque;
+
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -152,7 +152,7 @@ impl Extras {
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// Chunks, the last one open.
-    pub chunks: VecDeque<Chunk>,
+    pub chunks: SmallVec<[Chunk; 1]>,
     /// The open chunk of reads.
     pub reads: Option<ReadChunk>,
     /// A snapshot request that waits for the group's worker.

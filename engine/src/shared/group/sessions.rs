@@ -46,7 +46,7 @@ impl GroupShared {
             self.check_capacity(inbox, 1)?;
             let mark = self.mark(inbox);
             let options = ProposeOptions::default();
-            if inbox.chunks.back().is_some_and(|c| c.options != options) {
+            if inbox.chunks.last().is_some_and(|c| c.options != options) {
                 self.begin_chunk::<S>(inbox, options);
             }
             let body = match packed.payloads().next() {

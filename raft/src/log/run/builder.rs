@@ -21,7 +21,7 @@ const INLINE_ENTRIES: usize = 1;
 /// The descriptor capacity reserved at the second entry. More are likely then, and sealing frees unused capacity.
 const FIRST_ENTRIES: usize = 16;
 /// The initial capacity for a first entry's payload, in bytes.
-const FIRST_PAYLOAD_BYTES: usize = 128;
+const FIRST_PAYLOAD_BYTES: usize = 256;
 /// The payload capacity reserved at the second entry, in bytes.
 const MANY_PAYLOAD_BYTES: usize = 512;
 /// The most capacity that the thread-local scratch buffer retains, in bytes.
@@ -29,8 +29,9 @@ const KEPT_BYTES_MAX: usize = 4096;
 /// The payload size up to which head and payload share one allocation. Copying this much is cheaper than keeping a
 /// second allocation, with its unused capacity, for the run's lifetime.
 pub(super) const TOGETHER_BYTES_MAX: usize = 1024;
-/// Payload bytes that a single-entry chunk stores inline.
-const FEW_BYTES: usize = SMALL_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
+/// Payload bytes that a single-entry chunk stores inline, and that its run does.
+const FEW_BYTES: usize = MEDIUM_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
+const TINY_BYTES: usize = SMALL_BYTES - RUN_HEADER_BYTES - DESCRIPTOR_BYTES;
 /// Size classes of runs stored next to their reference count. With that and the allocator's header, each is a power of
 /// two.
 const MEDIUM_BYTES: usize = 228;
@@ -327,6 +328,7 @@ impl RunBuilder {
         assert!(!self.is_empty(), "sealing an empty chunk");
         if let (Payloads::Few { len, bytes }, [descriptor], true) =
             (&mut self.payloads, &self.descriptors[..], self.sessions.is_empty())
+            && usize::from(*len) <= TINY_BYTES
         {
             let words = [le64(descriptor, 0), le64(descriptor, 8)];
             let len = usize::from(std::mem::take(len));
@@ -379,7 +381,7 @@ fn fill_together(bytes: &mut [u8], parts: [&[u8]; 3], first: LogPos, origin: Ori
 /// would stall store forwarding.
 fn one([front, sequence]: [u64; 2], payload: &[u8; FEW_BYTES], len: usize, first: LogPos, origin: Origin) -> Run {
     const HEAD_BYTES: usize = RUN_HEADER_BYTES + DESCRIPTOR_BYTES;
-    const { assert!(FEW_BYTES == 21, "two words, half of one, and a byte") };
+    const { assert!(TINY_BYTES == 21, "two words, half of one, and a byte") };
     let has_config = front as u8 == EntryKind::Config as u8;
     let LogPos { term, index } = first;
     let start = u64::from(RUN_VERSION) | 1 << 32;
