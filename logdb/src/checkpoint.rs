@@ -1,11 +1,12 @@
 //! Checkpoints: moving the oldest sealed segments out of the journal. Group state becomes rows of the key-value store.
 //! Live entries become rows too, or stay in an archived segment.
 //!
-//! A checkpoint pass has four steps:
-//! 1. Write rows or references for the live committed entries, in any number of batches.
-//! 2. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint.
-//! 3. Flush.
-//! 4. Free the files that were not archived.
+//! A checkpoint pass has five steps:
+//! 1. Choose the segments and read their footers (`plan`).
+//! 2. Merge the footers by group. Write rows or references for the live committed entries, in any number of batches.
+//! 3. Write, in one batch, the affected groups' rows, the archived segments' rows and the new checkpoint.
+//! 4. Flush.
+//! 5. Free the files that were not archived.
 //!
 //! A crash before the flush leaves the old checkpoint and at most some unreferenced rows, which the next open sweeps.
 //! Entries that the index shows as compacted, truncated or overwritten are not written.
@@ -20,27 +21,26 @@
 pub(crate) mod archive;
 pub(crate) mod compaction;
 pub(crate) mod gc;
+mod plan;
 pub(crate) mod reclaim;
+mod source;
 
-use crate::codec::group_row;
+use crate::codec::{RowMetadata, group_row};
 use crate::fold::Folded;
 use crate::index::Span;
-use crate::journal::effect::Effect;
-use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup};
 use crate::journal::segment::Segment;
 use crate::kv::{
-    Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KvBatch, KvError, LogRow, Reference, Table, group_key, log_key,
-    take_log_key,
+    Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KvBatch, KvError, LogRow, Table, group_key, log_key, take_log_key,
 };
-use crate::reader::{Gather, read_footer};
-use crate::shared::{Pins, Shared};
+use crate::shared::Shared;
 use crate::space::Urgency;
 use crate::{LogError, OpenError};
-use archive::{Changes, is_sparse};
-use bytes::Bytes;
+use archive::Changes;
 use gc::{Gc, drop_rows};
 use longboat_io::{Job, JobState};
 use longboat_raft::{GroupId, Index, plant, sometimes};
+use plan::Plan;
+use source::Source;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -97,33 +97,14 @@ enum Phase {
     Begin { gc: bool },
     /// Collect garbage.
     Gc(Gc),
+    /// Check that a checkpoint is due.
+    Due,
     /// Choose the segments.
-    Plan,
-    /// Fold a segment's summaries, starting at this group.
-    Fold { segment: usize, next: NextGroup },
-    /// Write the rows of the groups after this one.
-    Rows { after: Option<GroupId> },
+    Plan(Plan),
+    /// Fold the next groups and write their log rows.
+    Merge,
     /// Commit the checkpoint, flush and free the files.
     Finish,
-}
-
-/// A cursor into a footer: a group's number and the offset of its summary.
-#[derive(Clone, Copy, Debug)]
-struct NextGroup {
-    number: usize,
-    summary: usize,
-}
-
-/// A segment being checkpointed.
-#[derive(Debug)]
-struct Source {
-    segment: Arc<Segment>,
-    /// Its footer's groups and list.
-    footer: Bytes,
-    /// Whether to archive it instead of copying its entries.
-    keep: bool,
-    /// The bytes of all references to it.
-    referred: u64,
 }
 
 /// One checkpoint pass.
@@ -132,20 +113,26 @@ pub(crate) struct CheckpointJob {
     shared: Arc<Shared>,
     phase: Phase,
     segments: Vec<Source>,
-    groups: BTreeMap<GroupId, Folding>,
+    /// The groups with a frame in those segments, ascending.
+    groups: Vec<GroupId>,
+    /// One item for each of the groups that are merged.
+    merged: Vec<Merged>,
+    /// The rows of those groups, which are written with the checkpoint.
+    states: KvBatch,
     changes: Changes,
-    /// The keys of rows that nothing refers to yet.
-    written: Vec<Vec<u8>>,
+    /// Deletes the rows that nothing refers to yet.
+    undo: KvBatch,
     entries: u64,
     urgency: Urgency,
 }
 
-/// A group in a pass.
-#[derive(Debug)]
-struct Folding {
-    folded: Folded,
-    /// The group's compaction point when its rows were written.
+/// A group when its log rows were written.
+#[derive(Clone, Copy, Debug)]
+struct Merged {
+    /// Its compaction point.
     start: Index,
+    /// The last entry of its rows; zero if it has none.
+    rows_to: Index,
 }
 
 impl Drop for CheckpointJob {
@@ -155,9 +142,10 @@ impl Drop for CheckpointJob {
             !self.segments.is_empty() && self.shared.disk.exists(&self.shared.journal_dir).is_err(),
             "settling-interrupted-by-a-crash"
         );
-        if !self.written.is_empty()
+        // The next pass may split the same entries differently, and these rows would then be counted as live.
+        if !self.undo.is_empty()
             && !self.shared.is_closed()
-            && let Err(e) = self.roll_back()
+            && let Err(e) = self.shared.kv.write(std::mem::take(&mut self.undo))
         {
             self.shared.fail(LogError::KeyValue(e.why));
         }
@@ -199,11 +187,6 @@ pub(crate) fn job(shared: &Arc<Shared>, last_seq: u64, idle: bool) -> Option<Che
     if due || gc { CheckpointJob::start(shared, urgency, gc) } else { None }
 }
 
-/// The sealed segments, oldest first.
-fn sealed(shared: &Shared) -> Vec<Arc<Segment>> {
-    shared.index.read().segments.iter().filter(|s| s.sealed.get().is_some()).cloned().collect()
-}
-
 /// Whether the journal has sealed segments and is above half of its limit.
 pub(crate) fn is_behind(shared: &Shared) -> bool {
     let segments = &shared.index.read().segments;
@@ -231,30 +214,6 @@ fn expire_pins(shared: &Shared, last_seq: u64, idle: bool) {
     }
 }
 
-/// The live contents of a sealed segment.
-#[derive(Debug, Default)]
-struct Usage {
-    /// The groups with uncommitted entries in it.
-    pinned: Vec<GroupId>,
-    /// The bytes of frames with those entries.
-    pinned_bytes: u64,
-    /// The bytes of frames with entries that are kept, and the groups that have any.
-    live_bytes: u64,
-    spans: u64,
-}
-
-/// About how many bytes of the segment the entries of this span are: whole frames, as its footer lists them.
-fn span_bytes(segment: &Segment, footer: &Bytes, span: &Span) -> u64 {
-    let (mut bytes, mut after) = (0, None);
-    for frame in gc::items(segment, footer, span.at, span.count).rev() {
-        if frame.first <= span.hi && after.is_none_or(|next| span.lo < next) {
-            bytes += u64::from(frame.length);
-        }
-        after = Some(frame.first);
-    }
-    bytes.max(1)
-}
-
 impl CheckpointJob {
     /// Returns `None` if another job is running or the store is closed.
     fn start(shared: &Arc<Shared>, urgency: Urgency, gc: bool) -> Option<Self> {
@@ -262,9 +221,11 @@ impl CheckpointJob {
             shared: Arc::clone(shared),
             phase: Phase::Begin { gc },
             segments: Vec::new(),
-            groups: BTreeMap::new(),
+            groups: Vec::new(),
+            merged: Vec::new(),
+            states: KvBatch::default(),
             changes: Changes::default(),
-            written: Vec::new(),
+            undo: KvBatch::default(),
             entries: 0,
             urgency,
         })
@@ -277,7 +238,7 @@ impl CheckpointJob {
                     self.shared.polls_until_retry.set(POLLS_UNTIL_GC);
                     return Ok(JobState::Done);
                 }
-                self.phase = Phase::Plan;
+                self.phase = Phase::Due;
                 if gc {
                     self.shared.polls_until_gc.set(POLLS_UNTIL_GC);
                     self.phase = Phase::Gc(Gc::new(self.urgency));
@@ -286,13 +247,20 @@ impl CheckpointJob {
             }
             Phase::Gc(gc) => {
                 if gc.step(&self.shared, budget)? {
-                    self.phase = Phase::Plan;
+                    self.phase = Phase::Due;
                 }
                 Ok(JobState::Again)
             }
-            Phase::Plan => self.plan(),
-            &mut Phase::Fold { segment, next } => self.fold(segment, next, budget),
-            &mut Phase::Rows { after } => self.rows(after, budget),
+            Phase::Due if !is_due(&self.shared, self.urgency) => Ok(JobState::Done),
+            Phase::Due => {
+                self.phase = Phase::Plan(Plan::new(&self.shared, self.urgency));
+                self.try_step(budget)
+            }
+            Phase::Plan(plan) => match plan.step(&self.shared, budget)? {
+                Some(segments) => self.begin_merge(segments),
+                None => Ok(JobState::Again),
+            },
+            Phase::Merge => self.merge(budget),
             Phase::Finish => self.finish(),
         }
     }
@@ -306,231 +274,125 @@ impl CheckpointJob {
         self.shared.fits(0)
     }
 
-    /// Takes the oldest segments up to the first one that holds an uncommitted entry.
-    fn plan(&mut self) -> Result<JobState, Failed> {
-        if !is_due(&self.shared, self.urgency) {
+    /// Starts the merge, unless the oldest segment is pinned.
+    fn begin_merge(&mut self, segments: Vec<Source>) -> Result<JobState, Failed> {
+        if segments.is_empty() {
             return Ok(JobState::Done);
         }
-        let mut allowance = match self.urgency {
-            Urgency::Normal => u64::MAX,
-            _ => self.shared.allowance().unwrap_or(0),
-        };
-        for segment in sealed(&self.shared).into_iter().take(self.shared.checkpoint_segments) {
-            // A group that is not recognised here would be checkpointed with entries that are not committed.
-            let footer = segment.footer_body().map_err(|e| Failed(format!("checkpoint: {e}")))?;
-            let usage = self.usage(&segment, &footer);
-            if usage.pinned.is_empty() {
-                let large_spans = usage.live_bytes / usage.spans.max(1) >= self.shared.archive_span_bytes_min;
-                let keep = usage.spans > 0 && large_spans && !is_sparse(usage.live_bytes, &segment);
-                let keep =
-                    keep || !self.shared.row_garbage.may_copy(usage.live_bytes, segment.file.capacity, allowance);
-                allowance -= if keep { 0 } else { usage.live_bytes };
-                self.segments.push(Source { segment, footer, keep, referred: 0 });
-                continue;
-            }
-            if self.segments.is_empty() {
-                let unreported = if self.is_rewrite_useful() { usage.pinned.clone() } else { Vec::new() };
-                let (groups, segment) = (usage.pinned, segment.use_number);
-                *self.shared.pins.lock() = Pins { unreported, groups, segment, ..Pins::default() };
-            }
-            break;
-        }
-        if self.segments.is_empty() {
-            return Ok(JobState::Done);
-        }
+        self.groups = segments.iter().flat_map(Source::groups).collect();
+        // The stable sort merges runs that are already sorted.
+        self.groups.sort();
+        self.groups.dedup();
+        self.groups.shrink_to_fit();
+        self.segments = segments;
         let mut batch = KvBatch::default();
-        batch.put(Table::State, KEY_CHECKPOINTING.to_vec(), Vec::new());
+        batch.put(Table::State, KEY_CHECKPOINTING, []);
         self.shared.kv.write(batch)?;
-        self.phase = self.begin_fold(0);
+        self.phase = Phase::Merge;
         Ok(JobState::Again)
     }
 
-    /// Whether to have the uncommitted tails rewritten. For an early checkpoint they must fit, and free at least twice
-    /// their size: rewriting large tails seals new segments, which they would pin in turn, without end.
-    fn is_rewrite_useful(&self) -> bool {
-        if is_behind(&self.shared) && self.urgency != Urgency::LowSpace {
-            return true;
-        }
-        let (mut file_bytes, mut tail_bytes) = (0, 0);
-        for segment in sealed(&self.shared) {
-            file_bytes += segment.file.capacity;
-            tail_bytes += segment.footer_body().map_or(0, |footer| self.usage(&segment, &footer).pinned_bytes);
-        }
-        tail_bytes <= file_bytes / 2 && self.shared.pool.fits(tail_bytes)
-    }
-
-    fn usage(&self, segment: &Segment, footer: &Bytes) -> Usage {
-        let mut usage = Usage::default();
-        let groups = segment.sealed.get().expect("only sealed segments are candidates").footer.groups as usize;
-        for some in footer[..groups * FOOTER_ITEM_BYTES].chunks(GROUPS_AT_ONCE * FOOTER_ITEM_BYTES) {
-            let ids = some.chunks_exact(FOOTER_ITEM_BYTES).map(|item| FooterGroup::decode(item).group);
-            let spans: Vec<(GroupId, Span, Option<Index>)> = {
-                let index = self.shared.index.read();
-                let found = ids.filter_map(|id| {
-                    let group = index.group(id)?;
-                    let uncommitted = group.pins(segment.use_number).then(|| group.commit.next());
-                    Some((id, *group.span(segment.use_number)?, uncommitted))
-                });
-                found.collect()
-            };
-            // A group's frames may be very many: they are added up without the lock.
-            for (id, span, uncommitted) in spans {
-                usage.spans += 1;
-                usage.live_bytes += span_bytes(segment, footer, &span);
-                if let Some(first) = uncommitted {
-                    usage.pinned_bytes += span_bytes(segment, footer, &Span { lo: first.max(span.lo), ..span });
-                    usage.pinned.push(id);
-                }
+    /// Merges groups until the budget is used.
+    fn merge(&mut self, budget: usize) -> Result<JobState, Failed> {
+        let rest = &self.groups[self.merged.len()..];
+        let rows = self.shared.kv.group_rows(&rest[..rest.len().min((budget / GROUP_COST_BYTES).max(1))])?;
+        let (mut used, mut effects, mut spans) = (0, Vec::new(), Vec::new());
+        for row in rows {
+            let group = self.groups[self.merged.len()];
+            effects.clear();
+            for source in &mut self.segments {
+                used += source.take_summary(group, &mut effects)?;
             }
-        }
-        usage
-    }
-
-    /// The phase that folds `segment`, or the row phase after the last segment.
-    fn begin_fold(&self, segment: usize) -> Phase {
-        let Some(source) = self.segments.get(segment) else { return Phase::Rows { after: None } };
-        let footer = source.segment.sealed.get().expect("only sealed segments are checkpointed").footer;
-        Phase::Fold { segment, next: NextGroup { number: 0, summary: footer.summaries().start } }
-    }
-
-    /// Folds a footer's summaries until the budget is used.
-    fn fold(&mut self, at: usize, mut next: NextGroup, budget: usize) -> Result<JobState, Failed> {
-        let Source { segment, footer, .. } = &self.segments[at];
-        let header = segment.sealed.get().expect("only sealed segments are checkpointed").footer;
-        let malformed = |why: String| Failed(format!("checkpoint: footer of {}: {why}", segment.file.path.display()));
-        let mut used = 0;
-        while next.number < header.groups as usize && used < budget.max(1) {
-            let group = FooterGroup::decode(&footer[next.number * FOOTER_ITEM_BYTES..]).group;
-            let folding = match self.groups.entry(group) {
-                std::collections::btree_map::Entry::Occupied(e) => e.into_mut(),
-                std::collections::btree_map::Entry::Vacant(e) => {
-                    e.insert(Folding { folded: load(&self.shared, group)?, start: Index::ZERO })
+            let (mut folded, metadata) = match row.as_deref() {
+                Some(row) if effects.iter().all(|effect| effect.record.is_none()) => {
+                    let (metadata, state, rows) = RowMetadata::take(group, row).map_err(|e| Failed(e.to_string()))?;
+                    (crate::recovery::folded(state, rows), Some(metadata))
                 }
+                row => (decode(group, row)?, None),
             };
-            let mut summary = &footer[next.summary..header.summaries().end];
-            loop {
-                let (effect, is_last) = Effect::take(&mut summary).map_err(|e| malformed(e.to_string()))?;
-                folding.folded.apply(&effect).map_err(&malformed)?;
-                if is_last {
-                    break;
-                }
+            let stored = folded.state.hard_state;
+            for effect in &effects {
+                folded.apply(effect).map_err(|why| Failed(format!("checkpoint: {why}")))?;
             }
-            let end = header.summaries().end - summary.len();
-            used += end - next.summary + GROUP_COST_BYTES;
-            next = NextGroup { number: next.number + 1, summary: end };
-        }
-        self.phase = match next.number < header.groups as usize {
-            true => Phase::Fold { segment: at, next },
-            false => self.begin_fold(at + 1),
-        };
-        Ok(JobState::Again)
-    }
-
-    /// Writes the rows of some more groups.
-    fn rows(&mut self, after: Option<GroupId>, budget: usize) -> Result<JobState, Failed> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let mut groups = std::mem::take(&mut self.groups);
-        let from = after.map_or(Unbounded, Excluded);
-        let mut last = after;
-        for (group, folding) in groups.range_mut((from, Unbounded)) {
-            if self.changes.batch.bytes >= budget.max(1) {
+            let start = self.log_rows(&mut folded, &mut spans)?;
+            if plant::is("vote-lost-on-recycle") {
+                folded.state.hard_state = stored;
+            }
+            let row = match metadata {
+                Some(metadata) => metadata.row(&folded.state, folded.rows),
+                None => group_row(&folded.state, folded.rows),
+            };
+            self.states.put(Table::State, group_key(group), row);
+            self.merged.push(Merged { start, rows_to: folded.rows.to });
+            if used + self.changes.batch.bytes() >= budget {
                 break;
             }
-            last = Some(*group);
-            let folded = &mut folding.folded;
-            let kept_after = match self.shared.index.read().group(*group) {
-                Some(g) if !folded.reset => g.start.max(folded.state.start.index).min(folded.rows.to),
-                _ => folded.rows.to,
-            };
-            drop_rows(&self.shared, *group, &mut folded.rows, kept_after, &mut self.changes)?;
-            let before = self.changes.batch.changes.len();
-            self.group_rows(*group, folding);
-            self.written.extend(self.changes.batch.changes[before..].iter().map(|(_, key, _)| key.clone()));
         }
-        let done = last == groups.last_key_value().map(|(g, _)| *g);
-        self.groups = groups;
         self.changes.write(&self.shared)?;
-        self.phase = if done { Phase::Finish } else { Phase::Rows { after: last } };
+        if self.merged.len() == self.groups.len() {
+            self.phase = Phase::Finish;
+        }
         Ok(JobState::Again)
     }
 
-    /// Writes the entries of one group that are still kept in the segments of this pass, or refers to them where the
-    /// segment stays. All of them are committed.
-    fn group_rows(&mut self, group: GroupId, folding: &mut Folding) {
-        let spans = {
-            let index = self.shared.index.read();
-            let known = index.group(group);
-            folding.start = known.map(|g| g.start).unwrap_or_default();
-            known.map(|g| g.spans.clone()).unwrap_or_default()
+    /// Deletes a group's dead rows, and adds rows or references for the entries that it keeps in the segments of this
+    /// pass. All of those are committed. Returns the group's compaction point. `spans` is scratch space.
+    fn log_rows(&mut self, folded: &mut Folded, spans: &mut Vec<Span>) -> Result<Index, Failed> {
+        let group = folded.state.group;
+        spans.clear();
+        let start = self.shared.index.read().group(group).map(|g| {
+            spans.extend_from_slice(&g.spans);
+            g.start
+        });
+        let kept_after = match start {
+            Some(start) if !folded.reset => start.max(folded.state.start.index).min(folded.rows.to),
+            _ => folded.rows.to,
         };
-        let (rows, batch) = (&mut folding.folded.rows, &mut self.changes.batch);
+        drop_rows(&self.shared, group, &mut folded.rows, kept_after, &mut self.changes)?;
+        let (rows, batch) = (&mut folded.rows, &mut self.changes.batch);
+        let mut written = |key| self.undo.delete(Table::Log, key);
         let mut row = LogRow::default();
+        let mut spans = spans.iter().peekable();
+        // Both ascend, and no span is older than the journal's oldest segment.
         for source in &mut self.segments {
-            let Source { segment, footer, keep, referred } = source;
-            let Some(span) = spans.iter().find(|s| s.segment == segment.use_number) else { continue };
+            let Some(span) = spans.next_if(|span| span.segment == source.segment.use_number) else { continue };
             let mut next = span.lo;
-            while next <= span.hi && !*keep {
-                let bytes_left = ROW_BYTES.saturating_sub(row.bytes()).max(1);
-                let mut part = Gather { group, next, hi: span.hi, bytes_left, runs: Vec::new() };
-                let read = read_footer(segment, span, &mut part);
-                if read.is_err() || part.next == next {
-                    // Readers of these entries get the error. Other groups must not be affected.
-                    tracing::warn!(%group, from = %next, error = ?read.err(), "checkpoint cannot read log entries; archiving their segment");
-                    break;
-                }
-                for run in &part.runs {
+            while let Some(runs) = source.read(group, span, next, ROW_BYTES.saturating_sub(row.bytes())) {
+                for run in &runs {
                     row.push(run);
                     self.entries += run.count() as u64;
+                    next = run.last().next();
                 }
-                next = part.next;
                 if row.bytes() >= ROW_BYTES {
-                    row.finish(group, rows, batch);
+                    row.finish(group, rows, batch).into_iter().for_each(&mut written);
                 }
             }
             if next <= span.hi {
-                row.finish(group, rows, batch);
+                row.finish(group, rows, batch).into_iter().for_each(&mut written);
                 sometimes!("settled-in-place");
-                let bytes = span_bytes(segment, footer, &Span { lo: next, ..*span });
-                let Span { segment: use_number, hi: last, at, count, .. } = *span;
-                let reference = Reference { use_number, last, at, count, bytes };
-                batch.put(Table::Log, log_key(group, next), reference.encode());
-                rows.extend(next, last);
-                *referred += bytes;
+                let key = log_key(group, next);
+                batch.put(Table::Log, key, source.refer(span).encode());
+                written(key);
+                rows.extend(next, span.hi);
             }
         }
-        row.finish(group, rows, batch);
-    }
-
-    /// Deletes the rows of an abandoned pass. The next pass may split the same entries differently, and these rows
-    /// would then be counted as live.
-    fn roll_back(&mut self) -> Result<(), KvError> {
-        let mut batch = KvBatch::default();
-        for key in self.written.drain(..) {
-            batch.delete(Table::Log, key);
-        }
-        self.shared.kv.write(batch)
+        row.finish(group, rows, batch).into_iter().for_each(&mut written);
+        Ok(start.unwrap_or_default())
     }
 
     fn finish(&mut self) -> Result<JobState, Failed> {
         let last = &self.segments.last().expect("a pass has segments").segment;
         let footer = last.sealed.get().expect("sealed").footer;
         let (through, checkpointed) = (last.use_number, footer.last_seq);
-        let mut batch = KvBatch::default();
-        for (group, Folding { folded, .. }) in &self.groups {
-            let mut state = folded.state.clone();
-            if plant::is("vote-lost-on-recycle") {
-                state.hard_state = load(&self.shared, *group)?.state.hard_state;
-            }
-            batch.put(Table::State, group_key(*group), group_row(&state, folded.rows));
-        }
+        let mut batch = std::mem::take(&mut self.states);
         for source in self.segments.iter().filter(|s| s.referred > 0) {
             archive::put_row(&source.segment, source.referred, &mut batch);
         }
         let row = Checkpoint { seq: checkpointed, next_use_id: footer.next_use_id };
-        batch.put(Table::State, KEY_CHECKPOINT.to_vec(), row.encode());
-        batch.delete(Table::State, KEY_CHECKPOINTING.to_vec());
+        batch.put(Table::State, KEY_CHECKPOINT, row.encode());
+        batch.delete(Table::State, KEY_CHECKPOINTING);
         self.shared.kv.write(batch)?;
-        self.written.clear();
+        self.undo = KvBatch::default();
         self.shared.kv.flush()?;
         sometimes!(self.segments.len() > 1, "several-segments-settled-at-once");
         self.shared.row_bytes.store(self.shared.kv.bytes(), Ordering::Relaxed);
@@ -554,15 +416,13 @@ impl CheckpointJob {
         for source in self.segments.iter().filter(|s| s.referred > 0) {
             self.shared.archive.insert(Arc::clone(&source.segment), source.referred);
         }
-        let groups: Vec<GroupId> = self.groups.keys().copied().collect();
-        for some in groups.chunks(GROUPS_AT_ONCE) {
+        for (some, merged) in self.groups.chunks(GROUPS_AT_ONCE).zip(self.merged.chunks(GROUPS_AT_ONCE)) {
             let mut index = self.shared.index.write();
             index.checkpoint(some, through);
-            for id in some {
-                let Folding { folded, start } = &self.groups[id];
+            for (id, &Merged { start, rows_to }) in some.iter().zip(merged) {
                 // A compaction during this pass did not know about the new rows, so queue them for collection here.
-                let is_less = index.group(*id).is_none_or(|g| g.start > *start || g.checkpointed < folded.rows.to);
-                if is_less && !folded.rows.is_empty() {
+                let is_less = index.group(*id).is_none_or(|g| g.start > start || g.checkpointed < rows_to);
+                if is_less && !rows_to.is_zero() {
                     index.note_dead_rows(*id);
                 }
             }
@@ -586,8 +446,12 @@ impl CheckpointJob {
 
 /// Loads a group's checkpointed state.
 pub(crate) fn load(shared: &Shared, group: GroupId) -> Result<Folded, Failed> {
-    let Some(row) = shared.kv.get(Table::State, &group_key(group))? else { return Ok(Folded::new(group)) };
-    let (state, rows) = crate::codec::take_group_row(group, &row).map_err(|e| Failed(e.to_string()))?;
+    decode(group, shared.kv.get(Table::State, &group_key(group))?.as_deref())
+}
+
+fn decode(group: GroupId, row: Option<&[u8]>) -> Result<Folded, Failed> {
+    let Some(row) = row else { return Ok(Folded::new(group)) };
+    let (state, rows) = crate::codec::take_group_row(group, row).map_err(|e| Failed(e.to_string()))?;
     Ok(crate::recovery::folded(state, rows))
 }
 
@@ -600,11 +464,11 @@ pub(crate) fn sweep(shared_kv: &dyn crate::kv::Kv, groups: &BTreeMap<GroupId, Fo
             rows.from <= first && first <= rows.to
         });
         if !known {
-            batch.delete(Table::Log, key.to_vec());
+            batch.delete(Table::Log, key);
         }
         true
     })?;
-    batch.delete(Table::State, KEY_CHECKPOINTING.to_vec());
+    batch.delete(Table::State, KEY_CHECKPOINTING);
     shared_kv.write(batch)?;
     shared_kv.flush()
 }
@@ -622,7 +486,7 @@ mod tests {
         let disk: SharedDisk = Arc::new(RealDisk);
         let kv = MemKv::open(disk, dir.path()).expect("opens");
         let mut batch = KvBatch::default();
-        batch.put(Table::State, KEY_CHECKPOINTING.to_vec(), Vec::new());
+        batch.put(Table::State, KEY_CHECKPOINTING, Vec::new());
         for (group, first) in [(1, 1), (1, 10), (1, 20), (1, 30), (2, 1)] {
             batch.put(Table::Log, log_key(GroupId(group), Index(first)), Vec::new());
         }

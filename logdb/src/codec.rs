@@ -96,17 +96,7 @@ pub(crate) fn group_row(state: &GroupState, rows: Rows) -> Vec<u8> {
     out.put_u8(if state.quarantined.is_some() { ROW_VERSION_QUARANTINED } else { ROW_VERSION });
     out.put_u8(u8::from(state.removed) | u8::from(state.snapshot.is_some()) << 1);
     put_bootstrap(&mut out, &state.bootstrap);
-    out.put_u64_le(state.hard_state.term.0);
-    out.put_u64_le(state.hard_state.vote.0);
-    out.put_u64_le(state.hard_state.commit.0);
-    put_pos(&mut out, state.start);
-    put_pos(&mut out, state.last);
-    out.put_u64_le(rows.from.0);
-    out.put_u64_le(rows.to.0);
-    out.put_u32_le(state.terms.len() as u32);
-    for &t in &state.terms {
-        put_pos(&mut out, t);
-    }
+    put_log_state(&mut out, state, rows);
     if let Some(s) = &state.snapshot {
         put_snapshot(&mut out, s);
     }
@@ -118,24 +108,79 @@ pub(crate) fn group_row(state: &GroupState, rows: Rows) -> Vec<u8> {
 
 pub(crate) fn take_group_row(group: GroupId, mut input: &[u8]) -> Decoded<(GroupState, Rows)> {
     let input = &mut input;
+    let (version, flags) = take_row_header(input)?;
+    let bootstrap = take_bootstrap(input)?;
+    let mut state = GroupState { group, bootstrap, removed: flags & 1 != 0, ..GroupState::default() };
+    let rows = take_log_state(input, &mut state)?;
+    state.snapshot = if flags & 2 != 0 { Some(take_snapshot(input)?) } else { None };
+    state.quarantined = if version == ROW_VERSION_QUARANTINED { Some(input.try_get_u64_le()?) } else { None };
+    Ok((state, rows))
+}
+
+/// The parts of a group's row that only metadata records change, still encoded. Decoding and encoding their memberships
+/// would be most of a checkpoint's work for the group.
+#[derive(Debug)]
+pub(crate) struct RowMetadata<'a> {
+    front: &'a [u8],
+    back: &'a [u8],
+}
+
+impl<'a> RowMetadata<'a> {
+    /// Like [`take_group_row`], but the state has neither bootstrap nor snapshot.
+    pub(crate) fn take(group: GroupId, row: &'a [u8]) -> Decoded<(Self, GroupState, Rows)> {
+        let input = &mut &*row;
+        let (version, flags) = take_row_header(input)?;
+        skip_bootstrap(input)?;
+        let front = &row[..row.len() - input.len()];
+        let quarantined = (version == ROW_VERSION_QUARANTINED).then_some(0);
+        let mut state = GroupState { group, removed: flags & 1 != 0, quarantined, ..GroupState::default() };
+        let rows = take_log_state(input, &mut state)?;
+        Ok((Self { front, back: input }, state, rows))
+    }
+
+    /// Like [`group_row`], for a state that no metadata record has changed since.
+    pub(crate) fn row(&self, state: &GroupState, rows: Rows) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.front.len() + 128 + self.back.len());
+        out.put_slice(self.front);
+        put_log_state(&mut out, state, rows);
+        out.put_slice(self.back);
+        out
+    }
+}
+
+/// The version and the flags.
+fn take_row_header(input: &mut &[u8]) -> Decoded<(u8, u8)> {
     let version = input.try_get_u8()?;
     if version != ROW_VERSION && version != ROW_VERSION_QUARANTINED {
         return Err(Malformed("group row: unsupported version"));
     }
-    let flags = input.try_get_u8()?;
-    let bootstrap = take_bootstrap(input)?;
-    let hard_state = HardState {
+    Ok((version, input.try_get_u8()?))
+}
+
+fn put_log_state(out: &mut Vec<u8>, state: &GroupState, rows: Rows) {
+    out.put_u64_le(state.hard_state.term.0);
+    out.put_u64_le(state.hard_state.vote.0);
+    out.put_u64_le(state.hard_state.commit.0);
+    put_pos(out, state.start);
+    put_pos(out, state.last);
+    out.put_u64_le(rows.from.0);
+    out.put_u64_le(rows.to.0);
+    out.put_u32_le(state.terms.len() as u32);
+    for &t in &state.terms {
+        put_pos(out, t);
+    }
+}
+
+fn take_log_state(input: &mut &[u8], state: &mut GroupState) -> Decoded<Rows> {
+    state.hard_state = HardState {
         term: Term(input.try_get_u64_le()?),
         vote: ReplicaId(input.try_get_u64_le()?),
         commit: Index(input.try_get_u64_le()?),
     };
-    let (start, last) = (take_pos(input)?, take_pos(input)?);
+    (state.start, state.last) = (take_pos(input)?, take_pos(input)?);
     let rows = Rows { from: Index(input.try_get_u64_le()?), to: Index(input.try_get_u64_le()?) };
-    let terms = (0..take_count(input, 16)?).map(|_| take_pos(input)).collect::<Decoded<Vec<_>>>()?;
-    let snapshot = if flags & 2 != 0 { Some(take_snapshot(input)?) } else { None };
-    let removed = flags & 1 != 0;
-    let quarantined = if version == ROW_VERSION_QUARANTINED { Some(input.try_get_u64_le()?) } else { None };
-    Ok((GroupState { group, bootstrap, hard_state, snapshot, start, last, terms, removed, quarantined }, rows))
+    state.terms = (0..take_count(input, 16)?).map(|_| take_pos(input)).collect::<Decoded<_>>()?;
+    Ok(rows)
 }
 
 fn put_pos(out: &mut Vec<u8>, pos: LogPos) {
@@ -173,6 +218,16 @@ fn take_bootstrap(input: &mut &[u8]) -> Decoded<Bootstrap> {
     let found = candidates.find(|candidate| encoded(*candidate).iter().all(|id| ids.contains(id)));
     let gone = ids.into_iter().filter(|id| found.is_none_or(|found| !encoded(found).contains(id))).collect();
     Ok(Bootstrap { replica, epoch, fingerprint: found.unwrap_or_default(), membership, gone })
+}
+
+fn skip_bootstrap(input: &mut &[u8]) -> Decoded<()> {
+    // Each list's item size, after so many bytes of other fields: six sets, hosts, promotions and removed IDs.
+    for (fixed_bytes, item_bytes) in [(16, 8), (0, 8), (0, 8), (0, 8), (0, 8), (0, 8), (0, 32), (0, 16), (9, 8)] {
+        *input = input.get(fixed_bytes..).ok_or(Malformed("record: truncated"))?;
+        let count = take_count(input, item_bytes)?;
+        input.advance(count * item_bytes);
+    }
+    Ok(())
 }
 
 fn put_ids(out: &mut Vec<u8>, ids: &BTreeSet<ReplicaId>) {
@@ -336,6 +391,23 @@ mod tests {
         let quarantined = GroupState { group: GroupId(7), quarantined: Some(1 << 40), ..GroupState::default() };
         let bytes = group_row(&quarantined, Rows::default());
         assert_eq!(take_group_row(GroupId(7), &bytes), Ok((quarantined, Rows::default())));
+    }
+
+    #[test]
+    fn a_row_is_updated_without_decoding_its_metadata() {
+        let removed = GroupState { removed: true, ..GroupState::default() };
+        let quarantined = GroupState { quarantined: Some(9), ..GroupState::default() };
+        for mut whole in [state(), removed, quarantined] {
+            let before = group_row(&whole, Rows::default());
+            let (metadata, mut part, _) = RowMetadata::take(whole.group, &before).expect("valid");
+            assert_eq!(part.is_tombstone(), whole.is_tombstone());
+            for state in [&mut whole, &mut part] {
+                state.hard_state.commit.0 += 1;
+                state.terms.push(LogPos::new(Term(9), Index(100)));
+            }
+            let rows = Rows { from: Index(40), to: Index(80) };
+            assert_eq!(metadata.row(&part, rows), group_row(&whole, rows));
+        }
     }
 
     #[test]

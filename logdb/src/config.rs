@@ -16,9 +16,9 @@ pub const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 /// Default segments per checkpoint. More segments give larger rows, but more work to repeat after a crash.
 const CHECKPOINT_SEGMENTS_DEFAULT: usize = 4;
 
-/// Default for `archive_span_bytes_min`. A reference takes 60 bytes, so references stay below a sixteenth of the log
-/// they point to.
-const ARCHIVE_SPAN_BYTES_MIN_DEFAULT: u64 = 1 << 10;
+/// Default for `archive_span_bytes_min`. Twice the size of a reference: a row of even one small entry is larger than
+/// that, and its frame would have to be read.
+const ARCHIVE_SPAN_BYTES_MIN_DEFAULT: u64 = 120;
 const RECORD_BYTES_MAX_DEFAULT: usize = 4 << 20;
 
 /// The default journal directory, inside the data directory.
@@ -62,7 +62,7 @@ pub struct SharedLogConfig {
     /// Soft size limit of the journal. Checkpointing starts at half of it. Above it, the store keeps writing and
     /// reports the pressure.
     pub journal_bytes_max: u64,
-    /// Maximum number of sealed segments per checkpoint.
+    /// Sealed segments per checkpoint. A checkpoint that is late also takes the segments that were filled meanwhile.
     pub settle_segments: usize,
     /// Minimum average of live bytes per group for a checkpoint to archive a segment instead of copying it into rows.
     /// `u64::MAX` disables archiving.

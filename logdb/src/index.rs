@@ -78,6 +78,11 @@ impl Group {
         self.span(segment).is_some_and(|s| s.hi.min(self.last) > self.commit)
     }
 
+    /// Whether uncommitted entries lie in this segment or an older one.
+    pub(crate) fn pins_through(&self, segment: u64) -> bool {
+        self.commit < self.last && self.spans.iter().take_while(|s| s.segment <= segment).any(|s| s.hi > self.commit)
+    }
+
     /// The entries that are kept and lie in this segment. Spans ascend by segment as they do by entries.
     pub(crate) fn span(&self, segment: u64) -> Option<&Span> {
         let at = self.spans.partition_point(|s| s.segment < segment);

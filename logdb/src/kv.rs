@@ -60,23 +60,48 @@ pub(crate) type KvResult<T> = Result<T, KvError>;
 /// A key and its value.
 pub(crate) type Row = (Vec<u8>, Vec<u8>);
 
-/// An atomic batch of changes.
+/// The key of a group's row, and of a row of [`Table::Log`].
+pub(crate) type GroupKey = [u8; 9];
+pub(crate) type LogKey = [u8; 16];
+
+/// An atomic batch of changes. Keys and values share one buffer, because a checkpoint has some for every group.
 #[derive(Debug, Default)]
 pub(crate) struct KvBatch {
-    /// A value to put, or none to delete the key.
-    pub(crate) changes: Vec<(Table, Vec<u8>, Option<Vec<u8>>)>,
-    pub(crate) bytes: usize,
+    /// Each change's table, key length and value length; no value deletes the key.
+    changes: Vec<(Table, u32, Option<u32>)>,
+    data: Vec<u8>,
 }
 
 impl KvBatch {
-    pub(crate) fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.bytes += key.len() + value.len();
-        self.changes.push((table, key, Some(value)));
+    pub(crate) fn put(&mut self, table: Table, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.push(table, key.as_ref(), Some(value.as_ref()));
     }
 
-    pub(crate) fn delete(&mut self, table: Table, key: Vec<u8>) {
-        self.bytes += key.len();
-        self.changes.push((table, key, None));
+    pub(crate) fn delete(&mut self, table: Table, key: impl AsRef<[u8]>) {
+        self.push(table, key.as_ref(), None);
+    }
+
+    fn push(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a row is smaller than a segment");
+        self.changes.push((table, length(key), value.map(length)));
+        self.data.extend_from_slice(key);
+        self.data.extend_from_slice(value.unwrap_or_default());
+    }
+
+    /// The size of all keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.data.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// The changes in order: a value to put, or none to delete the key.
+    pub(crate) fn changes(&self) -> impl ExactSizeIterator<Item = (Table, &[u8], Option<&[u8]>)> {
+        let mut rest = &self.data[..];
+        let mut take = move |length: u32| rest.split_off(..length as usize).expect("it was pushed with this length");
+        self.changes.iter().map(move |&(table, key, value)| (table, take(key), value.map(&mut take)))
     }
 }
 
@@ -84,6 +109,10 @@ impl KvBatch {
 pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     fn write(&self, batch: KvBatch) -> KvResult<()>;
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>>;
+    /// The rows of these groups, which must ascend.
+    fn group_rows(&self, groups: &[GroupId]) -> KvResult<Vec<Option<Vec<u8>>>> {
+        groups.iter().map(|group| self.get(Table::State, &group_key(*group))).collect()
+    }
     /// The row with the largest key at or before `key`.
     fn at_or_before(&self, table: Table, key: &[u8]) -> KvResult<Option<Row>>;
     /// Visits rows in order from `from` until `visit` returns false. `visit` must not use the store.
@@ -94,12 +123,12 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
     fn bytes(&self) -> u64;
     /// About how many bytes of files these keys of [`Table::Log`] take, including deleted rows. Zero if the store
     /// needs no [`Kv::compact_log`].
-    fn log_file_bytes(&self, _keys: &Range<Vec<u8>>) -> u64 {
+    fn log_file_bytes(&self, _keys: &Range<LogKey>) -> u64 {
         0
     }
     /// Rewrites the files with these keys of [`Table::Log`] without their deleted rows. Blocks. A failure is handled
     /// like that of a background compaction.
-    fn compact_log(&self, _keys: &Range<Vec<u8>>) {}
+    fn compact_log(&self, _keys: &Range<LogKey>) {}
 }
 
 /// The store id, so that another host's key-value store is noticed.
@@ -145,9 +174,9 @@ const ARCHIVED_ROW_VERSION: u32 = 1;
 /// Bytes of an archived segment's row.
 const ARCHIVED_ROW_BYTES: usize = 32;
 
-pub(crate) fn group_key(group: GroupId) -> Vec<u8> {
-    let mut key = vec![GROUP_PREFIX];
-    key.put_u64(group.0);
+pub(crate) fn group_key(group: GroupId) -> GroupKey {
+    let mut key = [GROUP_PREFIX; 9];
+    key[1..].copy_from_slice(&group.0.to_be_bytes());
     key
 }
 
@@ -156,11 +185,8 @@ pub(crate) fn group_of_key(mut key: &[u8]) -> Option<GroupId> {
     (key.len() == 9 && key.get_u8() == GROUP_PREFIX).then(|| GroupId(key.get_u64()))
 }
 
-pub(crate) fn log_key(group: GroupId, first: Index) -> Vec<u8> {
-    let mut key = Vec::with_capacity(16);
-    key.put_u64(group.0);
-    key.put_u64(first.0);
-    key
+pub(crate) fn log_key(group: GroupId, first: Index) -> LogKey {
+    (u128::from(group.0) << 64 | u128::from(first.0)).to_be_bytes()
 }
 
 pub(crate) fn take_log_key(mut key: &[u8]) -> Option<(GroupId, Index)> {
@@ -227,8 +253,9 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    pub(crate) fn encode(self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(REFERENCE_BYTES);
+    pub(crate) fn encode(self) -> [u8; REFERENCE_BYTES] {
+        let mut row = [0; REFERENCE_BYTES];
+        let mut out = &mut row[..];
         out.put_u32_le(LOG_ROW_REFERENCE);
         out.put_u32_le(0);
         out.put_u64_le(self.last.0);
@@ -236,7 +263,7 @@ impl Reference {
         out.put_u32_le(self.at);
         out.put_u32_le(self.count);
         out.put_u64_le(self.bytes);
-        out
+        row
     }
 
     /// The reference that this row is; `None` when it holds runs.
@@ -291,15 +318,18 @@ impl LogRow {
         self.value.len()
     }
 
-    /// Adds the row, if not empty, to `batch` and extends `rows`.
-    pub(crate) fn finish(&mut self, group: GroupId, rows: &mut Rows, batch: &mut KvBatch) {
-        let LogRow { first: Some(first), last, runs, mut value } = std::mem::take(self) else { return };
+    /// Adds the row, if not empty, to `batch` and extends `rows`. Returns its key.
+    pub(crate) fn finish(&mut self, group: GroupId, rows: &mut Rows, batch: &mut KvBatch) -> Option<LogKey> {
+        let first = self.first?;
+        let LogRow { last, runs, mut value, .. } = std::mem::take(self);
         let mut header = &mut value[..LOG_ROW_HEADER_BYTES];
         header.put_u32_le(LOG_ROW_RUNS);
         header.put_u32_le(runs);
         header.put_u64_le(last.0);
         rows.extend(first, last);
-        batch.put(Table::Log, log_key(group, first), value);
+        let key = log_key(group, first);
+        batch.put(Table::Log, key, value);
+        Some(key)
     }
 }
 
@@ -354,7 +384,7 @@ mod tests {
             for (g, i) in [(2, 1), (1, 300), (1, 5)] {
                 batch.put(Table::Log, log_key(GroupId(g), Index(i)), vec![g as u8, i as u8]);
             }
-            batch.put(Table::State, KEY_CHECKPOINT.to_vec(), vec![9]);
+            batch.put(Table::State, KEY_CHECKPOINT, vec![9]);
             kv.write(batch).expect("written");
             let mut batch = KvBatch::default();
             batch.delete(Table::Log, log_key(GroupId(2), Index(1)));
@@ -362,8 +392,8 @@ mod tests {
             kv.flush().expect("flushed");
             drop(kv);
             let kv = open(dir.path());
-            let five = log_key(GroupId(1), Index(5));
-            assert_eq!(keys(&*kv, Table::Log, &[]), [five.clone(), log_key(GroupId(1), Index(300))]);
+            let five = log_key(GroupId(1), Index(5)).to_vec();
+            assert_eq!(keys(&*kv, Table::Log, &[]), [five.clone(), log_key(GroupId(1), Index(300)).to_vec()]);
             assert_eq!(keys(&*kv, Table::Log, &log_key(GroupId(1), Index(6))).len(), 1);
             assert_eq!(kv.get(Table::State, KEY_CHECKPOINT), Ok(Some(vec![9])));
             assert_eq!(kv.get(Table::Log, KEY_CHECKPOINT), Ok(None));
@@ -375,11 +405,28 @@ mod tests {
     }
 
     #[test]
+    fn group_rows_are_found_across_gaps_and_missing_ones_are_none() {
+        for open in STORES {
+            let dir = tempfile::tempdir().expect("a temporary directory");
+            let kv = open(dir.path());
+            let stored = [2, 3, 4, 5, 6, 9, 300];
+            let mut batch = KvBatch::default();
+            stored.iter().for_each(|group| batch.put(Table::State, group_key(GroupId(*group)), [*group as u8]));
+            kv.write(batch).expect("written");
+            for wanted in [&[][..], &[1, 2, 3, 6, 7, 8, 9], &[4, 300, 301, 302], &[500]] {
+                let groups: Vec<_> = wanted.iter().copied().map(GroupId).collect();
+                let rows = wanted.iter().map(|group| stored.contains(group).then(|| vec![*group as u8])).collect();
+                assert_eq!(kv.group_rows(&groups), Ok(rows), "{wanted:?}");
+            }
+        }
+    }
+
+    #[test]
     fn references_and_rows_of_archived_segments_read_back_and_nothing_else_is_taken_for_one() {
         let reference = Reference { use_number: 7, last: Index(99), at: 3, count: 4, bytes: 1000 };
         let bytes = reference.encode();
         assert_eq!(Reference::decode(&bytes), Some(reference));
-        assert!(take_log_row(bytes.clone()).is_err());
+        assert!(take_log_row(bytes.to_vec()).is_err());
         assert_eq!(Reference::decode(&bytes[..39]), None);
         let left = reference.starting_at(Index(90), Index(95));
         assert_eq!((left.bytes, reference.starting_at(Index(90), Index(90))), (500, reference));

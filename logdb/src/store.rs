@@ -242,10 +242,10 @@ fn create(
     let begun = kv.get(Table::State, KEY_IDENTITY)?.and_then(|id| Some(u128::from_le_bytes(id.try_into().ok()?)));
     let store = begun.map_or_else(|| ids.store(), |id| Ok(StoreId(id)))?;
     let mut batch = KvBatch::default();
-    batch.put(Table::State, KEY_IDENTITY.to_vec(), store.0.to_le_bytes().to_vec());
+    batch.put(Table::State, KEY_IDENTITY, store.0.to_le_bytes());
     let use_number = 1;
     let use_id = ids.segment_use(use_number)?;
-    batch.put(Table::State, KEY_CHECKPOINT.to_vec(), Checkpoint { seq: 0, next_use_id: use_id }.encode());
+    batch.put(Table::State, KEY_CHECKPOINT, Checkpoint { seq: 0, next_use_id: use_id }.encode());
     kv.write(batch)?;
     kv.flush()?;
     create_journal(disk, config, SegmentHeader { store, host: config.host_id, use_number, use_id, first_seq: 1 })?;

@@ -6,14 +6,14 @@
 
 use crate::checkpoint::Failed;
 use crate::codec::take_group_row;
-use crate::kv::{Table, group_of_key, log_key};
+use crate::kv::{LogKey, Table, group_of_key, log_key};
 use crate::shared::Shared;
 use longboat_raft::{GroupId, Index};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-type KeyRange = Range<Vec<u8>>;
+type KeyRange = Range<LogKey>;
 
 /// A key range is compacted only if that rewrites at most this many bytes for each byte freed. Otherwise compacting
 /// groups one by one would take quadratic time.
@@ -97,12 +97,12 @@ fn measure(shared: &Shared) -> Result<(Vec<KeyRange>, u64), Failed> {
         true
     })?;
     let Range { mut start, end } = all_keys();
-    live.push(end.clone()..end.clone());
+    live.push(end..end);
     let (mut ranges, mut live_total, mut live_bytes) = (Vec::new(), 0, 0);
     for rows in live {
         live_bytes += shared.kv.log_file_bytes(&rows);
         if live_bytes >= RANGE_BYTES || rows.end == end {
-            let range = std::mem::replace(&mut start, rows.end.clone())..rows.end;
+            let range = std::mem::replace(&mut start, rows.end)..rows.end;
             if shared.kv.log_file_bytes(&range).saturating_sub(live_bytes) > live_bytes / AMPLIFICATION_MAX {
                 ranges.push(range);
             }

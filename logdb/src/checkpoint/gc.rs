@@ -11,7 +11,7 @@ use crate::codec::{Rows, group_row};
 use crate::index::Span;
 use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FrameAt};
 use crate::journal::segment::Segment;
-use crate::kv::{LogRow, Reference, Table, group_key, log_key, take_log_key};
+use crate::kv::{LogKey, LogRow, Reference, Table, group_key, log_key, take_log_key};
 use crate::reader::{Gather, read_footer};
 use crate::shared::Shared;
 use crate::space::Urgency;
@@ -39,7 +39,7 @@ enum Stage {
     /// Give back the files that are free.
     Free,
     /// Compact these key ranges of the log table.
-    Compact(Vec<Range<Vec<u8>>>),
+    Compact(Vec<Range<LogKey>>),
 }
 
 /// One round of garbage collection.

@@ -192,9 +192,9 @@ impl Kv for MemKv {
     fn write(&self, batch: KvBatch) -> KvResult<()> {
         let mut rows = self.rows.lock();
         rows.check_failed()?;
-        for (table, key, value) in batch.changes {
-            add_change(&mut rows.changes, table as usize, &key, value.as_deref());
-            rows.put(table as usize, key, value);
+        for (table, key, value) in batch.changes() {
+            add_change(&mut rows.changes, table as usize, key, value);
+            rows.put(table as usize, key.to_vec(), value.map(<[u8]>::to_vec));
         }
         Ok(())
     }

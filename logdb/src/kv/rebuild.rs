@@ -7,11 +7,11 @@
 //! The copy is made in a subdirectory whose name records its progress, so opening can resume after a crash.
 
 use super::rocks::{RocksKv, is_corrupt_file};
-use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvResult, Row, Table, salvage};
+use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvResult, LogKey, Row, Table, salvage};
 use crate::{OpenError, RocksEnv};
 use longboat_io::{Disk, RealDisk};
+use longboat_raft::GroupId;
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -36,8 +36,8 @@ pub(crate) struct RebuildingKv {
 
 #[derive(Debug, Default)]
 struct Writer {
-    /// The log keys written since the last checkpoint completed.
-    pending: BTreeSet<Vec<u8>>,
+    /// The log keys written since the last checkpoint completed, without their values.
+    pending: KvBatch,
     /// The last rebuild that began to copy rows failed. One that could not begin is cheap to retry.
     rebuild_failed: bool,
 }
@@ -117,12 +117,11 @@ impl Kv for RebuildingKv {
     fn write(&self, batch: KvBatch) -> KvResult<()> {
         let mut writer = self.writer.lock();
         self.repairing(&mut writer, |db| db.apply(&batch))?;
-        for (table, key, value) in batch.changes {
+        for (table, key, value) in batch.changes() {
             match (table, value) {
-                (Table::Log, Some(_)) => _ = writer.pending.insert(key),
-                (Table::Log, None) => _ = writer.pending.remove(&key),
-                (Table::State, None) if key == KEY_CHECKPOINTING => writer.pending.clear(),
-                (Table::State, _) => {}
+                (Table::Log, Some(_)) => writer.pending.put(table, key, []),
+                (Table::State, None) if key == KEY_CHECKPOINTING => writer.pending = KvBatch::default(),
+                _ => {}
             }
         }
         Ok(())
@@ -130,6 +129,10 @@ impl Kv for RebuildingKv {
 
     fn get(&self, table: Table, key: &[u8]) -> KvResult<Option<Vec<u8>>> {
         self.read(|db| db.get(table, key))
+    }
+
+    fn group_rows(&self, groups: &[GroupId]) -> KvResult<Vec<Option<Vec<u8>>>> {
+        self.read(|db| db.group_rows(groups))
     }
 
     fn at_or_before(&self, table: Table, key: &[u8]) -> KvResult<Option<Row>> {
@@ -152,11 +155,11 @@ impl Kv for RebuildingKv {
         self.repairing(&mut self.writer.lock(), RocksKv::flush)
     }
 
-    fn log_file_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
+    fn log_file_bytes(&self, keys: &Range<LogKey>) -> u64 {
         self.db.read().as_ref().map_or(0, |db| db.log_file_bytes(keys))
     }
 
-    fn compact_log(&self, keys: &Range<Vec<u8>>) {
+    fn compact_log(&self, keys: &Range<LogKey>) {
         if let Ok(db) = &*self.db.read() {
             db.compact_log(keys);
         }
@@ -236,7 +239,7 @@ mod tests {
         let kv = RebuildingKv::open(dir.path(), None).expect("opens");
         // Nothing refers to this row, so a rebuild drops it.
         put(&kv, 7);
-        kv.writer.lock().pending.clear();
+        kv.writer.lock().pending = KvBatch::default();
         let read = |db: &RocksKv| -> KvResult<()> {
             match db.get(Table::Log, &[1])? {
                 Some(_) => Err(KvError { why: "Corruption: block checksum mismatch".to_owned(), damaged: true }),

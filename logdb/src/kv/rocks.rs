@@ -1,11 +1,12 @@
 //! The RocksDB store. Its write-ahead log is off, and both column families are flushed atomically.
 
-use super::{Kv, KvBatch, KvError, KvResult, Row, TABLES, Table};
+use super::{Kv, KvBatch, KvError, KvResult, LogKey, Row, TABLES, Table, group_key};
 use crate::{OpenError, RocksEnv};
 use longboat_io::says_lost_on_disk;
+use longboat_raft::GroupId;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, FlushOptions,
-    IteratorMode, Options, WriteBatch, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind,
+    FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
 };
 use std::ops::Range;
 use std::path::Path;
@@ -20,6 +21,8 @@ const WRITE_BUFFER_BYTES: [usize; 2] = [8 << 20, 32 << 20];
 const OPEN_FILES_MAX: i32 = 256;
 /// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt blocks.
 const FILTER_BITS_PER_KEY: f64 = 24.0;
+/// What a write batch usually needs per change besides its key and value, in bytes.
+const CHANGE_BYTES: usize = 8;
 
 impl From<rocksdb::Error> for KvError {
     fn from(e: rocksdb::Error) -> Self {
@@ -77,6 +80,9 @@ impl RocksKv {
             blocks.set_block_size(16 << 10);
             if *name == TABLES[Table::Log as usize] {
                 blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
+                // Partitions go through the block cache. Whole filters stay in memory, which then grows with the log.
+                blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+                blocks.set_partition_filters(true);
             }
             family.set_block_based_table_factory(&blocks);
             ColumnFamilyDescriptor::new(*name, family)
@@ -115,11 +121,12 @@ impl RocksKv {
 
     pub(super) fn apply(&self, batch: &KvBatch) -> KvResult<()> {
         self.check_failed()?;
-        let mut out = WriteBatch::default();
-        for (table, key, value) in &batch.changes {
+        let families = [Table::State, Table::Log].map(|table| self.family(table));
+        let mut out = WriteBatch::with_capacity_bytes(batch.bytes() + batch.changes().len() * CHANGE_BYTES);
+        for (table, key, value) in batch.changes() {
             match value {
-                Some(value) => out.put_cf(self.family(*table), key, value),
-                None => out.delete_cf(self.family(*table), key),
+                Some(value) => out.put_cf(families[table as usize], key, value),
+                None => out.delete_cf(families[table as usize], key),
             }
         }
         self.latch(self.db.write_opt(out, &self.no_wal))
@@ -154,6 +161,24 @@ impl Kv for RocksKv {
         self.db.get_cf(self.family(table), key).map_err(KvError::from)
     }
 
+    fn group_rows(&self, groups: &[GroupId]) -> KvResult<Vec<Option<Vec<u8>>>> {
+        // A checkpoint asks for most groups, and a step costs a fraction of a lookup.
+        let mut rows = self.db.raw_iterator_cf(self.family(Table::State));
+        let row = |group: &GroupId| {
+            let key = &group_key(*group)[..];
+            if rows.key().is_some_and(|at| at < key) {
+                rows.next();
+                rows.status()?;
+            }
+            if rows.key().is_none_or(|at| at < key) {
+                rows.seek(key);
+                rows.status()?;
+            }
+            Ok(rows.item().filter(|(at, _)| *at == key).map(|(_, value)| value.to_vec()))
+        };
+        groups.iter().map(row).collect()
+    }
+
     fn at_or_before(&self, table: Table, key: &[u8]) -> KvResult<Option<Row>> {
         let mut rows = self.db.raw_iterator_cf(self.family(table));
         rows.seek_for_prev(key);
@@ -179,11 +204,11 @@ impl Kv for RocksKv {
         self.latch(self.db.flush_cfs_opt(&families, &options))
     }
 
-    fn log_file_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
+    fn log_file_bytes(&self, keys: &Range<LogKey>) -> u64 {
         self.db.get_approximate_sizes_cf(self.family(Table::Log), &[rocksdb::Range::new(&keys.start, &keys.end)])[0]
     }
 
-    fn compact_log(&self, keys: &Range<Vec<u8>>) {
+    fn compact_log(&self, keys: &Range<LogKey>) {
         self.db.compact_range_cf(self.family(Table::Log), Some(&keys.start), Some(&keys.end));
     }
 

@@ -13,7 +13,7 @@ use crate::OpenError;
 use crate::checkpoint::archive;
 use crate::codec::{Rows, take_group_row};
 use longboat_raft::{GroupId, Index};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Present from a salvage until the archived segments' live bytes are recounted.
 const KEY_SALVAGED: &[u8] = b"\0salvaged";
@@ -22,18 +22,18 @@ const KEY_SALVAGED: &[u8] = b"\0salvaged";
 const GROUP_FAILURES_MAX: u64 = 1 << 15;
 const FAILURES_MAX: u64 = 1 << 18;
 
-/// Copies `from` into `to` and flushes it. `pending` are log keys that no group row may refer to yet.
+/// Copies `from` into `to` and flushes it. `pending` has the log keys that no group row may refer to yet.
 ///
 /// # Errors
 /// The state table is corrupt, or an error is not corruption.
-pub(super) fn copy(from: &dyn Kv, to: &dyn Kv, pending: &BTreeSet<Vec<u8>>) -> KvResult<()> {
+pub(super) fn copy(from: &dyn Kv, to: &dyn Kv, pending: &KvBatch) -> KvResult<()> {
     let (mut state, mut groups) = (KvBatch::default(), Vec::new());
     from.scan(Table::State, &[], &mut |key, value| {
         groups.extend(group_of_key(key).map(|group| take_group_row(group, value).map(|(_, rows)| (group, rows))));
-        state.put(Table::State, key.to_vec(), value.to_vec());
+        state.put(Table::State, key, value);
         true
     })?;
-    state.put(Table::State, KEY_SALVAGED.to_vec(), Vec::new());
+    state.put(Table::State, KEY_SALVAGED, Vec::new());
     to.write(state)?;
     let mut salvage = Salvage { from, to, failures: 0 };
     for group in groups {
@@ -42,8 +42,8 @@ pub(super) fn copy(from: &dyn Kv, to: &dyn Kv, pending: &BTreeSet<Vec<u8>>) -> K
             salvage.group(group, rows)?;
         }
     }
-    for key in pending {
-        salvage.row(key.clone())?;
+    for (_, key, _) in pending.changes() {
+        salvage.row(key)?;
     }
     to.flush()
 }
@@ -59,7 +59,7 @@ impl Salvage<'_> {
         let (before, end) = (self.failures, rows.to.next());
         let (mut at, mut hidden_until) = (rows.from, Index::ZERO);
         while at < end {
-            if let Some(last) = self.row(log_key(group, at))? {
+            if let Some(last) = self.row(&log_key(group, at))? {
                 at = at.max(last).next();
             } else if at < hidden_until {
                 let may_probe = self.failures < FAILURES_MAX.min(before + GROUP_FAILURES_MAX);
@@ -78,8 +78,8 @@ impl Salvage<'_> {
     }
 
     /// Copies a log row, if it exists and is readable, and returns its last index.
-    fn row(&mut self, key: Vec<u8>) -> KvResult<Option<Index>> {
-        let read = readable(self.from.get(Table::Log, &key))?;
+    fn row(&mut self, key: &[u8]) -> KvResult<Option<Index>> {
+        let read = readable(self.from.get(Table::Log, key))?;
         self.failures += u64::from(read.is_none());
         let Some(value) = read.flatten() else { return Ok(None) };
         // Entry rows and references have it at the same offset.
@@ -135,7 +135,7 @@ pub(super) fn recount_archive(kv: &dyn Kv) -> Result<(), OpenError> {
             None => batch.delete(Table::State, key),
         }
     }
-    batch.delete(Table::State, KEY_SALVAGED.to_vec());
+    batch.delete(Table::State, KEY_SALVAGED);
     kv.write(batch)?;
     Ok(kv.flush()?)
 }

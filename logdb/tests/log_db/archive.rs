@@ -437,7 +437,7 @@ fn a_pass_that_is_dropped_half_way_leaves_no_reference_that_counts() {
             write(&mut host, &mut *log, batch);
         }
         let mut job = log.background_job().expect("a pass is due");
-        let done = (0..steps).any(|_| job.step(3000) == longboat_io::JobState::Done);
+        let done = (0..steps).any(|_| job.step(100) == longboat_io::JobState::Done);
         drop(job);
         // The next pass has other first entries to refer to, and then most of what it refers to goes.
         for to in [2, 12] {

@@ -131,7 +131,7 @@ fn a_store_opens_and_compacts_after_losing_a_whole_file() {
 fn an_archived_segment_whose_references_are_lost_is_freed_after_a_restart() {
     let mut host = three_groups(RealHost::new(KeyValue::RocksDb).keeping());
     // Only files of the log table have a filter.
-    flip(&host, b"fullfilter.", |_, _| 0);
+    flip(&host, b"partitionedfilter.", |_, _| 0);
     let (mut log, ..) = host.open().expect("opens");
     assert_eq!(lost(&*log, 2, 1..=1), [1]);
     compact(&mut host, &mut *log, 2, 2);

@@ -258,3 +258,45 @@ fn a_segment_made_for_a_large_record_is_no_pressure_while_it_is_written() {
     }
     assert!(log.stats().pressure_percent <= 50, "{:?}", log.stats());
 }
+
+/// An election storm: each of 150 groups votes or appends in every few records, and no job runs meanwhile.
+#[test]
+fn a_long_backlog_is_checkpointed_in_one_pass_of_few_steps() {
+    const GROUPS: u64 = 150;
+    const SEGMENTS: u64 = 200;
+    let mut host = SimHost::tiny(1);
+    host.config.settle_segments = 1;
+    let (mut log, _, _) = host.open().expect("opens");
+    let (mut term, mut tails) = (0, Vec::new());
+    while log.stats().segments < SEGMENTS {
+        term += 1;
+        let mut batch: Vec<_> = (0..10).map(|n| state(1 + (term * 10 + n) % GROUPS, hard(term, 1, 0))).collect();
+        if term % 50 == 0 {
+            // Leaders that never commit, in groups of their own, pin segments all along the journal.
+            tails.push(append(GROUPS + term, hard(term, 1, 0), 1, &[b"uncommitted"]));
+            batch.extend(tails.last().cloned());
+        }
+        write(&mut host, &mut *log, batch);
+    }
+    let (mut passes, mut steps, mut reports) = (0, 0, 0);
+    while log.stats().pressure_percent > 100 {
+        let before = log.stats().segments;
+        let mut job = log.background_job().expect("a pass is due");
+        steps += (1..).find(|_| job.step(16 << 10) == JobState::Done).expect("it ends");
+        drop(job);
+        passes += u32::from(log.stats().segments < before);
+        let pinned = log.pinned();
+        reports += u32::from(!pinned.is_empty());
+        let rewrites = tails.iter().filter(|tail| pinned.contains(&tail.group));
+        write(&mut host, &mut *log, rewrites.map(|tail| Update { cut_tail: Some(Index(1)), ..tail.clone() }).collect());
+    }
+    // One pass ends at the first pin. The footers have 5 KB each, and are read and merged.
+    assert!(passes <= 2 && reports == 1 && steps < SEGMENTS, "{passes} passes, {reports} reports, {steps} steps");
+    drop(log);
+    host.disk.power_loss();
+    let (log, _, groups) = host.open().expect("opens");
+    assert_eq!(groups.len(), GROUPS as usize + tails.len());
+    let (voters, leaders) = groups.split_at(GROUPS as usize);
+    assert!(voters.iter().all(|g| g.hard_state.term.0 > term - GROUPS / 10), "the last votes are kept");
+    assert!(leaders.iter().all(|g| read_all(&*log.reader(), g).len() == 1));
+}
