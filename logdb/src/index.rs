@@ -8,7 +8,7 @@
 use crate::codec::Rows;
 use crate::fold::is_stale_removal;
 use crate::journal::effect::Summaries;
-use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FooterIncarnation, FooterItem, FrameAt};
+use crate::journal::format::{FOOTER_ITEM_BYTES, FooterGroup, FooterIncarnation, FrameAt};
 use crate::journal::frame::Frame;
 use crate::journal::segment::Segment;
 use crate::{GroupState, ReadError, Record, Update};
@@ -21,50 +21,45 @@ use std::sync::Arc;
 /// Ends a chain of frames.
 const NO_FRAME: u32 = u32::MAX;
 
-/// The end of a span in the active segment, meaning the end of the log. Appends then need not touch the span, which is
-/// on the heap if the group has several.
-const OPEN: Index = Index(u64::MAX);
-
-/// Entries of one group in one segment, all of them live.
+/// Entries of one group in one sealed segment, all of them live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     /// The use number of the segment.
     pub(crate) segment: u64,
     pub(crate) lo: Index,
-    /// [`OPEN`] until the segment is sealed.
     pub(crate) hi: Index,
-    /// The group's items in the footer's list of frames, once sealed.
+    /// The group's items in the footer's list of frames.
     pub(crate) at: u32,
     pub(crate) count: u32,
 }
 
-/// A group's index state. The fields that every append touches come first and fill half a cache line.
+/// A group's index state. The fields that appends touch come first and fill a cache line.
 #[derive(Clone, Debug, Default)]
-#[repr(C, align(32))]
+#[repr(C, align(64))]
 pub(crate) struct Group {
+    pub(crate) id: GroupId,
     /// The largest commit index that a frame carried.
     pub(crate) commit: Index,
     pub(crate) last: Index,
     /// The use number of the segment that `newest` and `open` are about.
     touched: u64,
+    /// The entries from this one on are in that segment; zero if none is. They become a span when it is sealed.
+    open: Index,
     newest: u32,
-    /// The last span is of the active segment.
-    open: bool,
+    /// Counts truncations and resets, so that readers can detect them.
+    pub(crate) cuts: u32,
     /// Removed or quarantined: there is no replica here.
     pub(crate) removed: bool,
     /// Whether the group is in `LogIndex::dead_rows`.
     has_dead_rows: bool,
-    pub(crate) id: GroupId,
     /// The entries through this one are gone.
     pub(crate) start: Index,
     /// The entries after `start` through this one are in the key-value store.
     pub(crate) checkpointed: Index,
     /// The replica that is here, or was when the group was removed; zero when no bootstrap said so.
     pub(crate) replica: ReplicaId,
-    /// Ascending, contiguous, from the first entry that is not checkpointed to the last.
+    /// Ascending, contiguous, from the first entry that is not checkpointed to the last in a sealed segment.
     pub(crate) spans: SmallVec<[Span; 1]>,
-    /// Counts truncations and resets, so that readers can detect them.
-    pub(crate) cuts: u32,
 }
 
 impl Group {
@@ -73,9 +68,9 @@ impl Group {
         self.start.max(self.checkpointed)
     }
 
-    /// Whether uncommitted entries lie in this segment.
+    /// Whether uncommitted entries lie in this sealed segment.
     pub(crate) fn pins(&self, segment: u64) -> bool {
-        self.span(segment).is_some_and(|s| s.hi.min(self.last) > self.commit)
+        self.span(segment).is_some_and(|s| s.hi > self.commit)
     }
 
     /// Whether uncommitted entries lie in this segment or an older one.
@@ -194,8 +189,8 @@ pub(crate) struct LogIndex {
     /// The number of its use.
     writing: u64,
     frames: Vec<ActiveFrame>,
-    /// The groups with a frame in the active segment.
-    touched: Vec<u32>,
+    /// The groups with a frame in the active segment, and their slots.
+    touched: Vec<(GroupId, u32)>,
     /// The groups of whose rows in the key-value store some are not needed any more.
     dead_rows: Vec<GroupId>,
 }
@@ -300,10 +295,16 @@ impl LogIndex {
     fn touch(&mut self, slot: u32) -> &mut Group {
         let g = &mut self.groups[slot as usize];
         if g.touched != self.writing {
-            (g.touched, g.newest, g.open) = (self.writing, NO_FRAME, false);
-            self.touched.push(slot);
+            (g.touched, g.newest, g.open) = (self.writing, NO_FRAME, Index::ZERO);
+            self.touched.push((g.id, slot));
         }
         g
+    }
+
+    /// Brings the groups of these frames into the CPU cache. Here the misses overlap; in [`LogIndex::append`] each would
+    /// wait for the branches of the one before.
+    pub(crate) fn prefetch(&self, frames: &[Append]) {
+        std::hint::black_box(frames.iter().fold(0, |sum, frame| sum ^ self.groups[frame.slot as usize].touched));
     }
 
     /// Applies a plain append in the active segment.
@@ -327,8 +328,8 @@ impl LogIndex {
             return Err(format!("group {}: entries from {first} do not follow {}", g.id, g.last));
         }
         g.last = Index(g.last.0.saturating_add(u64::from(entries)));
-        if !std::mem::replace(&mut g.open, true) {
-            g.spans.push(Span { segment: self.writing, lo: first, hi: OPEN, at: 0, count: 0 });
+        if g.open.is_zero() {
+            g.open = first;
         }
         let at = FrameAt { first, offset, length };
         let previous = std::mem::replace(&mut g.newest, self.frames.len() as u32);
@@ -395,47 +396,37 @@ impl LogIndex {
         incarnations: &[FooterIncarnation],
         out: &mut [u8],
     ) -> FooterBody {
-        let mut slots = self.touched.clone();
-        slots.sort_unstable_by_key(|&s| self.groups[s as usize].id);
-        // Per slot the number of its frames, then where the next one of them goes.
-        let mut next = vec![0u32; self.groups.len()];
+        let mut touched = self.touched.clone();
+        touched.sort_unstable_by_key(|(id, _)| *id);
+        // Per slot, the items of the list that are placed.
+        let mut lists = vec![0..0u32; self.groups.len()];
         for frame in &self.frames {
-            next[frame.slot as usize] += 1;
+            lists[frame.slot as usize].end += 1;
         }
-        let mut starts = Vec::with_capacity(slots.len());
         let mut end = 0;
-        for &slot in &slots {
-            starts.push(end);
-            end += std::mem::replace(&mut next[slot as usize], end);
+        for &(_, slot) in &touched {
+            end += std::mem::replace(&mut lists[slot as usize], end..end).end;
         }
         let items = out.as_chunks_mut::<FOOTER_ITEM_BYTES>().0;
-        let (listed, placed) = items[..slots.len() + self.frames.len()].split_at_mut(slots.len());
-        let first_of = |slot: u32| starts[slots.partition_point(|&s| self.groups[s as usize].id < self.id(slot))];
-        let mut overwritten = false;
+        let (listed, placed) = items[..touched.len() + self.frames.len()].split_at_mut(touched.len());
         for frame in &self.frames {
-            let mut to = next[frame.slot as usize];
-            let covers = |placed: &FooterItem| FrameAt::decode(placed).first >= frame.at.first;
-            // A frame supersedes those that start at or after its first entry. This is rare, so the group's start is
-            // looked up only then. Items before that start belong to another group and may be uninitialized.
-            if to > 0 && covers(&placed[to as usize - 1]) {
-                let start = first_of(frame.slot);
-                while to > start && covers(&placed[to as usize - 1]) {
-                    to -= 1;
-                    overwritten = true;
-                }
+            let list = &mut lists[frame.slot as usize];
+            // A frame supersedes those that start at or after its first entry.
+            while list.start < list.end && FrameAt::decode(&placed[list.end as usize - 1]).first >= frame.at.first {
+                list.end -= 1;
             }
-            placed[to as usize] = frame.at.encode();
-            next[frame.slot as usize] = to + 1;
+            placed[list.end as usize] = frame.at.encode();
+            list.end += 1;
         }
-        let mut groups = Vec::with_capacity(slots.len());
+        let mut groups = Vec::with_capacity(touched.len());
         let mut at = 0;
-        for ((&slot, start), listed) in slots.iter().zip(starts).zip(listed) {
-            let (from, to) = (start as usize, next[slot as usize] as usize);
-            if overwritten {
+        for (&(group, slot), listed) in touched.iter().zip(listed) {
+            let list = &lists[slot as usize];
+            if list.start != at {
                 // Close the gaps left by superseded frames.
-                placed.copy_within(from..to, at as usize);
+                placed.copy_within(list.start as usize..list.end as usize, at as usize);
             }
-            let footer = FooterGroup { group: self.id(slot), at, count: (to - from) as u32 };
+            let footer = FooterGroup { group, at, count: list.end - list.start };
             *listed = footer.encode();
             groups.push((slot, footer));
             at += footer.count;
@@ -445,27 +436,24 @@ impl LogIndex {
             out[length..length + bytes.len()].copy_from_slice(bytes);
             length += bytes.len();
         };
-        let summaries = summaries.encode(slots.into_iter());
-        put(&summaries);
+        summaries.encode(touched.iter().map(|(_, slot)| *slot), &mut put);
         incarnations.iter().for_each(|incarnation| put(&incarnation.encode()));
-        FooterBody { groups, frames, summary_bytes: summaries.len(), length }
+        FooterBody { groups, frames, summary_bytes: summaries.bytes(), length }
     }
 
-    fn id(&self, slot: u32) -> GroupId {
-        self.groups[slot as usize].id
-    }
-
-    /// Points the active segment's spans at its footer.
+    /// Turns the active segment's entries into spans that point at its footer.
     pub(crate) fn sealed(&mut self, body: &FooterBody) {
         let segment = self.writing;
-        for (slot, footer) in &body.groups {
-            let g = &mut self.groups[*slot as usize];
-            if let Some(s) = g.spans.last_mut().filter(|s| s.segment == segment) {
-                (s.hi, s.at, s.count) = (g.last, footer.at, footer.count);
-                if s.lo > s.hi {
-                    // Compacted to its end.
-                    g.spans.pop();
+        for &(slot, FooterGroup { at, count, .. }) in &body.groups {
+            let g = &mut self.groups[slot as usize];
+            let lo = std::mem::take(&mut g.open);
+            // The entries may have been compacted to their end.
+            if g.touched == segment && !lo.is_zero() && lo <= g.last {
+                if g.spans.len() == g.spans.capacity() {
+                    // Doubling would leave room for 16 spans in every group of a journal with 9 segments.
+                    g.spans.reserve_exact(g.spans.len() / 2 + 1);
                 }
+                g.spans.push(Span { segment, lo, hi: g.last, at, count });
             }
         }
     }
@@ -482,14 +470,14 @@ impl LogIndex {
         if lo <= g.checkpointed {
             return Ok(Location::Kv(hi.min(g.checkpointed)));
         }
-        let span = g.spans[g.spans.partition_point(|s| s.hi < lo)];
+        let Some(span) = g.spans.get(g.spans.partition_point(|s| s.hi < lo)) else {
+            assert!(!g.open.is_zero() && g.open <= lo, "group {id}: entry {lo} is in no segment: {g:?}");
+            let segment = self.segment(self.writing).expect("the active segment is live");
+            return Ok(Location::Frames { segment, frames: self.active_frames(g, lo), hi });
+        };
         assert!(span.lo <= lo, "group {id}: entry {lo} is in no segment: {:?}", g.spans);
         let segment = self.segment(span.segment).expect("a span's segment is live");
-        let span = Span { hi: hi.min(span.hi), ..span };
-        if segment.sealed.get().is_some() {
-            return Ok(Location::Footer { segment, span });
-        }
-        Ok(Location::Frames { segment, frames: self.active_frames(g, lo), hi: span.hi })
+        Ok(Location::Footer { segment, span: Span { hi: hi.min(span.hi), ..*span } })
     }
 
     pub(crate) fn segment(&self, use_number: u64) -> Option<Arc<Segment>> {
@@ -505,6 +493,9 @@ impl LogIndex {
             let count = g.spans.partition_point(|s| s.segment <= through);
             if let Some(last) = g.spans.drain(..count).next_back() {
                 g.checkpointed = last.hi;
+            }
+            if g.spans.is_empty() {
+                g.spans.shrink_to_fit();
             }
         }
     }
@@ -545,10 +536,12 @@ impl LogIndex {
                 if s.lo != next {
                     return Err(format!("group {}: entries from {next} to {} are missing", g.id, s.lo.prev()));
                 }
-                next = s.hi.min(g.last).next();
+                next = s.hi.next();
             }
-            if next <= g.last {
-                return Err(format!("group {}: entries from {next} to {} are missing", g.id, g.last));
+            let is_open = g.touched == self.writing && !g.open.is_zero();
+            let located = if is_open { g.open } else { g.last.next() };
+            if next < located {
+                return Err(format!("group {}: entries from {next} to {} are missing", g.id, located.prev()));
             }
         }
         Ok(())
@@ -577,7 +570,7 @@ fn apply_reset(dead_rows: &mut Vec<GroupId>, g: &mut Group, reset: &Reset) -> bo
         (g.commit, g.replica) = (Index::ZERO, replica);
     }
     g.spans.clear();
-    g.open = false;
+    g.open = Index::ZERO;
     g.cuts = g.cuts.wrapping_add(1);
     if rows_died {
         note(dead_rows, g);
@@ -594,16 +587,20 @@ fn cut(g: &mut Group, from: Index) {
     g.checkpointed = g.checkpointed.min(g.last);
     while g.spans.last().is_some_and(|s| s.lo > g.last) {
         g.spans.pop();
-        // The one that is open is the last one.
-        g.open = false;
     }
-    if let Some(s) = g.spans.last_mut().filter(|s| s.hi != OPEN) {
+    if g.open > g.last {
+        g.open = Index::ZERO;
+    }
+    if let Some(s) = g.spans.last_mut() {
         s.hi = s.hi.min(g.last);
     }
 }
 
 fn compact(g: &mut Group, to: Index) {
     g.start = g.start.max(to);
+    if !g.open.is_zero() {
+        g.open = g.open.max(g.start.next());
+    }
     let gone = g.spans.partition_point(|s| s.hi <= g.start);
     g.spans.drain(..gone);
     if let Some(s) = g.spans.first_mut() {
@@ -664,13 +661,13 @@ mod tests {
         begin(&mut index, 1);
         append(&mut index, &mut summaries, 1, 10);
         append(&mut index, &mut summaries, 11, 5);
-        let g = &index.groups[0];
-        assert!(g.pins(1), "entries after {} are not committed", g.commit);
-        change(&mut index, Change { commit: Index(15), ..Change::default() });
-        assert!(!index.groups[0].pins(1));
         seal(&mut index, &summaries);
         assert_eq!(spans(&index), [(1, 1, 15)]);
+        let g = &index.groups[0];
+        assert!(g.pins(1), "entries after {} are not committed", g.commit);
         begin(&mut index, 2);
+        change(&mut index, Change { commit: Index(15), ..Change::default() });
+        assert!(!index.groups[0].pins(1));
         append(&mut index, &mut summaries, 16, 5);
         // Into the segment before: what was open is gone, and what comes next begins another.
         change(&mut index, Change { cut_tail: Some(Index(14)), ..Change::default() });
@@ -690,7 +687,6 @@ mod tests {
         append(&mut index, &mut summaries, 1, 10);
         change(&mut index, Change { commit: Index(10), compact_to: Some(Index(10)), ..Change::default() });
         index.check().expect("nothing is kept");
-        assert!(!index.groups[0].pins(1));
         let mut other = index.groups[0].clone();
         append(&mut index, &mut summaries, 11, 2);
         index.check().expect("every entry has a place");

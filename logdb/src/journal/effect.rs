@@ -290,15 +290,15 @@ impl Summaries {
         *self.place(slot) = self.all.len() as u32;
     }
 
-    /// The summaries of these groups, back to back.
-    pub(crate) fn encode(&self, slots: impl Iterator<Item = u32>) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.bytes);
-        let mut closed = self.closed.open();
+    /// Passes on the summaries of these groups, in order.
+    pub(crate) fn encode(&self, slots: impl Iterator<Item = u32>, mut put: impl FnMut(&[u8])) {
+        let (mut closed, mut bytes) = (self.closed.open(), Vec::new());
         for slot in slots {
             let place = self.places[slot as usize].checked_sub(1).expect("a listed group has a frame in the segment");
-            self.all[place as usize].encode(&mut closed, &mut out);
+            bytes.clear();
+            self.all[place as usize].encode(&mut closed, &mut bytes);
+            put(&bytes);
         }
-        out
     }
 }
 
@@ -370,7 +370,8 @@ mod tests {
                 for effect in &life[from..to] {
                     folded.apply(effect).expect("valid");
                 }
-                let bytes = summaries.encode(std::iter::once(7));
+                let mut bytes = Vec::new();
+                summaries.encode(std::iter::once(7), |part| bytes.extend(part));
                 assert_eq!(bytes.len(), summaries.bytes(), "effects {from}..{to}");
                 for effect in taken(&bytes) {
                     joined.apply(&effect).unwrap_or_else(|e| panic!("{from}..{to}: {e}"));

@@ -22,7 +22,7 @@ use crate::shared::Shared;
 use crate::{Record, Seq, Update};
 use longboat_io::DiskFile;
 use longboat_raft::{GroupId, Index, ReplicaId, Run, sometimes};
-use parking_lot::RwLockUpgradableReadGuard;
+use parking_lot::RwLock;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -95,18 +95,11 @@ struct Gathered {
 struct Slot {
     group: GroupId,
     tail: Tail,
-    /// The slot that followed this one last time. Groups tend to be written in the same order, so this prediction
-    /// usually avoids a hash lookup and its cache miss.
-    next: u32,
 }
 
 impl Slot {
     fn of(g: &Group) -> Self {
-        Self {
-            group: g.id,
-            tail: Tail { start: g.start, last: g.last, removed: g.removed, replica: g.replica },
-            next: 0,
-        }
+        Self { group: g.id, tail: Tail { start: g.start, last: g.last, removed: g.removed, replica: g.replica } }
     }
 }
 
@@ -114,13 +107,11 @@ impl Slot {
 #[derive(Debug, Default)]
 struct SlotTable {
     slots: Vec<Slot>,
-    /// The slot of the last update.
-    last: u32,
 }
 
 impl SlotTable {
     fn of(index: &LogIndex) -> Self {
-        Self { slots: index.groups.iter().map(Slot::of).collect(), last: 0 }
+        Self { slots: index.groups.iter().map(Slot::of).collect() }
     }
 
     /// Follows [`LogIndex::release_slots`], keeping the tails of `pending` frames, which the index has not seen yet.
@@ -136,20 +127,23 @@ impl SlotTable {
         }
     }
 
-    /// Returns a group's slot, assigning one if needed.
-    fn slot(&mut self, index: &mut RwLockUpgradableReadGuard<'_, LogIndex>, group: GroupId) -> u32 {
-        let guess = self.slots.get(self.last as usize).map_or(0, |entry| entry.next);
-        if self.slots.get(guess as usize).is_some_and(|entry| entry.group == group) {
-            self.last = guess;
-            return guess;
+    /// Sets the slots of the gathered frames, assigning new ones if needed, and checks their updates.
+    ///
+    /// With many groups every table access misses the CPU cache. The misses overlap if each table has its own loop.
+    fn admit(&mut self, index: &RwLock<LogIndex>, gathered: &mut Gathered) {
+        let Gathered { batches, frames, .. } = gathered;
+        let mut index = index.upgradable_read();
+        for (update, frame) in batches.iter().flatten().zip(&mut *frames) {
+            frame.slot = index.slot(update.group).unwrap_or_else(|| {
+                let slot = index.with_upgraded(|index| index.slot_or_insert(update.group));
+                self.slots.push(Slot::of(&index.groups[slot as usize]));
+                slot
+            });
         }
-        let slot = index.slot(group).unwrap_or_else(|| index.with_upgraded(|index| index.slot_or_insert(group)));
-        if slot as usize == self.slots.len() {
-            self.slots.push(Slot::of(&index.groups[slot as usize]));
+        drop(index);
+        for (update, frame) in batches.iter().flatten().zip(&*frames) {
+            check_update(&mut self.slots[frame.slot as usize].tail, update);
         }
-        self.slots[self.last as usize].next = slot;
-        self.last = slot;
-        slot
     }
 }
 
@@ -354,7 +348,6 @@ impl Writer {
 
     /// Takes the batches of the next record off the queue. Empty batches are durable with what comes before them.
     fn gather(&mut self) -> bool {
-        let mut index = self.shared.index.upgradable_read();
         while let Some(batch) = self.queue.front_mut() {
             let g = &mut self.gathered;
             if g.bytes >= self.shared.record_bytes_max {
@@ -367,13 +360,11 @@ impl Writer {
                 if !g.frames.is_empty() && g.bytes + length + DIRECTORY_ITEM_BYTES > self.shared.record_bytes_max {
                     break;
                 }
-                let slot = self.slots.slot(&mut index, update.group);
-                check_update(&mut self.slots.slots[slot as usize].tail, update);
                 if !Change::is_plain(update) {
                     g.changes.push((g.frames.len() as u32, Change::from(update)));
                 }
                 g.frames.push(Append {
-                    slot,
+                    slot: 0,
                     offset: 0,
                     length: length as u32,
                     entries: index::entries(update),
@@ -395,13 +386,13 @@ impl Writer {
             g.through = batch.seq;
             g.batches.push(batch.updates);
         }
-        drop(index);
         if self.gathered.frames.is_empty() {
             self.durable = self.durable.max(self.gathered.through);
             self.gathered.batches.clear();
             self.gathered.seal = std::mem::take(&mut self.seal_wanted);
             return self.gathered.seal;
         }
+        self.slots.admit(&self.shared.index, &mut self.gathered);
         self.seal_wanted = false;
         true
     }
@@ -424,8 +415,10 @@ impl Writer {
             frame::encode(update, seed, bytes);
             *item = DirectoryItem { group: update.group, offset, length }.encode();
             frame.offset = self.active.position as u32 + offset;
-            self.summaries.add_update(frame.slot, update);
             (rest, offset) = (after, offset + length);
+        }
+        for (update, frame) in batches.iter().flatten().zip(&*frames) {
+            self.summaries.add_update(frame.slot, update);
         }
         // Zero the padding, which still holds an earlier write.
         rest.fill(0);
@@ -450,6 +443,7 @@ impl Writer {
 
     fn record_durable(&mut self) {
         let mut index = self.shared.index.write();
+        index.prefetch(&self.gathered.frames);
         let mut changes = self.gathered.changes.drain(..).peekable();
         for (n, frame) in self.gathered.frames.iter().enumerate() {
             let done = match changes.next_if(|(at, _)| *at == n as u32) {
