@@ -45,6 +45,8 @@ pub(crate) struct FilePool {
     space_low: AtomicBool,
     /// Moving average of the record size.
     record_bytes: AtomicU64,
+    /// Bytes of records since the last call of [`FilePool::take_written_bytes`].
+    written_bytes: AtomicU64,
 }
 
 /// The files of the journal.
@@ -72,6 +74,7 @@ impl FilePool {
             starved: AtomicBool::new(false),
             space_low: AtomicBool::new(false),
             record_bytes: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
         }
     }
 
@@ -114,10 +117,11 @@ impl FilePool {
     /// Takes a free file or creates one, even above the size limit, because stopping would be worse.
     pub(crate) fn take_file(&self, capacity: u64) -> io::Result<Arc<SegmentFile>> {
         let mut files = self.files.lock();
-        let usable = |f: &mut Arc<SegmentFile>| f.capacity >= capacity && Arc::get_mut(f).is_some();
-        let filled = files.free.iter_mut().position(|f| f.is_filled() && usable(f));
-        if let Some(at) = filled.or_else(|| files.free.iter_mut().position(usable)) {
-            return Ok(files.free.remove(at));
+        if let Some(at) = most_filled(&mut files, |file| file.capacity >= capacity) {
+            let mut file = files.free.remove(at);
+            drop(files);
+            Arc::get_mut(&mut file).expect("nobody else held it in the list").stop_filling();
+            return Ok(file);
         }
         let file = self.create_file(files, capacity.max(self.segment_bytes))?;
         Ok(Arc::new(file))
@@ -187,6 +191,12 @@ impl FilePool {
         let before = self.record_bytes.load(Ordering::Relaxed);
         // The writer is the only one that changes it.
         self.record_bytes.store((before * (WINDOW - 1) + bytes) / WINDOW, Ordering::Relaxed);
+        self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// The bytes of records since the last call.
+    pub(crate) fn take_written_bytes(&self) -> u64 {
+        self.written_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Whether zero-filling is worthwhile and a file can be taken for it, leaving another one free.
@@ -285,7 +295,13 @@ fn unfilled(files: &mut Files) -> Option<usize> {
     if files.free.len() < 2 {
         return None;
     }
-    files.free.iter_mut().position(|f| !f.is_filled() && Arc::get_mut(f).is_some())
+    most_filled(files, |file| !file.is_filled())
+}
+
+/// The position of the first free file that lacks the fewest zeros, among those that suit and that no reader holds.
+fn most_filled(files: &mut Files, suits: impl Fn(&SegmentFile) -> bool) -> Option<usize> {
+    let free = files.free.iter_mut().enumerate().filter_map(|(at, file)| Some((at, &*Arc::get_mut(file)?)));
+    free.filter(|(_, file)| suits(file)).min_by_key(|(_, file)| file.unfilled_bytes()).map(|(at, _)| at)
 }
 
 /// A delay measured in polls for background work.

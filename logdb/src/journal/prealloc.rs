@@ -2,8 +2,11 @@
 //!
 //! Syncing a write to reserved blocks makes the file system mark them as written and commit its metadata. That takes as
 //! long as the write, and many times longer while the file system is busy with other commits. Syncing an overwrite only
-//! flushes data. Files are therefore zero-filled with large direct writes and one commit per file, which costs a third
-//! of what it saves.
+//! flushes data. Files are therefore zero-filled with direct writes and one commit per file.
+//!
+//! A sync of the journal waits for all the zeros that the device has accepted before it. Filling a file at full speed
+//! therefore stalls the writer for tens of milliseconds, many times. Instead, each poll for background work fills a
+//! little more than the writer has written since the previous one.
 //!
 //! Files are not filled while records are large: the few commits per file cost little, and zeros would be half of all
 //! bytes written.
@@ -14,16 +17,23 @@
 //! Invariant: a file being filled is off the free list, so the writer cannot take it. At least one other file is free
 //! at that point, and another is created if the writer takes that one.
 
+use crate::journal::format::padded;
 use crate::journal::segment::SegmentFile;
 use crate::shared::Shared;
 use longboat_io::{Job, JobState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Makes and fills files until enough are ready, a step at a time.
+/// The fewest and the most bytes that a job fills. It fills the most if the writer is idle.
+const FILL_BYTES_MIN: u64 = 64 << 10;
+const FILL_BYTES_MAX: u64 = 1 << 20;
+
+/// Makes a file if one is wanted, and fills a part of one.
 pub(crate) struct PreallocJob {
     shared: Arc<Shared>,
     file: Option<SegmentFile>,
+    /// The bytes that are left to fill.
+    fill_bytes: u64,
     /// Whether the ballast is still to be restored.
     ballast: bool,
 }
@@ -33,10 +43,16 @@ pub(crate) struct PreallocJob {
 pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
     let (pool, ballast) = (&shared.pool, shared.space.wants_ballast());
     let due = (pool.may_prepare() && (pool.wants_file() || pool.wants_trim())) || pool.has_unfilled() || ballast;
-    if !due || shared.prealloc_running.swap(true, Ordering::AcqRel) {
+    // Only the writer's thread sets it.
+    if shared.prealloc_running.load(Ordering::Acquire) {
         return None;
     }
-    Some(PreallocJob { shared: Arc::clone(shared), file: None, ballast })
+    let fill_bytes = match pool.take_written_bytes() {
+        0 => FILL_BYTES_MAX,
+        written => padded(written + written / 4).clamp(FILL_BYTES_MIN, FILL_BYTES_MAX),
+    };
+    shared.prealloc_running.store(due, Ordering::Release);
+    due.then(|| PreallocJob { shared: Arc::clone(shared), file: None, fill_bytes, ballast })
 }
 
 impl Job for PreallocJob {
@@ -56,22 +72,24 @@ impl Job for PreallocJob {
             self.file = self.shared.pool.take_unfilled();
         }
         let Some(file) = &mut self.file else { return JobState::Done };
-        if let Err(error) = file.fill(budget as u64) {
+        let bytes = padded(budget.max(1) as u64).min(self.fill_bytes).min(file.unfilled_bytes());
+        self.fill_bytes -= bytes;
+        if let Err(error) = file.fill(bytes) {
             // The file is still usable, only slower on first use.
             tracing::warn!(%error, "failed to zero-fill a journal segment; its first use will be slower");
             file.set_filled();
+            file.stop_filling();
         }
         if file.is_filled() {
             self.release();
         }
-        JobState::Again
+        if self.fill_bytes == 0 { JobState::Done } else { JobState::Again }
     }
 }
 
 impl PreallocJob {
     fn release(&mut self) {
-        if let Some(mut file) = self.file.take() {
-            file.stop_filling();
+        if let Some(file) = self.file.take() {
             self.shared.pool.release(file);
         }
     }

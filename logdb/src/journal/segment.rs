@@ -156,7 +156,11 @@ impl SegmentFile {
     }
 
     pub(crate) fn is_filled(&self) -> bool {
-        self.filled_to.load(Ordering::Relaxed) >= self.capacity
+        self.unfilled_bytes() == 0
+    }
+
+    pub(crate) fn unfilled_bytes(&self) -> u64 {
+        self.capacity.saturating_sub(self.filled_to.load(Ordering::Relaxed))
     }
 
     /// Marks the file as needing no zero-filling, because it was used or filling failed.
@@ -187,7 +191,7 @@ impl SegmentFile {
         Ok(buf.into())
     }
 
-    /// Prefetches the whole file.
+    /// Announces that the whole file will be read in order.
     pub(crate) fn will_read(&self) {
         // The read itself reports any error.
         if let Ok(file) = self.handle() {

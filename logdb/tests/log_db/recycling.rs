@@ -146,6 +146,22 @@ fn the_journal_grows_into_files_that_were_written_ahead() {
 }
 
 #[test]
+fn zeros_are_written_at_the_pace_of_the_records() {
+    const SEGMENT_BYTES: u64 = 2 << 20;
+    let mut host = SimHost::new(6);
+    (host.config.segment_bytes, host.config.journal_bytes_max) = (SEGMENT_BYTES, 100 * SEGMENT_BYTES);
+    let (mut log, _, _) = host.open().expect("opens");
+    let mut jobs = 0;
+    for i in 1..=100 {
+        write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 100_000]])]);
+        jobs += u32::from(housekeep(&mut *log));
+    }
+    // Filling each file at once would take five jobs.
+    let stats = log.stats();
+    assert!(jobs > 60 && stats.segments >= 5 && stats.unfilled_segments == 0, "{jobs} jobs, {stats:?}");
+}
+
+#[test]
 fn a_job_that_is_dropped_half_way_leaves_nothing_behind() {
     let mut host = SimHost::new(5);
     let (mut log, _, _) = host.open().expect("opens");
