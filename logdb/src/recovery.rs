@@ -232,14 +232,10 @@ pub(crate) fn replay(
         )));
     };
     let mut candidate = unused.remove(&first).expect("just found");
-    candidate.file.will_read();
     let mut bytes = 0;
     let header = loop {
         let Candidate { header, file } = candidate;
-        if let Some((_, next)) = unused.range(header.use_number..).next() {
-            // Prefetch the likely next segment while this one is replayed.
-            next.file.will_read();
-        }
+        file.will_read();
         bytes += file.capacity;
         // There were more uses by then than files.
         sometimes!(header.use_number >= found.next_number, "recycled-segment-replayed");

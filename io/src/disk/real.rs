@@ -232,8 +232,9 @@ impl DiskFile for RealFile {
     }
 
     fn will_read(&self) {
-        // Only a hint: the read itself reports any error.
-        let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::WillNeed);
+        // Only a hint: the read itself reports any error. `WillNeed` fetches no more than one request's worth, and
+        // repeating it is slower than this, because it uses small pages.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, Advice::Sequential);
     }
 
     fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
