@@ -146,6 +146,22 @@ fn the_journal_grows_into_files_that_were_written_ahead() {
 }
 
 #[test]
+fn zeros_are_written_at_the_pace_of_the_records() {
+    const SEGMENT_BYTES: u64 = 2 << 20;
+    let mut host = SimHost::new(6);
+    (host.config.segment_bytes, host.config.journal_bytes_max) = (SEGMENT_BYTES, 100 * SEGMENT_BYTES);
+    let (mut log, _, _) = host.open().expect("opens");
+    let mut jobs = 0;
+    for i in 1..=100 {
+        write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 100_000]])]);
+        jobs += u32::from(housekeep(&mut *log));
+    }
+    // Filling each file at once would take five jobs.
+    let stats = log.stats();
+    assert!(jobs > 60 && stats.segments >= 5 && stats.unfilled_segments == 0, "{jobs} jobs, {stats:?}");
+}
+
+#[test]
 fn a_job_that_is_dropped_half_way_leaves_nothing_behind() {
     let mut host = SimHost::new(5);
     let (mut log, _, _) = host.open().expect("opens");
@@ -257,4 +273,46 @@ fn a_segment_made_for_a_large_record_is_no_pressure_while_it_is_written() {
         housekeep(&mut *log);
     }
     assert!(log.stats().pressure_percent <= 50, "{:?}", log.stats());
+}
+
+/// An election storm: each of 150 groups votes or appends in every few records, and no job runs meanwhile.
+#[test]
+fn a_long_backlog_is_checkpointed_in_one_pass_of_few_steps() {
+    const GROUPS: u64 = 150;
+    const SEGMENTS: u64 = 200;
+    let mut host = SimHost::tiny(1);
+    host.config.settle_segments = 1;
+    let (mut log, _, _) = host.open().expect("opens");
+    let (mut term, mut tails) = (0, Vec::new());
+    while log.stats().segments < SEGMENTS {
+        term += 1;
+        let mut batch: Vec<_> = (0..10).map(|n| state(1 + (term * 10 + n) % GROUPS, hard(term, 1, 0))).collect();
+        if term % 50 == 0 {
+            // Leaders that never commit, in groups of their own, pin segments all along the journal.
+            tails.push(append(GROUPS + term, hard(term, 1, 0), 1, &[b"uncommitted"]));
+            batch.extend(tails.last().cloned());
+        }
+        write(&mut host, &mut *log, batch);
+    }
+    let (mut passes, mut steps, mut reports) = (0, 0, 0);
+    while log.stats().pressure_percent > 100 {
+        let before = log.stats().segments;
+        let mut job = log.background_job().expect("a pass is due");
+        steps += (1..).find(|_| job.step(16 << 10) == JobState::Done).expect("it ends");
+        drop(job);
+        passes += u32::from(log.stats().segments < before);
+        let pinned = log.pinned();
+        reports += u32::from(!pinned.is_empty());
+        let rewrites = tails.iter().filter(|tail| pinned.contains(&tail.group));
+        write(&mut host, &mut *log, rewrites.map(|tail| Update { cut_tail: Some(Index(1)), ..tail.clone() }).collect());
+    }
+    // One pass ends at the first pin. The footers have 5 KB each, and are read and merged.
+    assert!(passes <= 2 && reports == 1 && steps < SEGMENTS, "{passes} passes, {reports} reports, {steps} steps");
+    drop(log);
+    host.disk.power_loss();
+    let (log, _, groups) = host.open().expect("opens");
+    assert_eq!(groups.len(), GROUPS as usize + tails.len());
+    let (voters, leaders) = groups.split_at(GROUPS as usize);
+    assert!(voters.iter().all(|g| g.hard_state.term.0 > term - GROUPS / 10), "the last votes are kept");
+    assert!(leaders.iter().all(|g| read_all(&*log.reader(), g).len() == 1));
 }
