@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair check test verify plants models compat chaos fuzz lint fmt bench bench-report setup
+.PHONY: help demo demo-repair check test verify plants models compat chaos fuzz lint fmt bench bench-report bench-compare setup
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -13,7 +13,7 @@ BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
 
 help: ## list the targets
 	@echo "Longboat: a multi-group Raft engine. The first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: setup ## kill hosts of a 3-host, 64-group cluster under load; check that no acknowledged write is lost
 	@scripts/cargo.sh build --bin demo --bin sharded_kv
@@ -58,11 +58,14 @@ fmt: ## format the Rust and Python code
 	@scripts/lint.sh format
 
 # Built with -p on purpose: a workspace build enables the simulator's coverage counters in the engine.
-bench: setup ## measure this machine, then run every load scenario: under six minutes
+bench: setup ## measure this machine, then run every load scenario: about ten minutes
 	@cargo run --locked --release -p longboat-bench -- all
 
-bench-report: setup ## the same, written to docs/bench with a plot
+bench-report: setup ## the same, written to docs/bench with plots
 	@cargo run --locked --release -p longboat-bench -- all --out docs/bench
+
+bench-compare: ## compare with dragonboat (needs Go 1.23): about 30 minutes; ARGS=--help lists the options
+	@scripts/bench-compare.sh $(ARGS)
 
 setup:
 	@scripts/setup.sh

@@ -7,18 +7,18 @@ export RUFF_NO_CACHE=true
 if [ "${1:-}" = format ]; then
     cargo fmt --all
     cargo fmt --manifest-path fuzz/Cargo.toml
-    exec "$venv/bin/ruff" format compat
+    exec "$venv/bin/ruff" format compat benches/compare
 fi
 
 step "format"
 cargo fmt --all --check
 cargo fmt --manifest-path fuzz/Cargo.toml --check
-"$venv/bin/ruff" format --check compat
+"$venv/bin/ruff" format --check compat benches/compare
 
 step "scripts"
 shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
-"$venv/bin/ruff" check compat
-"$venv/bin/mypy" --strict --cache-dir "$cache/mypy" compat
+"$venv/bin/ruff" check compat benches/compare
+"$venv/bin/mypy" --strict --cache-dir "$cache/mypy" compat benches/compare
 
 step "clippy"
 with_progress scripts/clippy.sh --locked --release --workspace --all-targets

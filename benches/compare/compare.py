@@ -1,0 +1,225 @@
+"""Compares longboat-bench with dragonboat, with another build of longboat-bench, or with both.
+
+The systems take turns, so that a drift of the machine affects all of them. Each figure is the median of the runs. All
+systems run their hosts in one process over loopback TCP, with fsync on and no snapshots. Dragonboat's figures are those
+of its faster log store in each run.
+"""
+
+import argparse
+import json
+import math
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+RUN_TIMEOUT_S = 300  # beyond the warm-up and the measurement
+WARMUP_S = 3
+TAN_GROUPS_MAX = 100  # dragonboat's tan store preallocates 64 MB per replica
+PEER_GROUPS_MAX = 1_000  # the peer's settings were tuned up to here
+PEER_ENVIRONMENT = {"GOGC": "400"}  # trades memory for dragonboat's best throughput
+
+
+@dataclass(frozen=True)
+class Case:
+    """A load: independent clients, or `inflight` requests per group."""
+
+    groups: int
+    payload: int = 128
+    clients: int = 0
+    inflight: int = 0
+    reads: int = 0
+    hosts: int = 3
+
+    @property
+    def name(self) -> str:
+        load = f"{self.clients:,} clients" if self.clients else f"batch calls, {self.inflight:,} in flight each"
+        parts = [f"{self.groups:,} group{'s' * (self.groups > 1)}", load, f"{self.payload:,} B"]
+        return ", ".join(
+            parts + [f"{self.reads} % reads"] * (self.reads > 0) + [f"{self.hosts} hosts"] * (self.hosts > 3)
+        )
+
+    def flags(self, dash: str) -> list[str]:
+        names = ["groups", "payload", "reads", "clients" if self.clients else "inflight"] + ["hosts"] * (self.hosts > 3)
+        return [f"{dash}{name}={getattr(self, name)}" for name in names]
+
+
+SECTIONS = {
+    "Independent clients: single calls on all sides": [
+        Case(1_000, clients=256),
+        Case(1_000, clients=4_096),
+        Case(1_000, clients=256, reads=95),
+        Case(1_000, clients=16),
+        Case(1, clients=256),
+        Case(1_000, clients=256, hosts=25),
+        Case(10_000, clients=256),
+        Case(30_000, clients=256),
+        Case(100_000, clients=256),
+    ],
+    "Deep queues: Longboat makes batch calls, dragonboat single calls": [
+        Case(1, 16, inflight=1),
+        Case(1, 16, inflight=2_048),
+        Case(1, 1_024, inflight=2_048),
+        Case(48, 16, inflight=2_048),
+        Case(48, 16, inflight=256),
+        Case(48, 128, inflight=256),
+        Case(48, 1_024, inflight=256),
+        Case(1_000, 16, inflight=16),
+        Case(1_000, 16, inflight=128),
+        Case(48, 16, inflight=256, reads=100),
+        Case(1_000, 16, inflight=16, reads=100),
+    ],
+}
+
+
+@dataclass(frozen=True)
+class Figures:
+    """The result of a run. If no request completed, its cost and latency are infinite."""
+
+    per_s: float
+    core_us: float
+    p50_ms: float
+    p99_ms: float
+    peak_mb: float
+    errors: float
+
+    @staticmethod
+    def parse(line: str) -> "Figures":
+        report = json.loads(line)
+        per_s = report["proposals_per_s"] + report["reads_per_s"]
+        costs = [report["cpu_us_per_op"], report["p50_us"] / 1e3, report["p99_us"] / 1e3] if per_s else [math.inf] * 3
+        return Figures(per_s, costs[0], costs[1], costs[2], report["peak_rss_mb"], report["errors"])
+
+    @staticmethod
+    def median(runs: list["Figures"]) -> "Figures":
+        return Figures(
+            *(statistics.median(values) for values in zip(*(vars(run).values() for run in runs), strict=True))
+        )
+
+
+class RunError(Exception):
+    """A load generator gave no result."""
+
+
+@dataclass(frozen=True)
+class Runner:
+    """Runs load generators, each in a new directory under `parent`."""
+
+    seconds: int
+    parent: Path
+
+    def longboat(self, binary: Path, case: Case) -> Figures:
+        command = [str(binary), "clients" if case.clients else "throughput", *case.flags("--"), "--json"]
+        return self.run([*command, f"--warmup={WARMUP_S}", f"--duration={self.seconds}", "--dir"], {})
+
+    def dragonboat(self, binary: Path, case: Case) -> Figures:
+        command = [str(binary), *case.flags("-"), f"-warmup={WARMUP_S}s", f"-duration={self.seconds}s"]
+        stores = [("pebble", 1)] + [("tan", 4)] * (case.groups <= TAN_GROUPS_MAX)
+        commands = [[*command, f"-logdb={store}", f"-exec={n}", f"-shards={n}", "-dir"] for store, n in stores]
+        return max((self.run(command, PEER_ENVIRONMENT) for command in commands), key=lambda figures: figures.per_s)
+
+    def run(self, command: list[str], environment: dict[str, str]) -> Figures:
+        with tempfile.TemporaryDirectory(prefix="compare-", dir=self.parent) as directory:
+            timeout = RUN_TIMEOUT_S + WARMUP_S + self.seconds
+            try:
+                done = subprocess.run(
+                    [*command, directory], capture_output=True, text=True, timeout=timeout, env=os.environ | environment
+                )
+            except (OSError, subprocess.TimeoutExpired) as error:
+                raise RunError(str(error)) from error
+        lines = [line for line in done.stdout.splitlines() if line.startswith("{")]
+        if not lines:
+            raise RunError(f"{command[0]} gave no result (status {done.returncode}): {done.stderr[-500:].strip()}")
+        return Figures.parse(lines[-1])
+
+
+def ratio(dividend: float, divisor: float) -> str:
+    return f"{dividend / divisor:.2f}" if 0 < dividend < math.inf and 0 < divisor < math.inf else "-"
+
+
+def row(*cells: str) -> None:
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def compare(case: Case, systems: dict[str, Callable[[Case], Figures]], runs: int) -> bool:
+    """Prints a row for each system; the first is the reference of the ratios. Returns whether all runs had a result."""
+    results: dict[str, list[Figures]] = {name: [] for name in systems}
+    try:
+        for _ in range(runs):
+            for name, measure in systems.items():
+                results[name].append(measure(case))
+    except RunError as error:
+        print(f"{case.name}: {error}", file=sys.stderr)
+        return False
+    medians = {name: Figures.median(figures) for name, figures in results.items()}
+    ours = next(iter(medians.values()))
+    for name, median in medians.items():
+        rates = [run.per_s for run in results[name]]
+        ratios = ["", ""] if median is ours else [ratio(ours.per_s, median.per_s), ratio(median.core_us, ours.core_us)]
+        row(
+            case.name if median is ours else "",
+            name,
+            f"{median.per_s:,.0f} ({min(rates):,.0f} to {max(rates):,.0f})",
+            *(f"{value:,.2f}" for value in (median.core_us, median.p50_ms, median.p99_ms)),
+            *(f"{value:,.0f}" for value in (median.peak_mb, median.errors)),
+            *ratios,
+        )
+    return True
+
+
+def executable(text: str) -> Path:
+    if not (Path(text).is_file() and os.access(text, os.X_OK)):
+        raise argparse.ArgumentTypeError(f"{text!r} is not an executable file")
+    return Path(text).resolve()
+
+
+def count(text: str) -> int:
+    if not 1 <= int(text) <= 3_600:
+        raise argparse.ArgumentTypeError(f"expected 1 to 3600, got {text}")
+    return int(text)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--ours", type=executable, required=True, help="the longboat-bench to measure")
+    parser.add_argument("--peer", type=executable, help="dragonboat-bench")
+    parser.add_argument("--baseline", type=executable, help="another longboat-bench")
+    parser.add_argument("--runs", type=count, default=3, help="runs of each system in each case (default: 3)")
+    parser.add_argument("--seconds", type=count, default=6, help="measured seconds of a run (default: 6)")
+    parser.add_argument("--only", action="append", metavar="TEXT", help="cases whose name contains TEXT; repeatable")
+    parser.add_argument("--dir", type=Path, default=Path(), help="parent of the data directories (default: .)")
+    args = parser.parse_args()
+    if not args.dir.is_dir():
+        parser.error(f"--dir: {str(args.dir)!r} is not a directory")
+
+    def is_wanted(case: Case) -> bool:
+        return any(text in case.name for text in args.only or [""])
+
+    sections = {title: wanted for title, cases in SECTIONS.items() if (wanted := list(filter(is_wanted, cases)))}
+    if not sections:
+        names = "\n".join(case.name for cases in SECTIONS.values() for case in cases)
+        parser.error(f"--only matches none of these cases:\n{names}")
+
+    runner, complete = Runner(args.seconds, args.dir), True
+    header = ["Case", "System", "Requests/s (range)", "Core-us", "p50, ms", "p99, ms", "Peak MB", "Errors"]
+    header += ["Longboat's rate over this", "This CPU over Longboat's"]
+    for title, cases in sections.items():
+        print(f"\n## {title}\n")
+        row(*header)
+        row(*["---"] * len(header))
+        for case in cases:
+            systems: dict[str, Callable[[Case], Figures]] = {"Longboat": lambda case: runner.longboat(args.ours, case)}
+            if args.baseline:
+                systems["baseline"] = lambda case: runner.longboat(args.baseline, case)
+            if args.peer and case.hosts == 3 and case.groups <= PEER_GROUPS_MAX:
+                systems["dragonboat"] = lambda case: runner.dragonboat(args.peer, case)
+            complete &= compare(case, systems, args.runs)
+    sys.exit(0 if complete else "some cases have no result")
+
+
+if __name__ == "__main__":
+    main()
