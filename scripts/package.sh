@@ -53,7 +53,13 @@ step "build the packages"
 
 step "the README's example and the CLI, from the packages"
 new_project packaged "\"$version\""
-printf 'members = ["longboat-cli-%s"]\n\n[patch.crates-io]\n' "$version" >>Cargo.toml
+# With both selected, the two programs share one build of the libraries.
+cat >>Cargo.toml <<EOF
+members = ["longboat-cli-$version"]
+default-members = [".", "longboat-cli-$version"]
+
+[patch.crates-io]
+EOF
 for package in "${packages[@]}"; do
     # -m: the archives have a fixed date, which would make an earlier build look current.
     tar -xmzf "$target_dir/package/$package-$version.crate"
@@ -65,8 +71,8 @@ done
 for package in "${libraries[@]}"; do
     printf '%s = { path = "%s" }\n' "$package" "$package-$version" >>Cargo.toml
 done
-run --package readme-packaged
-run --package longboat-cli -- snapshot --help
+run --bin readme-packaged
+run --bin longboat -- snapshot --help
 
 step "the README's example, from a git URL"
 mkdir "$scratch/repository"
