@@ -5,6 +5,7 @@ use crate::error::RequestError;
 use crate::machine::Machine;
 use crate::slice::TimeSlice;
 use longboat_raft::Index;
+use smallvec::SmallVec;
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
@@ -61,7 +62,7 @@ impl<S: Machine> Reads<S> {
         if reads.queries.len() > 1 {
             slice.start();
         }
-        let mut answers = Vec::with_capacity(reads.queries.len());
+        let mut answers = SmallVec::<[_; 1]>::with_capacity(reads.queries.len());
         while !reads.queries.is_empty() && slice.admit() {
             answers.push(one(reads.queries.pop_front().expect("the queue is not empty")));
         }

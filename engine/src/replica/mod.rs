@@ -242,7 +242,6 @@ impl Replica {
     /// Whether ready handling is needed after a durability notice or an acknowledgement, which affect only the core.
     pub fn has_ready(&self) -> bool {
         self.core.has_output()
-            || self.core.is_quiesced()
             || self.core.is_quiescing()
             || self.core.wants_campaign()
             || self.core.has_liveness_change()
@@ -312,6 +311,15 @@ impl Replica {
     pub(crate) fn prefetch_requests(&self) {
         self.tracker.prefetch_queues();
         if self.core.handed() < self.core.commit() || !self.waiting.confirmed.is_empty() {
+            self.shared.machine.prefetch();
+        }
+    }
+
+    /// Prefetches what the reply to a read check needs, after [`Replica::prefetch_heap`].
+    pub(crate) fn prefetch_reads(&self) {
+        if let Some(asked) = self.waiting.asked.front() {
+            prefetch(asked);
+            self.liveness.as_deref().into_iter().for_each(prefetch);
             self.shared.machine.prefetch();
         }
     }

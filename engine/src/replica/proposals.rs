@@ -14,14 +14,16 @@ use longboat_rsm::RequestError;
 const DRAIN_BYTES_MAX: usize = 4 << 20;
 
 impl Replica {
-    /// Acts on the ready flags in `reasons`. `take_proposals` is false while the disk is behind.
-    pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) {
+    /// Acts on the ready flags in `reasons`. `take_proposals` is false while the disk is behind. Returns whether
+    /// the replica needs ready handling, which reads that wait for other hosts do not.
+    pub(crate) fn drain(&mut self, cx: &mut StepContext, now: Time, reasons: u32, take_proposals: bool) -> bool {
         if reasons & reason::MAY_SEND != 0 {
             self.sending.has_turn();
         }
         // A request must not wait for this replica's turn to learn that its leader has failed.
         self.sync_suspicions(now, &cx.io.host.peers);
-        if let Some(request) = self.drain_queue(cx, now, take_proposals) {
+        let (request, only_reads) = self.drain_queue(cx, now, take_proposals).unwrap_or_default();
+        if let Some(request) = request {
             if let Some(timeout) = request.timeout() {
                 self.waiting.watch(timeout);
             }
@@ -35,10 +37,18 @@ impl Replica {
         if reasons & reason::COMPACT != 0 {
             cx.defer(self.at, Deferred::Compact);
         }
+        let is_waiting = only_reads && reasons == reason::QUEUE && self.waiting.confirmed.is_empty();
+        !is_waiting || self.has_ready()
     }
 
     /// Passes the queued requests to the core. `take_proposals` is false while the host has too many unsynced bytes.
-    fn drain_queue(&mut self, cx: &mut StepContext, now: Time, take_proposals: bool) -> Option<SnapshotRequest> {
+    /// Returns the snapshot request, and whether there were only reads; `None` if the queue was empty.
+    fn drain_queue(
+        &mut self,
+        cx: &mut StepContext,
+        now: Time,
+        take_proposals: bool,
+    ) -> Option<(Option<SnapshotRequest>, bool)> {
         let mut inbox = {
             let mut waiting = self.shared.inbox.lock();
             waiting.as_ref().filter(|inbox| !inbox.is_empty())?;
@@ -47,6 +57,7 @@ impl Replica {
             std::mem::replace(&mut *waiting, cx.spares.inbox.take())?
         };
         cx.spares.trackers.fill(&mut self.tracker);
+        let only_reads = inbox.chunks.is_empty() && inbox.snapshot.is_none() && inbox.extras.is_none();
         let extras = inbox.extras.take().map(|e| *e).unwrap_or_default();
         if !extras.waits.is_empty() {
             self.waiting.waits.add(extras.waits);
@@ -59,7 +70,7 @@ impl Replica {
         if !take_proposals || !self.waiting.parked.is_empty() {
             inbox.expire(now);
             self.put_back(cx, inbox);
-            return snapshot;
+            return Some((snapshot, only_reads));
         }
         let mut bytes = 0;
         let fits = |chunk: &&Chunk| {
@@ -81,7 +92,7 @@ impl Replica {
             self.queued_until = NEVER;
             self.shared.ready(reason::QUEUE);
         }
-        snapshot
+        Some((snapshot, only_reads))
     }
 
     /// Requeues chunks ahead of those that arrived meanwhile, or keeps the emptied buffer.

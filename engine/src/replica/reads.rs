@@ -86,7 +86,7 @@ impl Replica {
     }
 
     /// Handles a host's reply to the exchanges through `answered`. `agrees` is whether its sum equals this host's. Returns
-    /// whether the replica needs ready handling.
+    /// whether that decided any reads.
     pub(crate) fn on_read_reply(&mut self, now: Time, from: HostId, answered: u64, agrees: bool) -> bool {
         if self.waiting.asked.is_empty() {
             return false;
@@ -169,6 +169,16 @@ impl Replica {
                 self.reads.retry_at = self.reads.retry_at.min(now.plus_nanos(self.heartbeat_nanos()));
             }
         }
+    }
+
+    /// Hands the confirmed reads to apply outside of ready handling. Returns whether there were any.
+    pub(crate) fn serve_reads(&mut self, cx: &mut StepContext) -> bool {
+        let mut items = ApplyItems::new();
+        self.hand_reads(&mut items);
+        self.publish();
+        let any = !items.is_empty();
+        cx.apply(&self.shared, items);
+        any
     }
 
     /// Queues the reads whose index has been handed to apply.

@@ -11,6 +11,7 @@ use crate::replica::liveness::{LivenessEntry, PeerRole, UnknownHost};
 use crate::shared::{PeerEvent, hosts_of};
 use crate::step::StepWorker;
 use crate::step::liveness_index::LivenessIndex;
+use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId, ReplicaId, Role, Time, plant, sometimes};
@@ -143,15 +144,29 @@ impl StepWorker {
     /// Passes a peer's reply to the replicas whose reads wait for it. See `net::read_checks`.
     fn on_read_reply(&mut self, now: Time, from: HostId, number: u64, followed: u64) {
         let agrees = self.host.peers.known(from).is_some_and(|peer| peer.led.total().sum == followed);
-        while let Some(at) = self.cx.outbound.read_checks.next_answered(from, number) {
-            if self.table.replica_at(at).is_some() {
-                self.guarded(at.slot, |w| {
-                    if w.table.replica(at.slot).on_read_reply(now, from, number, agrees) {
-                        w.table.activate(at.slot);
-                    }
-                });
+        loop {
+            let answered = std::iter::from_fn(|| self.cx.outbound.read_checks.next_answered(from, number));
+            let answered: SmallVec<[SlotRef; PREFETCH_AHEAD]> = answered.take(PREFETCH_AHEAD).collect();
+            if answered.is_empty() {
+                return;
+            }
+            let slots = answered.iter().map(|at| at.slot);
+            self.table.prefetch(slots.clone());
+            self.table.each(slots, Replica::prefetch_reads);
+            for at in answered {
+                if self.table.replica_at(at).is_some() {
+                    self.guarded(at.slot, |w| w.decide_reads(now, at.slot, (from, number), agrees));
+                }
             }
         }
+    }
+
+    fn decide_reads(&mut self, now: Time, slot: u32, (from, number): (HostId, u64), agrees: bool) {
+        let replica = self.table.replica(slot);
+        if !replica.on_read_reply(now, from, number, agrees) {
+            return;
+        }
+        if replica.has_ready() { self.table.activate(slot) } else { self.serve_reads(now, slot) }
     }
 
     fn wake_later(&mut self, slots: Vec<u32>, why: WakeReason) {

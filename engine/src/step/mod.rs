@@ -222,11 +222,20 @@ impl StepWorker {
             let error = replica.shared.refusal().unwrap_or(RequestError::OutcomeUnknown);
             return self.stop(now, at.slot, &RequestError::Stopped, &error);
         }
-        replica.drain(&mut self.cx, now, reasons, take_proposals);
+        let needs_ready = replica.drain(&mut self.cx, now, reasons, take_proposals);
         if !take_proposals {
             self.backpressure.pause(replica);
         }
-        self.table.activate(at.slot);
+        if needs_ready { self.table.activate(at.slot) } else { self.serve_reads(now, at.slot) }
+    }
+
+    /// The part of ready handling that reads need, for a replica whose core has no output.
+    fn serve_reads(&mut self, now: Time, slot: u32) {
+        let replica = self.table.replica(slot);
+        if replica.serve_reads(&mut self.cx) {
+            self.applying.push_back((replica.at(), now));
+        }
+        self.timers.wheel.schedule(slot, replica.deadline());
     }
 
     /// Handles the output of every active replica. One that becomes active again, for example by proposing parked
