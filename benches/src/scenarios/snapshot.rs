@@ -13,6 +13,8 @@ use longboat::{
     SnapshotOutcome,
 };
 use serde::Serialize;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -86,7 +88,7 @@ pub struct SnapshotReport {
     pub transfer_probe_mb_s: f64,
     /// The former over the latter.
     pub transfer_ratio: f64,
-    /// From the start of the second host's replicas, opened again, until every one had recovered.
+    /// From the start of the second host's replicas, opened again, until every one had recovered from cached files.
     pub recover_mb_s: f64,
     /// The same bytes read from a file, checked with CRC32C, and copied.
     pub recover_probe_mb_s: f64,
@@ -155,6 +157,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
     second.close(PATIENCE)?;
     let recover_probe = probes.around(probe::recover, || {
         let host = open(dir, RECEIVER)?;
+        cache_files(&host_dir(dir, RECEIVER).join("snapshots"))?;
         let begun = Instant::now();
         let groups = start(&host, options, RECEIVER, ReplicaStart::Restart)?;
         wait("recoveries", || groups.iter().all(|g| g.info().applied >= g.info().snapshot_index))?;
@@ -166,7 +169,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<SnapshotReport, BoxError> {
     drop(saver);
     first.close(PATIENCE)?;
     for host in [SAVER, RECEIVER] {
-        std::fs::remove_dir_all(host_dir(dir, host))?;
+        fs::remove_dir_all(host_dir(dir, host))?;
     }
     Ok(SnapshotReport {
         system: "longboat",
@@ -210,6 +213,18 @@ impl Probes<'_> {
         let after = probe(self.dir, self.bytes)?;
         Ok((rate, 2.0 / (1.0 / before + 1.0 / after)))
     }
+}
+
+/// Reads all files under `path` into the page cache, where the probe's file is too. Some systems evict idle pages within
+/// seconds, even with memory to spare.
+fn cache_files(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| cache_files(&entry?.path()));
+    }
+    let mut file = File::open(path)?;
+    let mut block = vec![0; 256 << 10];
+    while file.read(&mut block)? > 0 {}
+    Ok(())
 }
 
 fn megabytes(kb: u64) -> f64 {
@@ -298,6 +313,6 @@ mod tests {
         let options = Options { groups, bytes, interference, duration, memory_limit: None, dir: None, json };
         let report = run(&options, dir.path()).expect("runs");
         assert!(report.save_mb_s > 0.0 && report.transfer_mb_s > 0.0 && report.recover_mb_s > 0.0, "{report:?}");
-        assert!(std::fs::read_dir(dir.path()).expect("there").next().is_none(), "nothing is left behind");
+        assert!(fs::read_dir(dir.path()).expect("there").next().is_none(), "nothing is left behind");
     }
 }
