@@ -1,10 +1,11 @@
-//! `longboat`: offline tools for exported snapshots and the data directories of stopped hosts.
+//! `longboat`: offline tools for configuration files, exported snapshots and the data directories of stopped hosts.
 //!
 //! Invariant: a rejected command changes nothing and prints the reason to stderr. The exit code is 0 only if everything
 //! succeeded. This crate uses only the public API and does not know the snapshot format.
 
 #![forbid(unsafe_code)]
 
+mod config;
 mod members;
 mod show;
 
@@ -14,7 +15,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Offline tools for Longboat data directories and snapshots.
+/// Offline tools for Longboat configuration files, data directories and snapshots.
 #[derive(Debug, Parser)]
 #[command(name = "longboat", version)]
 struct Options {
@@ -27,6 +28,9 @@ enum Tool {
     /// Export, inspect, verify and import snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Check configuration files.
+    #[command(subcommand)]
+    Config(config::Config),
 }
 
 #[derive(Debug, Subcommand)]
@@ -120,8 +124,11 @@ impl Host {
 }
 
 fn main() -> ExitCode {
-    let Tool::Snapshot(snapshot) = Options::parse().tool;
-    match run(snapshot) {
+    let outcome = match Options::parse().tool {
+        Tool::Snapshot(snapshot) => run(snapshot),
+        Tool::Config(config) => config::run(config).map(|()| true),
+    };
+    match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

@@ -8,8 +8,8 @@ use crate::server::Shards;
 use crate::server::admin::{Admin, Answering};
 use crate::slots::SLOTS;
 use longboat::{
-    Group, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost, NodeHostConfig, PendingBatch, ReplicaId,
-    ReplicaKind, ReplicaStart, RequestError, StartError,
+    ConfigFile, Group, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost, NodeHostConfig, PendingBatch,
+    ReplicaId, ReplicaKind, ReplicaStart, RequestError, StartError,
 };
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,11 +44,45 @@ pub struct Settings {
     pub election_timeout_ms: u64,
 }
 
+impl Settings {
+    /// The configuration file that these settings stand for.
+    ///
+    /// # Errors
+    /// Fails if `peers` lacks this host.
+    pub fn config(&self) -> Result<ConfigFile, String> {
+        let own = self
+            .peers
+            .get(&self.host_id)
+            .ok_or_else(|| format!("peers contains no host {}; add this host's address", self.host_id))?;
+        let others = self.peers.iter().filter(|(id, _)| **id != self.host_id);
+        let mut file = ConfigFile::default();
+        file.host = NodeHostConfig {
+            data_dir: self.data.clone(),
+            host_id: HostId(self.host_id),
+            deployment_id: DEPLOYMENT,
+            listen_address: *own,
+            peers: others.map(|(id, address)| (HostId(*id), *address)).collect(),
+            ..NodeHostConfig::default()
+        };
+        file.group = GroupConfig {
+            election_timeout_ms: self.election_timeout_ms,
+            heartbeat_interval_ms: (self.election_timeout_ms / 10).max(1),
+            snapshot_entries: self.snapshot_entries,
+            compaction_overhead: self.compaction_overhead,
+            ..GroupConfig::default()
+        };
+        Ok(file)
+    }
+}
+
 /// The replicas of this host.
 #[derive(Debug)]
 pub struct KvHost {
     host: NodeHost,
-    settings: Settings,
+    file: ConfigFile,
+    /// The hosts that bootstrap every group.
+    members: BTreeSet<u64>,
+    group_count: u16,
     /// The local replica of each group, if any.
     groups: RwLock<Vec<Option<Group<Kv>>>>,
 }
@@ -59,65 +93,50 @@ impl KvHost {
     /// # Errors
     /// Fails if a setting is invalid, or the directory or address cannot be used.
     pub fn open(settings: &Settings) -> Result<Self, Box<dyn Error>> {
-        Self::open_with(settings, Listeners::default())
+        Self::open_with(settings.config()?, settings.groups, settings.members.clone(), Listeners::default())
     }
 
-    /// Like [`KvHost::open`], with event listeners.
+    /// Like [`KvHost::open`], from a configuration file and with event listeners. `groups` and `members` are as in
+    /// [`Settings`].
     ///
     /// # Errors
     /// As [`KvHost::open`].
-    pub fn open_with(settings: &Settings, listeners: Listeners) -> Result<Self, Box<dyn Error>> {
-        if !(1..=SLOTS).contains(&settings.groups) {
-            return Err(format!("groups is {}: must be from 1 to {SLOTS}", settings.groups).into());
+    pub fn open_with(
+        file: ConfigFile,
+        groups: u16,
+        mut members: BTreeSet<u64>,
+        listeners: Listeners,
+    ) -> Result<Self, Box<dyn Error>> {
+        if !(1..=SLOTS).contains(&groups) {
+            return Err(format!("groups is {groups}: must be from 1 to {SLOTS}").into());
         }
-        let own = settings
-            .peers
-            .get(&settings.host_id)
-            .ok_or_else(|| format!("peers contains no host {}; add this host's address", settings.host_id))?;
-        let others = settings.peers.iter().filter(|(id, _)| **id != settings.host_id);
-        let config = NodeHostConfig {
-            data_dir: settings.data.clone(),
-            host_id: HostId(settings.host_id),
-            deployment_id: DEPLOYMENT,
-            listen_address: *own,
-            peers: others.map(|(id, address)| (HostId(*id), *address)).collect(),
-            ..NodeHostConfig::default()
-        };
-        let host = NodeHost::open_with(config, listeners)?;
-        let groups = RwLock::new(vec![None; usize::from(settings.groups)]);
-        let kv = Self { host, settings: settings.clone(), groups };
+        if members.is_empty() {
+            members.extend(file.host.peers.keys().chain([&file.host.host_id]).map(|host| host.0));
+        }
+        let host = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners).open()?;
+        let kv = Self { host, file, members, group_count: groups, groups: RwLock::new(vec![None; groups.into()]) };
         kv.check_group_count()?;
         kv.start()?;
         Ok(kv)
     }
 
     fn config(&self, group: GroupId) -> GroupConfig {
-        let settings = &self.settings;
-        GroupConfig {
-            group,
-            replica: ReplicaId(settings.host_id),
-            election_timeout_ms: settings.election_timeout_ms,
-            heartbeat_interval_ms: (settings.election_timeout_ms / 10).max(1),
-            snapshot_entries: settings.snapshot_entries,
-            compaction_overhead: settings.compaction_overhead,
-            ..GroupConfig::default()
-        }
+        GroupConfig { group, replica: ReplicaId(self.file.host.host_id.0), ..self.file.group.clone() }
+    }
+
+    fn is_initial_member(&self) -> bool {
+        self.members.contains(&self.file.host.host_id.0)
     }
 
     /// Restarts stored replicas in their roles and, on an initial member, bootstraps the remaining groups.
     fn start(&self) -> Result<(), StartError> {
-        let settings = &self.settings;
-        let first: Vec<u64> = match settings.members.is_empty() {
-            true => settings.peers.keys().copied().collect(),
-            false => settings.members.iter().copied().collect(),
-        };
-        let bootstrap = ReplicaStart::bootstrap(first.iter().map(|id| (ReplicaId(*id), HostId(*id))));
+        let bootstrap = ReplicaStart::bootstrap(self.members.iter().map(|id| (ReplicaId(*id), HostId(*id))));
         let here: BTreeMap<GroupId, ReplicaId> = self.host.stopped_replicas().into_iter().collect();
-        for n in 0..usize::from(settings.groups) {
+        for n in 0..usize::from(self.group_count) {
             let group = GroupId(n as u64 + 1);
             let (start, config) = match here.get(&group) {
                 Some(&replica) => (ReplicaStart::Restart, GroupConfig { replica, ..self.config(group) }),
-                None if first.contains(&settings.host_id) => (bootstrap.clone(), self.config(group)),
+                None if self.is_initial_member() => (bootstrap.clone(), self.config(group)),
                 None => continue,
             };
             match self.host.start_replica(start, config.clone(), Kv::default) {
@@ -183,7 +202,7 @@ impl KvHost {
 
 impl Shards for KvHost {
     fn count(&self) -> usize {
-        usize::from(self.settings.groups)
+        usize::from(self.group_count)
     }
 
     fn propose(

@@ -36,6 +36,24 @@ pub enum KeyValue {
     Memory,
 }
 
+/// The memory and file descriptors that RocksDB may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RocksLimits {
+    /// Memory for blocks of both column families. The log is read from memory or from the journal; rows are for
+    /// followers that are far behind, and three hosts may share a process.
+    pub block_cache_bytes: usize,
+    /// Memory for rows of both column families that are not yet flushed. A pass ends with a flush of its own.
+    pub write_buffer_bytes: usize,
+    /// Open table files. The default is a quarter of the descriptors that a process usually has.
+    pub open_files_max: u32,
+}
+
+impl Default for RocksLimits {
+    fn default() -> Self {
+        Self { block_cache_bytes: 8 << 20, write_buffer_bytes: 40 << 20, open_files_max: 256 }
+    }
+}
+
 /// The I/O environment of RocksDB.
 #[cfg(feature = "rocksdb")]
 #[derive(Clone)]
@@ -74,6 +92,8 @@ pub struct SharedLogConfig {
     pub ballast_bytes: u64,
     /// The key-value store to use.
     pub key_value: KeyValue,
+    /// The resources of RocksDB.
+    pub rocks_limits: RocksLimits,
     /// The I/O environment of RocksDB; the real file system by default. Set by power loss tests.
     #[cfg(feature = "rocksdb")]
     pub rocks_env: Option<RocksEnv>,
@@ -96,6 +116,7 @@ impl SharedLogConfig {
             record_bytes_max: RECORD_BYTES_MAX_DEFAULT,
             ballast_bytes: 0,
             key_value: KeyValue::default(),
+            rocks_limits: RocksLimits::default(),
             #[cfg(feature = "rocksdb")]
             rocks_env: None,
             seed: None,

@@ -33,7 +33,8 @@ mod store;
 #[cfg(feature = "rocksdb")]
 pub use config::RocksEnv;
 pub use config::{
-    JOURNAL_BYTES_MAX_DEFAULT, KeyValue, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SharedLogConfig,
+    JOURNAL_BYTES_MAX_DEFAULT, KeyValue, RocksLimits, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
+    SharedLogConfig,
 };
 pub use identity::{finalize, is_finalized, is_new_store};
 pub use plants::PLANTS;

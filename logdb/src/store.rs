@@ -199,7 +199,9 @@ fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, O
     let dir = config.data_dir.join("kv");
     Ok(match config.key_value {
         #[cfg(feature = "rocksdb")]
-        KeyValue::RocksDb => Box::new(crate::kv::RebuildingKv::open(&dir, config.rocks_env.as_ref())?),
+        KeyValue::RocksDb => {
+            Box::new(crate::kv::RebuildingKv::open(&dir, config.rocks_env.as_ref(), config.rocks_limits)?)
+        }
         KeyValue::Memory => Box::new(MemKv::open(Arc::clone(disk), &dir)?),
     })
 }

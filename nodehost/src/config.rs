@@ -24,7 +24,7 @@ fn check(ok: bool, field: &'static str, value: impl ToString, limit: impl ToStri
     if ok { Ok(()) } else { Err(ConfigError { field, value: value.to_string(), limit: limit.to_string() }) }
 }
 
-fn within(field: &'static str, value: u64, low: u64, high: u64) -> Result<(), ConfigError> {
+pub(crate) fn within(field: &'static str, value: u64, low: u64, high: u64) -> Result<(), ConfigError> {
     check((low..=high).contains(&value), field, value, format!("must be from {low} to {high}"))
 }
 

@@ -1,12 +1,16 @@
 //! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
 
+mod builder;
 mod close;
 mod stopping;
+
+pub use builder::NodeHostBuilder;
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use crate::events::Listeners;
 use crate::group::Group;
 use crate::members::ReplicaStart;
+use crate::options::HostOptions;
 use crate::replica::Replica;
 use longboat_engine::events::TransferInfo;
 use longboat_engine::log::inbox::WriterInbox;
@@ -15,7 +19,7 @@ use longboat_engine::{
     ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
 };
 use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
-use longboat_logdb::{LogStats, SharedLog, SnapshotRecord};
+use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
@@ -159,7 +163,7 @@ impl NodeHost {
     /// Fails if the configuration is invalid, the address cannot be bound, or the data directory belongs to another
     /// host, is in use, is corrupt or has an unsupported format.
     pub fn open(config: NodeHostConfig) -> Result<Self, OpenError> {
-        Self::open_with(config, Listeners::default())
+        Self::builder(config).open()
     }
 
     /// Opens a host that reports events to `listeners`.
@@ -167,12 +171,17 @@ impl NodeHost {
     /// # Errors
     /// See [`NodeHost::open`].
     pub fn open_with(config: NodeHostConfig, listeners: Listeners) -> Result<Self, OpenError> {
-        config.validate()?;
+        Self::builder(config).listeners(listeners).open()
+    }
+
+    /// Opens a host with validated settings.
+    fn assemble(config: NodeHostConfig, options: HostOptions, listeners: Listeners) -> Result<Self, OpenError> {
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let disk: SharedDisk = Arc::new(RealDisk);
-        let log = SharedLog::open(disk.clone(), config.log())?;
+        let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..config.log() };
+        let log = SharedLog::open(disk.clone(), log_config)?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
@@ -184,6 +193,10 @@ impl NodeHost {
                 store_id: store,
                 incarnation,
                 seed: incarnation ^ config.host_id.0,
+                control_queue_bytes_max: options.transport.control_queue_bytes_max,
+                bulk_queue_bytes_max: options.transport.bulk_queue_bytes_max,
+                snapshot_queue_bytes_max: options.transport.snapshot_queue_bytes_max,
+                handshake_ms_max: options.transport.handshake_timeout_ms,
                 ..TcpConfig::new(config.host_id, config.listen_address)
             },
             registry.clone(),
@@ -215,6 +228,7 @@ impl NodeHost {
         let host = Host::new(parts, &notifiers);
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
+        shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
         let listener = Mutex::new(listeners.start(&shared)?);
         starter.emit_quarantined();
         let threads =

@@ -65,7 +65,7 @@
 //!
 //! | Topic | See |
 //! | --- | --- |
-//! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`] |
+//! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`], [`HostOptions`], [`ConfigFile`] |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
@@ -76,6 +76,7 @@
 #![forbid(unsafe_code)]
 
 mod config;
+mod config_file;
 mod events;
 mod group;
 mod host;
@@ -84,6 +85,7 @@ mod import;
 mod lifecycle;
 mod log;
 mod members;
+mod options;
 mod replica;
 mod retrying;
 mod session;
@@ -91,9 +93,10 @@ mod session;
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
 pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
+pub use config_file::{ConfigFile, ConfigFileError};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
-pub use host::{HostInfo, NodeHost, OpenError, ReplicaSpec, StalledMachine};
+pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,
 };
@@ -129,6 +132,7 @@ pub use longboat_rsm::{
 };
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
+pub use options::{HostOptions, RocksDbOptions, TransportOptions};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;

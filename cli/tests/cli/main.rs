@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod config;
+mod config_file;
 
 use longboat::*;
 use std::path::{Path, PathBuf};

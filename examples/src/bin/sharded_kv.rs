@@ -7,7 +7,7 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use longboat::{HostEvent, Listeners, SystemEventListener};
+use longboat::{ConfigFile, HostEvent, Listeners, SystemEventListener};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::collections::BTreeMap;
@@ -17,14 +17,22 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+/// The flags whose settings are in the configuration file, if there is one.
+const FILE_REPLACES: [&str; 6] =
+    ["host_id", "peers", "data", "snapshot_entries", "compaction_overhead", "election_timeout"];
+
 /// Run one host of a replicated key-value server that speaks the Redis protocol (RESP).
 #[derive(Debug, Parser)]
 struct Options {
+    /// TOML file with the settings of the host and its groups, in place of the flags for them.
+    #[arg(long, value_name = "FILE", conflicts_with_all = FILE_REPLACES)]
+    config: Option<PathBuf>,
     /// This host's ID, which must appear in --peers.
-    #[arg(long)]
-    host_id: u64,
+    #[arg(long, required_unless_present = "config")]
+    host_id: Option<u64>,
     /// Raft addresses of all hosts, including this one.
-    #[arg(long, value_name = "ID=ADDRESS,..", value_delimiter = ',', value_parser = peer, required = true)]
+    #[arg(long, value_name = "ID=ADDRESS,..", value_delimiter = ',', value_parser = peer)]
+    #[arg(required_unless_present = "config")]
     peers: Vec<(u64, SocketAddr)>,
     /// Hosts that bootstrap every group; others join with LONGBOAT JOIN. A host that lost its data directory must not
     /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
@@ -37,8 +45,8 @@ struct Options {
     #[arg(long, default_value_t = 64)]
     groups: u16,
     /// Directory for logs and snapshots.
-    #[arg(long)]
-    data: PathBuf,
+    #[arg(long, required_unless_present = "config")]
+    data: Option<PathBuf>,
     /// Applied entries between a group's snapshots; 0 disables snapshots.
     #[arg(long, default_value_t = 100_000)]
     snapshot_entries: u64,
@@ -54,6 +62,30 @@ struct Options {
     /// Exit when the parent process exits.
     #[arg(long, hide = true)]
     die_with_parent: bool,
+}
+
+impl Options {
+    /// Reads the configuration file, or builds its equivalent from the flags.
+    fn config_file(&self) -> Result<ConfigFile, Box<dyn Error>> {
+        if let Some(path) = &self.config {
+            return Ok(ConfigFile::load(path)?);
+        }
+        let peers: BTreeMap<_, _> = self.peers.iter().copied().collect();
+        if peers.len() < self.peers.len() {
+            return Err("--peers lists a host ID twice".into());
+        }
+        let settings = Settings {
+            host_id: self.host_id.expect("required without --config"),
+            peers,
+            members: self.members.iter().copied().collect(),
+            groups: self.groups,
+            data: self.data.clone().expect("required without --config"),
+            snapshot_entries: self.snapshot_entries,
+            compaction_overhead: self.compaction_overhead,
+            election_timeout_ms: self.election_timeout,
+        };
+        Ok(settings.config()?)
+    }
 }
 
 /// Exits when the host fails. The failure lasts until a restart, which is left to the process supervisor.
@@ -94,23 +126,12 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     if options.die_with_parent {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     }
-    let peers: BTreeMap<_, _> = options.peers.iter().copied().collect();
-    if peers.len() < options.peers.len() {
-        return Err("--peers lists a host ID twice".into());
-    }
-    let settings = Settings {
-        host_id: options.host_id,
-        peers,
-        members: options.members.iter().copied().collect(),
-        groups: options.groups,
-        data: options.data.clone(),
-        snapshot_entries: options.snapshot_entries,
-        compaction_overhead: options.compaction_overhead,
-        election_timeout_ms: options.election_timeout,
-    };
-    let host = KvHost::open_with(&settings, Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None })?;
+    let file = options.config_file()?;
+    let (id, members) = (file.host.host_id, options.members.iter().copied().collect());
+    let listeners = Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None };
+    let host = KvHost::open_with(file, options.groups, members, listeners)?;
     let server = Server::start(options.resp, options.resp_threads, Arc::new(host))
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
-    println!("host {} serves {} groups at {}", options.host_id, options.groups, server.address());
+    println!("host {id} serves {} groups at {}", options.groups, server.address());
     Ok(server.wait()?)
 }

@@ -1,6 +1,6 @@
 //! Binds a data directory to its number of groups, which decides the group of every key.
 
-use super::{KvHost, Settings};
+use super::KvHost;
 use crate::kv::Kv;
 use longboat::{GroupId, ReplicaStart, StartError};
 use std::error::Error;
@@ -13,10 +13,10 @@ const FILE: &str = "kv-groups";
 impl KvHost {
     /// Fails if the directory was created with another number of groups. Must run before any replica starts.
     pub(super) fn check_group_count(&self) -> Result<(), Box<dyn Error>> {
-        let (path, asked) = (self.settings.data.join(FILE), u64::from(self.settings.groups));
+        let (path, asked) = (self.file.host.data_dir.join(FILE), u64::from(self.group_count));
         let file = path.display();
         let mismatch = |stored| {
-            let dir = self.settings.data.display();
+            let dir = self.file.host.data_dir.display();
             format!("--groups is {asked}, but {dir} has {stored} groups; restart with the original number")
         };
         match std::fs::read_to_string(&path) {
@@ -30,8 +30,7 @@ impl KvHost {
         // The directory is new, or was written by release 0.1.0 or by an import.
         let highest = self.highest_group();
         if highest != 0 && highest != asked {
-            let Settings { members, host_id, .. } = &self.settings;
-            if highest > asked || members.is_empty() || members.contains(host_id) {
+            if highest > asked || self.is_initial_member() {
                 return Err(format!("{}, or if that is {asked}, write it to {file}", mismatch(highest)).into());
             }
             tracing::warn!(asked, highest, "cannot verify --groups: this host may have joined only some groups");
@@ -52,10 +51,10 @@ impl KvHost {
     }
 
     fn record_group_count(&self) -> io::Result<()> {
-        let dir = &self.settings.data;
+        let dir = &self.file.host.data_dir;
         let next = dir.join(FILE).with_extension("tmp");
         let mut file = File::create(&next)?;
-        writeln!(file, "{}", self.settings.groups)?;
+        writeln!(file, "{}", self.group_count)?;
         file.sync_all()?;
         std::fs::rename(next, dir.join(FILE))?;
         File::open(dir)?.sync_all()

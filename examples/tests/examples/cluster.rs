@@ -28,7 +28,7 @@ fn settings(host_id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Sett
 
 /// Ports below those that the system gives to outgoing connections: one of ours, of a client, can't take them between this and
 /// the host's own bind, nor while a host is down.
-fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
+pub(crate) fn free_addresses(count: u64) -> BTreeMap<u64, SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id() * 64 % 16_384;
     let mut free = std::iter::repeat_with(|| {
@@ -46,11 +46,15 @@ struct Cluster {
 }
 
 /// Longer than any machine takes on which tests are worth running. Nothing that holds waits for it.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Asks until the answer will do. Elections of 200 ms on a busy machine move leaders at any time: no request answers at the first
 /// try for certain, and no host has heard yet what another one knows.
-fn until<T: std::fmt::Debug>(what: &str, mut ask: impl FnMut() -> T, mut will_do: impl FnMut(&T) -> bool) -> T {
+pub(crate) fn until<T: std::fmt::Debug>(
+    what: &str,
+    mut ask: impl FnMut() -> T,
+    mut will_do: impl FnMut(&T) -> bool,
+) -> T {
     let begun = Instant::now();
     loop {
         let answer = ask();

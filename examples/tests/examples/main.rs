@@ -7,3 +7,4 @@ mod disk_kv;
 #[path = "../../../nodehost/tests/hosts/journal.rs"]
 mod journal;
 mod power;
+mod sharded_kv;

@@ -8,7 +8,7 @@
 
 use super::rocks::{RocksKv, is_corrupt_file};
 use super::{KEY_CHECKPOINTING, Kv, KvBatch, KvError, KvResult, Row, Table, salvage};
-use crate::{OpenError, RocksEnv};
+use crate::{OpenError, RocksEnv, RocksLimits};
 use longboat_io::{Disk, RealDisk};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
@@ -28,6 +28,7 @@ const MOVING: &str = "rebuild.moving";
 pub(crate) struct RebuildingKv {
     dir: PathBuf,
     env: Option<RocksEnv>,
+    limits: RocksLimits,
     /// Held during writes and rebuilds. Locked before `db`.
     writer: Mutex<Writer>,
     /// An error if the store could not be reopened.
@@ -43,13 +44,16 @@ struct Writer {
 }
 
 impl RebuildingKv {
-    pub(crate) fn open(dir: &Path, env: Option<&RocksEnv>) -> Result<Self, OpenError> {
+    pub(crate) fn open(dir: &Path, env: Option<&RocksEnv>, limits: RocksLimits) -> Result<Self, OpenError> {
         install(dir)?;
-        let (db, corrupt) = match RocksKv::open(dir, env) {
-            Err(OpenError::KeyValue(why)) if is_corrupt_file(&why) => (RocksKv::open_corrupt(dir, env)?, Some(why)),
+        let (db, corrupt) = match RocksKv::open(dir, env, limits) {
+            Err(OpenError::KeyValue(why)) if is_corrupt_file(&why) => {
+                (RocksKv::open_corrupt(dir, env, limits)?, Some(why))
+            }
             db => (db?, None),
         };
-        let kv = Self { dir: dir.to_owned(), env: env.cloned(), writer: Mutex::default(), db: RwLock::new(Ok(db)) };
+        let kv =
+            Self { dir: dir.to_owned(), env: env.cloned(), limits, writer: Mutex::default(), db: RwLock::new(Ok(db)) };
         if let Some(why) = corrupt {
             kv.rebuild(&mut kv.writer.lock(), &why)?;
         }
@@ -89,8 +93,10 @@ impl RebuildingKv {
         // Closes the old store. From here on a failure is final, because the copy would not have later writes.
         *db = Err(KvError { why: why.to_owned(), damaged: true });
         let installed = advance(&self.dir, COPYING, COPIED).and_then(|()| install(&self.dir));
-        *db =
-            installed.map_err(OpenError::Io).and_then(|()| RocksKv::open(&self.dir, self.env.as_ref())).map_err(failed);
+        *db = installed
+            .map_err(OpenError::Io)
+            .and_then(|()| RocksKv::open(&self.dir, self.env.as_ref(), self.limits))
+            .map_err(failed);
         db.as_ref().map_err(KvError::clone)?;
         writer.rebuild_failed = false;
         tracing::info!(dir = %self.dir.display(), "rebuilt the RocksDB store");
@@ -106,7 +112,7 @@ impl RebuildingKv {
                 "the copy needs {needed} bytes of disk space, but {free} are free"
             )));
         }
-        let copy = RocksKv::open(&path, self.env.as_ref())?;
+        let copy = RocksKv::open(&path, self.env.as_ref(), self.limits)?;
         tracing::error!(dir = %self.dir.display(), why, "RocksDB file is corrupt; rebuilding the store from its readable rows; check the disk");
         writer.rebuild_failed = true;
         Ok(self.with_db(|db| salvage::copy(db, &copy, &writer.pending))?)
@@ -214,7 +220,7 @@ mod tests {
             let temp = tempfile::tempdir().expect("a temporary directory");
             let (dir, copy) = (temp.path(), temp.path().join(stage));
             for (path, value) in [(dir, 1), (&*copy, 2)].into_iter().skip(usize::from(stage == MOVING)) {
-                let kv = RocksKv::open(path, None).expect("opens");
+                let kv = RocksKv::open(path, None, RocksLimits::default()).expect("opens");
                 put(&kv, value);
                 kv.flush().expect("flushed");
             }
@@ -224,7 +230,7 @@ mod tests {
                 _ => {}
             }
             fs::write(dir.join("stray"), "").expect("written");
-            let kv = RebuildingKv::open(dir, None).expect("opens");
+            let kv = RebuildingKv::open(dir, None, RocksLimits::default()).expect("opens");
             assert_eq!(kv.get(Table::Log, &[1]), Ok(Some(vec![expected])), "{stage}");
             assert!(!copy.exists() && dir.join("stray").exists(), "{stage}");
         }
@@ -233,7 +239,7 @@ mod tests {
     #[test]
     fn a_read_retries_a_rebuild_that_could_not_begin() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let kv = RebuildingKv::open(dir.path(), None).expect("opens");
+        let kv = RebuildingKv::open(dir.path(), None, RocksLimits::default()).expect("opens");
         // Nothing refers to this row, so a rebuild drops it.
         put(&kv, 7);
         kv.writer.lock().pending.clear();
@@ -253,7 +259,7 @@ mod tests {
     #[test]
     fn a_rebuild_keeps_the_rows_of_an_unfinished_checkpoint() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let kv = RebuildingKv::open(dir.path(), None).expect("opens");
+        let kv = RebuildingKv::open(dir.path(), None, RocksLimits::default()).expect("opens");
         put(&kv, 7);
         kv.rebuild(&mut kv.writer.lock(), "test").expect("rebuilt");
         assert_eq!(kv.get(Table::Log, &[1]), Ok(Some(vec![7])));

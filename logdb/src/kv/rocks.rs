@@ -1,7 +1,7 @@
 //! The RocksDB store. Its write-ahead log is off, and both column families are flushed atomically.
 
 use super::{Kv, KvBatch, KvError, KvResult, Row, TABLES, Table};
-use crate::{OpenError, RocksEnv};
+use crate::{OpenError, RocksEnv, RocksLimits};
 use longboat_io::says_lost_on_disk;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, FlushOptions,
@@ -11,13 +11,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// Memory for blocks of both column families, in bytes. The log is read from memory or from the journal; rows are for
-/// followers that are far behind, and three hosts may share a process.
-const BLOCK_CACHE_BYTES: usize = 8 << 20;
-/// Memory for rows that are not yet flushed, in bytes, per column family. A pass ends with a flush of its own.
-const WRITE_BUFFER_BYTES: [usize; 2] = [8 << 20, 32 << 20];
-/// Open table files: a quarter of the descriptors that a process usually has.
-const OPEN_FILES_MAX: i32 = 256;
+/// Each column family's share of the write buffer, in fifths.
+const WRITE_BUFFER_FIFTHS: [usize; 2] = [1, 4];
 /// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt blocks.
 const FILTER_BITS_PER_KEY: f64 = 24.0;
 
@@ -52,28 +47,29 @@ pub(crate) struct RocksKv {
 }
 
 impl RocksKv {
-    pub(crate) fn open(dir: &Path, env: Option<&RocksEnv>) -> Result<Self, OpenError> {
-        Self::open_with(dir, env, false)
+    pub(crate) fn open(dir: &Path, env: Option<&RocksEnv>, limits: RocksLimits) -> Result<Self, OpenError> {
+        Self::open_with(dir, env, limits, false)
     }
 
     /// Opens a store read-only, even if some of its table files cannot be opened. Reads that need those files fail.
-    pub(super) fn open_corrupt(dir: &Path, env: Option<&RocksEnv>) -> Result<Self, OpenError> {
-        Self::open_with(dir, env, true)
+    pub(super) fn open_corrupt(dir: &Path, env: Option<&RocksEnv>, limits: RocksLimits) -> Result<Self, OpenError> {
+        Self::open_with(dir, env, limits, true)
     }
 
-    fn open_with(dir: &Path, env: Option<&RocksEnv>, corrupt: bool) -> Result<Self, OpenError> {
+    fn open_with(dir: &Path, env: Option<&RocksEnv>, limits: RocksLimits, corrupt: bool) -> Result<Self, OpenError> {
         let failed = |e: rocksdb::Error| OpenError::KeyValue(e.to_string());
         let mut options = Self::options().map_err(failed)?;
+        options.set_max_open_files(limits.open_files_max.try_into().unwrap_or(i32::MAX));
         if let Some(RocksEnv(env)) = env {
             options.set_env(env);
         }
-        let families = TABLES.iter().zip(WRITE_BUFFER_BYTES).map(|(name, buffer)| {
+        let families = TABLES.iter().zip(WRITE_BUFFER_FIFTHS).map(|(name, fifths)| {
             let mut family = Options::default();
-            family.set_write_buffer_size(buffer);
+            family.set_write_buffer_size(limits.write_buffer_bytes / 5 * fifths);
             family.set_max_write_buffer_number(2);
             family.set_level_compaction_dynamic_level_bytes(true);
             let mut blocks = BlockBasedOptions::default();
-            blocks.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES / TABLES.len()));
+            blocks.set_block_cache(&Cache::new_lru_cache(limits.block_cache_bytes / TABLES.len()));
             blocks.set_block_size(16 << 10);
             if *name == TABLES[Table::Log as usize] {
                 blocks.set_bloom_filter(FILTER_BITS_PER_KEY, false);
@@ -105,7 +101,6 @@ impl RocksKv {
         // A checkpoint spans both column families, and there is no write-ahead log to repair either.
         options.set_atomic_flush(true);
         options.set_max_background_jobs(2);
-        options.set_max_open_files(OPEN_FILES_MAX);
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
         options.set_bytes_per_sync(1 << 20);
@@ -215,7 +210,7 @@ mod tests {
     #[test]
     fn rocksdb_does_not_resume_after_errors_and_flushes_both_families_together() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let _kv = RocksKv::open(dir.path(), None).expect("opens");
+        let _kv = RocksKv::open(dir.path(), None, RocksLimits::default()).expect("opens");
         let options = options_in_effect(dir.path());
         for wanted in ["max_bgerror_resume_count=0", "atomic_flush=true"] {
             assert!(options.lines().any(|l| l.trim() == wanted), "{wanted} is not in effect:\n{options}");
@@ -229,7 +224,9 @@ mod tests {
             let error = io::Error::from_raw_os_error(code).to_string();
             error.split(" (os error").next().expect("there is a first part").to_owned()
         };
-        let Err(OpenError::KeyValue(why)) = RocksKv::open(dir, None) else { panic!("its lock is a directory") };
+        let Err(OpenError::KeyValue(why)) = RocksKv::open(dir, None, RocksLimits::default()) else {
+            panic!("its lock is a directory")
+        };
         let front = why.strip_suffix(&text(EISDIR)).unwrap_or_else(|| panic!("it does not end as expected: {why}"));
         format!("{front}{}", text(code))
     }
@@ -252,7 +249,7 @@ mod tests {
     fn a_failed_flush_stays_failed_though_the_cause_is_gone() {
         let parent = tempfile::tempdir().expect("a temporary directory");
         let (dir, away) = (parent.path().join("kv"), parent.path().join("away"));
-        let kv = RocksKv::open(&dir, None).expect("opens");
+        let kv = RocksKv::open(&dir, None, RocksLimits::default()).expect("opens");
         let batch = |v: u8| {
             let mut batch = KvBatch::default();
             batch.put(Table::State, vec![1], vec![v]);

@@ -20,6 +20,7 @@ pub struct WorkerInbox {
     ready: Mutex<Vec<SlotRef>>,
     frames: Mutex<Vec<InFrame>>,
     frame_bytes: AtomicU64,
+    frame_bytes_max: AtomicU64,
     commands: Mutex<Vec<Command>>,
     has_commands: AtomicBool,
     gone: AtomicBool,
@@ -36,6 +37,7 @@ impl WorkerInbox {
             ready: Mutex::new(Vec::new()),
             frames: Mutex::new(Vec::new()),
             frame_bytes: AtomicU64::new(0),
+            frame_bytes_max: AtomicU64::new(INBOX_BYTES_MAX as u64),
             commands: Mutex::new(Vec::new()),
             has_commands: AtomicBool::new(false),
             gone: AtomicBool::new(false),
@@ -86,12 +88,18 @@ impl WorkerInbox {
         drop(self.take_commands());
     }
 
+    /// Sets the bytes of bulk frames that may wait. An empty mailbox accepts any frame.
+    pub fn limit_frames(&self, bytes_max: usize) {
+        self.frame_bytes_max.store(bytes_max as u64, Ordering::Relaxed);
+    }
+
     /// Queues a frame without waking the worker. Returns false if the mailbox is full and the frame was dropped.
     pub fn frame(&self, frame: InFrame) -> bool {
         let bytes = frame.frame.len() as u64;
         // Control frames have extra capacity that bulk frames cannot use.
-        let room = if frame.lane == Lane::Bulk { INBOX_BYTES_MAX } else { 2 * INBOX_BYTES_MAX };
-        if self.frame_bytes.load(Ordering::Relaxed) + bytes > room as u64 && !plant::is("frames-unbounded") {
+        let room = self.frame_bytes_max.load(Ordering::Relaxed) * if frame.lane == Lane::Bulk { 1 } else { 2 };
+        let queued = self.frame_bytes.load(Ordering::Relaxed);
+        if queued > 0 && queued + bytes > room && !plant::is("frames-unbounded") {
             return false;
         }
         self.frame_bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -1,0 +1,107 @@
+//! TOML configuration files, through the loader and `longboat config check`.
+
+use crate::longboat;
+use ::longboat::{Compression, ConfigFile, HostId, NodeHost, OpenError, Threads};
+use std::path::PathBuf;
+use tempfile::TempDir;
+
+const SAMPLE: &str = include_str!("../../../fuzz/corpus/config_file/host.toml");
+
+fn write(dir: &TempDir, bytes: impl AsRef<[u8]>) -> PathBuf {
+    let path = dir.path().join("host.toml");
+    std::fs::write(&path, bytes).unwrap();
+    path
+}
+
+/// The error for a file, without its path.
+fn error(bytes: impl AsRef<[u8]>) -> String {
+    let dir = TempDir::new().unwrap();
+    let path = write(&dir, bytes);
+    ConfigFile::load(&path).unwrap_err().to_string().replace(path.to_str().unwrap(), "")
+}
+
+#[test]
+fn units_peers_and_relative_paths_are_read_also_with_a_bom_and_crlf() {
+    let dir = TempDir::new().unwrap();
+    let file = ConfigFile::load(write(&dir, SAMPLE)).unwrap();
+    assert_eq!((&file.host.data_dir, file.host.threads), (&dir.path().join("data"), Threads::Compact));
+    assert_eq!((file.host.journal_bytes_max, file.host.snapshot_send_bytes_per_s), (2 << 30, 50_000_000));
+    assert_eq!(file.host.peers[&HostId(3)], "[::1]:7003".parse().unwrap());
+    assert_eq!((file.group.election_timeout_ms, file.group.snapshot_compression), (1_500, Compression::Zstd));
+    assert_eq!((file.options.transport.bulk_queue_bytes_max, file.options.rocksdb.open_files_max), (64 << 20, 512));
+    let windows = format!("\u{feff}{}", SAMPLE.replace('\n', "\r\n"));
+    assert_eq!(ConfigFile::load(write(&dir, windows)).unwrap(), file);
+}
+
+#[test]
+fn an_error_names_the_line_the_field_and_the_limit() {
+    for (from, to, expected) in [
+        ("\"2GiB\"", "\"2MiB\"", ":8: host.journal_bytes_max is 2097152: must be from 134217728 to"),
+        ("\"2GiB\"", "\"2G\"", ":8: host.journal_bytes_max: \"2G\" must be a size in bytes"),
+        ("\"2GiB\"", "\"2GiB/s\"", ":8: host.journal_bytes_max: \"2GiB/s\" must be a size in bytes"),
+        ("\"2GiB\"", "-1", ":8: host.journal_bytes_max: invalid value"),
+        ("50MB/s", "50Mb/s", ":9: host.snapshot_send_bytes_per_s: \"50Mb/s\" must be a size in bytes"),
+        ("1.5s", "1500us", ":16: group.election_timeout_ms: \"1500us\" must be whole milliseconds"),
+        ("1.5s", "50ms", ":16: group.election_timeout_ms is 50: must be above heartbeat_interval_ms, 100"),
+        ("512", "1", ":25: rocksdb.open_files_max is 1: must be from 32 to 1048576"),
+        ("threads", "thread", ":7: host.thread: unknown field `thread`, expected one of"),
+        ("[rocksdb]", "[rocks]", ":24: rocks: unknown field `rocks`, expected one of"),
+        ("3 = ", "02 = ", ":13: host.peers.02: the key must be a host ID"),
+        ("3 = ", "2 = ", ":13: duplicate key"),
+        (":7003", ":0", ":13: host.peers is 3=[::1]:0: a peer's port must not be zero"),
+        ("[::1]", "localhost", ":13: host.peers.3: must be an IP address and a port"),
+        ("snapshot_entries", "replica", ":18: group.replica: must not be set"),
+        ("host_id = 1", "", ": host.host_id is not set, and so is 0: must not be zero"),
+        ("host_id = 1", "host_id 1", ":3: "),
+        ("threads", "\"\\u001b[2J\"", ":7: host.\\u{1b}[2J: unknown field `\\u{1b}[2J`"),
+    ] {
+        let changed = SAMPLE.replacen(from, to, 1);
+        for text in [format!("\u{feff}{}", changed.replace('\n', "\r\n")), changed] {
+            let error = error(text);
+            assert!(error.starts_with(expected), "{to}: {error}");
+        }
+    }
+}
+
+#[test]
+fn another_encoding_deep_nesting_and_an_oversized_file_are_refused() {
+    let utf16: Vec<u8> = format!("\u{feff}{SAMPLE}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert!(error(utf16).starts_with(":1: the text is not UTF-8"));
+    assert!(error(b"[host]\n# caf\xe9\n").starts_with(":2: the text is not UTF-8"));
+    assert!(error(format!("a = {}", "[".repeat(100_000))).starts_with(":1: "));
+    assert!(error(format!("{}a = 1", "a.".repeat(100_000))).len() < 1_000);
+    assert!(error(vec![b'#'; (1 << 20) + 1]).ends_with("it is larger than 1048576 bytes"));
+}
+
+#[test]
+fn check_prints_the_settings_or_the_error_and_creates_nothing() {
+    let dir = TempDir::new().unwrap();
+    let path = write(&dir, SAMPLE);
+    let check = || longboat(&["config", "check", "--json", path.to_str().unwrap()]);
+    let output = check();
+    assert_eq!((output.status.code(), &output.stderr[..]), (Some(0), &b""[..]));
+    let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(json["group"]["election_timeout_ms"], 1_500);
+    assert_eq!(json["transport"]["handshake_timeout_ms"], 5_000);
+    assert!(!dir.path().join("data").exists());
+    write(&dir, SAMPLE.replace("512", "1"));
+    let output = check();
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(1), &b""[..]));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("host.toml:25: rocksdb.open_files_max is 1"));
+}
+
+#[test]
+fn a_host_validates_its_options_and_passes_them_to_rocksdb() {
+    let dir = TempDir::new().unwrap();
+    let text =
+        "host = { host_id = 1, data_dir = 'data' }\nrocksdb = { open_files_max = 77, write_buffer_bytes = '5MiB' }";
+    let file = ConfigFile::load(write(&dir, text)).unwrap();
+    let mut invalid = file.options.clone();
+    invalid.transport.receive_queue_bytes_max = 0;
+    let refused = NodeHost::builder(file.host.clone()).options(invalid).open();
+    assert!(matches!(refused, Err(OpenError::Config(e)) if e.field == "transport.receive_queue_bytes_max"));
+    assert!(!file.host.data_dir.exists());
+    drop(NodeHost::builder(file.host).options(file.options).open().unwrap());
+    let log = std::fs::read_to_string(dir.path().join("data/kv/LOG")).unwrap();
+    assert!(log.contains("max_open_files: 77\n") && log.contains("write_buffer_size: 4194304\n"), "{log}");
+}

@@ -1,0 +1,245 @@
+//! Reads a host's configuration from a TOML file: units, relative paths, and errors with their line.
+//!
+//! The field names decide the units, so a new setting needs no code here.
+
+use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
+use crate::options::{HostOptions, RocksDbOptions, TransportOptions};
+use longboat_raft::{GroupId, ReplicaId};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use toml::de::{DeTable, DeValue, Deserializer};
+
+/// The size limit of a configuration file: room for tens of thousands of peers.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The contents of a configuration file.
+///
+/// The file has the tables `[host]`, `[group]` and one for each field of [`HostOptions`]. Fields in milliseconds also
+/// take text such as `"10s"`, and fields in bytes text such as `"64MiB"`.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// # let directory = tempfile::tempdir()?;
+/// # let path = directory.path().join("host.toml");
+/// std::fs::write(&path, r#"
+///     [host]
+///     host_id = 1
+///     data_dir = "data"
+///     journal_bytes_max = "2GiB"
+///
+///     [group]
+///     election_timeout_ms = "2s"
+/// "#)?;
+/// let file = ConfigFile::load(&path)?;
+/// let host = NodeHost::builder(file.host).options(file.options).open()?;
+/// let group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..file.group };
+/// assert_eq!(group.election_timeout_ms, 2_000);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConfigFile {
+    /// The `[host]` table.
+    pub host: NodeHostConfig,
+    /// The `[group]` table: a template for all groups, with zero for the group and replica IDs.
+    pub group: GroupConfig,
+    /// The other tables.
+    pub options: HostOptions,
+}
+
+/// The error returned by [`ConfigFile::load`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConfigFileError {
+    /// The file cannot be read, or is larger than 1 MiB.
+    #[error("cannot read {}: {source}", path.display())]
+    #[non_exhaustive]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The file is not valid TOML, or a field is unknown, missing or out of range.
+    #[error("{}{}: {message}", path.display(), line.map(|line| format!(":{line}")).unwrap_or_default())]
+    #[non_exhaustive]
+    Invalid {
+        /// The file.
+        path: PathBuf,
+        /// The line, counted from 1. `None` if the file does not set the field.
+        line: Option<usize>,
+        /// The field, its value and the limit that it violates.
+        message: String,
+    },
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Tables {
+    host: NodeHostConfig,
+    group: GroupConfig,
+    transport: TransportOptions,
+    rocksdb: RocksDbOptions,
+}
+
+/// A message, and the byte of the file that it is about.
+type Problem = (Option<usize>, String);
+
+/// What the file sets, and where.
+#[derive(Default)]
+struct Fields {
+    /// The dotted name of each key, and the bytes from that key to the end of its value. Tables precede their fields.
+    spans: Vec<(String, Range<usize>)>,
+    /// The digits that stand for each quantity with a unit, by the first byte of its value.
+    numbers: BTreeMap<usize, String>,
+}
+
+impl ConfigFile {
+    /// Reads and validates a file in UTF-8. Relative paths in it start at the file's directory.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or for the first invalid line or field.
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigFileError> {
+        let path = path.as_ref();
+        let unreadable = |source| ConfigFileError::Read { path: path.to_owned(), source };
+        let bytes = read_limited(path, FILE_BYTES_MAX).map_err(unreadable)?;
+        Self::parse(&bytes, path)
+    }
+
+    pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<Self, ConfigFileError> {
+        let mut file = Self::decode(bytes).map_err(|(at, message)| ConfigFileError::Invalid {
+            path: path.to_owned(),
+            line: at.map(|at| 1 + bytes.iter().take(at).filter(|byte| **byte == b'\n').count()),
+            message: printable(&message),
+        })?;
+        let base = path.parent().unwrap_or(path);
+        for relative in [&mut file.host.data_dir].into_iter().chain(&mut file.host.journal_dir) {
+            *relative = base.join(&relative);
+        }
+        Ok(file)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Problem> {
+        let not_utf8 = |at| (Some(at), "the text is not UTF-8; save the file in that encoding".to_owned());
+        let text = str::from_utf8(bytes).map_err(|error| not_utf8(error.valid_up_to()))?;
+        let mut fields = Fields::default();
+        let mut root = DeTable::parse(text).map_err(|error| fields.explain(&error))?;
+        fields.visit("", root.get_ref())?;
+        fields.substitute(root.get_mut());
+        let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
+        let Tables { host, group, transport, rocksdb } = tables;
+        let options = HostOptions { transport, rocksdb };
+        host.validate().map_err(|error| fields.locate("host.", &error))?;
+        let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
+        any_group.validate().map_err(|error| fields.locate("group.", &error))?;
+        options.validate().map_err(|error| fields.locate("", &error))?;
+        Ok(Self { host, group, options })
+    }
+}
+
+impl Fields {
+    /// Records the fields of a table, and converts its quantities.
+    fn visit(&mut self, prefix: &str, table: &DeTable<'_>) -> Result<(), Problem> {
+        for (key, value) in table {
+            let (start, key) = (key.span().start, key.get_ref());
+            let name = format!("{prefix}{key}");
+            let problem = |why: &str| (Some(start), format!("{name}: {why}"));
+            if matches!(&*name, "group.group" | "group.replica") {
+                return Err(problem("must not be set, because [group] applies to all groups"));
+            }
+            // `2` and `02` are different keys, but one would silently replace the other.
+            if prefix == "host.peers." && !key.parse::<u64>().is_ok_and(|id| id.to_string() == *key) {
+                return Err(problem("the key must be a host ID, in decimal without leading zeros"));
+            }
+            self.spans.push((name.clone(), start..value.span().end));
+            match value.get_ref() {
+                // No setting is nested more deeply.
+                DeValue::Table(table) if prefix.is_empty() || name == "host.peers" => {
+                    self.visit(&format!("{name}."), table)?;
+                }
+                DeValue::String(text) => {
+                    if let Some(number) = quantity(key, text).map_err(|why| problem(&why))? {
+                        self.numbers.insert(value.span().start, number.to_string());
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces quantities by their numbers.
+    fn substitute<'a>(&'a self, table: &mut DeTable<'a>) {
+        for (_, value) in table.iter_mut() {
+            match (self.numbers.get(&value.span().start), value.get_mut()) {
+                (_, DeValue::Table(table)) => self.substitute(table),
+                (Some(digits), value) => *value = DeValue::parse(digits).expect("digits are an integer").into_inner(),
+                (None, _) => {}
+            }
+        }
+    }
+
+    /// Adds the field's name to an error of the parser.
+    fn explain(&self, error: &toml::de::Error) -> Problem {
+        let at = error.span().map(|span| span.start);
+        let mut why = error.message().to_owned();
+        if why == "invalid socket address syntax" {
+            why = r#"must be an IP address and a port, such as "192.0.2.1:7000""#.to_owned();
+        }
+        match self.spans.iter().rfind(|(_, span)| at.is_some_and(|at| span.contains(&at))) {
+            Some((name, _)) => (at, format!("{name}: {why}")),
+            None => (at, why),
+        }
+    }
+
+    /// Finds the line of a field that failed validation.
+    fn locate(&self, prefix: &str, error: &ConfigError) -> Problem {
+        let name = match error.value.split_once('=') {
+            Some((peer, _)) => format!("{prefix}{}.{peer}", error.field),
+            None => format!("{prefix}{}", error.field),
+        };
+        match self.spans.iter().find(|(field, _)| *field == name) {
+            Some((_, span)) => (Some(span.start), format!("{prefix}{error}")),
+            None => (None, format!("{name} is not set, and so is {}: {}", error.value, error.limit)),
+        }
+    }
+}
+
+/// Converts text to the unit that is part of the field's name. Returns `None` if there is no such unit.
+fn quantity(field: &str, text: &str) -> Result<Option<u64>, String> {
+    let has_unit = |unit| field.split('_').any(|word| word == unit);
+    let (number, expected) = if has_unit("ms") {
+        let whole = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() % 1_000_000 == 0);
+        (
+            whole.and_then(|time| time.as_millis().try_into().ok()),
+            r#"whole milliseconds, such as 250, "250ms" or "10s""#,
+        )
+    } else if has_unit("bytes") {
+        let size = text.strip_suffix("/s").filter(|_| field.ends_with("_per_s")).unwrap_or(text);
+        // `M` could be decimal or binary, and `Mb` could be bits.
+        let size = size.parse::<bytesize::ByteSize>().ok().filter(|_| size.ends_with('B'));
+        (size.map(|size| size.0), r#"a size in bytes, such as 4096, "64MiB" or "1GB""#)
+    } else {
+        return Ok(None);
+    };
+    number.map(Some).ok_or_else(|| format!("{text:?} must be {expected}"))
+}
+
+/// Escapes control characters, which a terminal would interpret.
+fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+/// Reads a whole file, unless it is larger than `bytes_max`.
+pub(crate) fn read_limited(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than {bytes_max} bytes")));
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,102 @@
+//! The settings of a host beyond `NodeHostConfig`: defaults and validation.
+
+use crate::config::{ConfigError, within};
+use longboat_logdb::RocksLimits;
+use longboat_transport::tcp;
+use serde::{Deserialize, Serialize};
+
+/// Optional settings of a host, for [`NodeHostBuilder::options`](crate::NodeHostBuilder::options).
+///
+/// Start from the default and assign fields, or read a [`ConfigFile`](crate::ConfigFile). All ranges are inclusive.
+/// When deserializing, missing fields take their defaults and unknown fields are rejected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HostOptions {
+    /// Queues and timeouts of the connections between hosts.
+    pub transport: TransportOptions,
+    /// The resources of the log store's RocksDB.
+    pub rocksdb: RocksDbOptions,
+}
+
+impl HostOptions {
+    /// Checks every field against its documented limits. Opening a host does this automatically.
+    ///
+    /// # Errors
+    /// Returns an error for the first invalid field.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let Self { transport, rocksdb } = self;
+        for (field, bytes) in [
+            ("transport.control_queue_bytes_max", transport.control_queue_bytes_max),
+            ("transport.bulk_queue_bytes_max", transport.bulk_queue_bytes_max),
+            ("transport.snapshot_queue_bytes_max", transport.snapshot_queue_bytes_max),
+            ("transport.receive_queue_bytes_max", transport.receive_queue_bytes_max),
+            ("rocksdb.block_cache_bytes", rocksdb.block_cache_bytes),
+            ("rocksdb.write_buffer_bytes", rocksdb.write_buffer_bytes),
+        ] {
+            within(field, bytes as u64, 1 << 20, 64 << 30)?;
+        }
+        within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
+        within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
+    }
+}
+
+/// Queues and timeouts of the connections between hosts.
+///
+/// A full queue drops frames, and Raft sends their contents again. An empty queue accepts a frame of any size.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TransportOptions {
+    /// The send queue for votes, acknowledgements and heartbeats, per peer. Default: 4 MiB. Range: 1 MiB to 64 GiB.
+    pub control_queue_bytes_max: usize,
+    /// The send queue for entries and forwarded proposals, per peer. Default: 32 MiB. Range: 1 MiB to 64 GiB.
+    pub bulk_queue_bytes_max: usize,
+    /// The send queue for snapshot chunks, per peer. Default: 4 MiB. Range: 1 MiB to 64 GiB.
+    pub snapshot_queue_bytes_max: usize,
+    /// The queue of received entries, per step worker. Control messages may use as much again.
+    /// Default: 64 MiB. Range: 1 MiB to 64 GiB.
+    pub receive_queue_bytes_max: usize,
+    /// The time allowed for connecting and completing the handshake. Default: 5,000 ms. Range: 10 to 600,000 ms.
+    pub handshake_timeout_ms: u64,
+}
+
+impl Default for TransportOptions {
+    fn default() -> Self {
+        Self {
+            control_queue_bytes_max: tcp::CONTROL_QUEUE_BYTES_MAX,
+            bulk_queue_bytes_max: tcp::BULK_QUEUE_BYTES_MAX,
+            snapshot_queue_bytes_max: tcp::SNAPSHOT_QUEUE_BYTES_MAX,
+            receive_queue_bytes_max: longboat_engine::config::INBOX_BYTES_MAX,
+            handshake_timeout_ms: tcp::HANDSHAKE_MS_MAX,
+        }
+    }
+}
+
+/// The resources of the RocksDB that holds the log store's checkpoints.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RocksDbOptions {
+    /// The cache of blocks, which serves followers that are far behind. Default: 8 MiB. Range: 1 MiB to 64 GiB.
+    pub block_cache_bytes: usize,
+    /// The memory for rows that are not yet flushed. Twice as much may be in use during a flush.
+    /// Default: 40 MiB. Range: 1 MiB to 64 GiB.
+    pub write_buffer_bytes: usize,
+    /// The maximum number of open files. Default: 256. Range: 32 to 2^20.
+    pub open_files_max: u32,
+}
+
+impl Default for RocksDbOptions {
+    fn default() -> Self {
+        let RocksLimits { block_cache_bytes, write_buffer_bytes, open_files_max } = RocksLimits::default();
+        Self { block_cache_bytes, write_buffer_bytes, open_files_max }
+    }
+}
+
+impl RocksDbOptions {
+    pub(crate) fn limits(&self) -> RocksLimits {
+        let Self { block_cache_bytes, write_buffer_bytes, open_files_max } = *self;
+        RocksLimits { block_cache_bytes, write_buffer_bytes, open_files_max }
+    }
+}
