@@ -33,6 +33,6 @@ step "rustdoc"
 doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps "$@"; }
 # Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
 doc --bin longboat
-doc --lib --bin={chaos,demo,disk_kv,hello,sharded_kv}
+doc --lib --bin={chaos,demo,disk_kv,hello,sharded_kv,tls}
 
 step "lints passed"

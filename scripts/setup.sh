@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|git|jq|python3]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|git|jq|openssl|python3]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler for RocksDB, and libclang with its headers for the bindings. `target` becomes a link into
@@ -94,7 +94,7 @@ for extra in "$@"; do
     case $extra in
         rust_linters) component fmt rustfmt; component clippy clippy ;;
         script_linters) script_linters ;;
-        git | jq | python3) program "$extra" ;;
+        git | jq | openssl | python3) program "$extra" ;;
         *) die "unknown extra: $extra" ;;
     esac
 done

@@ -1,10 +1,11 @@
-//! `longboat`: offline tools for configuration files, exported snapshots and the data directories of stopped hosts.
+//! `longboat`: offline tools for configuration files, certificates, snapshots and stopped hosts.
 //!
 //! Invariant: a rejected command changes nothing and prints the reason to stderr. The exit code is 0 only if everything
 //! succeeded. This crate uses only the public API and does not know the snapshot format.
 
 #![forbid(unsafe_code)]
 
+mod cert;
 mod config;
 mod members;
 mod show;
@@ -15,7 +16,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Offline tools for Longboat configuration files, data directories and snapshots.
+/// Offline tools for Longboat configuration files, certificates, data directories and snapshots.
 #[derive(Debug, Parser)]
 #[command(name = "longboat", version)]
 struct Options {
@@ -31,6 +32,9 @@ enum Tool {
     /// Check configuration files.
     #[command(subcommand)]
     Config(config::Config),
+    /// Create certificates for mutual TLS.
+    #[command(subcommand)]
+    Cert(cert::Cert),
 }
 
 #[derive(Debug, Subcommand)]
@@ -127,6 +131,7 @@ fn main() -> ExitCode {
     let outcome = match Options::parse().tool {
         Tool::Snapshot(snapshot) => run(snapshot),
         Tool::Config(config) => config::run(config).map(|()| true),
+        Tool::Cert(cert) => cert::run(cert).map(|()| true),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,

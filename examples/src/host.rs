@@ -80,6 +80,8 @@ impl Settings {
 pub struct KvHost {
     host: NodeHost,
     file: ConfigFile,
+    /// The file from which `LONGBOAT TLS RELOAD` takes the TLS settings.
+    config_path: Option<PathBuf>,
     /// The hosts that bootstrap every group.
     members: BTreeSet<u64>,
     group_count: u16,
@@ -114,10 +116,23 @@ impl KvHost {
             members.extend(file.host.peers.keys().chain([&file.host.host_id]).map(|host| host.0));
         }
         let host = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners).open()?;
-        let kv = Self { host, file, members, group_count: groups, groups: RwLock::new(vec![None; groups.into()]) };
+        let kv = Self {
+            host,
+            file,
+            config_path: None,
+            members,
+            group_count: groups,
+            groups: RwLock::new(vec![None; groups.into()]),
+        };
         kv.check_group_count()?;
         kv.start()?;
         Ok(kv)
+    }
+
+    /// Makes `LONGBOAT TLS RELOAD` apply the `[tls]` table of this file. Without one it only reloads the certificates.
+    #[must_use]
+    pub fn reloading_from(self, config_path: Option<PathBuf>) -> Self {
+        Self { config_path, ..self }
     }
 
     fn config(&self, group: GroupId) -> GroupConfig {

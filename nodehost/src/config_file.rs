@@ -3,7 +3,7 @@
 //! The field names decide the units, so a new setting needs no code here.
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
-use crate::options::{HostOptions, RocksDbOptions, TransportOptions};
+use crate::options::{HostOptions, RocksDbOptions, TlsOptions, TransportOptions};
 use longboat_raft::{GroupId, ReplicaId};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -84,6 +84,7 @@ struct Tables {
     group: GroupConfig,
     transport: TransportOptions,
     rocksdb: RocksDbOptions,
+    tls: Option<TlsOptions>,
 }
 
 /// A message, and the byte of the file that it is about.
@@ -117,7 +118,9 @@ impl ConfigFile {
             message: printable(&message),
         })?;
         let base = path.parent().unwrap_or(path);
-        for relative in [&mut file.host.data_dir].into_iter().chain(&mut file.host.journal_dir) {
+        let tls = file.options.tls.iter_mut();
+        let tls = tls.flat_map(|tls| [&mut tls.ca_file, &mut tls.certificate_file, &mut tls.key_file]);
+        for relative in tls.chain([&mut file.host.data_dir]).chain(&mut file.host.journal_dir) {
             *relative = base.join(&relative);
         }
         Ok(file)
@@ -131,8 +134,8 @@ impl ConfigFile {
         fields.visit("", root.get_ref())?;
         fields.substitute(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, transport, rocksdb } = tables;
-        let options = HostOptions { transport, rocksdb };
+        let Tables { host, group, transport, rocksdb, tls } = tables;
+        let options = HostOptions { transport, rocksdb, tls };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;

@@ -3,8 +3,10 @@
 mod builder;
 mod close;
 mod stopping;
+mod tls;
 
 pub use builder::NodeHostBuilder;
+pub use tls::TlsError;
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use crate::events::Listeners;
@@ -49,6 +51,9 @@ pub enum OpenError {
     /// A thread could not be spawned.
     #[error("cannot spawn the host's threads: {0}")]
     Threads(#[from] std::io::Error),
+    /// A TLS file is unreadable or invalid.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
 }
 
 /// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.
@@ -128,6 +133,8 @@ struct Inner {
     starter: Mutex<Option<Arc<Starter>>>,
     writer: Arc<WriterInbox>,
     transport: Arc<TcpTransport>,
+    /// Held during a change, so that the options and the transport agree.
+    tls: Mutex<tls::TlsSettings>,
     registry: Arc<StaticRegistry>,
     store: StoreId,
     /// The snapshot pool and the housekeeping pool.
@@ -176,6 +183,8 @@ impl NodeHost {
 
     /// Opens a host with validated settings.
     fn assemble(config: NodeHostConfig, options: HostOptions, listeners: Listeners) -> Result<Self, OpenError> {
+        let mut tls = tls::TlsSettings::new(&config);
+        let credentials = tls.load(options.tls)?;
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -201,6 +210,7 @@ impl NodeHost {
             },
             registry.clone(),
         )?;
+        transport.set_tls(credentials);
         let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
         let finalized = longboat_logdb::is_finalized(&disk, &dir, id)?;
         transport.attach_store(finalized, move || longboat_logdb::finalize(&store_disk, &dir, id, store));
@@ -244,6 +254,7 @@ impl NodeHost {
                 starter,
                 writer,
                 transport,
+                tls: Mutex::new(tls),
                 registry,
                 store,
                 pools: [spawner, housekeeping],

@@ -71,6 +71,7 @@
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
+//! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Monitoring | [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
@@ -96,7 +97,7 @@ pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 pub use config_file::{ConfigFile, ConfigFileError};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
-pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine};
+pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,
 };
@@ -130,9 +131,10 @@ pub use longboat_rsm::{
     OnDisk, OutputCodec, Payload, Pending, PendingBatch, RecoveredFile, RecoveredFiles, RequestError, SavePart,
     SnapshotFiles, SnapshotRefusal, Stage, StateMachine, StopSignal, TransferError,
 };
+pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
-pub use options::{HostOptions, RocksDbOptions, TransportOptions};
+pub use options::{HostOptions, RocksDbOptions, TlsOptions, TransportOptions};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;

@@ -2,8 +2,10 @@
 
 use crate::config::{ConfigError, within};
 use longboat_logdb::RocksLimits;
-use longboat_transport::tcp;
+use longboat_raft::HostId;
+use longboat_transport::tcp::{self, tls::TlsMode};
 use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
 
 /// Optional settings of a host, for [`NodeHostBuilder::options`](crate::NodeHostBuilder::options).
 ///
@@ -17,15 +19,17 @@ pub struct HostOptions {
     pub transport: TransportOptions,
     /// The resources of the log store's RocksDB.
     pub rocksdb: RocksDbOptions,
+    /// Mutual TLS between hosts. Default: `None`, which means plaintext.
+    pub tls: Option<TlsOptions>,
 }
 
 impl HostOptions {
-    /// Checks every field against its documented limits. Opening a host does this automatically.
+    /// Checks every field against its documented limits, without reading files. Opening a host does this automatically.
     ///
     /// # Errors
     /// Returns an error for the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let Self { transport, rocksdb } = self;
+        let Self { transport, rocksdb, .. } = self;
         for (field, bytes) in [
             ("transport.control_queue_bytes_max", transport.control_queue_bytes_max),
             ("transport.bulk_queue_bytes_max", transport.bulk_queue_bytes_max),
@@ -38,6 +42,49 @@ impl HostOptions {
         }
         within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
         within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
+    }
+}
+
+/// The files and the mode for mutual TLS between hosts. Each file is in PEM format.
+///
+/// `longboat cert init` creates suitable files, and [`check`](Self::check) validates them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TlsOptions {
+    /// The certificates of the CAs to trust. The system's CAs are never used.
+    pub ca_file: PathBuf,
+    /// This host's certificate, followed by any intermediate certificates. It must have the host's
+    /// [`certificate_name`](crate::certificate_name).
+    pub certificate_file: PathBuf,
+    /// The certificate's private key, without a passphrase.
+    pub key_file: PathBuf,
+    /// Default: [`TlsMode::Require`]. The other modes are steps of a migration from plaintext.
+    #[serde(default)]
+    pub mode: TlsMode,
+}
+
+impl TlsOptions {
+    /// Requires TLS with these files.
+    pub fn new(
+        ca_file: impl Into<PathBuf>,
+        certificate_file: impl Into<PathBuf>,
+        key_file: impl Into<PathBuf>,
+    ) -> Self {
+        let (ca_file, certificate_file, key_file) = (ca_file.into(), certificate_file.into(), key_file.into());
+        Self { ca_file, certificate_file, key_file, mode: TlsMode::default() }
+    }
+
+    /// Requires TLS with the files `ca.pem`, `host-ID.pem` and `host-ID.key` in `dir`.
+    pub fn in_dir(dir: impl AsRef<Path>, host: HostId) -> Self {
+        let dir = dir.as_ref();
+        Self::new(dir.join("ca.pem"), dir.join(format!("host-{host}.pem")), dir.join(format!("host-{host}.key")))
+    }
+
+    /// Sets the mode.
+    #[must_use]
+    pub fn with_mode(self, mode: TlsMode) -> Self {
+        Self { mode, ..self }
     }
 }
 

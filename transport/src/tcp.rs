@@ -5,8 +5,8 @@
 //! address change invalidates exactly one side's connections. A host that accepts a connection dials back at once, so
 //! that its first reply is not dropped.
 //!
-//! A connection starts with a handshake ([`hello`]), followed by frames ([`frame`]), whose contents are opaque here.
-//! Invalid input closes the connection and is counted; it has no other effect.
+//! A connection, which may be wrapped in [`tls`], starts with a handshake ([`hello`]), followed by frames ([`frame`]),
+//! whose contents are opaque here. Invalid input closes the connection and is counted; it has no other effect.
 //!
 //! Sending threads write directly to sockets. One polling thread connects, accepts, reads and flushes queued writes.
 //! Only [`crate::Transport::wait`] blocks. All I/O goes through [`sockets::Sockets`].
@@ -27,6 +27,7 @@ pub mod sockets;
 mod stall;
 #[allow(unsafe_code)]
 mod system;
+pub mod tls;
 mod token;
 mod upgrade;
 mod wake;
@@ -170,6 +171,7 @@ struct Shared {
     sockets: Arc<dyn Sockets>,
     counters: Counters,
     upgrade: upgrade::Upgrade,
+    tls: tls::Tls,
     peers: RwLock<Peers>,
     /// Hosts whose address has changed, for the polling thread.
     moved: Mutex<Vec<HostId>>,
@@ -279,6 +281,7 @@ impl TcpTransport {
             sockets,
             counters: Counters::default(),
             upgrade: upgrade::Upgrade::default(),
+            tls: tls::Tls::default(),
             peers: RwLock::default(),
             moved: Mutex::default(),
             attention: AtomicBool::new(false),

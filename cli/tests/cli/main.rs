@@ -1,6 +1,7 @@
 //! Runs the `longboat` binary against real data directories.
 #![allow(clippy::unwrap_used)]
 
+mod cert;
 mod config;
 mod config_file;
 

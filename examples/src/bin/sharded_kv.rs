@@ -7,7 +7,8 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use longboat::{ConfigFile, HostEvent, Listeners, SystemEventListener};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use longboat::{ConfigFile, HostEvent, Listeners, SystemEventListener, TlsMode, TlsOptions};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::collections::BTreeMap;
@@ -18,8 +19,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 /// The flags whose settings are in the configuration file, if there is one.
-const FILE_REPLACES: [&str; 6] =
-    ["host_id", "peers", "data", "snapshot_entries", "compaction_overhead", "election_timeout"];
+const FILE_REPLACES: [&str; 8] =
+    ["host_id", "peers", "data", "snapshot_entries", "compaction_overhead", "election_timeout", "tls_dir", "tls_mode"];
 
 /// Run one host of a replicated key-value server that speaks the Redis protocol (RESP).
 #[derive(Debug, Parser)]
@@ -56,6 +57,12 @@ struct Options {
     /// Minimum election timeout in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 500)]
     election_timeout: u64,
+    /// Directory with ca.pem, host-ID.pem and host-ID.key, for mutual TLS between hosts. See `longboat cert init`.
+    #[arg(long, value_name = "DIR")]
+    tls_dir: Option<PathBuf>,
+    /// Step of a migration from plaintext [default: require]
+    #[arg(long, value_name = "MODE", requires = "tls_dir", value_parser = tls_mode())]
+    tls_mode: Option<TlsMode>,
     /// Number of threads that serve clients.
     #[arg(long, default_value_t = 1)]
     resp_threads: usize,
@@ -84,7 +91,10 @@ impl Options {
             compaction_overhead: self.compaction_overhead,
             election_timeout_ms: self.election_timeout,
         };
-        Ok(settings.config()?)
+        let mut file = settings.config()?;
+        let tls = self.tls_dir.as_ref().map(|dir| TlsOptions::in_dir(dir, file.host.host_id));
+        file.options.tls = tls.map(|tls| tls.with_mode(self.tls_mode.unwrap_or_default()));
+        Ok(file)
     }
 }
 
@@ -105,6 +115,14 @@ fn peer(text: &str) -> Result<(u64, SocketAddr), String> {
     let id = id.parse().map_err(|error| format!("invalid host ID {id}: {error}"))?;
     let address = address.parse().map_err(|error| format!("invalid address {address}: {error}"))?;
     Ok((id, address))
+}
+
+fn tls_mode() -> impl TypedValueParser<Value = TlsMode> {
+    PossibleValuesParser::new(["accept", "dial", "require"]).map(|name| match &*name {
+        "accept" => TlsMode::Accept,
+        "dial" => TlsMode::Dial,
+        _ => TlsMode::Require,
+    })
 }
 
 fn main() -> ExitCode {
@@ -129,7 +147,7 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     let file = options.config_file()?;
     let (id, members) = (file.host.host_id, options.members.iter().copied().collect());
     let listeners = Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None };
-    let host = KvHost::open_with(file, options.groups, members, listeners)?;
+    let host = KvHost::open_with(file, options.groups, members, listeners)?.reloading_from(options.config.clone());
     let server = Server::start(options.resp, options.resp_threads, Arc::new(host))
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
     println!("host {id} serves {} groups at {}", options.groups, server.address());

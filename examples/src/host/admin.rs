@@ -4,10 +4,11 @@ use super::KvHost;
 use crate::kv::Kv;
 use crate::server::admin::{Admin, Answering, Kind, Said};
 use longboat::{
-    ChangeError, Changed, ConfigChange, GroupConfig, GroupId, HostId, Membership, Pending, Replica, ReplicaId,
-    ReplicaKind, ReplicaStart, RequestError, SnapshotOptions, SnapshotOutcome, TransferError,
+    ChangeError, Changed, ConfigChange, ConfigFile, GroupConfig, GroupId, HostId, Membership, Pending, Replica,
+    ReplicaId, ReplicaKind, ReplicaStart, RequestError, SnapshotOptions, SnapshotOutcome, TransferError,
 };
-use std::time::Duration;
+use std::error::Error;
+use std::time::{Duration, SystemTime};
 
 impl KvHost {
     pub(super) fn admin(&self, admin: Admin, timeout: Duration) -> Answering {
@@ -96,6 +97,11 @@ impl KvHost {
                 self.host.finalize_upgrade().map_err(|error| format!("ERR {error}"))?;
                 Ok(at_once(Said::Line("OK".to_owned())))
             }
+            Admin::Tls => Ok(at_once(Said::Line(self.tls_status()))),
+            Admin::ReloadTls => {
+                self.reload_tls().map_err(|error| format!("ERR {error}"))?;
+                Ok(at_once(Said::Line("OK".to_owned())))
+            }
             Admin::Store { host } => Ok(at_once(Said::Line(self.store(host)?))),
             Admin::Info { group: Some(group) } => Ok(at_once(Said::Text(self.figures(group)?))),
             Admin::Info { group: None } => {
@@ -103,6 +109,20 @@ impl KvHost {
                 crate::server::Shards::info(self, Some("longboat"), &mut text);
                 Ok(at_once(Said::Text(text)))
             }
+        }
+    }
+
+    fn tls_status(&self) -> String {
+        let Some(status) = self.host.tls_status() else { return "mode=off".to_owned() };
+        let days = status.expires.duration_since(SystemTime::now()).unwrap_or_default().as_secs() / 86_400;
+        let (mode, plaintext, reconnecting) = (status.mode, status.plaintext_connections, status.reconnecting);
+        format!("mode={mode:?} days_left={days} plaintext={plaintext} reconnecting={reconnecting}").to_lowercase()
+    }
+
+    fn reload_tls(&self) -> Result<(), Box<dyn Error>> {
+        match &self.config_path {
+            Some(path) => Ok(self.host.set_tls(ConfigFile::load(path)?.options.tls)?),
+            None => Ok(self.host.reload_tls()?),
         }
     }
 

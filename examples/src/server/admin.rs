@@ -23,6 +23,10 @@ pub enum Kind {
 pub enum Admin {
     /// Finalizes a rolling upgrade.
     Finalize,
+    /// Returns the state of TLS.
+    Tls,
+    /// Reads the TLS settings and certificates again.
+    ReloadTls,
     /// Lists a group's members.
     Members {
         /// The group.
@@ -127,7 +131,7 @@ impl Said {
 
 const USAGE: &str = "ERR LONGBOAT takes MEMBERS g, TRANSFER g to, ADD g id host [NONVOTING|WITNESS], \
                      JOIN g id [WITNESS], REMOVE g id, FORGET g, REPLACE g old new host, SNAPSHOT g, EXPORT g dir, \
-                     STORE host, FINALIZE, or INFO [g]";
+                     STORE host, FINALIZE, TLS [RELOAD], or INFO [g]";
 
 /// Reads the arguments after `LONGBOAT`.
 ///
@@ -160,6 +164,8 @@ pub(crate) fn interpret(args: &[Bytes]) -> Result<Admin, String> {
         }
         (b"STORE", 1) => Ok(Admin::Store { host: number(0)? }),
         (b"FINALIZE", 0) => Ok(Admin::Finalize),
+        (b"TLS", 0) => Ok(Admin::Tls),
+        (b"TLS", 1) if rest[0].eq_ignore_ascii_case(b"RELOAD") => Ok(Admin::ReloadTls),
         (b"INFO", 0) => Ok(Admin::Info { group: None }),
         (b"INFO", 1) => Ok(Admin::Info { group: Some(number(0)?) }),
         _ => Err(USAGE.to_owned()),

@@ -1,6 +1,7 @@
 //! `sharded_kv` as processes, configured by files and flags.
 
 use crate::cluster::{PATIENCE, free_addresses, until};
+use longboat::{HostId, TlsOptions, certificate_name};
 use longboat_examples::client::{Client, Reply};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -81,4 +82,58 @@ fn an_invalid_file_and_a_flag_that_the_file_replaces_are_refused() {
         assert!(!output.status.success() && said.contains(expected), "{said}");
     }
     assert!(!dir.path().join("data-1").exists());
+}
+
+/// Writes a certificate that is valid for hosts 1 to 3 and is its own CA.
+fn write_certificates(dir: &Path, deployment_id: u64) {
+    let made =
+        rcgen::generate_simple_self_signed([1, 2, 3].map(|id| certificate_name(HostId(id), deployment_id))).unwrap();
+    for files in [1, 2, 3].map(|id| TlsOptions::in_dir(dir, HostId(id))) {
+        std::fs::write(files.ca_file, made.cert.pem()).unwrap();
+        std::fs::write(files.certificate_file, made.cert.pem()).unwrap();
+        std::fs::write(files.key_file, made.signing_key.serialize_pem()).unwrap();
+    }
+}
+
+#[test]
+fn one_host_moves_to_tls_by_reloads_and_the_other_by_restarts() {
+    let (temp, peers, ok) = (TempDir::new().unwrap(), free_addresses(2), Reply::Simple("OK".into()));
+    let dir = temp.path();
+    write_certificates(dir, 27_510);
+    write_config(dir, 1, &peers, "");
+    let mut one = Process::start(dir, "--config 1.toml");
+    assert_eq!(one.ask("LONGBOAT TLS"), Reply::Simple("mode=off".into()));
+    let tls = "[tls]\nca_file = 'ca.pem'\ncertificate_file = 'host-1.pem'\nkey_file = 'host-1.key'\n";
+    for (mode, flag) in [("accept", " --tls-mode accept"), ("dial", " --tls-mode dial"), ("require", "")] {
+        write_config(dir, 1, &peers, &format!("{tls}mode = '{mode}'"));
+        assert_eq!(one.ask("LONGBOAT TLS RELOAD"), ok);
+        let mut two = Process::start(dir, &format!("{} --tls-dir .{flag}", flags(2, &peers)));
+        assert_eq!(two.ask("longboat tls reload"), ok);
+        replicate(&mut one, &mut two, mode);
+        for host in [&mut one, &mut two] {
+            let is_done = |line: &str| {
+                line.starts_with(&format!("mode={mode} "))
+                    && line.ends_with("plaintext=0 reconnecting=false") == (mode != "accept")
+            };
+            until(
+                "the mode",
+                || host.ask("LONGBOAT TLS"),
+                |reply| matches!(reply, Reply::Simple(line) if is_done(line)),
+            );
+        }
+    }
+    std::fs::remove_file(dir.join("ca.pem")).unwrap();
+    assert!(matches!(one.ask("LONGBOAT TLS RELOAD"), Reply::Error(error) if error.contains("ca.pem")));
+}
+
+#[test]
+fn the_tls_example_ends_without_plaintext() {
+    let dir = TempDir::new().unwrap();
+    write_certificates(dir.path(), 0);
+    let output = Command::new(env!("CARGO_BIN_EXE_tls")).arg(dir.path()).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && said.contains("Require: the counter is 4; connection ends in plaintext: 0"),
+        "{said}"
+    );
 }

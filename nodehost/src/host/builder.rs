@@ -1,7 +1,7 @@
 //! Collects what a host is opened with.
 
 use super::{NodeHost, OpenError};
-use crate::{HostOptions, Listeners, NodeHostConfig};
+use crate::{HostOptions, Listeners, NodeHostConfig, TlsOptions};
 
 /// Opens a host with options or listeners. Created by [`NodeHost::builder`].
 ///
@@ -37,6 +37,12 @@ impl NodeHostBuilder {
         Self { options, ..self }
     }
 
+    /// Sets [`HostOptions::tls`]. Call this after [`options`](Self::options).
+    pub fn tls(mut self, tls: TlsOptions) -> Self {
+        self.options.tls = Some(tls);
+        self
+    }
+
     /// Reports events to `listeners`.
     pub fn listeners(self, listeners: Listeners) -> Self {
         Self { listeners, ..self }
@@ -45,7 +51,7 @@ impl NodeHostBuilder {
     /// Opens the host like [`NodeHost::open`].
     ///
     /// # Errors
-    /// See [`NodeHost::open`]. Also fails if an option is invalid.
+    /// See [`NodeHost::open`]. Also fails if an option or a TLS file is invalid.
     pub fn open(self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
         self.options.validate()?;

@@ -3,6 +3,7 @@
 use crate::machine::List;
 use longboat::*;
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -18,6 +19,7 @@ pub(crate) struct Cluster {
     pub(crate) poison: Option<(usize, u64)>,
     pub(crate) sessions_max: u32,
     change: fn(NodeHostConfig) -> NodeHostConfig,
+    tls_dir: Option<PathBuf>,
 }
 
 pub(crate) fn config(dir: &TempDir, id: u64) -> NodeHostConfig {
@@ -38,25 +40,38 @@ pub(crate) fn members() -> BTreeMap<ReplicaId, HostId> {
 impl Cluster {
     /// Three hosts with `groups` groups.
     pub(crate) fn start(groups: u64, snapshot_entries: u64) -> Self {
-        Self::start_as(groups, snapshot_entries, |config| config)
+        Self::start_as(groups, snapshot_entries, |config| config, None)
     }
 
     /// Without snapshots, on hosts with other settings.
     pub(crate) fn start_with(groups: u64, change: fn(NodeHostConfig) -> NodeHostConfig) -> Self {
-        Self::start_as(groups, 0, change)
+        Self::start_as(groups, 0, change, None)
     }
 
-    fn start_as(groups: u64, snapshot_entries: u64, change: fn(NodeHostConfig) -> NodeHostConfig) -> Self {
+    /// With one group, on hosts that require TLS with the files in `dir`.
+    pub(crate) fn start_tls(dir: &Path) -> Self {
+        Self::start_as(1, 0, |config| config, Some(dir.to_owned()))
+    }
+
+    fn start_as(
+        groups: u64,
+        snapshot_entries: u64,
+        change: fn(NodeHostConfig) -> NodeHostConfig,
+        tls_dir: Option<PathBuf>,
+    ) -> Self {
         let dirs = (0..3).map(|_| TempDir::new().unwrap()).collect();
         let hosts = vec![None, None, None];
-        let mut cluster = Self { dirs, hosts, groups, snapshot_entries, poison: None, sessions_max: 100, change };
+        let mut cluster =
+            Self { dirs, hosts, groups, snapshot_entries, poison: None, sessions_max: 100, change, tls_dir };
         (0..3).for_each(|i| cluster.open(i));
         cluster
     }
 
     /// Opens host `i` (from 0) and starts its replicas; tells everybody where everybody is.
     pub(crate) fn open(&mut self, i: usize) {
-        let host = NodeHost::open((self.change)(config(&self.dirs[i], i as u64 + 1))).expect("opens");
+        let mut options = HostOptions::default();
+        options.tls = self.tls_dir.as_ref().map(|dir| TlsOptions::in_dir(dir, HostId(i as u64 + 1)));
+        let host = NodeHost::builder(self.host_config(i)).options(options).open().expect("opens");
         let poison = self.poison.filter(|p| p.0 == i).map(|p| p.1);
         let machine = || List { poison, ..List::default() };
         let specs = (1..=self.groups).map(|g| (ReplicaStart::bootstrap(members()), self.config(i, g), machine()));

@@ -32,6 +32,7 @@ mod snapshots;
 mod stalls;
 mod stopping;
 mod stores;
+mod tls;
 mod trap;
 mod upgrades;
 mod verify;

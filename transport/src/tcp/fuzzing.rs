@@ -1,10 +1,11 @@
-//! Fuzz targets for handshakes and frames. The tests replay their corpus.
+//! Fuzz targets for handshakes, frames and PEM files. The tests replay their corpus.
 
 use super::TcpConfig;
 use super::frame::FrameHeader;
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello};
 use super::inbound::{Inbound, Phase};
 use super::system::System;
+use super::tls::{Credentials, Pem, TlsMode};
 use crate::counters::Counters;
 use crate::wire::{
     self, FRAME_BYTES_LIMIT, FrameBuilder, HostMessage, Incoming, Parts, SnapshotFrame, WIRE_VERSION, WireError,
@@ -67,6 +68,15 @@ fn answered(hello: &Hello) {
     assert_eq!(Hello::take(&mut wire), Ok(Some(answer)), "what is answered can be read");
     if let Ok(greeting) = asked {
         assert_eq!(greeting.host, HostId(1));
+    }
+}
+
+/// Validates the CAs, the certificates and the key of host 1, which are separated by zero bytes.
+pub fn credentials(data: &[u8]) {
+    let mut files = data.splitn(3, |byte| *byte == 0);
+    let [ca, certificate, key] = std::array::from_fn(|_| files.next().unwrap_or_default());
+    if let Err(error) = Credentials::new(HostId(1), 0, TlsMode::Require, Pem { ca, certificate, key }) {
+        assert!(!error.to_string().contains(char::is_control), "{error:?}");
     }
 }
 
@@ -171,6 +181,7 @@ mod tests {
     #[test]
     fn the_fuzz_corpus_brings_refusals_at_worst() {
         replay("handshake", handshake);
+        replay("credentials", credentials);
         replay("frame", |data| drop(frames(data)));
     }
 

@@ -18,6 +18,8 @@ pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
 /// The lane of a probe. No such lane exists, so every build replies with its identity and replaces no connection.
 const PROBE_LANE: u32 = 255;
+/// The length limit of a refusal that quotes a certificate, so that it fits a handshake.
+const REFUSAL_CHARS_MAX: usize = 200;
 const MAGIC: [u8; 8] = *b"longboat";
 
 /// The handshake message.
@@ -134,6 +136,16 @@ impl Hello {
 
     pub(super) fn is_probe(&self) -> bool {
         self.lane == PROBE_LANE
+    }
+
+    /// The host that the sender claims to be.
+    pub(super) fn host(&self) -> HostId {
+        HostId(self.host_id)
+    }
+
+    /// The answer to a sender that is not authenticated. It says nothing about this host.
+    pub(super) fn refusal(why: &str) -> Self {
+        Self { refusal: why.chars().take(REFUSAL_CHARS_MAX).collect(), ..Self::default() }
     }
 
     /// The sender's store and incarnation, not validated.

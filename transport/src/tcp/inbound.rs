@@ -5,6 +5,7 @@ use super::hello::{Greeting, Hello, HelloError};
 use super::receive::{ReceiveBuffer, Received};
 use super::sockets::Connection;
 use super::stall::{RECEIPT_BYTES, RECEIPT_INTERVAL, RECEIPT_LEVEL};
+use super::tls::{self, Credentials, Refusal, Session};
 use super::token;
 use super::upgrade::Upgrade;
 use crate::counters::Counters;
@@ -13,6 +14,7 @@ use longboat_raft::HostId;
 use rustix::io::Errno;
 use std::io::IoSlice;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// How much one connection may read per poll, in bytes, before the others have their turn; a read that is under way is finished.
@@ -31,6 +33,10 @@ pub(super) enum CloseReason {
     Frame(#[from] FrameError),
     #[error(transparent)]
     Hello(#[from] HelloError),
+    #[error(transparent)]
+    Tls(#[from] Refusal),
+    #[error("made with a previous certificate; the peer will reconnect")]
+    Renewed,
     #[error("the peer has finalized the upgrade, but the new store version cannot be written here: {0}")]
     Finalize(std::io::Error),
     #[error("handshake timed out")]
@@ -56,12 +62,13 @@ impl CloseReason {
             Self::Truncated
             | Self::Frame(_)
             | Self::Hello(_)
+            | Self::Tls(_)
             | Self::Finalize(_)
             | Self::Late
             | Self::Evicted
             | Self::Receipts
             | Self::Unverified => true,
-            Self::Closed | Self::Broken(_) | Self::Replaced | Self::Forgotten | Self::Probe => false,
+            Self::Closed | Self::Broken(_) | Self::Replaced | Self::Forgotten | Self::Probe | Self::Renewed => false,
         }
     }
 }
@@ -97,6 +104,8 @@ pub(super) enum Read {
     Later,
     /// A handshake arrived. Validate it before reading on.
     Greeted(Hello),
+    /// The peer has begun a TLS handshake.
+    Tls,
 }
 
 impl Inbound {
@@ -132,6 +141,7 @@ impl Inbound {
         let mut drained = false;
         loop {
             let needed = match self.phase {
+                Phase::Handshaking { .. } if self.begins_tls() => return Ok(Read::Tls),
                 Phase::Handshaking { .. } => match Hello::take(&mut self.buffer.bytes)? {
                     Some(hello) => return Ok(Read::Greeted(hello)),
                     None => 0,
@@ -146,6 +156,10 @@ impl Inbound {
             match self.buffer.receive(&*self.socket, needed) {
                 Received::Some(n) => left = left.saturating_sub(n),
                 Received::Drained(_) => drained = true,
+                Received::Failed(Errno::PROTO) => {
+                    let failure = self.socket.tls().and_then(Session::failure);
+                    return Err(failure.map_or(CloseReason::Broken(Errno::PROTO), CloseReason::Tls));
+                }
                 // A partial frame is a protocol error however the connection ended.
                 Received::Closed | Received::Failed(_) if !self.buffer.bytes.is_empty() => {
                     return Err(CloseReason::Truncated);
@@ -154,6 +168,10 @@ impl Inbound {
                 Received::Failed(errno) => return Err(CloseReason::Broken(errno)),
             }
         }
+    }
+
+    fn begins_tls(&self) -> bool {
+        self.buffer.bytes.first() == Some(&tls::FIRST_BYTE) && self.socket.tls().is_none()
     }
 
     /// Reports the bytes read so far to the peer. Returns whether a receipt is still owed.
@@ -235,6 +253,15 @@ impl Inbounds {
     pub(super) fn put(&mut self, slot: usize, connection: Inbound) {
         assert!(self.slots[slot].connection.is_none(), "slot {slot} is taken");
         self.slots[slot].connection = Some(connection);
+    }
+
+    /// Wraps a connection in TLS, after [`Read::Tls`].
+    pub(super) fn encrypt(&mut self, slot: usize, ours: &Arc<Credentials>) {
+        let name = token::inbound(slot, self.generation(slot));
+        let mut connection = self.slots[slot].connection.take().expect("the caller has just read this connection");
+        let received = std::mem::take(&mut connection.buffer.bytes);
+        connection.socket = Box::new(Session::accept(connection.socket, name, ours, received));
+        self.put(slot, connection);
     }
 
     /// The connection of an event, unless that is an event of an earlier one.

@@ -10,6 +10,7 @@ use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError, Process};
 use super::sockets::Connection;
 use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, StallDetector};
+use super::tls::{Direction, Refusal, Session};
 use super::{Shared, token};
 use crate::counters::bump;
 use crate::{Lane, Sent};
@@ -268,6 +269,11 @@ impl Outbound {
         if let Link::Up { greeting, .. } = &self.link { Some(greeting.process()) } else { None }
     }
 
+    /// The connection, if frames may be sent on it.
+    pub(super) fn established(&self) -> Option<&dyn Connection> {
+        if let Link::Up { socket, .. } = &self.link { Some(&**socket) } else { None }
+    }
+
     fn check(&mut self) -> Action {
         match &self.link {
             Link::Up { greeting, .. } if greeting.level >= RECEIPT_LEVEL => self.stall.check(false),
@@ -302,11 +308,17 @@ impl Outbound {
     }
 
     fn on_connected(&mut self, shared: &Shared, now: Instant) -> Change {
-        let Link::Connecting { socket, deadline } = std::mem::replace(&mut self.link, Link::Idle) else {
+        let Link::Connecting { mut socket, deadline } = std::mem::replace(&mut self.link, Link::Idle) else {
             unreachable!("state checked by caller");
         };
         if let Err(error) = socket.established() {
             return self.attempt_failed(shared, now, &error.to_string());
+        }
+        if let Some(ours) = shared.tls.policy().dialling() {
+            match Session::dial(socket, self.name(), ours, self.host) {
+                Ok(session) => socket = Box::new(session),
+                Err(error) => return self.handshake_failed(shared, now, &error),
+            }
         }
         let config = &shared.config;
         let hello =
@@ -326,10 +338,17 @@ impl Outbound {
     fn on_answer(&mut self, shared: &Shared, now: Instant) -> Change {
         let Link::Greeting { socket, .. } = &self.link else { unreachable!("state checked by caller") };
         match socket.read(&mut self.received, HELLO_ENVELOPE_BYTES + HELLO_BYTES_MAX) {
-            Ok(0) => return self.attempt_failed(shared, now, "closed during the handshake"),
-            Ok(_) => {}
+            Ok(1..) => {}
             Err(Errno::AGAIN) => return Change::None,
+            _ if socket.tls().is_some() => {
+                let error = socket.tls().and_then(Session::failure).unwrap_or(Refusal::Closed);
+                return self.handshake_failed(shared, now, &error);
+            }
+            Ok(0) => return self.attempt_failed(shared, now, "closed during the handshake"),
             Err(errno) => return self.attempt_failed(shared, now, &errno.to_string()),
+        }
+        if let Err(error) = shared.tls.policy().check(&**socket, Direction::Outbound, self.host) {
+            return self.handshake_failed(shared, now, &error);
         }
         let greeting = match Hello::take(&mut self.received) {
             Ok(None) => return Change::None,
@@ -355,12 +374,14 @@ impl Outbound {
                 tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, "connected to peer");
                 Change::Connected(greeting, deadline - Duration::from_millis(shared.config.handshake_ms_max))
             }
-            Err(error) => {
-                bump(&shared.counters.closed_bad);
-                tracing::warn!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
-                self.attempt_failed(shared, now, "handshake")
-            }
+            Err(error) => self.handshake_failed(shared, now, &error),
         }
+    }
+
+    fn handshake_failed(&mut self, shared: &Shared, now: Instant, error: &dyn std::error::Error) -> Change {
+        bump(&shared.counters.closed_bad);
+        tracing::warn!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
+        self.attempt_failed(shared, now, "handshake")
     }
 
     /// Reads receipts and flushes queued writes.
@@ -371,7 +392,10 @@ impl Outbound {
             match socket.read(&mut self.received, usize::MAX) {
                 Err(Errno::AGAIN) => {}
                 Ok(0) => return self.lost(shared, now, "closed by peer"),
-                Err(errno) => return self.lost(shared, now, &errno.to_string()),
+                Err(errno) => {
+                    let failure = socket.tls().and_then(Session::failure);
+                    return self.lost(shared, now, &failure.map_or_else(|| errno.to_string(), |why| why.to_string()));
+                }
                 Ok(_) => {
                     while let Ok(receipt) = self.received.try_get_u64_le() {
                         if !self.stall.receipt(receipt) {

@@ -4,12 +4,15 @@
 //! So only the reply on an outbound connection establishes a host's identity. An inbound handshake is answered at once,
 //! since two hosts would otherwise wait for each other, but its connection stays unread until the identities match.
 
+mod review;
+
 use super::Shared;
 use super::hello::{Greeting, Hello, HelloError, Process};
 use super::inbound::{CloseReason, Inbound, Inbounds, Phase, Read};
 use super::outbound::{Change, Peer};
 use super::sockets::{Connection, Event, Listener};
 use super::stall::RECEIPT_INTERVAL;
+use super::tls::{Direction, Refusal};
 use super::token::{self, Token};
 use crate::counters::bump;
 use crate::{FrameSink, Lane};
@@ -45,6 +48,8 @@ pub(super) struct Poller {
     receipts_due: Option<Instant>,
     /// The last check for hung connections.
     checked: Option<Instant>,
+    /// The earliest time to replace another connection that has outdated TLS settings.
+    next_renewal: Option<Instant>,
     /// Hosts to report as disconnected, at the end of the poll.
     lost: Vec<HostId>,
     /// When something is due; `None`: never.
@@ -64,6 +69,7 @@ impl Poller {
             verified: BTreeMap::new(),
             receipts_due: None,
             checked: None,
+            next_renewal: None,
             lost: Vec::new(),
             due: None,
             stale: false,
@@ -109,6 +115,10 @@ impl Poller {
             shared.sockets.gather(&mut self.events);
         }
         let now = shared.sockets.now();
+        if shared.attention() {
+            // Before reading, since the TLS settings may have changed.
+            self.review(shared, now);
+        }
         let mut accept = false;
         for at in 0..self.events.len() {
             let (name, flags) = self.events[at];
@@ -227,10 +237,14 @@ impl Poller {
         generation: u32,
         frames: &mut usize,
     ) {
-        // Twice at most: the handshake, and the frames that came with it.
+        // Three times at most: the start of TLS, the handshake, and the frames that came with it.
         while let Some(connection) = self.inbound.at(slot, generation) {
             match connection.read(&shared.counters, &shared.upgrade, sink, frames) {
                 Ok(Read::Later) => return self.send_receipt(shared, now, slot),
+                Ok(Read::Tls) => match shared.tls.policy().accepting() {
+                    Some(ours) => self.inbound.encrypt(slot, ours),
+                    None => return self.close(shared, slot, &Refusal::Disabled.into()),
+                },
                 Ok(Read::Greeted(hello)) => match self.greeted(shared, now, slot, &hello) {
                     Ok(greeting) if !self.is_verified(&greeting) => return self.hold(shared, now, slot, greeting),
                     Ok(greeting) => {
@@ -238,8 +252,7 @@ impl Poller {
                             self.opened(shared, sink, slot, greeting);
                         }
                     }
-                    Err(_) if hello.is_probe() => return self.close(shared, slot, &CloseReason::Probe),
-                    Err(error) => return self.close(shared, slot, &error.into()),
+                    Err(why) => return self.close(shared, slot, &why),
                 },
                 Err(closing) => return self.close(shared, slot, &closing),
             }
@@ -255,17 +268,20 @@ impl Poller {
     }
 
     /// Validates and answers a handshake.
-    fn greeted(&mut self, shared: &Shared, now: Instant, slot: usize, hello: &Hello) -> Result<Greeting, HelloError> {
+    fn greeted(&mut self, shared: &Shared, now: Instant, slot: usize, hello: &Hello) -> Result<Greeting, CloseReason> {
+        let socket = &*self.inbound.occupant(slot).socket;
+        // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side runs into
+        // its deadline, and a broken connection shows when it is read.
+        let answer = |answer: Hello| _ = socket.write(&[IoSlice::new(&answer.encode_enveloped())]);
+        let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
+        authenticated.inspect_err(|why| answer(Hello::refusal(&why.to_string())))?;
         let known = |host| shared.registry.resolve(host).is_some();
         let judged = hello
             .check_request(&shared.config, known)
             .and_then(|greeting| shared.upgrade.admit(greeting))
             .and_then(|greeting| admit(shared, greeting, now));
-        let answer = Hello::answer(&shared.config, hello, judged.as_ref().err()).encode_enveloped();
-        // An answer that does not fit into a fresh socket, or meets a broken one, needs no handling: the other side runs into
-        // its deadline, and a broken connection shows when it is read.
-        let _ = self.inbound.occupant(slot).socket.write(&[IoSlice::new(&answer)]);
-        let greeting = judged?;
+        answer(Hello::answer(&shared.config, hello, judged.as_ref().err()));
+        let greeting = judged.map_err(|error| if hello.is_probe() { CloseReason::Probe } else { error.into() })?;
         // Dial back for verification and replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);
         if let Some(peer) = shared.peer(greeting.host) {
@@ -379,7 +395,7 @@ impl Poller {
     fn maintain(&mut self, shared: &Shared, now: Instant) {
         self.stale = false;
         let moved = std::mem::take(&mut *shared.moved.lock());
-        let mut due: Option<Instant> = None;
+        let mut due = self.review(shared, now);
         for peer in shared.peers() {
             due = earliest(due, self.maintain_peer(shared, now, &peer, moved.contains(&peer.host)));
         }

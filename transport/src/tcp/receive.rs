@@ -66,7 +66,7 @@ impl ReceiveBuffer {
     }
 
     fn adapt(&mut self, read: usize, room_bytes: usize) {
-        if read == room_bytes {
+        if read >= room_bytes {
             self.room_bytes = (self.room_bytes * 4).min(ROOM_BYTES_MAX);
             self.quiet = 0;
         } else if read * 8 >= self.room_bytes {

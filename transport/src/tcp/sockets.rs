@@ -3,6 +3,7 @@
 //! [`System`](super::system::System) is the real implementation. The simulator's injects delays, power losses and
 //! mid-frame failures. Handshakes, framing, queueing and reconnection use the same code over both.
 
+use super::tls::Session;
 use bytes::BytesMut;
 pub use rustix::event::epoll::EventFlags;
 pub use rustix::io::Errno;
@@ -26,13 +27,20 @@ pub trait Connection: Debug + Send + Sync {
     fn shorten_timeout(&self) {}
 
     /// Writes without blocking and returns the byte count, which may be zero. Fails if the connection is broken.
+    /// After a short write, the next one must start with the bytes that were left.
     fn write(&self, buffers: &[IoSlice<'_>]) -> Result<usize, Errno>;
 
     /// Reads up to `bytes_max` bytes into the spare capacity of `into`. Returns the byte count, or 0 at end of stream.
+    /// A TLS connection returns whole records, so it may exceed `bytes_max` and grow `into`.
     ///
     /// # Errors
     /// Returns [`Errno::AGAIN`] if no data is available. Any other error means that the connection is broken.
     fn read(&self, into: &mut BytesMut, bytes_max: usize) -> Result<usize, Errno>;
+
+    /// The TLS session, if this connection is one.
+    fn tls(&self) -> Option<&Session> {
+        None
+    }
 }
 
 /// A listening socket.

@@ -10,3 +10,4 @@ mod allocations;
 mod lanes;
 mod refusals;
 mod restarts;
+mod tls;

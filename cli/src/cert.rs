@@ -1,0 +1,152 @@
+//! `longboat cert`: a CA for one cluster, and the certificates of its hosts.
+//!
+//! Files are written and validated in a temporary directory, and then moved into place.
+
+use clap::{Args, Subcommand};
+use longboat::{HostId, TlsOptions, certificate_name};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The lifetime of a CA, and so the longest one of a host's certificate.
+const CA_DAYS: u64 = 3_650;
+/// Certificates start this early, for hosts whose clocks are behind.
+const BACKDATING: Duration = Duration::from_secs(3_600);
+const CA_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca.key";
+const PUBLIC: u32 = 0o644;
+const PRIVATE: u32 = 0o600;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Cert {
+    /// Create a CA, and a certificate and key for each host.
+    ///
+    /// Give each host ca.pem, host-ID.pem and host-ID.key. Keep ca.key away from the hosts.
+    Init(Request),
+    /// Issue further certificates from a CA that `init` created.
+    Issue {
+        #[command(flatten)]
+        request: Request,
+        /// Replace existing certificates and keys of these hosts.
+        #[arg(long)]
+        renew: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Request {
+    /// Directory of the CA and the certificates.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// IDs of the hosts.
+    #[arg(long, value_name = "ID,..", value_delimiter = ',', required = true)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    hosts: Vec<u64>,
+    /// The cluster's deployment ID. The default covers that of an unconfigured host and that of sharded_kv.
+    #[arg(long, value_name = "ID,..", value_delimiter = ',', default_value = "0,27510")]
+    deployment_id: Vec<u64>,
+    /// Lifetime of the hosts' certificates.
+    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=CA_DAYS))]
+    days: u64,
+}
+
+pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
+    let (request, is_new, renew) = match cert {
+        Cert::Init(request) => (request, true, false),
+        Cert::Issue { request, renew } => (request, false, renew),
+    };
+    let dir = &request.dir;
+    let ca_key = if is_new {
+        fs::create_dir_all(dir).map_err(|error| failed("create", dir, error))?;
+        KeyPair::generate()?
+    } else {
+        let path = dir.join(CA_KEY_FILE);
+        let pem = fs::read_to_string(&path).map_err(|error| failed("read", &path, error))?;
+        KeyPair::from_pem(&pem).map_err(|error| failed("use", &path, error))?
+    };
+    let staging = tempfile::tempdir_in(dir).map_err(|error| failed("write to", dir, error))?;
+    let ca = authority(&ca_key)?;
+    if is_new {
+        write(&staging.path().join(CA_KEY_FILE), &ca_key.serialize_pem(), PRIVATE)?;
+        write(&staging.path().join(CA_FILE), &ca.self_signed(&ca_key)?.pem(), PUBLIC)?;
+    }
+    let issuer = Issuer::new(ca, ca_key);
+    for host in request.hosts.iter().copied().map(HostId).collect::<BTreeSet<_>>() {
+        let mut files = TlsOptions::in_dir(staging.path(), host);
+        request.issue(host, &issuer, &files)?;
+        if !is_new {
+            files.ca_file = dir.join(CA_FILE);
+        }
+        let mismatch =
+            |error| format!("{CA_FILE} and {CA_KEY_FILE} must be an unexpired pair from `cert init`: {error}");
+        files.check(host, request.deployment_id[0]).map_err(mismatch)?;
+    }
+    publish(staging.path(), dir, renew)
+}
+
+impl Request {
+    fn issue(&self, host: HostId, issuer: &Issuer<'_, KeyPair>, files: &TlsOptions) -> Result<(), Box<dyn Error>> {
+        let names = self.deployment_id.iter().map(|id| certificate_name(host, *id)).collect();
+        let mut params = params(format!("Longboat host {host}"), names, self.days)?;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        write(&files.key_file, &key.serialize_pem(), PRIVATE)?;
+        write(&files.certificate_file, &params.signed_by(&key, issuer)?.pem(), PUBLIC)
+    }
+}
+
+/// The CA's name follows from its key, so it differs between CAs and `issue` need not parse the certificate.
+fn authority(key: &KeyPair) -> Result<CertificateParams, Box<dyn Error>> {
+    let id = CertificateParams::default().key_identifier(key);
+    let id: String = id.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let mut params = params(format!("Longboat CA {id}"), Vec::new(), CA_DAYS)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    Ok(params)
+}
+
+fn params(common_name: String, dns_names: Vec<String>, days: u64) -> Result<CertificateParams, Box<dyn Error>> {
+    let now = rcgen::date_time_ymd(1970, 1, 1) + SystemTime::now().duration_since(UNIX_EPOCH)?;
+    let mut params = CertificateParams::new(dns_names)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    (params.not_before, params.not_after) = (now - BACKDATING, now + Duration::from_secs(days * 86_400));
+    Ok(params)
+}
+
+fn write(path: &Path, text: &str, mode: u32) -> Result<(), Box<dyn Error>> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+    written.map_err(|error| failed("write", path, error))
+}
+
+/// Moves all files of `staging` to `dir`, or none if one of them exists and may not be replaced.
+fn publish(staging: &Path, dir: &Path, replace: bool) -> Result<(), Box<dyn Error>> {
+    let names = fs::read_dir(staging)?.map(|entry| entry.map(|entry| entry.file_name()));
+    let names = names.collect::<Result<BTreeSet<_>, _>>()?;
+    if let Some(path) = names.iter().map(|name| dir.join(name)).find(|path| !replace && path.symlink_metadata().is_ok())
+    {
+        let remedy = "use another directory, `cert issue` for a new host, or `cert issue --renew`";
+        return Err(format!("{} exists; {remedy}", path.display()).into());
+    }
+    for name in names {
+        let path = dir.join(&name);
+        fs::rename(staging.join(name), &path).map_err(|error| failed("write", &path, error))?;
+        println!("{}", path.display());
+    }
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| failed("sync", dir, error))
+}
+
+fn failed(verb: &str, path: &Path, error: impl Error) -> Box<dyn Error> {
+    format!("cannot {verb} {}: {error}", path.display()).into()
+}

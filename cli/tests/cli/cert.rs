@@ -1,0 +1,84 @@
+//! `longboat cert`, and `longboat config check` with its files.
+
+use crate::longboat;
+use ::longboat::{HostId, TlsOptions};
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use tempfile::TempDir;
+
+/// Runs `longboat cert` in `dir`, and returns what it printed to stderr if it failed.
+fn cert(dir: &Path, args: &str) -> Result<(), String> {
+    let args: Vec<_> = ["cert"].into_iter().chain(args.split(' ')).chain(["--dir", dir.to_str().unwrap()]).collect();
+    let output = longboat(&args);
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
+
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+fn days_left(dir: &Path, host: u64, deployment_id: u64) -> Option<u64> {
+    let expires = TlsOptions::in_dir(dir, HostId(host)).check(HostId(host), deployment_id).ok()?;
+    Some(expires.duration_since(SystemTime::now()).unwrap().as_secs().div_ceil(86_400))
+}
+
+#[test]
+fn init_creates_private_keys_and_certificates_for_the_deployment() {
+    let temp = TempDir::new().unwrap();
+    let dir = temp.path().join("new/tls");
+    cert(&dir, "init --hosts 1,2,3").unwrap();
+    assert_eq!(contents(&dir).len(), 8);
+    for key in ["ca.key", "host-1.key", "host-2.key", "host-3.key"] {
+        assert_eq!(fs::metadata(dir.join(key)).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    assert_eq!([0, 27_510, 7].map(|deployment| days_left(&dir, 3, deployment)), [Some(365), Some(365), None]);
+    cert(&dir, "issue --hosts 4 --deployment-id 7 --days 30").unwrap();
+    assert_eq!([0, 7].map(|deployment| days_left(&dir, 4, deployment)), [None, Some(30)]);
+    cert(&dir, "issue --hosts 1 --days 10 --renew").unwrap();
+    assert_eq!(days_left(&dir, 1, 0), Some(10));
+}
+
+#[test]
+fn a_refused_command_changes_nothing() {
+    let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    assert!(cert(other.path(), "issue --hosts 1").unwrap_err().contains("ca.key"));
+    [&dir, &other].iter().for_each(|dir| cert(dir.path(), "init --hosts 1").unwrap());
+    fs::copy(dir.path().join("ca.key"), other.path().join("ca.key")).unwrap();
+    for (dir, args, reason) in [
+        (&dir, "init --hosts 2", "ca.key exists"),
+        (&dir, "issue --hosts 2,1", "host-1.key exists"),
+        (&dir, "issue --hosts 0", "invalid value"),
+        (&dir, "issue --hosts 2 --days 0", "invalid value"),
+        (&other, "issue --hosts 2", "must be an unexpired pair"),
+    ] {
+        let before = contents(dir.path());
+        let error = cert(dir.path(), args).unwrap_err();
+        assert!(error.contains(reason) && contents(dir.path()) == before, "{args}: {error}");
+    }
+}
+
+#[test]
+fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
+    let dir = TempDir::new().unwrap();
+    cert(dir.path(), "init --hosts 1").unwrap();
+    let tls = "[tls]\nca_file = 'ca.pem'\ncertificate_file = 'host-1.pem'\nkey_file = 'host-1.key'\n";
+    for (host, tls, code, expected) in [
+        (1, tls, 0, ""),
+        (1, "", 0, "192.0.2.1:7000 accepts plaintext"),
+        (1, &format!("{tls}mode = 'dial'"), 0, "accepts plaintext"),
+        (1, &format!("{tls}mode = 'on'"), 1, ":7: tls.mode: unknown variant `on`"),
+        (1, "[tls]\nca_file = 'ca.pem'", 1, ":3: tls: missing field `certificate_file`"),
+        (2, tls, 1, "lacks the DNS name host-2.deployment-0.longboat.internal"),
+    ] {
+        let (path, more) = (dir.path().join("host.toml"), "data_dir = 'data', listen_address = '192.0.2.1:7000'");
+        fs::write(&path, format!("host = {{ host_id = {host}, {more} }}\ngroup.snapshot_entries = 9\n{tls}")).unwrap();
+        let output = longboat(&["config", "check", path.to_str().unwrap()]);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{said}");
+        assert_eq!(output.status.code(), Some(code));
+    }
+}

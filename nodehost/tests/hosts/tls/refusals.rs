@@ -1,0 +1,232 @@
+//! Peers that must be refused. A host does not load a bad certificate, so here a plaintext host sits behind tunnels that
+//! present one.
+
+use super::pki::{Authority, Identity, expiring, named, of};
+use super::{Single, is_logged, unique_id, write};
+use crate::cluster::{Cluster, PATIENCE, config, members, until};
+use crate::machine::List;
+use longboat::*;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tempfile::TempDir;
+
+fn decode(identity: &Identity) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+    let chain = CertificateDer::pem_slice_iter(identity.chain.as_bytes()).map(Result::unwrap).collect();
+    (chain, PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap())
+}
+
+/// Calls `serve` with each accepted connection and a new one to `target`.
+fn tunnel(
+    target: SocketAddr,
+    serve: impl Fn(TcpStream, TcpStream) -> io::Result<()> + Clone + Send + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let (Ok(far), serve) = (TcpStream::connect(target), serve.clone()) else { return };
+            std::thread::spawn(move || serve(near, far));
+        }
+    });
+    address
+}
+
+/// Copies in both directions until one side closes. Reads must time out.
+fn forward(mut one: impl Read + Write, mut other: impl Read + Write) -> io::Result<()> {
+    fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+        let mut bytes = [0; 4096];
+        match from.read(&mut bytes) {
+            Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(read) => to.write_all(&bytes[..read]).and_then(|()| to.flush()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+    loop {
+        copy(&mut one, &mut other)?;
+        copy(&mut other, &mut one)?;
+    }
+}
+
+fn impatient(socket: TcpStream) -> io::Result<TcpStream> {
+    socket.set_read_timeout(Some(Duration::from_millis(5))).map(|()| socket)
+}
+
+/// An address at which plaintext reaches `host` as TLS from `identity`.
+fn encrypting(host: &NodeHost, ca: &Authority, identity: Option<&Identity>) -> SocketAddr {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
+    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let config = Arc::new(match identity.map(decode) {
+        Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
+        None => builder.with_no_client_auth(),
+    });
+    let name = certificate_name(host.info().host, 0);
+    tunnel(host.local_address(), move |near, mut far| {
+        let mut tls = ClientConnection::new(config.clone(), name.clone().try_into().unwrap()).unwrap();
+        tls.complete_io(&mut far)?;
+        forward(impatient(near)?, StreamOwned::new(tls, impatient(far)?))
+    })
+}
+
+/// An address at which `identity` answers TLS for the plaintext `host`.
+fn decrypting(host: &NodeHost, identity: &Identity) -> SocketAddr {
+    let (chain, key) = decode(identity);
+    let config = Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
+    tunnel(host.local_address(), move |mut near, far| {
+        let mut tls = ServerConnection::new(config.clone()).unwrap();
+        tls.complete_io(&mut near)?;
+        forward(StreamOwned::new(tls, impatient(near)?), impatient(far)?)
+    })
+}
+
+fn join_as(host: &Single, peer: &Single, ca: &Authority, identity: &Identity) {
+    host.host.set_peer_address(peer.id, decrypting(&peer.host, identity));
+    peer.host.set_peer_address(host.id, encrypting(&host.host, ca, Some(identity)));
+}
+
+fn assert_untouched(host: &Single, peer: &Single) {
+    let stats = host.host.info().transport;
+    assert_eq!((host.host.peer_store(peer.id), stats.connected, stats.frames_received), (None, 0, 0));
+    assert!(stats.closed_bad > 0);
+}
+
+#[test]
+fn a_wrong_certificate_is_refused_in_both_directions_with_its_reason() {
+    let (ca, yesterday) = (Authority::new(), SystemTime::now() - Duration::from_secs(86_400));
+    let changed = |host, change: fn(&mut rcgen::CertificateParams)| {
+        let mut params = of(host);
+        change(&mut params);
+        ca.issue(&params)
+    };
+    let many_names = (1..100).map(|host| certificate_name(HostId(host), 0)).collect::<Vec<_>>();
+    let cases: [(&dyn Fn(HostId) -> Identity, &str); 9] = [
+        (&|host| Authority::new().issue_to(host), "not signed by a trusted"),
+        (&|host| ca.issue(&expiring(of(host), yesterday)), "has expired"),
+        (&|host| ca.intermediate(yesterday).issue_to(host), "has expired"),
+        (&|host| changed(host, |p| p.not_before = rcgen::date_time_ymd(4000, 1, 1)), "not valid yet"),
+        (
+            &|host| changed(host, |p| p.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::CodeSigning]),
+            "key usage",
+        ),
+        (&|_| ca.issue_to(HostId(7)), "host-7.deployment-0"),
+        (&|host| ca.issue(&named(&certificate_name(host, 9))), "deployment-9"),
+        (&|_| ca.issue(&named("*.deployment-0.longboat.internal")), "lacks the DNS name"),
+        (&|_| ca.issue(&rcgen::CertificateParams::new(many_names.clone()).unwrap()), "lacks the DNS name"),
+    ];
+    for (identity, reason) in cases {
+        let (host, peer) = (Single::plaintext().secure(&[&ca], TlsMode::Require), Single::plaintext());
+        join_as(&host, &peer, &ca, &identity(peer.id));
+        host.expect_warning(&["connection closed", reason]);
+        host.expect_warning(&["handshake failed", reason]);
+        assert_untouched(&host, &peer);
+        join_as(&host, &peer, &ca, &ca.issue_to(peer.id));
+        until("the right certificate", || host.host.peer_store(peer.id));
+    }
+}
+
+#[test]
+fn a_peer_without_a_certificate_or_without_tls_is_refused() {
+    let ca = Authority::new();
+    let (host, peer) = (Single::plaintext().secure(&[&ca], TlsMode::Require), Single::plaintext());
+    host.introduce(&peer);
+    host.expect_warning(&["connection closed", "TLS is required"]);
+    peer.expect_warning(&["rejected by peer", "TLS is required"]);
+    peer.host.set_peer_address(host.id, encrypting(&host.host, &ca, None));
+    host.expect_warning(&["connection closed", "presented no certificate"]);
+    assert_untouched(&host, &peer);
+}
+
+#[test]
+fn a_host_that_dials_tls_never_falls_back_to_plaintext() {
+    let (host, peer) = (Single::plaintext().secure(&[&Authority::new()], TlsMode::Dial), Single::plaintext());
+    host.introduce(&peer);
+    host.expect_warning(&["handshake failed", "check that it has TLS settings"]);
+    peer.expect_warning(&["this host has no TLS settings"]);
+    until("further attempts", || (peer.host.info().transport.closed_bad >= 6).then_some(()));
+    assert_untouched(&host, &peer);
+}
+
+#[test]
+fn another_hosts_valid_certificate_does_not_fence_a_host() {
+    let ca = Authority::new();
+    let files = ca.directory();
+    let mut cluster = Cluster::start_tls(files.path());
+    (0..3).for_each(|host| write(&cluster, host));
+    let store = Some(cluster.host(2).info().store);
+    until("host 3 to be known", || (cluster.host(0).peer_store(HostId(3)) == store).then_some(()));
+    cluster.close(2);
+
+    // An empty store answers at host 3's registered address, which without TLS would fence it.
+    let (dir, identity, host) = (TempDir::new().unwrap(), ca.issue_to(HostId(2)), cluster.host(0));
+    let impostor = NodeHost::open(config(&dir, 3)).unwrap();
+    impostor.start_replica(ReplicaStart::bootstrap(members()), cluster.config(2, 1), List::default).unwrap();
+    let refused = host.info().transport.closed_bad;
+    host.set_peer_address(HostId(3), decrypting(&impostor, &identity));
+    impostor.set_peer_address(HostId(1), encrypting(host, &ca, Some(&identity)));
+    let are_refused = || impostor.info().transport.closed_bad >= 4 && host.info().transport.closed_bad >= refused + 8;
+    until("refusals", || are_refused().then_some(()));
+    assert_eq!((host.peer_store(HostId(3)), impostor.info().transport.connected), (store, 0));
+    impostor.close(PATIENCE).unwrap();
+
+    cluster.open(2);
+    cluster.close(1);
+    write(&cluster, 2);
+    assert_eq!(cluster.host(0).info().dropped_fenced, 0);
+}
+
+/// A host with this handshake timeout, and connections to it that stop within their first TLS record.
+fn with_unfinished_handshakes(ca: &Authority, timeout_ms: u64, count: usize) -> (Single, Vec<TcpStream>) {
+    let mut options = HostOptions::default();
+    options.transport.handshake_timeout_ms = timeout_ms;
+    let host = Single::with(options).secure(&[ca], TlsMode::Require);
+    let begin = |_| {
+        let mut socket = TcpStream::connect(host.host.local_address()).unwrap();
+        // The host may have closed it already.
+        let _ = socket.write_all(&[0x16, 3, 1, 2, 0, 1]);
+        socket
+    };
+    let sockets = (0..count).map(begin).collect();
+    (host, sockets)
+}
+
+#[test]
+fn unfinished_handshakes_are_bounded_in_number_and_keep_no_peer_out() {
+    let ca = Authority::new();
+    let (host, _sockets) = with_unfinished_handshakes(&ca, 600_000, 100);
+    until("evictions", || (host.host.info().transport.closed_bad == 100 - 64).then_some(()));
+    host.expect_warning(&["too many connections are awaiting a handshake"]);
+    let peer = Single::plaintext().secure(&[&ca], TlsMode::Require);
+    host.introduce(&peer);
+    until("the peer", || peer.has_connected().then_some(()));
+}
+
+#[test]
+fn an_unfinished_handshake_times_out() {
+    let (host, mut sockets) = with_unfinished_handshakes(&Authority::new(), 50, 1);
+    host.expect_warning(&["handshake timed out"]);
+    assert!(!matches!(sockets[0].read(&mut [0]), Ok(1..)));
+}
+
+#[test]
+fn plaintext_warns_unless_the_address_is_loopback() {
+    let (ca, dir) = (Authority::new(), TempDir::new().unwrap());
+    // The warning precedes binding, so an address that no machine has will do.
+    for (address, mode, warns) in [
+        ("192.0.2.1:0", None, true),
+        ("192.0.2.1:0", Some(TlsMode::Dial), true),
+        ("192.0.2.1:0", Some(TlsMode::Require), false),
+        ("127.0.0.1:0", None, false),
+    ] {
+        let (id, data, mut options) = (unique_id(), TempDir::new().unwrap(), HostOptions::default());
+        options.tls = mode.map(|mode| ca.issue_to(id).install(dir.path(), id, &[&ca]).with_mode(mode));
+        let config = NodeHostConfig { listen_address: address.parse().unwrap(), ..config(&data, id.0) };
+        drop(NodeHost::builder(config).options(options).open());
+        assert_eq!(is_logged(&["accepts plaintext", &format!("host={id} ")]), warns, "{address} {mode:?}");
+    }
+}

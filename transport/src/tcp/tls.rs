@@ -1,0 +1,146 @@
+//! Mutual TLS: which connections the current settings allow. See `docs/security.md`.
+//!
+//! Invariants:
+//! - Both sides match the peer's certificate to its handshake before they act on that handshake, because a false store
+//!   ID fences replicas for good.
+//! - The same check is repeated after every change of settings and when a certificate expires, so no connection
+//!   outlives its certificate, its CA or the mode that allowed it.
+//! - The mode alone decides how to dial. A failed TLS connection is never retried in plaintext.
+
+mod credentials;
+mod refusal;
+mod session;
+
+pub use credentials::{Credentials, CredentialsError, Pem, certificate_name};
+pub(super) use refusal::Refusal;
+pub use session::Session;
+
+use super::TcpTransport;
+use super::sockets::Connection;
+use longboat_raft::HostId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// The first byte of a TLS connection. That of a plaintext connection is `l`.
+pub(super) const FIRST_BYTE: u8 = 0x16;
+
+/// How far a host has moved from plaintext to TLS. Hosts work together if their modes are equal or adjacent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum TlsMode {
+    /// Accepts TLS and plaintext, and dials in plaintext. Also works with hosts that have no TLS.
+    Accept,
+    /// Accepts TLS and plaintext, and dials with TLS.
+    Dial,
+    /// Uses only TLS. No other mode keeps strangers out.
+    #[default]
+    Require,
+}
+
+/// The state of a host's TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TlsStatus {
+    /// The current mode.
+    pub mode: TlsMode,
+    /// When this host's certificate, or a CA certificate that it depends on, expires.
+    pub expires: SystemTime,
+    /// The number of established connections without TLS, inbound and outbound.
+    pub plaintext_connections: usize,
+    /// Whether connections made with a previous certificate or mode may still be open.
+    pub reconnecting: bool,
+}
+
+/// Which host opened a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Inbound,
+    Outbound,
+}
+
+/// The state of a connection that is allowed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standing {
+    /// When the peer's certificate chain expires; `None` in plaintext.
+    pub(super) expires: Option<SystemTime>,
+    /// Whether a new connection would use another certificate of this host, or the other protocol.
+    pub(super) is_outdated: bool,
+}
+
+/// The settings at one moment.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Policy(Option<Arc<Credentials>>);
+
+impl Policy {
+    /// Checks that a connection may speak for `host`.
+    pub(super) fn check(&self, socket: &dyn Connection, way: Direction, host: HostId) -> Result<Standing, Refusal> {
+        let (expires, has_old_certificate) = match (&self.0, socket.tls()) {
+            (Some(ours), Some(session)) => (Some(session.authenticate(ours, host)?), !session.presented(ours)),
+            (Some(ours), None) if ours.mode() == TlsMode::Require => return Err(Refusal::Plaintext),
+            (None, Some(_)) => return Err(Refusal::Disabled),
+            (_, None) => (None, false),
+        };
+        let has_old_protocol = way == Direction::Outbound && self.dialling().is_some() != expires.is_some();
+        Ok(Standing { expires, is_outdated: has_old_certificate || has_old_protocol })
+    }
+
+    /// The credentials for inbound TLS connections.
+    pub(super) fn accepting(&self) -> Option<&Arc<Credentials>> {
+        self.0.as_ref()
+    }
+
+    /// The credentials for outbound connections, if those use TLS.
+    pub(super) fn dialling(&self) -> Option<&Arc<Credentials>> {
+        self.0.as_ref().filter(|ours| ours.mode() != TlsMode::Accept)
+    }
+}
+
+/// The current policy, and what the polling thread last found when it applied it.
+#[derive(Debug, Default)]
+pub(super) struct Tls(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    policy: Policy,
+    plaintext_connections: usize,
+    reconnecting: bool,
+}
+
+impl Tls {
+    pub(super) fn policy(&self) -> Policy {
+        self.0.lock().policy.clone()
+    }
+
+    /// Records the result of checking all connections against `policy`.
+    pub(super) fn reviewed(&self, policy: &Policy, plaintext_connections: usize, reconnecting: bool) {
+        let mut state = self.0.lock();
+        let identity = |policy: &Policy| policy.0.as_ref().map(Arc::as_ptr);
+        state.plaintext_connections = plaintext_connections;
+        state.reconnecting = reconnecting || identity(policy) != identity(&state.policy);
+    }
+}
+
+impl TcpTransport {
+    /// Replaces the TLS settings; `None` turns TLS off. The next poll closes the connections that they forbid. Those
+    /// that are merely outdated are replaced one at a time.
+    pub fn set_tls(&self, credentials: Option<Credentials>) {
+        let mut state = self.shared.tls.0.lock();
+        (state.policy, state.reconnecting) = (Policy(credentials.map(Arc::new)), true);
+        drop(state);
+        self.shared.call_poller();
+    }
+
+    /// The state of TLS, or `None` if it is off.
+    pub fn tls_status(&self) -> Option<TlsStatus> {
+        let State { policy, plaintext_connections, reconnecting } = &*self.shared.tls.0.lock();
+        policy.0.as_ref().map(|ours| TlsStatus {
+            mode: ours.mode(),
+            expires: ours.expires(),
+            plaintext_connections: *plaintext_connections,
+            reconnecting: *reconnecting,
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! A host's certificate, key and trusted CAs, and the check that binds a certificate to a host. Reads no files.
+
+use super::{Direction, Refusal, TlsMode};
+use longboat_raft::HostId;
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::{self, cipher_suite};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+use std::time::{SystemTime, UNIX_EPOCH};
+use webpki::{EndEntityCert, KeyUsage};
+use x509_cert::der::Decode;
+
+/// The size limit of a host's certificates in DER. Peers accept no handshake message above 64 KiB.
+const CHAIN_BYTES_MAX: usize = 32 << 10;
+
+/// The algorithms, with the cheapest cipher first.
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let cipher_suites = vec![
+        cipher_suite::TLS13_AES_128_GCM_SHA256,
+        cipher_suite::TLS13_AES_256_GCM_SHA384,
+        cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    ];
+    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+});
+
+/// Returns the DNS name that a host's certificate must have as a subject alternative name.
+///
+/// For host 2 of deployment 7 it is `host-2.deployment-7.longboat.internal`. The name is never resolved.
+pub fn certificate_name(host: HostId, deployment_id: u64) -> String {
+    format!("host-{host}.deployment-{deployment_id}.longboat.internal")
+}
+
+/// The contents of a host's PEM files.
+#[derive(Clone, Copy)]
+pub struct Pem<'a> {
+    /// The trusted CAs.
+    pub ca: &'a [u8],
+    /// The host's certificate, followed by intermediate certificates.
+    pub certificate: &'a [u8],
+    /// The host's private key.
+    pub key: &'a [u8],
+}
+
+/// The part of a [`Pem`] that is unusable, and why.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    /// The trusted CAs.
+    #[error("{0}")]
+    Ca(String),
+    /// The host's certificates.
+    #[error("{0}")]
+    Certificate(String),
+    /// The private key.
+    #[error("{0}")]
+    Key(String),
+}
+
+/// A host's validated TLS settings.
+pub struct Credentials {
+    mode: TlsMode,
+    trust: Trust,
+    identity: Arc<CertifiedKey>,
+    expires: SystemTime,
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+}
+
+/// Decides which certificates belong to hosts of this deployment.
+struct Trust {
+    deployment_id: u64,
+    /// Each CA with its expiry, which rustls does not check.
+    authorities: Vec<(TrustAnchor<'static>, SystemTime)>,
+}
+
+impl Credentials {
+    /// Checks that the key belongs to the certificate, and that a peer with the same CAs would accept that for `host`.
+    ///
+    /// # Errors
+    /// Names the first part that is unusable.
+    pub fn new(host: HostId, deployment_id: u64, mode: TlsMode, pem: Pem<'_>) -> Result<Self, CredentialsError> {
+        let trust = Trust::new(deployment_id, pem.ca).map_err(CredentialsError::Ca)?;
+        let chain = certificates(pem.certificate).map_err(CredentialsError::Certificate)?;
+        if chain.iter().map(|der| der.len()).sum::<usize>() > CHAIN_BYTES_MAX {
+            return Err(CredentialsError::Certificate(format!("the chain is larger than {CHAIN_BYTES_MAX} bytes")));
+        }
+        let verify = |way| trust.verify(&chain, way, host);
+        let expires = verify(Direction::Inbound).and(verify(Direction::Outbound));
+        let expires = expires.map_err(|refusal| CredentialsError::Certificate(refusal.to_string()))?;
+        let identity = Arc::new(certified_key(chain, pem.key).map_err(CredentialsError::Key)?);
+        let (client, server) = configure(&trust, &identity);
+        Ok(Self { mode, trust, identity, expires, client: Arc::new(client), server: Arc::new(server) })
+    }
+
+    /// When the certificate, or a CA certificate that it depends on, expires.
+    pub fn expires(&self) -> SystemTime {
+        self.expires
+    }
+
+    pub(super) fn mode(&self) -> TlsMode {
+        self.mode
+    }
+
+    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.identity.cert
+    }
+
+    /// Checks that a peer's chain is valid for `host` now, and returns its expiry.
+    pub(super) fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        way: Direction,
+        host: HostId,
+    ) -> Result<SystemTime, Refusal> {
+        self.trust.verify(chain, way, host)
+    }
+
+    pub(super) fn client(&self, host: HostId) -> Result<ClientConnection, Refusal> {
+        let name = ServerName::try_from(certificate_name(host, self.trust.deployment_id));
+        Ok(ClientConnection::new(Arc::clone(&self.client), name.expect("numbers make valid labels"))?)
+    }
+
+    pub(super) fn server(&self) -> ServerConnection {
+        ServerConnection::new(Arc::clone(&self.server)).expect("only a custom fragment size can be refused")
+    }
+}
+
+impl Trust {
+    fn new(deployment_id: u64, pem: &[u8]) -> Result<Self, String> {
+        let authority = |der| Ok((webpki::anchor_from_trusted_cert(der)?.to_owned(), expiry(der)?));
+        let certificates = certificates(pem)?;
+        let authorities: Result<_, Refusal> = certificates.iter().map(authority).collect();
+        Ok(Self { deployment_id, authorities: authorities.map_err(|refusal| refusal.to_string())? })
+    }
+
+    fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, host: HostId) -> Result<SystemTime, Refusal> {
+        let (leaf, intermediates) = chain.split_first().ok_or(Refusal::Missing)?;
+        let (certificate, now) = (EndEntityCert::try_from(leaf)?, SystemTime::now());
+        let unexpired = self.authorities.iter().filter(|(_, expires)| now < *expires);
+        let anchors: Vec<_> = unexpired.clone().map(|(anchor, _)| anchor.clone()).collect();
+        let usage = if way == Direction::Inbound { KeyUsage::client_auth() } else { KeyUsage::server_auth() };
+        let time = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
+        let algorithms = PROVIDER.signature_verification_algorithms.all;
+        let path = certificate.verify_for_usage(algorithms, &anchors, intermediates, time, usage, None, None)?;
+
+        // Compared literally: a wildcard would let one host speak for all.
+        let expected = certificate_name(host, self.deployment_id);
+        if !certificate.valid_dns_names().any(|name| name.eq_ignore_ascii_case(&expected)) {
+            return Err(Refusal::Name { expected, found: certificate.valid_dns_names().map(str::to_owned).collect() });
+        }
+
+        // A renewed CA may be listed beside its predecessor.
+        let authority = unexpired.filter(|(anchor, _)| anchor == path.anchor()).map(|(_, expires)| *expires).max();
+        let expires = expiry(leaf)?.min(authority.expect("the path ends at one of the anchors"));
+        let mut intermediates = path.intermediate_certificates();
+        let expires = intermediates.try_fold(expires, |expires, next| expiry(&next.der()).map(|at| at.min(expires)))?;
+        // webpki counts in whole seconds, and so allows one more.
+        if now < expires { Ok(expires) } else { Err(Refusal::Expired) }
+    }
+}
+
+/// TLS 1.3 with a certificate on both sides. Resumption is off, because it would skip the certificates.
+fn configure(trust: &Trust, identity: &Arc<CertifiedKey>) -> (ClientConfig, ServerConfig) {
+    let roots: Arc<RootCertStore> = Arc::new(trust.authorities.iter().map(|(anchor, _)| anchor.clone()).collect());
+    let identity = Arc::new(SingleCertAndKey::from(Arc::clone(identity)));
+    let versions = [&rustls::version::TLS13];
+    let mut client = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&versions)
+        .expect("the provider supports TLS 1.3")
+        .with_root_certificates(Arc::clone(&roots))
+        .with_client_cert_resolver(identity.clone());
+    client.resumption = Resumption::disabled();
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER)).clear_root_hint_subjects();
+    let mut server = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&versions)
+        .expect("the provider supports TLS 1.3")
+        .with_client_cert_verifier(verifier.build().expect("there is at least one CA"))
+        .with_cert_resolver(identity);
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    (client, server)
+}
+
+/// A certificate's `notAfter`.
+fn expiry(der: &[u8]) -> Result<SystemTime, Refusal> {
+    let certificate = x509_cert::Certificate::from_der(der).map_err(|error| Refusal::Invalid(error.to_string()))?;
+    Ok(UNIX_EPOCH + certificate.tbs_certificate().validity().not_after.to_unix_duration())
+}
+
+fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(&without_boms(pem)).collect::<Result<Vec<_>, _>>() {
+        Ok(all) if all.is_empty() => Err("found no certificate in PEM format".to_owned()),
+        all => all.map_err(|error| damaged(&error)),
+    }
+}
+
+fn certified_key(chain: Vec<CertificateDer<'static>>, pem: &[u8]) -> Result<CertifiedKey, String> {
+    let key = PrivateKeyDer::from_pem_slice(&without_boms(pem)).map_err(|error| match error {
+        pem::Error::NoItemsFound => "found no private key in PEM format without a passphrase".to_owned(),
+        error => damaged(&error),
+    })?;
+    CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => "the key does not belong to the certificate".to_owned(),
+        _ => "the key must be RSA with 2,048 to 4,096 bits, ECDSA on P-256 or P-384, or Ed25519".to_owned(),
+    })
+}
+
+/// Describes an error without quoting the input, which may be part of a key.
+fn damaged(error: &pem::Error) -> String {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => "a PEM section has no END line; the file may be truncated",
+        _ => "a PEM section is malformed or encrypted",
+    }
+    .to_owned()
+}
+
+/// A byte order mark would hide the section after it, and concatenated files have one each.
+fn without_boms(pem: &[u8]) -> Vec<u8> {
+    String::from_utf8_lossy(pem).replace('\u{feff}', "").into_bytes()
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("mode", &self.mode).field("expires", &self.expires).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,69 @@
+//! Why a certificate or a connection is refused, in an operator's words.
+
+use rustls::{AlertDescription, CertificateError};
+
+/// Why a certificate or a connection is refused.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(in crate::tcp) enum Refusal {
+    #[error("the connection is plaintext, but TLS is required; set the dialling host's TLS mode to dial or require")]
+    Plaintext,
+    #[error("the connection uses TLS, but this host has no TLS settings")]
+    Disabled,
+    #[error("the peer closed the connection during the handshake; check that it has TLS settings")]
+    Closed,
+    #[error("the peer presented no certificate")]
+    Missing,
+    #[error(
+        "the certificate is not signed by a trusted, unexpired CA; check the CA file and intermediate certificates"
+    )]
+    Untrusted,
+    #[error("the certificate has expired; renew it")]
+    Expired,
+    #[error("the certificate is not valid yet; check the clocks")]
+    Early,
+    #[error("the certificate lacks the DNS name {expected}; it has {found:?}")]
+    Name { expected: String, found: Vec<String> },
+    #[error("the certificate's extended key usage must include both serverAuth and clientAuth")]
+    Usage,
+    #[error("the certificate is not X.509 version 3; issue it with a subjectAltName extension")]
+    Version,
+    #[error("the certificate is invalid: {0}")]
+    Invalid(String),
+    #[error("the peer refused the connection with the TLS alert {0:?}; its log has the reason")]
+    Alert(AlertDescription),
+    #[error("TLS failed: {0}")]
+    Protocol(rustls::Error),
+}
+
+impl From<rustls::Error> for Refusal {
+    fn from(error: rustls::Error) -> Self {
+        match error {
+            rustls::Error::NoCertificatesPresented => Self::Missing,
+            rustls::Error::AlertReceived(alert) => Self::Alert(alert),
+            rustls::Error::InvalidCertificate(error) => match error {
+                CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::Untrusted,
+                CertificateError::Expired | CertificateError::ExpiredContext { .. } => Self::Expired,
+                CertificateError::NotValidYetContext { .. } => Self::Early,
+                CertificateError::InvalidPurposeContext { .. } => Self::Usage,
+                CertificateError::NotValidForNameContext { expected, presented } => {
+                    Self::Name { expected: expected.to_str().into_owned(), found: presented }
+                }
+                error => Self::Invalid(error.to_string()),
+            },
+            error => Self::Protocol(error),
+        }
+    }
+}
+
+impl From<webpki::Error> for Refusal {
+    fn from(error: webpki::Error) -> Self {
+        match error {
+            webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => Self::Untrusted,
+            webpki::Error::CertExpired { .. } => Self::Expired,
+            webpki::Error::CertNotValidYet { .. } => Self::Early,
+            webpki::Error::RequiredEkuNotFoundContext(_) => Self::Usage,
+            webpki::Error::UnsupportedCertVersion => Self::Version,
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
