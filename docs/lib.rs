@@ -9,4 +9,6 @@ mod pages {
     struct Sessions;
     #[doc = include_str!("snapshots.md")]
     struct Snapshots;
+    #[doc = include_str!("security.md")]
+    struct Security;
 }

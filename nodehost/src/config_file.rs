@@ -130,7 +130,7 @@ impl ConfigFile {
         let not_utf8 = |at| (Some(at), "the text is not UTF-8; save the file in that encoding".to_owned());
         let text = str::from_utf8(bytes).map_err(|error| not_utf8(error.valid_up_to()))?;
         let mut fields = Fields::default();
-        let mut root = DeTable::parse(text).map_err(|error| fields.explain(&error))?;
+        let mut root = DeTable::parse(text).map_err(|error| syntax_problem(text, &error))?;
         fields.visit("", root.get_ref())?;
         fields.substitute(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
@@ -186,7 +186,7 @@ impl Fields {
         }
     }
 
-    /// Adds the field's name to an error of the parser.
+    /// Adds the field's name to an error of the deserializer.
     fn explain(&self, error: &toml::de::Error) -> Problem {
         let at = error.span().map(|span| span.start);
         let mut why = error.message().to_owned();
@@ -212,6 +212,14 @@ impl Fields {
     }
 }
 
+/// Describes a syntax error. A no-break space, as in text copied from a web page, is an invisible cause.
+fn syntax_problem(text: &str, error: &toml::de::Error) -> Problem {
+    let at = error.span().map(|span| span.start);
+    let line = at.and_then(|at| text.lines().nth(text.get(..at)?.matches('\n').count()));
+    let hint = if line.is_some_and(|line| line.contains('\u{a0}')) { "; the line has a no-break space" } else { "" };
+    (at, format!("{}{hint}", error.message()))
+}
+
 /// Converts text to the unit that is part of the field's name. Returns `None` if there is no such unit.
 fn quantity(field: &str, text: &str) -> Result<Option<u64>, String> {
     let has_unit = |unit| field.split('_').any(|word| word == unit);
@@ -229,7 +237,7 @@ fn quantity(field: &str, text: &str) -> Result<Option<u64>, String> {
     } else {
         return Ok(None);
     };
-    number.map(Some).ok_or_else(|| format!("{text:?} must be {expected}"))
+    number.or(text.parse().ok()).map(Some).ok_or_else(|| format!("{text:?} must be {expected}"))
 }
 
 /// Escapes control characters, which a terminal would interpret.

@@ -1,7 +1,7 @@
 //! `longboat cert`, and `longboat config check` with its files.
 
-use crate::longboat;
-use ::longboat::{HostId, TlsOptions};
+use crate::run;
+use longboat::{HostId, TlsOptions};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 /// Runs `longboat cert` in `dir`, and returns what it printed to stderr if it failed.
 fn cert(dir: &Path, args: &str) -> Result<(), String> {
     let args: Vec<_> = ["cert"].into_iter().chain(args.split(' ')).chain(["--dir", dir.to_str().unwrap()]).collect();
-    let output = longboat(&args);
+    let output = run(&args);
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
@@ -76,7 +76,7 @@ fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
     ] {
         let (path, more) = (dir.path().join("host.toml"), "data_dir = 'data', listen_address = '192.0.2.1:7000'");
         fs::write(&path, format!("host = {{ host_id = {host}, {more} }}\ngroup.snapshot_entries = 9\n{tls}")).unwrap();
-        let output = longboat(&["config", "check", path.to_str().unwrap()]);
+        let output = run(&["config", "check", path.to_str().unwrap()]);
         let said = String::from_utf8_lossy(&output.stderr);
         assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{said}");
         assert_eq!(output.status.code(), Some(code));

@@ -1,7 +1,7 @@
 //! TOML configuration files, through the loader and `longboat config check`.
 
-use crate::longboat;
-use ::longboat::{Compression, ConfigFile, HostId, NodeHost, OpenError, Threads};
+use crate::run;
+use longboat::{Compression, ConfigFile, HostId, NodeHost, OpenError, Threads};
 use std::path::PathBuf;
 use tempfile::TempDir;
 
@@ -52,6 +52,12 @@ fn an_error_names_the_line_the_field_and_the_limit() {
         ("[::1]", "localhost", ":13: host.peers.3: must be an IP address and a port"),
         ("snapshot_entries", "replica", ":18: group.replica: must not be set"),
         ("host_id = 1", "", ": host.host_id is not set, and so is 0: must not be zero"),
+        ("1.5s", "50", ":16: group.election_timeout_ms is 50"),
+        (
+            "host_id = 1",
+            "host_id =\u{a0}1",
+            ":3: string values must be quoted, expected literal string; the line has a no-",
+        ),
         ("host_id = 1", "host_id 1", ":3: "),
         ("threads", "\"\\u001b[2J\"", ":7: host.\\u{1b}[2J: unknown field `\\u{1b}[2J`"),
     ] {
@@ -77,7 +83,7 @@ fn another_encoding_deep_nesting_and_an_oversized_file_are_refused() {
 fn check_prints_the_settings_or_the_error_and_creates_nothing() {
     let dir = TempDir::new().unwrap();
     let path = write(&dir, SAMPLE);
-    let check = || longboat(&["config", "check", "--json", path.to_str().unwrap()]);
+    let check = || run(&["config", "check", "--json", path.to_str().unwrap()]);
     let output = check();
     assert_eq!((output.status.code(), &output.stderr[..]), (Some(0), &b""[..]));
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();

@@ -66,8 +66,12 @@ fn made() -> TempDir {
     dir
 }
 
+fn run(args: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_longboat")).args(args).output().unwrap()
+}
+
 fn longboat(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_longboat")).args(["snapshot"]).args(args).output().unwrap()
+    run(&[&["snapshot"], args].concat())
 }
 
 fn said(output: &Output) -> String {

@@ -5,8 +5,8 @@
 #![forbid(unsafe_code)]
 
 use longboat::{
-    GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart, StateMachine,
-    TlsMode, TlsOptions,
+    GroupConfig, GroupId, HostId, Index, MachineError, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart,
+    RetryingClient, StateMachine, TlsMode, TlsOptions,
 };
 use std::error::Error;
 use std::io::{Read, Write};
@@ -60,7 +60,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         let config = GroupConfig { group: GroupId(1), replica: ReplicaId(id), ..GroupConfig::default() };
         groups.push(host.start_replica(members, config, || Counter(0))?);
     }
-    println!("without TLS: the counter is {}", groups[0].propose(1, TIMEOUT)?.wait()?);
+    let mut client = RetryingClient::<Counter>::without_session(hosts.clone(), GroupId(1));
+    println!("without TLS: the counter is {}", client.execute(&1, TIMEOUT)?);
 
     // Every host takes a step before any host takes the next one.
     for mode in [TlsMode::Accept, TlsMode::Dial, TlsMode::Require] {
@@ -71,7 +72,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         while statuses().any(|status| status.reconnecting) {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let counter = groups[0].propose(1, TIMEOUT)?.wait()?;
+        let counter = client.execute(&1, TIMEOUT)?;
         let plaintext: usize = statuses().map(|status| status.plaintext_connections).sum();
         println!("{mode:?}: the counter is {counter}; connection ends in plaintext: {plaintext}");
     }

@@ -4,7 +4,7 @@ use super::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use super::hello::{Greeting, Hello, HelloError};
 use super::receive::{ReceiveBuffer, Received};
 use super::sockets::Connection;
-use super::stall::{RECEIPT_BYTES, RECEIPT_INTERVAL, RECEIPT_LEVEL};
+use super::stall::{RECEIPT_BYTES, RECEIPT_INTERVAL, RECEIPT_LEVEL, RENEWAL_REQUEST};
 use super::tls::{self, Credentials, Refusal, Session};
 use super::token;
 use super::upgrade::Upgrade;
@@ -35,7 +35,7 @@ pub(super) enum CloseReason {
     Hello(#[from] HelloError),
     #[error(transparent)]
     Tls(#[from] Refusal),
-    #[error("made with a previous certificate; the peer will reconnect")]
+    #[error("made with a previous certificate, and the peer has not replaced it")]
     Renewed,
     #[error("the peer has finalized the upgrade, but the new store version cannot be written here: {0}")]
     Finalize(std::io::Error),
@@ -89,6 +89,8 @@ pub(super) struct Inbound {
     pub(super) socket: Box<dyn Connection>,
     pub(super) address: Option<SocketAddr>,
     pub(super) phase: Phase,
+    /// When to close the connection, if the peer has been asked to replace it.
+    pub(super) renew_by: Option<Instant>,
     /// The bytes of delivered frames, including their headers.
     delivered: u64,
     /// The last receipt, and the earliest time for the next.
@@ -114,6 +116,7 @@ impl Inbound {
             socket,
             address,
             phase: Phase::Handshaking { deadline },
+            renew_by: None,
             delivered: 0,
             receipt: 0,
             next_receipt: None,
@@ -189,6 +192,13 @@ impl Inbound {
             // A broken connection is closed by reading, after its remaining frames.
             _ => Ok(false),
         }
+    }
+
+    /// Asks the peer to replace this TLS connection.
+    pub(super) fn request_renewal(&mut self, deadline: Instant) -> Result<(), CloseReason> {
+        self.renew_by = Some(deadline);
+        let written = self.socket.write(&[IoSlice::new(&RENEWAL_REQUEST.to_le_bytes())]);
+        if written == Ok(RECEIPT_BYTES) { Ok(()) } else { Err(CloseReason::Renewed) }
     }
 
     /// Hands the whole frames of the buffer to the sink. Returns how many bytes the frame at its front needs, 0 while unknown.

@@ -4,12 +4,15 @@
 //! polling thread flushes. Only the polling thread opens and closes connections; a sender whose write fails sets
 //! [`Link::Broken`] and wakes it.
 //!
+//! A *renewal* replaces a working connection without losing frames: new ones are held back until the peer has read the
+//! old connection to its end and the next one is up.
+//!
 //! Invariant: no write bypasses a non-empty queue, so frames stay in order.
 
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::hello::{Greeting, HELLO_BYTES_MAX, HELLO_ENVELOPE_BYTES, Hello, HelloError, Process};
 use super::sockets::{Connection, EventFlags};
-use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, StallDetector};
+use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, RENEWAL_REQUEST, StallDetector};
 use super::tls::{Direction, Refusal, Session};
 use super::{Shared, token};
 use crate::counters::bump;
@@ -28,6 +31,9 @@ use std::time::{Duration, Instant};
 const VECTORS_MAX: usize = 1024;
 /// A shorter-lived connection counts as a failed attempt, which prevents a reconnect loop.
 const LIVED: Duration = Duration::from_secs(1);
+
+/// How long a renewal holds frames back for the peer's last receipt, before it gives them up. Well below an election.
+const DRAIN: Duration = Duration::from_millis(250);
 
 /// The outbound connections to one host.
 #[derive(Debug)]
@@ -105,8 +111,19 @@ enum Link {
     Greeting { socket: Box<dyn Connection>, deadline: Instant },
     /// Frames may be sent.
     Up { socket: Box<dyn Connection>, greeting: Greeting, since: Instant },
+    /// A renewal waits for the peer to read what was sent.
+    Draining { socket: Box<dyn Connection>, since: Instant, deadline: Instant },
     /// A write failed, and the polling thread has not handled it yet.
     Broken { since: Instant },
+}
+
+/// The frames that wait for the end of a renewal, within the limit of the send queue.
+#[derive(Debug)]
+struct Backlog {
+    /// The process that they are for.
+    process: Process,
+    frames: Vec<Vec<Bytes>>,
+    bytes: usize,
 }
 
 /// The effect of an event or timer on a connection.
@@ -138,6 +155,8 @@ pub(super) struct Outbound {
     queue: VecDeque<Bytes>,
     queue_bytes: usize,
     queue_bytes_max: usize,
+    /// Present during a renewal.
+    backlog: Option<Backlog>,
     /// An incomplete handshake reply or receipt.
     received: BytesMut,
     stall: StallDetector,
@@ -165,6 +184,7 @@ impl Outbound {
             queue: VecDeque::new(),
             queue_bytes: 0,
             queue_bytes_max,
+            backlog: None,
             received: BytesMut::new(),
             stall: StallDetector::default(),
             failed: 0,
@@ -177,6 +197,15 @@ impl Outbound {
     /// Sends a frame of `len` bytes, or says why not. Never blocks.
     pub(super) fn send(&mut self, shared: &Shared, parts: &[Bytes], len: usize) -> Sent {
         let Link::Up { socket, greeting, since } = &self.link else {
+            if let Some(backlog) = &mut self.backlog {
+                if backlog.bytes > 0 && backlog.bytes + FRAME_HEADER_BYTES + len > self.queue_bytes_max {
+                    bump(&shared.counters.dropped_full);
+                    return Sent::Full;
+                }
+                backlog.bytes += FRAME_HEADER_BYTES + len;
+                backlog.frames.push(parts.to_vec());
+                return Sent::Queued;
+            }
             if matches!(self.link, Link::Idle) {
                 self.want(shared.sockets.now());
                 shared.call_poller();
@@ -250,7 +279,7 @@ impl Outbound {
     /// Sets the events to poll for. A failure breaks the connection, because its queue could never be flushed.
     fn interest(&mut self, shared: &Shared, flags: EventFlags) {
         let (socket, since) = match &self.link {
-            Link::Up { socket, since, .. } => (socket, *since),
+            Link::Up { socket, since, .. } | Link::Draining { socket, since, .. } => (socket, *since),
             _ => return,
         };
         if let Err(errno) = socket.watch(self.name(), flags) {
@@ -268,9 +297,26 @@ impl Outbound {
         if let Link::Up { greeting, .. } = &self.link { Some(greeting.process()) } else { None }
     }
 
-    /// The connection, if frames may be sent on it.
+    /// The connection, if its handshake is complete.
     pub(super) fn established(&self) -> Option<&dyn Connection> {
-        if let Link::Up { socket, .. } = &self.link { Some(&**socket) } else { None }
+        if let Link::Up { socket, .. } | Link::Draining { socket, .. } = &self.link { Some(&**socket) } else { None }
+    }
+
+    pub(super) fn is_renewing(&self) -> bool {
+        self.backlog.is_some()
+    }
+
+    /// Begins a renewal, which [`Outbound::maintain`] continues.
+    pub(super) fn renew(&mut self, now: Instant) -> Change {
+        self.link = match std::mem::replace(&mut self.link, Link::Idle) {
+            Link::Up { socket, greeting, since } => {
+                tracing::info!(host = self.host.0, lane = ?self.lane, "reconnecting for new TLS settings");
+                self.backlog = Some(Backlog { process: greeting.process(), frames: Vec::new(), bytes: 0 });
+                Link::Draining { socket, since, deadline: now + DRAIN }
+            }
+            other => other,
+        };
+        Change::Rescheduled
     }
 
     fn check(&mut self) -> Action {
@@ -301,7 +347,7 @@ impl Outbound {
         match &self.link {
             Link::Connecting { .. } => self.on_connected(shared, now),
             Link::Greeting { .. } => self.on_answer(shared, now),
-            Link::Up { .. } => self.on_ready(shared, flags, now),
+            Link::Up { .. } | Link::Draining { .. } => self.on_ready(shared, flags, now),
             Link::Idle | Link::Waiting { .. } | Link::Broken { .. } => Change::None,
         }
     }
@@ -360,6 +406,9 @@ impl Outbound {
             Err(error) => Err(error),
         };
         match greeting.and_then(|greeting| shared.upgrade.admit(greeting)) {
+            Ok(greeting) if self.backlog.as_ref().is_some_and(|held| held.process != greeting.process()) => {
+                self.redial(now)
+            }
             Ok(greeting) => {
                 let Link::Greeting { socket, deadline } = std::mem::replace(&mut self.link, Link::Idle) else {
                     unreachable!("state checked by caller");
@@ -369,6 +418,9 @@ impl Outbound {
                 }
                 self.stall.reset();
                 self.link = Link::Up { socket, greeting, since: now };
+                for parts in self.backlog.take().into_iter().flat_map(|backlog| backlog.frames) {
+                    self.send(shared, &parts, parts.iter().map(Bytes::len).sum());
+                }
                 bump(&shared.counters.connected);
                 tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, "connected to peer");
                 Change::Connected(greeting, deadline - Duration::from_millis(shared.config.handshake_ms_max))
@@ -386,7 +438,10 @@ impl Outbound {
     /// Reads receipts and flushes queued writes.
     fn on_ready(&mut self, shared: &Shared, flags: EventFlags, now: Instant) -> Change {
         if flags.intersects(EventFlags::IN | EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR) {
-            let Link::Up { socket, .. } = &self.link else { unreachable!("state checked by caller") };
+            let (Link::Up { socket, .. } | Link::Draining { socket, .. }) = &self.link else {
+                unreachable!("state checked by caller")
+            };
+            let is_tls = socket.tls().is_some();
             self.received.reserve(RECEIPT_BYTES);
             match socket.read(&mut self.received, usize::MAX) {
                 Err(Errno::AGAIN) => {}
@@ -397,7 +452,9 @@ impl Outbound {
                 }
                 Ok(_) => {
                     while let Ok(receipt) = self.received.try_get_u64_le() {
-                        if !self.stall.receipt(receipt) {
+                        if receipt == RENEWAL_REQUEST && is_tls {
+                            self.renew(now);
+                        } else if !self.stall.receipt(receipt) {
                             bump(&shared.counters.closed_bad);
                             return self.lost(shared, now, "peer sent an invalid receipt");
                         }
@@ -405,15 +462,18 @@ impl Outbound {
                 }
             }
         }
-        if flags.contains(EventFlags::OUT) { self.flush(shared, now) } else { Change::None }
+        match if flags.contains(EventFlags::OUT) { self.flush(shared, now) } else { Change::None } {
+            Change::None if self.is_renewing() => Change::Rescheduled,
+            change => change,
+        }
     }
 
     /// Writes what waits, as far as the socket takes it.
     fn flush(&mut self, shared: &Shared, now: Instant) -> Change {
         while !self.queue.is_empty() {
-            let Link::Up { socket, .. } = &self.link else { return Change::None };
+            let Some(socket) = self.established() else { return Change::None };
             let offered: usize = self.queue.iter().take(VECTORS_MAX).map(Bytes::len).sum();
-            let written = match write(&**socket, self.queue.iter().map(|bytes| &bytes[..])) {
+            let written = match write(socket, self.queue.iter().map(|bytes| &bytes[..])) {
                 Ok(written) => written,
                 Err(errno) => return self.lost(shared, now, &errno.to_string()),
             };
@@ -445,13 +505,19 @@ impl Outbound {
         let mut change = Change::None;
         match &self.link {
             Link::Broken { .. } => change = self.lost(shared, now, "broke while sending"),
+            Link::Draining { .. } if self.stall.is_drained() => {
+                let backlog = self.backlog.take();
+                self.drop_link(Link::Waiting { until: now });
+                self.backlog = backlog;
+            }
+            Link::Draining { deadline, .. } if *deadline <= now => change = self.redial(now),
             Link::Connecting { deadline, .. } | Link::Greeting { deadline, .. } if *deadline <= now => {
                 change = self.attempt_failed(shared, now, "timed out");
             }
             _ => {}
         }
-        if matches!(self.link, Link::Waiting { until } if until <= now) {
-            self.dial(shared, now);
+        if matches!(self.link, Link::Waiting { until } if until <= now) && self.dial(shared, now) == Change::Lost {
+            change = Change::Lost;
         }
         change
     }
@@ -461,7 +527,9 @@ impl Outbound {
         match &self.link {
             Link::Idle | Link::Up { .. } => None,
             Link::Waiting { until } => Some(*until),
-            Link::Connecting { deadline, .. } | Link::Greeting { deadline, .. } => Some(*deadline),
+            Link::Connecting { deadline, .. } | Link::Greeting { deadline, .. } | Link::Draining { deadline, .. } => {
+                Some(*deadline)
+            }
             Link::Broken { since } => Some(*since),
         }
     }
@@ -480,7 +548,7 @@ impl Outbound {
 
     /// Replaces the connection or attempt without backoff.
     pub(super) fn redial(&mut self, now: Instant) -> Change {
-        let was_up = matches!(self.link, Link::Up { .. } | Link::Broken { .. });
+        let was_up = matches!(self.link, Link::Up { .. } | Link::Broken { .. }) || self.is_renewing();
         self.drop_link(Link::Waiting { until: now });
         self.failed = 0;
         if was_up { Change::Lost } else { Change::Rescheduled }
@@ -506,6 +574,7 @@ impl Outbound {
 
     fn drop_link(&mut self, next: Link) {
         self.link = next;
+        self.backlog = None;
         self.queue.clear();
         self.queue_bytes = 0;
         self.received.clear();
@@ -514,7 +583,7 @@ impl Outbound {
 
     fn lost(&mut self, shared: &Shared, now: Instant, why: &str) -> Change {
         let since = match &self.link {
-            Link::Up { since, .. } | Link::Broken { since } => *since,
+            Link::Up { since, .. } | Link::Draining { since, .. } | Link::Broken { since } => *since,
             _ => return Change::None,
         };
         tracing::info!(host = self.host.0, lane = ?self.lane, address = ?self.address, why, "connection lost");
@@ -528,8 +597,9 @@ impl Outbound {
         tracing::debug!(host = self.host.0, lane = ?self.lane, address = ?self.address, why, "could not connect");
         self.failed = self.failed.saturating_add(1);
         let until = now + self.delay(shared);
+        let change = if self.is_renewing() { Change::Lost } else { Change::Rescheduled };
         self.drop_link(if self.is_probe() { Link::Idle } else { Link::Waiting { until } });
-        Change::Rescheduled
+        change
     }
 
     /// Exponential backoff, jittered to 50-100% so that hosts do not all reconnect to a peer at once.
@@ -541,11 +611,10 @@ impl Outbound {
         Duration::from_micros(micros / 2 + self.rng.next() % (micros / 2 + 1))
     }
 
-    fn dial(&mut self, shared: &Shared, now: Instant) {
+    fn dial(&mut self, shared: &Shared, now: Instant) -> Change {
         self.address = shared.registry.resolve(self.host);
         let Some(address) = self.address else {
-            self.attempt_failed(shared, now, "the host has no address in the registry");
-            return;
+            return self.attempt_failed(shared, now, "the host has no address in the registry");
         };
         self.generation = self.generation.wrapping_add(1) & token::GENERATION_MASK;
         let dialled = shared.sockets.dial(address).and_then(|socket| {
@@ -556,10 +625,9 @@ impl Outbound {
             Ok(socket) => {
                 let deadline = now + Duration::from_millis(shared.config.handshake_ms_max);
                 self.link = Link::Connecting { socket, deadline };
+                Change::Rescheduled
             }
-            Err(error) => {
-                self.attempt_failed(shared, now, &error.to_string());
-            }
+            Err(error) => self.attempt_failed(shared, now, &error.to_string()),
         }
     }
 }

@@ -419,7 +419,8 @@ impl Poller {
                 let _ = listener.watch(token::LISTENER, EventFlags::IN);
             }
         }
-        self.due = earliest(due, self.accept_again);
+        // A connection that ended just now was counted by the review, which has to run again.
+        self.due = earliest(earliest(due, self.accept_again), Some(now).filter(|_| self.stale && shared.tls.is_on()));
         self.stale = false;
     }
 

@@ -12,6 +12,8 @@ use std::time::Duration;
 /// The feature level from which peers exchange receipts.
 pub(super) const RECEIPT_LEVEL: u32 = 1;
 pub(super) const RECEIPT_BYTES: usize = 8;
+/// Sent over TLS in place of a receipt, to ask for a new connection. No real receipt is zero.
+pub(super) const RENEWAL_REQUEST: u64 = 0;
 /// The minimum interval between a connection's receipts, and the longest delay of one.
 pub(super) const RECEIPT_INTERVAL: Duration = Duration::from_millis(50);
 /// Checks without progress before a probe. The redial follows about two election timeouts after the hang.
@@ -55,6 +57,11 @@ impl StallDetector {
         let is_valid = self.received < received && received <= self.sent;
         (self.received, self.quiet, self.stalled, self.probe_answered) = (received, 0, 0, false);
         is_valid
+    }
+
+    /// Whether the peer has read all that was sent.
+    pub(super) fn is_drained(&self) -> bool {
+        self.received == self.sent
     }
 
     pub(super) fn probe_answered(&mut self) {

@@ -114,6 +114,10 @@ impl Tls {
         self.0.lock().policy.clone()
     }
 
+    pub(super) fn is_on(&self) -> bool {
+        self.0.lock().policy.0.is_some()
+    }
+
     /// Records the result of checking all connections against `policy`.
     pub(super) fn reviewed(&self, policy: &Policy, plaintext_connections: usize, reconnecting: bool) {
         let mut state = self.0.lock();

@@ -15,6 +15,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
+#[allow(deprecated, reason = "ring has no post-quantum key exchange")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 fn decode(identity: &Identity) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
     let chain = CertificateDer::pem_slice_iter(identity.chain.as_bytes()).map(Result::unwrap).collect();
     (chain, PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap())
@@ -61,7 +66,10 @@ fn impatient(socket: TcpStream) -> io::Result<TcpStream> {
 fn encrypting(host: &NodeHost, ca: &Authority, identity: Option<&Identity>) -> SocketAddr {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     let config = Arc::new(match identity.map(decode) {
         Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
         None => builder.with_no_client_auth(),
@@ -77,7 +85,8 @@ fn encrypting(host: &NodeHost, ca: &Authority, identity: Option<&Identity>) -> S
 /// An address at which `identity` answers TLS for the plaintext `host`.
 fn decrypting(host: &NodeHost, identity: &Identity) -> SocketAddr {
     let (chain, key) = decode(identity);
-    let config = Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let config = Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).unwrap());
     tunnel(host.local_address(), move |mut near, far| {
         let mut tls = ServerConnection::new(config.clone()).unwrap();
         tls.complete_io(&mut near)?;
