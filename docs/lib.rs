@@ -1,8 +1,13 @@
 //! Compiles the Rust samples in the manual as doctests. List every page that has one.
 #![forbid(unsafe_code)]
 
+#[cfg(test)]
+mod checks;
+
 #[cfg(doctest)]
 mod pages {
+    #[doc = include_str!("../README.md")]
+    struct Readme;
     #[doc = include_str!("tutorial.md")]
     struct Tutorial;
     #[doc = include_str!("sessions.md")]

@@ -71,7 +71,7 @@ fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
         (1, "", 0, "192.0.2.1:7000 accepts plaintext"),
         (1, &format!("{tls}mode = 'dial'"), 0, "accepts plaintext"),
         (1, &format!("{tls}mode = 'on'"), 1, ":7: tls.mode: unknown variant `on`"),
-        (1, "[tls]\nca_file = 'ca.pem'", 1, ":3: tls: missing field `certificate_file`"),
+        (1, "[tls]\nca_file = 'ca.pem'", 1, ":3: missing field `certificate_file`"),
         (2, tls, 1, "lacks the DNS name host-2.deployment-0.longboat.internal"),
     ] {
         let (path, more) = (dir.path().join("host.toml"), "data_dir = 'data', listen_address = '192.0.2.1:7000'");

@@ -8,3 +8,4 @@ mod disk_kv;
 mod journal;
 mod power;
 mod sharded_kv;
+mod small;

@@ -84,14 +84,18 @@ fn an_invalid_file_and_a_flag_that_the_file_replaces_are_refused() {
     assert!(!dir.path().join("data-1").exists());
 }
 
-/// Writes a certificate that is valid for hosts 1 to 3 and is its own CA.
+/// Writes the files of hosts 1 to 3, each with a certificate that is its own CA.
 fn write_certificates(dir: &Path, deployment_id: u64) {
-    let made =
-        rcgen::generate_simple_self_signed([1, 2, 3].map(|id| certificate_name(HostId(id), deployment_id))).unwrap();
-    for files in [1, 2, 3].map(|id| TlsOptions::in_dir(dir, HostId(id))) {
-        std::fs::write(files.ca_file, made.cert.pem()).unwrap();
-        std::fs::write(files.certificate_file, made.cert.pem()).unwrap();
-        std::fs::write(files.key_file, made.signing_key.serialize_pem()).unwrap();
+    let mut trusted = String::new();
+    for host in [1, 2, 3].map(HostId) {
+        let (files, key) = (TlsOptions::in_dir(dir, host), rcgen::KeyPair::generate().unwrap());
+        let mut params = rcgen::CertificateParams::new([certificate_name(host, deployment_id)]).unwrap();
+        params.distinguished_name.push(rcgen::DnType::CommonName, host.to_string());
+        let certificate = params.self_signed(&key).unwrap().pem();
+        trusted += &certificate;
+        std::fs::write(files.ca_file, &trusted).unwrap();
+        std::fs::write(files.certificate_file, certificate).unwrap();
+        std::fs::write(files.key_file, key.serialize_pem()).unwrap();
     }
 }
 

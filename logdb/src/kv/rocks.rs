@@ -1,11 +1,12 @@
 //! The RocksDB store. Its write-ahead log is off, and both column families are flushed atomically.
 
+use super::bindings::{self, DB};
 use super::{Kv, KvBatch, KvError, KvResult, Row, TABLES, Table};
 use crate::{OpenError, RocksEnv, RocksLimits};
 use longboat_io::says_lost_on_disk;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, ErrorKind, FlushOptions,
-    IteratorMode, Options, WriteBatch, WriteOptions,
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DBCompressionType, Direction, ErrorKind,
+    FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
 };
 use std::ops::Range;
 use std::path::Path;
@@ -13,6 +14,8 @@ use std::sync::OnceLock;
 
 /// Each column family's share of the write buffer, in fifths.
 const WRITE_BUFFER_FIFTHS: [usize; 2] = [1, 4];
+/// The newest table format that every supported RocksDB reads. Version 7 needs RocksDB 10.4.
+const TABLE_FORMAT: i32 = 6;
 /// Bloom filter size of the log table. The filter lets a salvage look up a row without reading unrelated corrupt blocks.
 const FILTER_BITS_PER_KEY: f64 = 24.0;
 
@@ -58,7 +61,7 @@ impl RocksKv {
 
     fn open_with(dir: &Path, env: Option<&RocksEnv>, limits: RocksLimits, corrupt: bool) -> Result<Self, OpenError> {
         let failed = |e: rocksdb::Error| OpenError::KeyValue(e.to_string());
-        let mut options = Self::options().map_err(failed)?;
+        let mut options = Self::options(dir)?;
         options.set_max_open_files(limits.open_files_max.try_into().unwrap_or(i32::MAX));
         if let Some(RocksEnv(env)) = env {
             options.set_env(env);
@@ -67,8 +70,11 @@ impl RocksKv {
             let mut family = Options::default();
             family.set_write_buffer_size(limits.write_buffer_bytes / 5 * fifths);
             family.set_max_write_buffer_number(2);
+            // The default depends on the features of `rocksdb`, and a build with fewer could not read the files.
+            family.set_compression_type(DBCompressionType::None);
             family.set_level_compaction_dynamic_level_bytes(true);
             let mut blocks = BlockBasedOptions::default();
+            blocks.set_format_version(TABLE_FORMAT);
             blocks.set_block_cache(&Cache::new_lru_cache(limits.block_cache_bytes / TABLES.len()));
             blocks.set_block_size(16 << 10);
             if *name == TABLES[Table::Log as usize] {
@@ -88,14 +94,12 @@ impl RocksKv {
         Ok(Self { db, no_wal, failed: OnceLock::new() })
     }
 
-    fn options() -> Result<Options, rocksdb::Error> {
+    fn options(dir: &Path) -> Result<Options, OpenError> {
         // Disable automatic resume: the host stops on the first error, and a resumed store could have lost rows. Also
-        // disable the flush on close, since flushing is up to checkpoints. The bindings have no setters for these
-        // options.
-        let mut options = Options::default()
-            .get_options_from_string("max_bgerror_resume_count=0;avoid_flush_during_shutdown=true")?;
-        // Each flush and compaction would reserve tens of megabytes, which may be all that the disk has left.
-        options = options.get_options_from_string("allow_fallocate=false")?;
+        // disable the flush on close, since flushing is up to checkpoints. With fallocate, each flush and compaction
+        // would reserve tens of megabytes, which may be all that the disk has left.
+        let settings = "max_bgerror_resume_count=0\navoid_flush_during_shutdown=true\nallow_fallocate=false";
+        let mut options = bindings::options_with(settings, dir).map_err(|e| OpenError::KeyValue(e.to_string()))?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         // A checkpoint spans both column families, and there is no write-ahead log to repair either.
@@ -175,7 +179,7 @@ impl Kv for RocksKv {
     }
 
     fn log_file_bytes(&self, keys: &Range<Vec<u8>>) -> u64 {
-        self.db.get_approximate_sizes_cf(self.family(Table::Log), &[rocksdb::Range::new(&keys.start, &keys.end)])[0]
+        bindings::file_bytes(&self.db, self.family(Table::Log), &keys.start, &keys.end)
     }
 
     fn compact_log(&self, keys: &Range<Vec<u8>>) {
@@ -212,7 +216,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let _kv = RocksKv::open(dir.path(), None, RocksLimits::default()).expect("opens");
         let options = options_in_effect(dir.path());
-        for wanted in ["max_bgerror_resume_count=0", "atomic_flush=true"] {
+        let portable = ["format_version=6", "compression=kNoCompression"];
+        for wanted in
+            ["max_bgerror_resume_count=0", "atomic_flush=true", "allow_fallocate=false"].into_iter().chain(portable)
+        {
             assert!(options.lines().any(|l| l.trim() == wanted), "{wanted} is not in effect:\n{options}");
         }
     }

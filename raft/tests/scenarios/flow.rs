@@ -118,7 +118,7 @@ fn a_probe_is_not_repeated_for_an_answer_that_confirms_a_read() {
     let now = c.now;
     c.core(1).read_index(now, 7);
     c.end_round(1);
-    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 1, overloaded: false }));
+    c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 1, overloaded: false, delegated: false }));
     assert_eq!((c.node(1).reads.len(), probes(&c)), (1, 1), "the first one is still on its way");
 }
 
@@ -131,7 +131,7 @@ fn a_member_that_has_room_again_is_sent_to_as_soon_as_it_says_so() {
     c.end_round(1);
     for (overloaded, sent) in [(true, 0), (false, 1)] {
         // No heartbeat of the timer is out: this confirms reads.
-        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded }));
+        c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded, delegated: false }));
         assert_eq!(c.flying(|m| appends(m) && m.to == id(3)), sent);
     }
 }
@@ -387,16 +387,21 @@ fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
 }
 
 #[test]
-fn a_follower_keeps_nothing_in_memory_that_it_has_applied() {
+fn applied_entries_stay_in_memory_only_at_a_leader_whose_follower_lacks_them() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
+    let held = |c: &mut Cluster| {
+        [1, 2, 3].map(|n| {
+            c.core(n).trim();
+            c.core(n).cached_bytes() > 0
+        })
+    };
+    c.isolate(3);
     c.write(1, &["a", "b"]);
-    c.pass(HEARTBEAT);
-    let held = [1, 2, 3].map(|n| {
-        c.core(n).trim();
-        c.core(n).cached_bytes()
-    });
-    assert!(held[0] > 0 && held[1..] == [0, 0], "{held:?}");
+    assert_eq!(held(&mut c), [true, false, false]);
+    c.heal();
+    c.pass(2 * HEARTBEAT);
+    assert_eq!(held(&mut c), [false; 3]);
 }
 
 /// It came in a buffer with much else, which would stay in memory for as long as the run does.

@@ -7,8 +7,7 @@ use longboat::*;
 use std::io::Read;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 #[test]
@@ -72,7 +71,7 @@ fn the_ca_is_rotated_under_load_and_a_restarted_host_returns() {
 }
 
 /// Forwards connections to `target`. Until `is_open`, each one stops after half a full TLS record towards it.
-fn narrow_relay(target: SocketAddr, is_open: Arc<AtomicBool>) -> SocketAddr {
+fn narrow_relay(target: SocketAddr, is_open: Arc<OnceLock<()>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -83,7 +82,7 @@ fn narrow_relay(target: SocketAddr, is_open: Arc<AtomicBool>) -> SocketAddr {
                 let is_open = Arc::clone(&is_open);
                 std::thread::spawn(move || {
                     if std::io::copy(&mut (&from).take(budget), &mut to).is_ok_and(|copied| copied == budget) {
-                        until("the relay to open", || is_open.load(SeqCst).then_some(()));
+                        is_open.wait();
                         let _ = std::io::copy(&mut from, &mut to);
                     }
                     let _ = to.shutdown(Shutdown::Both);
@@ -109,7 +108,7 @@ fn a_snapshot_transfer_survives_a_ca_rotation() {
         cluster.group(host, 1).request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
     }
     let follower = NodeHost::builder(cluster.host_config(2)).tls(TlsOptions::in_dir(files.path(), HostId(3)));
-    let (follower, is_open) = (follower.open().unwrap(), Arc::new(AtomicBool::new(false)));
+    let (follower, is_open) = (follower.open().unwrap(), Arc::new(OnceLock::new()));
     for host in cluster.hosts.iter().flatten() {
         host.set_peer_address(HostId(3), narrow_relay(follower.local_address(), Arc::clone(&is_open)));
         follower.set_peer_address(host.info().host, host.local_address());
@@ -120,7 +119,7 @@ fn a_snapshot_transfer_survives_a_ca_rotation() {
 
     rotate(&cluster, files.path(), &ca, &|| ());
     assert_eq!(replica.info().snapshots_installed, 0, "the transfer ended before the rotation");
-    is_open.store(true, SeqCst);
+    is_open.set(()).unwrap();
     until("the snapshot", || (replica.info().snapshots_installed > 0).then_some(()));
     assert!(cluster.read(2, 1) == cluster.read(0, 1));
 }
