@@ -330,7 +330,7 @@ mod tests {
     type Open = fn(&Path) -> Box<dyn Kv>;
 
     const STORES: [Open; 2] = [
-        |dir| Box::new(RebuildingKv::open(dir, None).expect("opens")),
+        |dir| Box::new(RebuildingKv::open(dir, None, crate::RocksLimits::default()).expect("opens")),
         |dir| {
             let disk: SharedDisk = Arc::new(RealDisk);
             Box::new(MemKv::open(disk, dir).expect("opens"))
