@@ -84,10 +84,11 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     }
 }
 
-/// Starts reading a file into the page cache.
+/// Announces that a file will be read from start to end.
 pub fn will_read(file: &File) {
-    // Only a hint: the read itself reports any error.
-    let _ = rustix::fs::fadvise(file, 0, None, Advice::WillNeed);
+    // Only a hint: the read itself reports any error. `WillNeed` fetches no more than one request's worth, and
+    // repeating it is slower than this, because it uses small pages.
+    let _ = rustix::fs::fadvise(file, 0, None, Advice::Sequential);
 }
 
 /// Starts background writeback of a range's dirty pages.
