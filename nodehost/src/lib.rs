@@ -65,17 +65,19 @@
 //!
 //! | Topic | See |
 //! | --- | --- |
-//! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`] |
+//! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`], [`HostOptions`], [`ConfigFile`] |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
+//! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Monitoring | [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
 
 mod config;
+mod config_file;
 mod events;
 mod group;
 mod host;
@@ -84,6 +86,7 @@ mod import;
 mod lifecycle;
 mod log;
 mod members;
+mod options;
 mod replica;
 mod retrying;
 mod session;
@@ -91,9 +94,10 @@ mod session;
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
 pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
+pub use config_file::{ConfigFile, ConfigFileError};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
-pub use host::{HostInfo, NodeHost, OpenError, ReplicaSpec, StalledMachine};
+pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,
 };
@@ -127,8 +131,10 @@ pub use longboat_rsm::{
     OnDisk, OutputCodec, Payload, Pending, PendingBatch, RecoveredFile, RecoveredFiles, RequestError, SavePart,
     SnapshotFiles, SnapshotRefusal, Stage, StateMachine, StopSignal, TransferError,
 };
+pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
+pub use options::{HostOptions, RocksDbOptions, TlsOptions, TransportOptions};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;

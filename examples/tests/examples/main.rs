@@ -7,4 +7,5 @@ mod disk_kv;
 #[path = "../../../nodehost/tests/hosts/journal.rs"]
 mod journal;
 mod power;
+mod sharded_kv;
 mod small;
