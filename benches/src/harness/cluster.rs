@@ -51,6 +51,8 @@ pub struct ClusterConfig {
     pub entry_compression: Compression,
     /// Idle time before groups quiesce; 0 for never, `None` for the engine's default.
     pub quiesce_after_ms: Option<u64>,
+    /// The directory of the hosts' certificates; `None` for plaintext.
+    pub tls_dir: Option<PathBuf>,
 }
 
 /// A running cluster.
@@ -259,7 +261,7 @@ pub fn leader_of<S: StateMachine>(handles: &[Group<S>; HOSTS]) -> Option<usize> 
 }
 
 fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, BoxError> {
-    Ok(NodeHost::open(NodeHostConfig {
+    let mut builder = NodeHost::builder(NodeHostConfig {
         data_dir: dir.to_path_buf(),
         host_id: HostId(id),
         deployment_id: 1,
@@ -268,7 +270,11 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
         apply_workers: config.apply_workers,
         threads: config.threads,
         ..Default::default()
-    })?)
+    });
+    if let Some(certificates) = &config.tls_dir {
+        builder = builder.tls(longboat::TlsOptions::in_dir(certificates, HostId(id)));
+    }
+    Ok(builder.open()?)
 }
 
 /// The system chose the ports: now everyone can be told. Returns the relays that delay the traffic, if any.

@@ -25,6 +25,9 @@ pub struct Tuning {
     /// Time between a leader's heartbeats, in milliseconds [default: the engine's]
     #[arg(long, value_name = "MS", default_value_t = 0, hide_default_value = true)]
     pub heartbeat_ms: u64,
+    /// Use mutual TLS, with the files of `longboat cert init --dir DIR --hosts 1,2,3 --deployment-id 1`.
+    #[arg(long, value_name = "DIR")]
+    pub tls_dir: Option<PathBuf>,
 }
 
 /// How a host's workers share threads.
@@ -54,6 +57,7 @@ impl Tuning {
             snapshot_entries: self.snapshot_entries,
             election_timeout_ms: self.election_ms,
             heartbeat_interval_ms: self.heartbeat_ms,
+            tls_dir: self.tls_dir.clone(),
             ..ClusterConfig::default()
         }
     }
