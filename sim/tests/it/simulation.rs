@@ -92,6 +92,12 @@ fn a_refused_replacement_is_retried_after_a_pause() {
     judge(run(102_939, Trace::default()), "");
 }
 
+/// Elections in 181 groups fill hundreds of tiny segments, and proposals wait for their checkpoint.
+#[test]
+fn writes_resume_once_a_long_journal_backlog_is_checkpointed() {
+    judge(run(100_985, Trace::default()), "");
+}
+
 /// Without pre-vote its elections would have said so.
 #[test]
 fn a_replica_without_state_tells_its_leader_of_a_later_term() {
