@@ -43,8 +43,7 @@ impl Crowd {
     }
 }
 
-/// The first ones that are asked let go of all that they hold, which brings the host below its bound and not to where clients are
-/// taken again. The others hold no more than they may, and nobody would ever ask them.
+/// Each replica stays within its own cache limit, but together they write many times the host's.
 #[test]
 fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
     let mut crowd = Crowd::new(8);
@@ -58,7 +57,7 @@ fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
             most = crowd.alone.host.shared.budgets.memory().bytes().max(most);
         }
     }
-    assert!(most > LOG_MEMORY_BYTES_MAX / 2, "little is held although there is room: {most} bytes");
+    assert_eq!(most, 0, "applied entries are cached although no follower needs them");
 }
 
 /// When all is applied that a host is full of, no worker hears of it, and a host that refuses everybody may have nothing that
