@@ -136,10 +136,8 @@ impl SegmentFile {
     pub(crate) fn fill(&mut self, budget: u64) -> io::Result<()> {
         let position = *self.filled_to.get_mut();
         let until = position.saturating_add(budget.max(BLOCK)).min(self.capacity) / BLOCK * BLOCK;
-        let file = match &mut self.filling {
-            Some(file) => file,
-            none => none.insert(self.disk.open(&self.path)?),
-        };
+        let handle = self.filling.take().map_or_else(|| self.write_handle(), Ok)?;
+        let file = self.filling.insert(handle);
         file.write_zeros(position, until - position)?;
         if until == self.capacity {
             // One file system commit for the whole file, instead of one per record.

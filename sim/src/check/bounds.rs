@@ -20,8 +20,9 @@ const LOOK_EVERY: u64 = 64;
 const LOG_MEMORY_TIMES: u64 = 2;
 /// Files that a job has open at most: the one that it reads and the one that it writes.
 const FILES_OF_A_JOB: usize = 2;
-/// Files that are open besides those of jobs and of the journal: the rows of the store, and those of received snapshots.
-const OTHER_FILES: usize = 4;
+/// Files that are open besides those of jobs and of the journal: the rows of the store, those of received snapshots, and the
+/// write handle of the one segment that is being zero-filled, which lasts across jobs.
+const OTHER_FILES: usize = 5;
 
 /// A host's directory.
 const DATA: &str = "/data";

@@ -85,7 +85,7 @@ pub(super) const FAULTS: &[(&str, &str, &[&str])] = &[
     (
         "lost keepalive probe",
         "The connection stays open for the remaining probes.",
-        &["the_user_timeout_leaves_time_for_every_keepalive_probe"],
+        &["the_keepalive_probes_end_with_the_timeout"],
     ),
     (
         "compacted entries still on disk",

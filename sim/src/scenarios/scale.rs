@@ -27,15 +27,15 @@ fn count(world: &World, host: HostId, is: impl Fn(&Core) -> bool) -> usize {
     world.hosts[host.0 as usize - 1].life.as_ref().map_or(0, |life| life.cores().filter(|core| is(core)).count())
 }
 
-/// Each write costs two appends, two acknowledgements and two commit indexes, also with a host down.
+/// Each write costs two appends, two acknowledgements and two commit indexes. A host that is down gets one append.
 pub fn a_write_costs_the_same_messages_however_long_its_group_then_idles() {
     let mut world = elected(50);
-    for followers in [2, 1] {
+    for (followers, messages) in [(2, 6), (1, 4)] {
         let before = world.around.oracle.traffic.lock().total();
         leaders(&world).into_iter().for_each(|(group, host)| write(&mut world, group, host));
         pass(&mut world, 3 * SECOND);
         assert_eq!(world.clients.open(), 0);
-        assert_eq!(world.around.oracle.traffic.lock().total() - before, 50 * 3 * followers);
+        assert_eq!(world.around.oracle.traffic.lock().total() - before, 50 * messages);
         if followers == 2 {
             world.stop(HostId(3), false, 600 * SECOND);
             pass(&mut world, 4 * SECOND);
