@@ -1,8 +1,9 @@
 //! Bounds the elections that a step worker has in flight, so that they cannot overload the hosts and cause more.
 //!
-//! A replica whose election timeout has passed queues for a permit. It keeps the permit until it knows a leader, or
-//! for a quarter of its election timeout. So elections go as fast as peers answer, and groups without a quorum retry at a
-//! fixed rate however many there are. Replicas with a waiting request go first.
+//! A replica whose election timeout has passed queues for a permit. It keeps the permit until it follows a leader, or leads
+//! and has heard from every member, or for a quarter of its election timeout. So elections go as fast as the slowest peer
+//! answers, and groups without a quorum retry at a fixed rate however many there are. Replicas with a waiting request go
+//! first.
 //!
 //! Invariant: a replica that wants to campaign is queued. Entries may be stale, and are checked when their turn comes.
 
@@ -10,7 +11,7 @@ use crate::replica::Replica;
 use crate::replica::flow::Campaign;
 use crate::step::table::ReplicaTable;
 use crate::util::SlotRef;
-use longboat_raft::Time;
+use longboat_raft::{Core, Time};
 use std::collections::VecDeque;
 
 /// The elections in flight per host. Enough to share frames and syncs; they take some tens of milliseconds of CPU.
@@ -53,7 +54,11 @@ impl Elections {
             return;
         }
         self.running.retain(|&(at, until)| {
-            now < until && table.replica_at(at).is_some_and(|r| r.core.leader().is_none() && !r.core.wants_campaign())
+            let is_electing = |core: &Core| match core.leader() {
+                None => !core.wants_campaign(),
+                Some(_) => core.awaits_first_answers(),
+            };
+            now < until && table.replica_at(at).is_some_and(|replica| is_electing(&replica.core))
         });
         while self.running.len() < self.permits {
             let Some(at) = self.urgent.pop_front().or_else(|| self.waiting.pop_front()) else { return };

@@ -209,11 +209,12 @@ impl StepWorker {
         for theirs in list {
             let Some(slot) = self.table.find(theirs.group) else { continue };
             let replica = self.table.replica(slot);
-            // A leader that is still negotiating will soon quiesce or wake its followers.
+            // A leader that is still negotiating with the member will soon agree with it, or wake it.
+            let is_offering = || replica.core.awaits_first_answers() && !replica.core.is_absent(theirs.member);
             let asking = side == Side::Followed
-                && replica.core.is_quiescing()
                 && replica.core.role() == Role::Leader
-                && replica.core.term() == theirs.term;
+                && replica.core.term() == theirs.term
+                && (replica.core.is_quiescing() || is_offering());
             let ours = replica.liveness.as_deref().and_then(|s| s.summary_for(from));
             let equal = ours.is_some_and(|(our_side, ours)| our_side != side && ours == *theirs);
             if !equal && !asking {

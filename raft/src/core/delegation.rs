@@ -55,9 +55,17 @@ impl Core {
         self.delegation.resting
     }
 
-    /// Whether the core's timers may fire late without causing an election.
+    /// Whether the core's timers may fire late, because no follower is known to depend on its heartbeats. One that has not
+    /// answered yet is probably overloaded, and more heartbeats would only add to that.
     pub fn timers_may_wait(&self) -> bool {
-        self.delegation.delegated || (self.role == Role::Leader && self.all_delegated())
+        let depends = |p: &Progress| p.has_answered && !p.delegated && !self.is_absent(p.id);
+        self.delegation.delegated
+            || (self.role == Role::Leader && self.config.delegates && !self.peers.iter().any(depends))
+    }
+
+    /// Whether this leader has offered delegation to a member that is present and has not answered yet.
+    pub fn awaits_first_answers(&self) -> bool {
+        self.config.delegates && self.peers.iter().any(|p| !p.has_answered && p.id != self.id && !self.is_absent(p.id))
     }
 
     /// Whether [`Core::take_liveness_change`] would return true.

@@ -128,6 +128,8 @@ pub struct Progress {
     pub(super) backoff: u8,
     /// It has left failure detection to its host, as far as the leader knows.
     pub(super) delegated: bool,
+    /// It has answered a heartbeat of this leader.
+    pub(super) has_answered: bool,
     pacing: Pacing,
     inflights: Inflights,
 }
@@ -161,6 +163,7 @@ impl Progress {
             failures: 0,
             backoff: 0,
             delegated: false,
+            has_answered: false,
             pacing: if paced { Pacing::Exempt } else { Pacing::Off },
             inflights: Inflights::default(),
         }

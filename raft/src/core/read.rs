@@ -121,7 +121,7 @@ impl Core {
 
     /// A read leaves a delegated group quiesced: its heartbeats change nothing, and the caller retries if they are lost.
     pub(super) fn wake_for_read(&mut self) {
-        if !self.timers_may_wait() {
+        if !(self.is_delegated() || (self.role == Role::Leader && self.all_delegated())) {
             self.unquiesce();
         }
     }

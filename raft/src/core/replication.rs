@@ -427,6 +427,7 @@ impl Core {
             self.dirty = true;
         }
         peer.overloaded = overloaded;
+        peer.has_answered = true;
         // Once per periodic heartbeat, not per read round.
         if std::mem::take(&mut peer.heartbeat_pending) {
             self.check_for_loss(at);

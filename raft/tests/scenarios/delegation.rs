@@ -145,6 +145,20 @@ fn a_follower_that_does_not_accept_keeps_getting_heartbeats() {
 }
 
 #[test]
+fn only_a_member_that_refuses_delegation_makes_heartbeats_urgent() {
+    let mut c = Cluster::with(&[1, 2, 3], |config| {
+        tune(config);
+        config.delegates = config.replica != id(3);
+    });
+    c.isolate(3);
+    c.elect(1);
+    assert!(c.core(1).timers_may_wait() && c.core(1).awaits_first_answers());
+    c.heal();
+    c.pass(HEARTBEAT);
+    assert!(!c.core(1).timers_may_wait() && !c.core(1).awaits_first_answers());
+}
+
+#[test]
 fn hosts_confirm_a_read_only_for_a_leader_and_with_a_quorum() {
     let mut c = resting_group();
     assert_eq!(c.core(1).confirmed_read_index(|member| member == id(3)), Some(Index(2)));
