@@ -133,7 +133,7 @@ impl Replica {
             }
             Err(refused) => {
                 let chunk =
-                    Chunk { builder: refused.chunk, completion, first_sequence, deadlines, options, closed, deletes };
+                    Chunk { builder: *refused.chunk, completion, first_sequence, deadlines, options, closed, deletes };
                 match refusal_of(refused.reason, self.core.leader()) {
                     // Retried when a leader is known or the transfer ends.
                     Refusal::Later => self.waiting.parked.push_back(chunk),

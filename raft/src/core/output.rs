@@ -213,7 +213,7 @@ pub struct Refused {
     /// The reason.
     pub reason: RefusedWhy,
     /// The proposal, back; empty for a membership change.
-    pub chunk: RunBuilder,
+    pub chunk: Box<RunBuilder>,
 }
 
 /// Why a proposal was not taken.

@@ -29,7 +29,7 @@ impl Core {
         assert!(!chunk.is_empty(), "cannot propose an empty chunk");
         // Requests complete when they are applied locally, and a witness applies nothing.
         if self.is_witness {
-            return Err(Refused { reason: RefusedWhy::Witness, chunk });
+            return Err(Refused { reason: RefusedWhy::Witness, chunk: Box::new(chunk) });
         }
         self.send_or_append(chunk, origin, options)
     }
@@ -41,11 +41,11 @@ impl Core {
         options: ProposeOptions,
     ) -> Result<Proposed, Refused> {
         if let Some(reason) = self.refuses_options(options) {
-            return Err(Refused { reason, chunk });
+            return Err(Refused { reason, chunk: Box::new(chunk) });
         }
         if self.role == Role::Leader {
             return match self.refuses_entries() {
-                Some(reason) => Err(Refused { reason, chunk }),
+                Some(reason) => Err(Refused { reason, chunk: Box::new(chunk) }),
                 None => {
                     let count = chunk.count() as u32;
                     let first = self.append_own(chunk, origin);
@@ -60,7 +60,7 @@ impl Core {
                 self.send_early(to, Term::ZERO, Body::Forward(run));
                 Ok(Proposed::Forwarded { to })
             }
-            None => Err(Refused { reason: RefusedWhy::NoLeader, chunk }),
+            None => Err(Refused { reason: RefusedWhy::NoLeader, chunk: Box::new(chunk) }),
         }
     }
 
@@ -77,12 +77,12 @@ impl Core {
         options: ProposeOptions,
     ) -> Result<Proposed, Refused> {
         self.note_request(now);
-        let refused = |reason| Err(Refused { reason, chunk: RunBuilder::new() });
+        let refused = |reason| Err(Refused { reason, chunk: Box::default() });
         let mut chunk = RunBuilder::new();
         chunk.push(EntryKind::Config, sequence, &change.encode());
         if self.role != Role::Leader {
             let sent = self.send_or_append(chunk, origin, options);
-            return sent.map_err(|refused| Refused { chunk: RunBuilder::new(), ..refused });
+            return sent.map_err(|refused| Refused { chunk: Box::default(), ..refused });
         }
         if let Some(reason) = self.refuses_options(options).or_else(|| self.refuses_change()) {
             return refused(reason);
