@@ -325,8 +325,8 @@ pub struct GroupConfig {
     pub pre_vote: bool,
     /// Whether a leader steps down when it loses contact with a quorum (Raft thesis, section 6.2). Default: `true`.
     pub check_quorum: bool,
-    /// How long a group must be idle before it quiesces. A quiesced replica sends no messages and uses about 3.4 KiB of
-    /// memory. Use the same value for all members: one that never quiesces keeps the others active.
+    /// How long a group must be idle before it quiesces. A quiesced replica sends no messages and frees its buffers.
+    /// Use the same value for all members: one that never quiesces keeps the others active.
     /// Default: 5,000 ms. Range: `heartbeat_interval_ms` to 86,400,000 ms (one day), or 0 to never quiesce.
     pub quiesce_after_ms: u64,
     /// The replica that should lead whenever it can; see

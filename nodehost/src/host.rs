@@ -90,7 +90,7 @@ pub struct HostInfo {
     pub groups: usize,
     /// The number of running replicas that are leaders.
     pub leaders: usize,
-    /// The number of quiesced replicas. Each uses about 3.4 KiB of memory and no CPU time.
+    /// The number of quiesced replicas, which use no CPU time.
     pub silent: u64,
     /// Peers that have been unreachable for longer than [`NodeHostConfig::suspect_after_ms`].
     pub suspected_hosts: Vec<HostId>,
