@@ -162,13 +162,12 @@ impl RunBuilder {
         if left == 0 {
             return;
         }
-        let payload = self.payloads.many();
-        if payload.capacity() - payload.len() >= len {
+        if matches!(&self.payloads, Payloads::Many(payload) if payload.capacity() - payload.len() >= len) {
             return;
         }
         // The last one may reach beyond the bound.
         let entries = entries.min(left / (len + DESCRIPTOR_BYTES) + 1);
-        payload.reserve(entries * len);
+        self.payloads.many().reserve(entries * len);
         self.descriptors.reserve(entries);
     }
 
