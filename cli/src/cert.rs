@@ -20,6 +20,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const CA_DAYS: u64 = 3_650;
 /// Certificates start this early, for hosts whose clocks are behind.
 const BACKDATING: Duration = Duration::from_secs(3_600);
+const DEFAULT_DEPLOYMENTS: [u64; 2] = [0, 27_510];
 const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const PUBLIC: u32 = 0o644;
@@ -50,8 +51,9 @@ pub(crate) struct Request {
     #[arg(long, value_name = "ID,..", value_delimiter = ',', required = true)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     hosts: Vec<u64>,
-    /// The cluster's deployment ID. The default covers that of an unconfigured host and that of sharded_kv.
-    #[arg(long, value_name = "ID,..", value_delimiter = ',', default_value = "0,27510")]
+    /// The cluster's deployment ID. Required for `issue`. The default for `init` is 0,27510: that of an unconfigured host
+    /// and that of sharded_kv.
+    #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     deployment_id: Vec<u64>,
     /// Lifetime of the hosts' certificates.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=CA_DAYS))]
@@ -59,10 +61,17 @@ pub(crate) struct Request {
 }
 
 pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
-    let (request, is_new, renew) = match cert {
+    let (mut request, is_new, renew) = match cert {
         Cert::Init(request) => (request, true, false),
         Cert::Issue { request, renew } => (request, false, renew),
     };
+    if request.deployment_id.is_empty() {
+        // A default could replace working certificates with those of another deployment.
+        if !is_new {
+            return Err("`cert issue` needs --deployment-id; without it, `cert init` used 0,27510".into());
+        }
+        request.deployment_id = DEFAULT_DEPLOYMENTS.into();
+    }
     let dir = &request.dir;
     let ca_key = if is_new {
         fs::create_dir_all(dir).map_err(|error| failed("create", dir, error))?;

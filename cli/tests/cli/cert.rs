@@ -38,22 +38,23 @@ fn init_creates_private_keys_and_certificates_for_the_deployment() {
     assert_eq!([0, 27_510, 7].map(|deployment| days_left(&dir, 3, deployment)), [Some(365), Some(365), None]);
     cert(&dir, "issue --hosts 4 --deployment-id 7 --days 30").unwrap();
     assert_eq!([0, 7].map(|deployment| days_left(&dir, 4, deployment)), [None, Some(30)]);
-    cert(&dir, "issue --hosts 1 --days 10 --renew").unwrap();
+    cert(&dir, "issue --hosts 1 --deployment-id 0 --days 10 --renew").unwrap();
     assert_eq!(days_left(&dir, 1, 0), Some(10));
 }
 
 #[test]
 fn a_refused_command_changes_nothing() {
     let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    assert!(cert(other.path(), "issue --hosts 1").unwrap_err().contains("ca.key"));
+    assert!(cert(other.path(), "issue --hosts 1 --deployment-id 0").unwrap_err().contains("ca.key"));
     [&dir, &other].iter().for_each(|dir| cert(dir.path(), "init --hosts 1").unwrap());
     fs::copy(dir.path().join("ca.key"), other.path().join("ca.key")).unwrap();
     for (dir, args, reason) in [
         (&dir, "init --hosts 2", "ca.key exists"),
-        (&dir, "issue --hosts 2,1", "host-1.key exists"),
+        (&dir, "issue --hosts 2,1 --deployment-id 0", "host-1.key exists"),
+        (&dir, "issue --hosts 1 --renew", "needs --deployment-id"),
         (&dir, "issue --hosts 0", "invalid value"),
         (&dir, "issue --hosts 2 --days 0", "invalid value"),
-        (&other, "issue --hosts 2", "must be an unexpired pair"),
+        (&other, "issue --hosts 2 --deployment-id 0", "must be an unexpired pair"),
     ] {
         let before = contents(dir.path());
         let error = cert(dir.path(), args).unwrap_err();
