@@ -316,7 +316,19 @@ impl Core {
                 }
                 self.unquiesce();
             }
-            _ => self.unquiesce(),
+            // New entries come from an awake leader, which will ask to quiesce again.
+            Body::Append { runs, .. }
+                if runs.last().is_some_and(|run| run.term() >= self.term && run.last() > self.log.last().index) =>
+            {
+                self.unquiesce();
+            }
+            // The message may be late. A quiesced leader must learn that its follower woke.
+            _ => {
+                if self.quiesce.phase != Phase::Awake {
+                    self.revoke();
+                }
+                self.unquiesce();
+            }
         }
     }
 

@@ -98,6 +98,14 @@ fn writes_resume_once_a_long_journal_backlog_is_checkpointed() {
     judge(run(100_985, Trace::default()), "");
 }
 
+/// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
+#[test]
+fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
+    for seed in [210_404, 211_752, 211_820, 212_387] {
+        judge(run(seed, Trace::default()), "");
+    }
+}
+
 /// Without pre-vote its elections would have said so.
 #[test]
 fn a_replica_without_state_tells_its_leader_of_a_later_term() {
