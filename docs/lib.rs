@@ -16,4 +16,6 @@ mod pages {
     struct Snapshots;
     #[doc = include_str!("security.md")]
     struct Security;
+    #[doc = include_str!("troubleshooting.md")]
+    struct Troubleshooting;
 }

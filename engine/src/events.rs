@@ -29,6 +29,22 @@ pub enum HostEvent {
     HostSuspected(HostId),
     /// A suspected peer is reachable again.
     HostReturned(HostId),
+    /// A connection to or from a peer was made. Not repeated for its further connections, unless one was lost or failed.
+    #[non_exhaustive]
+    ConnectionEstablished {
+        /// The peer.
+        host: HostId,
+    },
+    /// An attempt to connect to a peer failed. Attempts continue, and are not reported while the reason stays the same.
+    #[non_exhaustive]
+    ConnectionFailed {
+        /// The peer.
+        host: HostId,
+        /// The error.
+        reason: String,
+    },
+    /// The host has begun to close, and has not stopped its replicas yet.
+    ShuttingDown,
     /// A peer's store ID changed: it was wiped, or another host took its ID. Its old replicas are fenced and must be
     /// replaced.
     StoreReplaced {
@@ -193,6 +209,40 @@ pub enum ReplicaEvent {
     SnapshotNeeded,
     /// A snapshot transfer to or from the replica made progress.
     SnapshotProgress(TransferInfo),
+    /// An outgoing snapshot transfer began. [`SnapshotSent`](Self::SnapshotSent) reports its end.
+    #[non_exhaustive]
+    SnapshotSendStarted {
+        /// The recipient.
+        to: ReplicaId,
+        /// The snapshot's index.
+        index: Index,
+    },
+    /// A snapshot from the leader has arrived, and its files are verified and durable.
+    #[non_exhaustive]
+    SnapshotReceived {
+        /// The sender.
+        from: ReplicaId,
+        /// The snapshot's index.
+        index: Index,
+    },
+    /// The state machine has recovered from a snapshot, either at its start or from the leader's.
+    #[non_exhaustive]
+    SnapshotRecovered {
+        /// The snapshot's index.
+        index: Index,
+    },
+    /// The files of an old snapshot were deleted, because a newer one has replaced it.
+    #[non_exhaustive]
+    SnapshotCompacted {
+        /// The old snapshot's index.
+        index: Index,
+    },
+    /// A compaction of the log is durable. Its disk space is reclaimed later.
+    #[non_exhaustive]
+    LogCompacted {
+        /// The last index that was discarded.
+        through: Index,
+    },
     /// An outgoing snapshot transfer ended.
     SnapshotSent {
         /// The recipient.
@@ -269,7 +319,8 @@ impl EventQueue {
             return;
         }
         // These occur once and end the host's service, so they may exceed the bound.
-        let is_fatal = matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. });
+        let is_fatal =
+            matches!(event, HostEvent::LogFailed(_) | HostEvent::RolledBack { .. } | HostEvent::ShuttingDown);
         let sender = self.sender.lock();
         let sender = sender.as_ref().filter(|sender| is_fatal || sender.len() < EVENTS_MAX);
         if sender.is_none_or(|sender| sender.send(event).is_err()) {

@@ -51,4 +51,6 @@ pub use shared::host::HostShared;
 pub use shared::host::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
 pub use shared::host::incarnations::{Incarnations, StorePosition};
 pub use shared::host::stalls::{StallWatch, StalledMachine};
+pub use shared::status::problem::{Diagnosis, Problem};
+pub use shared::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
 pub use util::worker::{Work, Worker};

@@ -34,8 +34,8 @@ pub struct MembershipChange {
 ///
 /// All listeners run on one dedicated thread, so a slow listener delays only other events. When the event queue is
 /// full, events are dropped and counted in [`HostInfo::events_dropped`](crate::HostInfo::events_dropped).
-/// [`HostEvent::LogFailed`] and [`HostEvent::RolledBack`] are never dropped. A panic in a listener is caught and
-/// logged.
+/// [`HostEvent::LogFailed`], [`HostEvent::RolledBack`] and [`HostEvent::ShuttingDown`] are never dropped. A panic in a
+/// listener is caught and logged.
 pub trait RaftEventListener: Send + Sync + 'static {
     /// Called when a local replica learns of a new leader or loses its leader.
     fn leader_changed(&self, change: &LeaderChange) {

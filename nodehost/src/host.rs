@@ -2,6 +2,7 @@
 
 mod builder;
 mod close;
+mod status;
 mod stopping;
 mod tls;
 
@@ -388,7 +389,8 @@ impl NodeHost {
     /// Returns an untyped handle to the local replica of `group`, which may be a witness.
     ///
     /// # Errors
-    /// Returns [`RequestError::NotHere`] if the group is not running on this host.
+    /// Returns [`RequestError::MachineFailed`] if the replica has stopped because its state machine failed, or
+    /// [`RequestError::NotHere`] if the group is not running on this host for another reason.
     pub fn replica(&self, group: GroupId) -> Result<Replica, RequestError> {
         Ok(Replica { shared: self.shared(group)? })
     }
@@ -396,8 +398,7 @@ impl NodeHost {
     /// Returns a typed handle to the local replica of `group`.
     ///
     /// # Errors
-    /// Returns [`RequestError::NotHere`] if the group is not running on this host, or [`RequestError::OtherMachine`] if
-    /// its state machine is not an `S`.
+    /// Returns [`RequestError::OtherMachine`] if its state machine is not an `S`. See also [`NodeHost::replica`].
     pub fn group<S: Machine>(&self, group: GroupId) -> Result<Group<S>, RequestError> {
         let shared = self.shared(group)?;
         if !shared.machine.is::<S>() {
@@ -407,7 +408,7 @@ impl NodeHost {
     }
 
     fn shared(&self, group: GroupId) -> Result<Arc<GroupShared>, RequestError> {
-        self.inner.shared.group(group).ok_or(RequestError::NotHere(group))
+        self.inner.shared.group(group).ok_or_else(|| self.inner.shared.not_running(group))
     }
 
     /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop.

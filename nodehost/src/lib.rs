@@ -72,6 +72,7 @@
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
+//! | Finding out what is wrong | [`Replica::status`], [`NodeHost::group_summaries`], [`Problem`] |
 //! | Monitoring | [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
@@ -113,6 +114,9 @@ pub use longboat_engine::{
     Changed, CloseError, Compacted, EntryLimits, HostEvent, LogEntries, LogEntry, LogHold, LogInfo, LogPin,
     NotCompared, QuarantinedReplica, ReplicaEvent, SnapshotOptions, SnapshotOutcome, StartError, StoredReplica,
     Transferred, Verdict,
+};
+pub use longboat_engine::{
+    Diagnosis, FollowerState, FollowerStatus, GroupSummary, Problem, ReplicaRole, ReplicaStatus,
 };
 pub use longboat_logdb::{LogError, LogStats, OpenError as StoreError, ReadError};
 /// Planted bugs, for testing the checkers. Not part of the public API.

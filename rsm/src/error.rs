@@ -17,6 +17,8 @@ pub enum Stage {
     Apply,
     /// Waiting for the disk.
     Disk,
+    /// Waiting for the new replica of a replacement to catch up. The group has a leader, and the replacement continues.
+    CatchUp,
 }
 
 impl std::fmt::Display for Stage {
@@ -27,6 +29,7 @@ impl std::fmt::Display for Stage {
             Self::Quorum => "waiting for a quorum",
             Self::Apply => "waiting for the state machine",
             Self::Disk => "waiting for the disk",
+            Self::CatchUp => "waiting for the new replica to catch up; check that it was started on its host with Join",
         })
     }
 }
@@ -155,8 +158,8 @@ pub enum RequestError {
         /// The largest allowed size.
         limit: usize,
     },
-    /// The group has no replica on this host.
-    #[error("group {0} has no replica on this host")]
+    /// The group has no replica on this host, or its replica is not running.
+    #[error("group {0} has no running replica on this host")]
     NotHere(GroupId),
     /// The replica was started with a different state machine type than the one requested.
     #[error("state machine type mismatch: group {group} was not started with {asked}")]

@@ -115,6 +115,11 @@ pub trait FrameSink {
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         let _ = (host, store, incarnation);
     }
+
+    /// An attempt to connect to this host failed. Called for each attempt.
+    fn connect_failed(&mut self, host: HostId, reason: &str) {
+        let _ = (host, reason);
+    }
 }
 
 /// Cumulative network counters of a host, summed over all peers. One frame can carry messages of many groups.

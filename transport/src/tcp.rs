@@ -175,6 +175,8 @@ struct Shared {
     peers: RwLock<Peers>,
     /// Hosts whose address has changed, for the polling thread.
     moved: Mutex<Vec<HostId>>,
+    /// The attempts to connect that failed in this poll, with the reasons.
+    failed_attempts: Mutex<Vec<(HostId, String)>>,
     /// A sender or the registry wants the polling thread to look after connections.
     attention: AtomicBool,
     closed: AtomicBool,
@@ -284,6 +286,7 @@ impl TcpTransport {
             tls: tls::Tls::default(),
             peers: RwLock::default(),
             moved: Mutex::default(),
+            failed_attempts: Mutex::default(),
             attention: AtomicBool::new(false),
             closed: AtomicBool::new(false),
         });

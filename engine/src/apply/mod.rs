@@ -342,7 +342,7 @@ impl ApplyWorker {
     }
 
     fn apply_failed(&self, shared: &Arc<GroupShared>, text: &str, waiter: Option<Waiter>, run: &Run) {
-        tracing::error!(group = %shared.group, replica = %shared.replica, reason = text, "state machine failed; stopping its replica");
+        shared.log_machine_failure(text);
         self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
         let error = RequestError::MachineFailed { replica: shared.replica, reason: text.to_owned() };
         shared.close(error.clone());

@@ -16,6 +16,7 @@ use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
+use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
     ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, PeerStores, PeerTable, ReplicaRegistry,
     SnapshotStalls, Stalls, Transfers, WorkerInbox,
@@ -125,6 +126,8 @@ impl<L: LogDb> Host<L> {
             interner: Interner::default(),
             counters: HostCounters::default(),
             peers: PeerTable::default(),
+            links: Default::default(),
+            problem_log: ProblemLog::new(notifiers.step.len()),
             events: EventQueue::default(),
             transfers: Transfers::default(),
             stalls: Stalls::default(),

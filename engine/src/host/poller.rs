@@ -106,9 +106,15 @@ impl FrameSink for Sink {
     fn disconnected(&mut self, host: HostId) {
         tracing::debug!(%host, "peer disconnected");
         self.host.stores.disconnected(host);
+        self.host.links.disconnected(host);
+    }
+
+    fn connect_failed(&mut self, host: HostId, reason: &str) {
+        self.host.link_failed(host, reason);
     }
 
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
+        self.host.link_established(host, incarnation);
         let job = self.host.store_seen(host, store);
         self.detector.store(self.now, host, store);
         self.detector.shown(self.now, host, incarnation);

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Bounds each sleep, so that a lost wakeup would cause only a delay.
+/// Bounds each sleep, so that a lost wakeup would cause only a delay, and idle workers still check for problems.
 const PARK_MAX: Duration = Duration::from_millis(500);
 
 /// The most rounds in which a worker drains its work at shutdown.

@@ -19,6 +19,7 @@ mod ready;
 mod retention;
 mod routes;
 pub mod snapshot;
+pub(crate) mod status;
 pub mod tracker;
 pub(crate) mod verify;
 pub(crate) mod wait_applied;

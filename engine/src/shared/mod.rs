@@ -6,6 +6,7 @@
 pub mod group;
 pub mod host;
 pub mod mailbox;
+pub mod status;
 
 pub(crate) use group::admin::{AdminRequest, Changed, Replacement, Reply, Timeout, Transferred};
 pub(crate) use group::client::{CommandBody, Part, Parts, typed};

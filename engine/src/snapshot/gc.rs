@@ -3,11 +3,12 @@
 //!
 //! Invariant: orphan removal keeps the recorded snapshot, and older ones that the log still continues from.
 
+use crate::events::{HostEvent, ReplicaEvent};
 use crate::shared::{GroupShared, HostShared, Reply};
 use crate::snapshot::SnapshotIo;
 use crate::util::Backoff;
 use ahash::{AHashMap, AHashSet};
-use longboat_io::{Clock, Job, JobState};
+use longboat_io::{Job, JobState};
 use longboat_logdb::GroupState;
 use longboat_raft::{GroupId, Index, ReplicaId, plant};
 use longboat_rsm::snapshot::{SnapshotError, SnapshotStore};
@@ -74,8 +75,8 @@ impl SnapshotIo {
 
     fn spawn_removal(&self, group: GroupId, replica: ReplicaId, below: Index, only: Option<Index>) {
         let (store, removing) = (self.store.clone(), Arc::clone(&self.removing));
-        let (clock, backoff) = (Arc::clone(&self.host.clock), Backoff::default());
-        self.spawner.spawn(Box::new(RemoveJob { store, group, replica, below, only, removing, clock, backoff }));
+        let (host, backoff) = (Arc::clone(&self.host), Backoff::default());
+        self.spawner.spawn(Box::new(RemoveJob { store, group, replica, below, only, removing, host, backoff }));
     }
 
     /// Deletes all files of a replica whose tombstone is durable, then completes the removal.
@@ -125,7 +126,7 @@ struct RemoveJob {
     below: Index,
     only: Option<Index>,
     removing: Arc<Mutex<AHashSet<(GroupId, Index)>>>,
-    clock: Arc<dyn Clock>,
+    host: Arc<HostShared>,
     backoff: Backoff,
 }
 
@@ -140,7 +141,7 @@ impl Drop for RemoveJob {
 
 impl Job for RemoveJob {
     fn step(&mut self, _budget: usize) -> JobState {
-        let now = self.clock.now();
+        let now = self.host.clock.now();
         if self.backoff.is_waiting(now) {
             return JobState::Blocked;
         }
@@ -152,6 +153,10 @@ impl Job for RemoveJob {
             for index in found.into_iter().filter(|&i| self.only.is_some() || i < self.below) {
                 self.store.remove(self.group, self.replica, index)?;
                 tracing::debug!(group = %self.group, replica = %self.replica, %index, "snapshot removed");
+                if self.only.is_none() {
+                    let what = ReplicaEvent::SnapshotCompacted { index };
+                    self.host.events.emit(HostEvent::Replica { group: self.group, replica: self.replica, what });
+                }
             }
             Ok(())
         });

@@ -10,7 +10,7 @@
 //!   turns.
 
 use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
-use crate::events::{Direction, TransferInfo};
+use crate::events::{Direction, ReplicaEvent, TransferInfo};
 use crate::shared::{Command, GroupShared, TransferProgress};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
@@ -472,6 +472,7 @@ impl ReceiveJob {
         let bytes = self.file.as_ref().map_or(0, IncomingSnapshot::received);
         self.io.received.lock().insert((self.key.group, meta.pos.index), bytes);
         tracing::debug!(group = %self.key.group, replica = %self.shared.replica, index = %meta.pos.index, bytes, "snapshot received");
+        self.shared.emit(|| ReplicaEvent::SnapshotReceived { from: self.key.from, index: meta.pos.index });
         let shared = Arc::clone(&self.shared);
         self.io.deliver(shared, self.from, &self.key, self.stream.term, meta);
         self.end(ChunkOutcome::Done)

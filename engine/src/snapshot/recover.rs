@@ -5,6 +5,7 @@
 //!
 //! Invariant: a state machine is used only when it is at the index that the replica reports.
 
+use crate::events::ReplicaEvent;
 use crate::log::fetch::RetryingReader;
 use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, Recovery};
 use crate::snapshot::SnapshotIo;
@@ -80,6 +81,9 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     shared.machine.set_lost(lost);
     if !lost {
         shared.published.applied.store(index.0, Ordering::Release);
+    }
+    if let Recovery::Done { used } = how {
+        shared.emit(|| ReplicaEvent::SnapshotRecovered { index: used });
     }
     shared.host.workers[shared.worker()].command(Command::Recovered(Arc::clone(shared), index, how));
 }

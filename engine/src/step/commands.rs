@@ -22,6 +22,8 @@ impl StepWorker {
                 self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));
                 shared.admin_waiting.fetch_sub(1, Ordering::SeqCst);
             }
+            Command::Status(shared, reply) => self.report_status(now, &shared, reply),
+            Command::Summarize(first_slot, reply) => self.summarize(first_slot, reply),
             Command::SavePermitted(shared, request) => {
                 self.with_replica(&shared, |replica, cx| cx.defer(replica.at(), Deferred::Request(*request)))
             }

@@ -6,6 +6,7 @@ use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::shared::ApplyItem;
+use crate::shared::status::stopped::Failure;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Time, sometimes};
@@ -91,6 +92,7 @@ impl StepWorker {
         tracing::error!(%group, replica = %id, why, "replica quarantined");
         replica.shared.emit(|| ReplicaEvent::Quarantined { reason: why.to_owned() });
         self.host.counters.violations.fetch_add(1, Ordering::Relaxed);
+        self.host.registry.record_failure(Failure::quarantined(&replica.shared, why));
         self.host.registry.quarantine(group, replica.history.epoch(), members);
         self.cx.pipeline.after_durable(AfterDurable::Quarantined { group, term, vote });
         self.unload(slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);

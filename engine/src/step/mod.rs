@@ -15,6 +15,7 @@ mod liveness_index;
 mod messages;
 mod persisted;
 mod settle;
+mod status;
 pub(crate) mod table;
 mod teardown;
 mod timers;
@@ -31,6 +32,7 @@ use crate::step::elections::Elections;
 use crate::step::liveness::Wakeups;
 use crate::step::messages::Inbound;
 use crate::step::settle::Applying;
+use crate::step::status::HealthCheck;
 use crate::step::table::{PREFETCH_AHEAD, ReplicaTable};
 use crate::step::teardown::Teardown;
 use crate::step::timers::Timers;
@@ -74,6 +76,7 @@ pub struct StepWorker {
     backpressure: Backpressure,
     wakeups: Wakeups,
     teardown: Teardown,
+    health: HealthCheck,
     // Buffers that are reused between rounds.
     out: Option<Box<Output>>,
     slots: Vec<u32>,
@@ -108,7 +111,7 @@ impl Worker for StepWorker {
         if self.host.shrink.is_new(&mut self.shrink_seen) {
             self.shrink();
         }
-        let more = behind || !self.commands.is_empty() || !self.ready.is_empty();
+        let more = self.check_health(now) || behind || !self.commands.is_empty() || !self.ready.is_empty();
         let deadlines = [
             self.timers.next(),
             self.elections.deadline(),
@@ -156,6 +159,7 @@ impl StepWorker {
             backpressure: Backpressure::default(),
             wakeups: Wakeups::default(),
             teardown: Teardown::default(),
+            health: HealthCheck::default(),
             out: None,
             ready: VecDeque::new(),
             slots: Vec::new(),

@@ -5,6 +5,7 @@
 
 use crate::replica::Replica;
 use crate::shared::GroupShared;
+use crate::step::status::Checked;
 use crate::util::SlotRef;
 use ahash::AHashMap;
 use longboat_raft::GroupId;
@@ -22,12 +23,15 @@ pub(super) struct ReplicaTable {
     free: Vec<u32>,
     by_group: AHashMap<GroupId, u32>,
     active: Vec<u32>,
+    /// Some replica was active since [`ReplicaTable::take_stale`].
+    has_stale: bool,
 }
 
 #[derive(Default)]
 struct Slot {
     generation: u32,
     active: bool,
+    checked: Checked,
     replica: Option<Box<Replica>>,
 }
 
@@ -47,6 +51,7 @@ impl ReplicaTable {
         self.by_group.insert(replica.config.group, slot);
         let entry = &mut self.slots[slot as usize];
         entry.next_generation();
+        entry.checked = Checked::default();
         entry.replica = Some(replica);
         self.slot_ref(slot)
     }
@@ -97,8 +102,20 @@ impl ReplicaTable {
         let entry = &mut self.slots[slot as usize];
         if !entry.active && entry.replica.is_some() {
             entry.active = true;
+            (entry.checked.is_stale, self.has_stale) = (true, true);
             self.active.push(slot);
         }
+    }
+
+    /// Whether any replica was active since the last call.
+    pub(super) fn take_stale(&mut self) -> bool {
+        std::mem::take(&mut self.has_stale)
+    }
+
+    /// The slot's replica, and the result of its last health check.
+    pub(super) fn checked(&mut self, slot: u32) -> Option<(&Replica, &mut Checked)> {
+        let entry = &mut self.slots[slot as usize];
+        Some((entry.replica.as_deref()?, &mut entry.checked))
     }
 
     pub(super) fn is_active(&self, slot: u32) -> bool {

@@ -2,6 +2,7 @@
 
 use crate::alone::GROUP;
 use crate::trio::Trio;
+use longboat_engine::{Problem, ReplicaRole};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -134,4 +135,8 @@ fn a_replica_that_nobody_can_help_stops() {
     damage_at(&mut trio, leader);
     trio.restart(leader, |storage| storage);
     trio.until("its end", |trio| trio.one(1).host.shared.registry.is_quarantined(GROUP));
+    let status = trio.one(1).host.shared.group_status(GROUP).unwrap().wait().unwrap();
+    assert_eq!((status.role, status.problem), (ReplicaRole::Stopped, Some(Problem::Quarantined)));
+    assert!(status.diagnoses[0].cause.contains("a committed entry is corrupt"), "{status:?}");
+    assert_eq!(trio.one(1).host.shared.group_summaries(None), [status.summary]);
 }

@@ -19,6 +19,7 @@ impl Inner {
     pub(super) fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         let deadline = after(deadline);
         let Some(threads) = self.threads.lock().take() else { return Ok(()) };
+        self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
         self.shared.health.begin_closing();
         wait_until(deadline, || self.drained());
         let starter = self.starter.lock().take();

@@ -88,6 +88,7 @@ fn groups_that_lost_their_quorum_go_on_from_an_import_and_refuse_who_comes_back(
     for g in 1..=2 {
         let stopped = || cluster.host(1).replica(GroupId(g)).err();
         assert_eq!(until("a superseded replica to stop", stopped), RequestError::NotHere(GroupId(g)));
+        crate::status::await_problem(cluster.host(1), GroupId(g), Problem::Superseded);
         let after: Vec<u64> = expected(g).into_iter().chain([5000 + g]).collect();
         assert_eq!(cluster.read(new[0], g), after);
         let members = cluster.group(0, g).membership();

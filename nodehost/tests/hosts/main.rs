@@ -30,6 +30,7 @@ mod rot;
 mod sessions;
 mod snapshots;
 mod stalls;
+mod status;
 mod stopping;
 mod stores;
 mod tls;

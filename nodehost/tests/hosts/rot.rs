@@ -38,6 +38,7 @@ fn a_group_with_damage_in_the_journal_is_quarantined_and_replaced_and_the_others
         let quarantined = host.info().quarantined;
         assert_eq!(quarantined.len(), 1, "{quarantined:?}");
         assert_eq!((quarantined[0].group, quarantined[0].replica), (GroupId(2), Some(ReplicaId(3))));
+        assert!(crate::status::await_problem(&host, GroupId(2), Problem::Quarantined).cause.contains("corrupt"));
         until("the event", || events.0.lock().pop().map(|told| assert_eq!(told, (GroupId(2), ReplicaId(3)))));
         host.close(Duration::from_secs(5)).expect("closes");
     }

@@ -157,6 +157,8 @@ fn when_five_state_machines_hang_the_others_wait_until_one_returns() {
     let mut others: Vec<_> = others().map(|g| hall.group(g).propose(1, PATIENCE).unwrap()).collect();
     let first = others.remove(0).wait_timeout(Duration::from_millis(200));
     let first = first.expect_err("whoever shares the fifth one's worker waits for it");
+    let rows = hall.host.group_summaries();
+    assert!(rows.len() as u64 == GROUPS && rows.iter().all(|row| row.problem == Some(Problem::WorkerStalled)));
 
     hall.trap(2).hangs(At::Nowhere);
     assert_eq!(hanging.remove(1).wait(), Ok(2));

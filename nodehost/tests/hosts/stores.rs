@@ -45,6 +45,9 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     // It marks the directory: the first byte after what every such file begins with.
     let file = cluster.dirs[1].path().join("openings");
     until("host 2 to find out", || std::fs::read(&file).is_ok_and(|bytes| bytes[12] == 1).then_some(()));
+    assert!(
+        crate::status::await_problem(cluster.host(1), GroupId(1), Problem::HostFailed).cause.contains("older copy")
+    );
     let _ = cluster.hosts[1].take().unwrap().close(Duration::from_secs(5));
     let error = NodeHost::open(cluster.host_config(1)).expect_err("it is not opened again");
     assert!(error.to_string().contains("older copy"), "{error}");

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
-static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
+pub(crate) static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 struct LogWriter;
 
@@ -30,12 +30,15 @@ impl Write for LogWriter {
 }
 
 /// Returns a host ID that no other test uses, so that the host's warnings can be found in the log.
-fn unique_id() -> HostId {
+pub(crate) fn unique_id() -> HostId {
     static CAPTURE: Once = Once::new();
     static NEXT: AtomicU64 = AtomicU64::new(1_000);
     CAPTURE.call_once(|| {
         let format = tracing_subscriber::fmt().with_ansi(false).with_thread_names(true);
-        format.with_max_level(tracing::Level::WARN).with_writer(|| LogWriter).init();
+        format
+            .with_env_filter("warn,longboat_engine::shared::status::problem_log=info")
+            .with_writer(|| LogWriter)
+            .init();
     });
     HostId(NEXT.fetch_add(1, Ordering::Relaxed))
 }

@@ -19,6 +19,12 @@ use crate::sometimes;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Votes(Vec<(ReplicaId, bool)>);
 
+impl Votes {
+    pub(super) fn has(&self, voter: ReplicaId) -> bool {
+        self.0.iter().any(|(from, _)| *from == voter)
+    }
+}
+
 impl Emptied for Votes {
     const EMPTY: &'static Self = &Self(Vec::new());
 

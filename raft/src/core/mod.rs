@@ -11,6 +11,7 @@
 //! only a leader has `peers`. The core must not depend on clocks, disks, sockets or hosts.
 
 pub(crate) mod config;
+mod contact;
 mod delegation;
 pub(crate) mod durability;
 mod election;
@@ -372,6 +373,7 @@ impl Core {
             return Ok(());
         }
         self.heard(from, &body);
+        self.note_contact(from);
         if !term.is_zero() {
             if term > self.term && !self.on_higher_term(from, term, &body) {
                 self.dropped += 1;

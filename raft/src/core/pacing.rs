@@ -144,7 +144,7 @@ impl Core {
     }
 
     /// Whether the member has ignored heartbeats for an election timeout.
-    fn is_unresponsive(&self, peer: &Progress) -> bool {
+    pub(super) fn is_unresponsive(&self, peer: &Progress) -> bool {
         peer.unanswered > 0 && u64::from(peer.unanswered) > self.heartbeats_per_timeout()
     }
 

@@ -7,6 +7,7 @@
 //! Invariants: `matched < next`; `matched` never decreases under one leader; no snapshot index is pending outside
 //! `Snapshot`. This module must not depend on the log, the membership or messages.
 
+use super::contact::LastContact;
 use super::ready::ColdRead;
 use crate::ids::{Index, ReplicaId, Time};
 use crate::lazy_box::LazyBox;
@@ -130,6 +131,7 @@ pub struct Progress {
     pub(super) delegated: bool,
     /// It has answered a heartbeat of this leader.
     pub(super) has_answered: bool,
+    pub(super) last_contact: LastContact,
     pacing: Pacing,
     inflights: Inflights,
 }
@@ -164,6 +166,7 @@ impl Progress {
             backoff: 0,
             delegated: false,
             has_answered: false,
+            last_contact: LastContact::default(),
             pacing: if paced { Pacing::Exempt } else { Pacing::Off },
             inflights: Inflights::default(),
         }

@@ -239,6 +239,10 @@ impl Core {
         self.delegation.changed = true;
         match self.role {
             Role::Leader => {
+                if self.progress(replica).is_some_and(|p| p.delegated) {
+                    // Its host's heartbeats stood for it until now.
+                    self.note_contact(replica);
+                }
                 self.peers.iter_mut().for_each(|p| p.delegated &= p.id != replica);
                 self.unquiesce();
             }

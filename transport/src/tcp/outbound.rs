@@ -432,7 +432,7 @@ impl Outbound {
     fn handshake_failed(&mut self, shared: &Shared, now: Instant, error: &dyn std::error::Error) -> Change {
         bump(&shared.counters.closed_bad);
         tracing::warn!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
-        self.attempt_failed(shared, now, "handshake")
+        self.attempt_failed(shared, now, &format!("handshake failed: {error}"))
     }
 
     /// Reads receipts and flushes queued writes.
@@ -595,6 +595,9 @@ impl Outbound {
 
     fn attempt_failed(&mut self, shared: &Shared, now: Instant, why: &str) -> Change {
         tracing::debug!(host = self.host.0, lane = ?self.lane, address = ?self.address, why, "could not connect");
+        if !self.is_probe() {
+            shared.failed_attempts.lock().push((self.host, why.to_owned()));
+        }
         self.failed = self.failed.saturating_add(1);
         let until = now + self.delay(shared);
         let change = if self.is_renewing() { Change::Lost } else { Change::Rescheduled };

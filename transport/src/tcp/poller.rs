@@ -156,6 +156,8 @@ impl Poller {
         }
         if shared.take_attention() || self.stale || self.due.is_some_and(|due| due <= now) {
             self.maintain(shared, now);
+            let failed = std::mem::take(&mut *shared.failed_attempts.lock());
+            failed.iter().for_each(|(host, why)| sink.connect_failed(*host, why));
         }
         for host in self.lost.drain(..) {
             sink.disconnected(host);

@@ -182,7 +182,7 @@ impl FailureDetector {
             return timeout_at;
         }
         if peer.shares.load(Ordering::Relaxed) > 0 && !peer.suspected.load(Ordering::SeqCst) {
-            tracing::warn!(host = %peer.host, "peer is suspected: nothing received for an election timeout");
+            self.host.log_suspicion(peer.host, self.transport.knows(peer.host));
             self.host.peers.suspect(peer, true);
             self.broadcast(&PeerEvent::Suspected(peer.host));
         }
@@ -333,6 +333,7 @@ impl FailureDetector {
             (self.host.stores.heard(from, beat.incarnation, beat.place), watch.rollback_check.is_some());
         self.positions_dirty |= fell.is_none();
         watch.last_heartbeat = Some(now);
+        self.host.links.heartbeat(now, from, beat.incarnation);
         watch.interval_nanos = beat.interval_nanos.min(INTERVAL_NANOS_MAX);
         if watch.starts < beat.starts {
             watch.starts = beat.starts;

@@ -179,7 +179,10 @@ impl Replace {
             _ => {}
         }
         let may_have_applied = matches!(self.step, Step::Proposed(_) | Step::UnderWay | Step::Settling(_));
-        self.reply.expire(now, Stage::Quorum, may_have_applied);
+        let (core, new) = (&replica.core, self.what.new);
+        let catches_up =
+            self.step == Step::UnderWay && core.leader().is_some() && core.membership().promotions.contains_key(&new);
+        self.reply.expire(now, if catches_up { Stage::CatchUp } else { Stage::Quorum }, may_have_applied);
     }
 
     /// Completes the request once a majority of the remaining members durably know of the replacement.

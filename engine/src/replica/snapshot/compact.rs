@@ -3,6 +3,7 @@
 //! Invariant: the log is compacted only through a snapshot whose record is durable or in the same update, and never
 //! past an entry that a pin, a fallback snapshot or a follower's install needs.
 
+use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
 use crate::log::reclaim::ReclaimJob;
 use crate::replica::Replica;
@@ -106,6 +107,9 @@ impl Replica {
         let entries = index.0.saturating_sub(before.0);
         self.shared.published.counters.truncated.fetch_add(entries, Ordering::Relaxed);
         tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, entries, "log compacted");
+        if entries > 0 {
+            self.shared.emit(|| ReplicaEvent::LogCompacted { through: index });
+        }
     }
 
     /// The index and reason of the hold on the log, if any.

@@ -68,7 +68,7 @@ impl SnapshotState {
     }
 
     /// How many of the `log_bytes` appended so far a new snapshot would allow to be compacted.
-    pub(super) fn unsaved_bytes(&self, log_bytes: u64) -> u64 {
+    pub(crate) fn unsaved_bytes(&self, log_bytes: u64) -> u64 {
         log_bytes - self.log_bytes_saved
     }
 

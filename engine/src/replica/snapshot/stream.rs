@@ -76,6 +76,7 @@ impl Replica {
         if let Some(ticket) = &ticket {
             self.core.snapshot_sending(to, ticket.meta.pos);
             self.sending.begins(to, ticket.meta.pos.index, ticket.number, Arc::clone(&ticket.received));
+            self.shared.emit(|| ReplicaEvent::SnapshotSendStarted { to, index: ticket.meta.pos.index });
         } else if self.sending.wait(to) {
             io.send_permits.enqueue(&self.shared);
             // A permit may have been released just before the group was queued.

@@ -19,6 +19,8 @@ pub mod transfers;
 
 use crate::config::EngineConfig;
 use crate::events::{EventQueue, HostEvent};
+use crate::shared::status::links::Links;
+use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
     ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, PeerStores, PeerTable, ReplicaRegistry,
     SnapshotStalls, Stalls, Transfers, WorkerInbox,
@@ -60,6 +62,10 @@ pub struct HostShared {
     pub counters: HostCounters,
     /// The peers, and the sums of their quiesced groups.
     pub peers: PeerTable,
+    /// The state of the connections to the peers.
+    pub(crate) links: Links,
+    /// The rate limits of the log lines about problems.
+    pub(crate) problem_log: ProblemLog,
     /// The listener's event queue.
     pub events: EventQueue,
     /// The snapshot transfers in progress.

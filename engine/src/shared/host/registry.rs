@@ -11,12 +11,14 @@
 
 use super::tombstones::Tombstones;
 use crate::error::StartError;
+use crate::shared::status::stopped::Failure;
 use crate::shared::{GroupShared, Health, Reply};
-use ahash::{AHashMap, AHashSet};
+use ahash::AHashMap;
 use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};
 use longboat_rsm::RequestError;
 use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The replicas of a host, by lifecycle state.
@@ -34,7 +36,7 @@ pub struct ReplicaRegistry {
     /// Replicas stopped by an invariant violation. They stay here until the host restarts.
     quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
     /// The replicas that stopped without being asked to or being removed.
-    failed: Mutex<AHashSet<GroupId>>,
+    failed: Mutex<BTreeMap<GroupId, Failure>>,
 }
 
 struct Quarantined {
@@ -109,10 +111,22 @@ impl ReplicaRegistry {
     /// The groups stopped by a failure or an invariant violation, and not restarted or deleted since.
     pub fn failed(&self) -> Vec<GroupId> {
         let _no_transitions = self.stopped.lock();
-        let mut groups: Vec<_> = self.failed.lock().iter().copied().collect();
+        let mut groups: Vec<_> = self.failed.lock().keys().copied().collect();
         groups.extend(self.running.read().values().filter(|shared| has_failed(shared)).map(|shared| shared.group));
         groups.extend(self.quarantined.lock().keys());
+        groups.sort_unstable();
+        groups.dedup();
         groups
+    }
+
+    /// Why the group's replica has stopped, if that was a failure.
+    pub(crate) fn failure(&self, group: GroupId) -> Option<Failure> {
+        self.failed.lock().get(&group).cloned()
+    }
+
+    /// Visits the failures in group order, under a lock.
+    pub(crate) fn each_failure(&self, visit: impl FnMut(&Failure)) {
+        self.failed.lock().values().for_each(visit);
     }
 
     pub(crate) fn quarantined_vote(&self, group: GroupId) -> Option<(Term, ReplicaId)> {
@@ -222,12 +236,18 @@ impl ReplicaRegistry {
     pub(crate) fn finish_stop(&self, state: GroupState) -> Option<Arc<GroupShared>> {
         let mut stopped = self.stopped.lock();
         self.unloading.lock().remove(&state.group);
-        let shared = self.running.write().remove(&state.group);
-        if shared.as_deref().is_some_and(has_failed) {
-            self.failed.lock().insert(state.group);
+        // First, so that whoever no longer finds the replica finds its failure.
+        if let Some(failed) = self.get(state.group).filter(|shared| has_failed(shared)) {
+            self.record_failure(Failure::of(&failed));
         }
+        let shared = self.running.write().remove(&state.group);
         self.store(&mut stopped, state);
         shared
+    }
+
+    /// Remembers why a replica stops, until it is restarted or its data is removed.
+    pub(crate) fn record_failure(&self, failure: Failure) {
+        self.failed.lock().insert(failure.status.group, failure);
     }
 
     /// Keeps the group from running until the host restarts.

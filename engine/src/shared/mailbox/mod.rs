@@ -4,6 +4,7 @@ pub mod apply;
 pub(crate) mod apply_queue;
 pub mod step;
 
+use crate::shared::status::{GroupSummary, ReplicaStatus};
 use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest};
 use bytes::Bytes;
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
@@ -23,6 +24,10 @@ pub enum Command {
     RemoveData(GroupId, Reply<()>),
     /// A client's admin request.
     Request(Arc<GroupShared>, AdminRequest),
+    /// Report the replica's status, without waking it.
+    Status(Arc<GroupShared>, Reply<ReplicaStatus>),
+    /// Summarize a page of replicas from this slot on, and name the first slot of the next page.
+    Summarize(u32, Reply<(Vec<GroupSummary>, Option<u32>)>),
     /// A queued snapshot request has got its permit.
     SavePermitted(Arc<GroupShared>, Box<SnapshotRequest>),
     /// A save has ended.

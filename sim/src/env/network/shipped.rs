@@ -190,6 +190,10 @@ impl FrameSink for Heard<'_> {
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         self.sink.connected(host, store, incarnation);
     }
+
+    fn connect_failed(&mut self, host: HostId, reason: &str) {
+        self.sink.connect_failed(host, reason);
+    }
 }
 
 impl Transport for ShippedTransport {

@@ -1,0 +1,356 @@
+//! A running replica's status and diagnoses.
+//!
+//! [`Replica::examine`] finds the problems, and builds no text. Causes are worded only for a full status or a log line.
+//!
+//! Invariant: every method takes `&self`, so a report cannot wake the replica.
+
+use crate::replica::Replica;
+use crate::replica::context::StepContext;
+use crate::shared::status::links::Link;
+use crate::shared::status::problem::{Diagnosis, Problem};
+use crate::shared::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
+use crate::shared::{LogHold, Peer, StalledMachine};
+use longboat_raft::{Guard, HostId, Index, Progress, ProgressState, ReplicaId, Role, Time, quorum};
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The applied entries that a log may hold beyond what its settings explain.
+const EXCESS_ENTRIES_MAX: u64 = 100_000;
+/// The bytes that a replica without automatic snapshots may append after its last snapshot.
+const UNSAVED_BYTES_MAX: u64 = 256 << 20;
+
+/// The host's knowledge of its peers and stalls, looked up once for a batch of reports.
+pub(crate) struct HostView<'a> {
+    cx: &'a StepContext,
+    /// Sorted by host.
+    peers: SmallVec<[(HostId, PeerView); 8]>,
+    stalls: Vec<StalledMachine>,
+}
+
+struct PeerView {
+    peer: Option<Arc<Peer>>,
+    link: Link,
+    has_address: bool,
+    is_suspected: bool,
+}
+
+impl<'a> HostView<'a> {
+    pub(crate) fn new(cx: &'a StepContext) -> Self {
+        let mut stalls = cx.io.host.stalls.list();
+        stalls.extend(cx.io.host.snapshot_stalls.list());
+        Self { cx, peers: SmallVec::new(), stalls }
+    }
+
+    fn peer(&mut self, id: HostId) -> &PeerView {
+        let at = self.peers.binary_search_by_key(&id, |(host, _)| *host).unwrap_or_else(|at| {
+            let host = &self.cx.io.host;
+            let view = PeerView {
+                peer: host.peers.known(id),
+                link: host.links.get(id),
+                has_address: id == host.config.host || self.cx.io.transport.knows(id),
+                is_suspected: host.peers.is_suspected(id),
+            };
+            self.peers.insert(at, (id, view));
+            at
+        });
+        &self.peers[at].1
+    }
+
+    fn stall(&self, replica: &Replica) -> Option<&StalledMachine> {
+        self.stalls.iter().find(|stall| (stall.group, stall.replica) == (replica.config.group, replica.config.replica))
+    }
+}
+
+/// A member that is unavailable, as far as this replica can tell.
+#[derive(Clone, Copy)]
+struct Outage {
+    member: ReplicaId,
+    host: HostId,
+    state: FollowerState,
+}
+
+/// What an examination has found.
+#[derive(Default)]
+pub(crate) struct Findings {
+    /// One bit per [`Problem`].
+    problems: u32,
+    outages: SmallVec<[Outage; 4]>,
+}
+
+impl Findings {
+    /// The problems, most serious first.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
+        let (bits, end) = (self.problems, (u32::BITS - self.problems.leading_zeros()) as usize);
+        Problem::ALL[..end].iter().copied().filter(move |problem| bits & (1 << *problem as u32) != 0)
+    }
+
+    fn add(&mut self, problem: Problem, is_found: bool) {
+        self.problems |= u32::from(is_found) << problem as u32;
+    }
+
+    fn outage(&self, member: ReplicaId) -> Option<FollowerState> {
+        self.outages.iter().find(|outage| outage.member == member).map(|outage| outage.state)
+    }
+}
+
+/// Finding problems.
+impl Replica {
+    pub(crate) fn examine(&self, view: &mut HostView<'_>) -> Findings {
+        let (core, members, mut found) = (&self.core, self.core.membership(), Findings::default());
+        for (&member, place) in members.hosts.iter().filter(|(id, _)| **id != self.config.replica) {
+            if let Some(state) = self.outage_of(member, place.host, view.peer(place.host)) {
+                let outage = Outage { member, host: place.host, state };
+                self.problem_of(outage).into_iter().for_each(|problem| found.add(problem, true));
+                found.outages.push(outage);
+            }
+        }
+        // A follower's leader may reach voters that the follower does not.
+        let lacks_quorum = !self.follows_a_leader()
+            && !found.outages.is_empty()
+            && quorum::is_blocked(members, |voter| found.outage(voter).is_some());
+        let is_leaderless = core.leader().is_none() && !lacks_quorum;
+        found.add(Problem::NoQuorum, lacks_quorum);
+        found.add(if self.is_blank() { Problem::NotJoined } else { Problem::NoLeader }, is_leaderless);
+        found.add(Problem::MachineStalled, view.stall(self).is_some());
+        found.add(Problem::StateLost, core.guard() != Guard::None);
+        found.add(Problem::DiskFull, core.is_full());
+        found.add(Problem::LogNotCompacted, self.is_log_overgrown());
+        found
+    }
+
+    fn follows_a_leader(&self) -> bool {
+        self.core.leader().is_some_and(|leader| leader != self.config.replica)
+    }
+
+    /// Why the member is unavailable, if it is.
+    fn outage_of(&self, member: ReplicaId, host: HostId, view: &PeerView) -> Option<FollowerState> {
+        let (core, leads) = (&self.core, self.core.role() == Role::Leader);
+        if !view.has_address {
+            return Some(FollowerState::NoAddress);
+        }
+        // A member that restarts talks only to its leader, so the others must check that its stop notice still holds.
+        let is_gone = core.is_gone(member) && (leads || view.peer.as_ref().is_some_and(|p| self.misses(member, p)));
+        if self.follows_a_leader() || !(is_gone || view.is_suspected || core.awaits_answer_of(member)) {
+            return None;
+        }
+        if self.shared.host.stores.fenced(self.config.group, self.history.epoch(), core.membership()).contains(&member)
+        {
+            return Some(FollowerState::Fenced);
+        }
+        // A host without replicas sends no heartbeats, and is suspected although it is up.
+        let is_up = match view.is_suspected {
+            true => view.link.is_idle() || (is_gone && view.link.is_connected()),
+            false => view.link.failure().is_none(),
+        };
+        Some(if !is_up || self.has_other_origin(member, host) {
+            FollowerState::Unreachable
+        } else if is_gone || (view.is_suspected && (!leads || core.last_contact(member).is_some())) {
+            FollowerState::Stopped
+        } else if core.last_contact(member).is_none() {
+            FollowerState::NotStarted
+        } else {
+            FollowerState::Unreachable
+        })
+    }
+
+    fn problem_of(&self, outage: Outage) -> Option<Problem> {
+        match outage.state {
+            FollowerState::NoAddress => Some(Problem::NoAddress),
+            FollowerState::Fenced => Some(Problem::MemberFenced),
+            FollowerState::Stopped => Some(Problem::MemberStopped),
+            FollowerState::Unreachable => Some(Problem::MemberUnreachable),
+            // A candidate only knows that a vote is outstanding.
+            FollowerState::NotStarted => (self.core.role() == Role::Leader).then_some(Problem::MemberNotStarted),
+            FollowerState::Replicating | FollowerState::Probing | FollowerState::Snapshot => None,
+        }
+    }
+
+    fn applied(&self) -> Index {
+        Index(self.shared.published.applied.load(Ordering::Acquire))
+    }
+
+    fn is_log_overgrown(&self) -> bool {
+        let held = self.applied().0.saturating_sub(self.core.start().index.0);
+        let every = self.shared.snapshot_entries;
+        // One interval per kept snapshot, and one for a save in progress.
+        let expected = every.saturating_mul(u64::from(self.config.snapshots_kept) + 1);
+        held.saturating_sub(expected).saturating_sub(self.config.compaction_overhead) >= EXCESS_ENTRIES_MAX
+            || (every == 0 && self.snapshots.unsaved_bytes(self.sending.log_bytes()) >= UNSAVED_BYTES_MAX)
+    }
+}
+
+/// Reports.
+impl Replica {
+    pub(crate) fn summary(&self, found: &Findings) -> GroupSummary {
+        let (core, members) = (&self.core, self.core.membership());
+        let is_missing = |(id, progress): (ReplicaId, &Progress)| {
+            let is_sent_snapshot = matches!(progress.state(), ProgressState::Snapshot { .. });
+            (is_sent_snapshot || found.outage(id).is_some()) && members.is_voter(id)
+        };
+        GroupSummary {
+            group: self.config.group,
+            replica: self.config.replica,
+            role: match core.role() {
+                Role::Leader => ReplicaRole::Leader,
+                Role::PreCandidate | Role::Candidate => ReplicaRole::Candidate,
+                Role::Follower => ReplicaRole::following_as(members.kind(self.config.replica)),
+            },
+            leader: core.leader(),
+            term: core.term(),
+            commit: core.commit(),
+            applied: self.applied(),
+            quiesced: core.is_quiesced(),
+            lag: self.followers().map(|(_, progress)| self.lag_of(progress)).max().unwrap_or(0),
+            leaderless: core.leader().is_none(),
+            under_replicated: self.followers().any(is_missing),
+            problem: found.problems().next(),
+        }
+    }
+
+    pub(crate) fn status(&self, now: Time, view: &mut HostView<'_>) -> ReplicaStatus {
+        let (core, found) = (&self.core, self.examine(view));
+        let follower = |(id, progress)| self.follower_status(now, id, progress, found.outage(id), view);
+        let followers = self.followers().filter_map(follower).collect();
+        let diagnoses = found.problems().flat_map(|problem| self.diagnose(now, problem, &found, view)).collect();
+        let (start, last, snapshot) = (core.start().index, core.last().index, self.snapshots.recorded());
+        ReplicaStatus { followers, diagnoses, ..ReplicaStatus::new(self.summary(&found), start, last, snapshot) }
+    }
+
+    /// The other members of a leader, in ID order.
+    fn followers(&self) -> impl Iterator<Item = (ReplicaId, &Progress)> {
+        let others = self.core.membership().hosts.keys().filter(|id| **id != self.config.replica);
+        others
+            .map_while(|&id| (self.core.role() == Role::Leader).then(|| Some((id, self.core.progress(id)?))))
+            .flatten()
+    }
+
+    fn lag_of(&self, progress: &Progress) -> u64 {
+        self.core.last().index.0.saturating_sub(progress.matched().0)
+    }
+
+    fn follower_status(
+        &self,
+        now: Time,
+        replica: ReplicaId,
+        progress: &Progress,
+        outage: Option<FollowerState>,
+        view: &mut HostView<'_>,
+    ) -> Option<FollowerStatus> {
+        let (host, kind) = (self.host_of(replica)?, self.core.membership().kind(replica)?);
+        let peer = view.peer(host);
+        let host_stands_for_it = match outage {
+            None => progress.is_delegated() || self.core.is_quiesced(),
+            // Its delegation may have ended since its host's last heartbeat.
+            Some(FollowerState::Unreachable | FollowerState::NoAddress) => {
+                peer.is_suspected && !self.core.is_gone(replica)
+            }
+            Some(_) => false,
+        };
+        let heartbeat = peer.link.last_heartbeat().filter(|_| host_stands_for_it).unwrap_or(Time::ZERO);
+        let heard = self.core.last_contact(replica).map(|at| at.max(heartbeat));
+        let state = outage.unwrap_or(match progress.state() {
+            ProgressState::Probe => FollowerState::Probing,
+            ProgressState::Replicate => FollowerState::Replicating,
+            ProgressState::Snapshot { .. } => FollowerState::Snapshot,
+        });
+        let last_contact = heard.map(|at| Duration::from_nanos(now.nanos_since(at)));
+        let (match_index, lag) = (progress.matched(), self.lag_of(progress));
+        Some(FollowerStatus { replica, host, kind, state, match_index, lag, last_contact })
+    }
+}
+
+/// Wording the causes.
+impl Replica {
+    /// The diagnoses of a problem that was found: one for each member that it concerns, or else one.
+    fn diagnose(&self, now: Time, problem: Problem, found: &Findings, view: &mut HostView<'_>) -> Vec<Diagnosis> {
+        let (core, members) = (&self.core, self.core.membership());
+        let cause = match problem {
+            Problem::NoQuorum => {
+                let missing = found.outages.iter().filter(|outage| members.is_voter(outage.member));
+                let missing: Vec<String> = missing.map(|outage| self.describe(*outage, view)).collect();
+                let voters = members.all_voters().count();
+                format!("{} of {voters} voters are unavailable: {}", missing.len(), missing.join("; "))
+            }
+            Problem::NotJoined => "it was started with Join, and no leader has contacted it".to_owned(),
+            Problem::NoLeader if core.role() != Role::Follower => format!("it is campaigning in term {}", core.term()),
+            Problem::NoLeader => format!("it has not heard from a leader in term {}", core.term()),
+            Problem::MachineStalled => {
+                let (since, in_snapshot) = view.stall(self).map_or((now, false), |s| (s.since, s.in_snapshot));
+                let call = if in_snapshot { "a snapshot save or recovery" } else { "an apply or lookup" };
+                format!("{call} has not returned for {} ms", now.nanos_since(since) / 1_000_000)
+            }
+            Problem::StateLost => "its snapshot or a committed entry is corrupt or missing".to_owned(),
+            Problem::DiskFull => {
+                let refusal = self.shared.host.budgets.disk().refuses_commands();
+                refusal.map_or_else(|| "free space was below the reserve".to_owned(), |error| error.to_string())
+            }
+            Problem::LogNotCompacted => return vec![self.diagnose_log()],
+            _ => {
+                let outages = found.outages.iter().filter(|outage| self.problem_of(**outage) == Some(problem));
+                let diagnosis = |outage: &Outage| Diagnosis {
+                    member: Some(outage.member),
+                    host: Some(outage.host),
+                    ..Diagnosis::new(problem, self.describe(*outage, view))
+                };
+                return outages.map(diagnosis).collect();
+            }
+        };
+        vec![Diagnosis::new(problem, cause)]
+    }
+
+    fn describe(&self, Outage { member, host, state }: Outage, view: &mut HostView<'_>) -> String {
+        let (peer, leads) = (view.peer(host), self.core.role() == Role::Leader);
+        let what = match (state, peer.link.failure()) {
+            (FollowerState::NoAddress, _) => "cannot be contacted, because no address is known for that host".into(),
+            (FollowerState::Fenced, _) => "is ignored, because that host has lost its data directory".into(),
+            (FollowerState::Stopped, _) => "is not running, although that host is reachable".into(),
+            (FollowerState::NotStarted, _) if leads => {
+                "has never answered this leader, although that host is reachable".into()
+            }
+            (FollowerState::NotStarted, _) => "has not answered a vote request and may not be started".into(),
+            _ if self.has_other_origin(member, host) => "was created from other members or another export".into(),
+            (_, Some(error)) => format!("is unreachable (cannot connect: {error})"),
+            _ if peer.is_suspected && peer.link.is_connected() => {
+                "is unreachable (that host sends nothing: it is cut off, stalled or runs no replicas)".into()
+            }
+            _ if peer.is_suspected => "is unreachable (nothing arrives from that host)".into(),
+            _ => "has not responded for an election timeout, although that host is reachable".to_owned(),
+        };
+        format!("replica {member} on host {host} {what}")
+    }
+
+    fn diagnose_log(&self) -> Diagnosis {
+        let (start, last, snapshot) =
+            (self.core.start().index.0, self.core.last().index.0, self.snapshots.recorded().0);
+        let lacks_snapshot = last.saturating_sub(snapshot) >= snapshot.saturating_sub(start);
+        let (why, remedy) = match self.held_by() {
+            _ if lacks_snapshot && self.shared.snapshot_entries == 0 => (
+                "snapshot_entries is 0, so no snapshot is taken automatically".into(),
+                Problem::LogNotCompacted.remedy(),
+            ),
+            _ if lacks_snapshot => (
+                format!("no snapshot has been saved after index {snapshot}"),
+                "look for failed or stalled saves in the log, and check the disk space and snapshot_saves_max",
+            ),
+            LogHold::Pinned { index } => {
+                (format!("a reader has pinned it from index {index}"), "release the pin, or let its lease expire")
+            }
+            LogHold::OlderSnapshot { index } => (
+                format!("the older snapshot at index {index} is kept and needs them"),
+                "lower snapshots_kept, or take snapshots more often",
+            ),
+            LogHold::Install { index } => (
+                format!("a follower is catching up from the snapshot at index {index}"),
+                "wait for the follower, and check its link and the snapshot rate limits",
+            ),
+            _ if !self.config.auto_compaction => {
+                ("disable_auto_compaction is set".into(), "call request_compaction, or clear disable_auto_compaction")
+            }
+            _ => ("the last snapshot request kept them".to_owned(), "call request_compaction"),
+        };
+        let cause = format!("the log holds {} entries, because {why}", last.saturating_sub(start));
+        Diagnosis { remedy, ..Diagnosis::new(Problem::LogNotCompacted, cause) }
+    }
+}

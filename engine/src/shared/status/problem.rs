@@ -1,0 +1,143 @@
+//! The problems that a replica can have, and their remedies. `docs/troubleshooting.md` lists them.
+
+use super::{named_enum, optional_number};
+use longboat_raft::{HostId, ReplicaId};
+use serde::Serialize;
+
+named_enum! {
+    /// A kind of problem. The more serious of two compares as less.
+    Problem {
+        /// The host's log store failed, and all its replicas have stopped.
+        HostFailed = "host_failed",
+        /// The replica cannot run, because its durable state is corrupt or it found an invariant violation.
+        Quarantined = "quarantined",
+        /// The replica stopped because its state machine returned an error or panicked.
+        MachineFailed = "machine_failed",
+        /// The replica stopped because it was created from other members or another export than its peers.
+        OriginMismatch = "origin_mismatch",
+        /// The replica stopped because an import moved the group to a later epoch without it.
+        Superseded = "superseded",
+        /// The replica's step worker did not answer in time, so only its last published state is reported.
+        WorkerStalled = "worker_stalled",
+        /// Too few voters are available to elect a leader or commit an entry.
+        NoQuorum = "no_quorum",
+        /// The replica was started to join, and no leader has contacted it.
+        NotJoined = "not_joined",
+        /// The replica knows no leader, although a quorum seems to be available.
+        NoLeader = "no_leader",
+        /// A call of the replica's state machine has not returned.
+        MachineStalled = "machine_stalled",
+        /// The replica has no usable snapshot or log to recover from, and waits for a leader's snapshot.
+        StateLost = "state_lost",
+        /// The host's free disk space is below its reserve.
+        DiskFull = "disk_full",
+        /// No address is known for a member's host.
+        NoAddress = "no_address",
+        /// A member's host has lost the data directory that held it.
+        MemberFenced = "member_fenced",
+        /// A member was added, but never started.
+        MemberNotStarted = "member_not_started",
+        /// A member is not running, although its host is reachable.
+        MemberStopped = "member_stopped",
+        /// A member or its host does not respond.
+        MemberUnreachable = "member_unreachable",
+        /// The log keeps growing, because it is not compacted.
+        LogNotCompacted = "log_not_compacted",
+    }
+}
+
+impl Problem {
+    /// A short description, which is also the message of the problem's log line.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::HostFailed => "host has failed",
+            Self::Quarantined => "replica is quarantined",
+            Self::MachineFailed => "replica is stopped because its state machine failed",
+            Self::OriginMismatch => "replica is stopped because it has another origin than its peers",
+            Self::Superseded => "replica is superseded by an import",
+            Self::WorkerStalled => "step worker does not respond",
+            Self::NoQuorum => "group has no quorum",
+            Self::NotJoined => "replica has not joined its group",
+            Self::NoLeader => "group has no leader",
+            Self::MachineStalled => "state machine is stalled",
+            Self::StateLost => "replica has lost its state",
+            Self::DiskFull => "replica refuses proposals for lack of disk space",
+            Self::NoAddress => "member's host has no address",
+            Self::MemberFenced => "member is fenced",
+            Self::MemberNotStarted => "member was added but never started",
+            Self::MemberStopped => "member is not running",
+            Self::MemberUnreachable => "member is unreachable",
+            Self::LogNotCompacted => "log is not compacted",
+        }
+    }
+
+    /// The usual remedy. A [`Diagnosis`] may have a more specific one.
+    pub const fn remedy(self) -> &'static str {
+        match self {
+            Self::HostFailed => "close the host, repair the cause and open it again",
+            Self::Quarantined => "keep the data for a bug report, and replace the replica under a new replica ID",
+            Self::MachineFailed => "fix the state machine, then start the replica again with ReplicaStart::Restart",
+            Self::OriginMismatch => {
+                "if the group has added the replica and it is empty, start it with ReplicaStart::Join; otherwise \
+                 remove its data and join under a new replica ID"
+            }
+            Self::Superseded => "use the group's new members, and call remove_data here",
+            Self::WorkerStalled => "look for stalled state machines on this host, and restart it if they do not resume",
+            Self::NoQuorum => {
+                "start or reconnect the missing voters; if a majority is lost for good, restore the group from an export"
+            }
+            Self::NotJoined => {
+                "add the replica to its group with add_voter, add_non_voting, add_witness or replace_replica, and \
+                 check that the group has a leader that knows this host's address"
+            }
+            Self::NoLeader => "wait for the election; if none succeeds, check the status of the group's voters",
+            Self::MachineStalled => "find out what blocks the state machine, and restart the process if it persists",
+            Self::StateLost => "none while a leader can send a snapshot; otherwise restore the group from an export",
+            Self::DiskFull => "add disk space, or take snapshots and compact the logs",
+            Self::NoAddress => "add the host to peers or call set_peer_address; with discovery, check the seeds",
+            Self::MemberFenced => "replace the member under a new replica ID with replace_replica",
+            Self::MemberNotStarted => {
+                "start the replica on its host (with ReplicaStart::Join if it was added to a running group), or remove it"
+            }
+            Self::MemberStopped => {
+                "check the replica's status on its host and start it there (with ReplicaStart::Join if it never ran), \
+                 or replace it"
+            }
+            Self::MemberUnreachable => {
+                "check that the host and the replica run and that the network works; if the host is lost for good, \
+                 call replace_replica"
+            }
+            Self::LogNotCompacted => "set snapshot_entries, or call request_snapshot regularly",
+        }
+    }
+}
+
+/// A problem of one replica, with its cause and remedy. The texts are for people, and may change between releases.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Diagnosis {
+    /// The kind of problem.
+    pub problem: Problem,
+    /// The other member that it concerns, if it concerns one.
+    #[serde(serialize_with = "optional_number")]
+    pub member: Option<ReplicaId>,
+    /// That member's host.
+    #[serde(serialize_with = "optional_number")]
+    pub host: Option<HostId>,
+    /// What is wrong, with the IDs and values. It may quote a state machine's or a peer's error.
+    pub cause: String,
+    /// What to do about it.
+    pub remedy: &'static str,
+}
+
+impl Diagnosis {
+    pub(crate) fn new(problem: Problem, cause: impl Into<String>) -> Self {
+        Self { problem, member: None, host: None, cause: cause.into(), remedy: problem.remedy() }
+    }
+}
+
+impl std::fmt::Display for Diagnosis {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}. Remedy: {}", self.problem.description(), self.cause, self.remedy)
+    }
+}

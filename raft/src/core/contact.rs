@@ -1,0 +1,51 @@
+//! What a replica has heard from the other members, for status reports. Nothing here affects the protocol.
+
+use super::{Core, Role};
+use crate::ids::{ReplicaId, Time};
+use std::hash::{Hash, Hasher};
+
+/// The bits of a time in nanoseconds that are dropped, which leaves units of about a millisecond.
+const UNIT_BITS: u32 = 20;
+
+/// When a member was last heard; zero for never. Five bytes last for 36 years, and fit the padding of a `Progress`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LastContact([u8; 5]);
+
+impl LastContact {
+    fn at(now: Time) -> Self {
+        let [a, b, c, d, e, ..] = (now.0 >> UNIT_BITS).clamp(1, (1 << 40) - 1).to_le_bytes();
+        Self([a, b, c, d, e])
+    }
+
+    fn time(self) -> Option<Time> {
+        let [a, b, c, d, e] = self.0;
+        Some(Time(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]) << UNIT_BITS)).filter(|time| !time.is_zero())
+    }
+}
+
+impl Hash for LastContact {
+    /// Hashes nothing, so that the model checker does not tell states apart by it.
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+impl Core {
+    /// When this leader last received a message from the member. A delegated member sends none while it is up to date.
+    pub fn last_contact(&self, replica: ReplicaId) -> Option<Time> {
+        self.progress(replica)?.last_contact.time()
+    }
+
+    /// Whether the member has ignored this leader for an election timeout, or has not answered the current campaign.
+    pub fn awaits_answer_of(&self, replica: ReplicaId) -> bool {
+        match self.role {
+            Role::Leader => self.progress(replica).is_some_and(|peer| self.is_unresponsive(peer)),
+            Role::PreCandidate | Role::Candidate => self.membership.is_voter(replica) && !self.votes.has(replica),
+            Role::Follower => false,
+        }
+    }
+
+    pub(super) fn note_contact(&mut self, from: ReplicaId) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) {
+            peer.last_contact = LastContact::at(self.now);
+        }
+    }
+}
