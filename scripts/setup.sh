@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|git|go|jq|openssl|python3]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|git|go|jq|openssl|prometheus|python3]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler for RocksDB, and libclang with its headers for the bindings. `target` becomes a link into
@@ -27,22 +27,25 @@ have_clang_headers() {
     command -v clang >/dev/null && [ -f "$(clang -print-resource-dir)/include/stddef.h" ]
 }
 
+# as_root ADVICE COMMAND...: runs COMMAND as root, or exits and asks the user to run ADVICE.
+as_root() {
+    if [ "$(id -u)" = 0 ]; then
+        "${@:2}" </dev/null
+    # sudo needs a terminal to ask for a password.
+    elif command -v sudo >/dev/null && { sudo -n true 2>/dev/null || [ -t 0 ]; }; then
+        sudo "${@:2}" </dev/null
+    else
+        die "packages are missing. Run this as root, then try again: $1"
+    fi
+}
+
 install_packages() {
-    local root=()
     command -v apt-get >/dev/null ||
         die "missing Debian packages: $*. apt-get was not found: install their equivalents, then try again."
-    if [ "$(id -u)" != 0 ]; then
-        # sudo needs a terminal to ask for a password.
-        if command -v sudo >/dev/null && { sudo -n true 2>/dev/null || [ -t 0 ]; }; then
-            root=(sudo)
-        else
-            die "missing packages: $*. Run this as root, then try again: apt-get install -y $*"
-        fi
-    fi
     say "installing $* with apt-get"
-    local apt=(${root[@]+"${root[@]}"} env DEBIAN_FRONTEND=noninteractive apt-get -qq)
-    "${apt[@]}" install -y --no-install-recommends "$@" </dev/null >&2 ||
-        { "${apt[@]}" update >&2 && "${apt[@]}" install -y --no-install-recommends "$@" </dev/null >&2; } ||
+    local apt=(as_root "apt-get install -y $*" env DEBIAN_FRONTEND=noninteractive apt-get -qq)
+    "${apt[@]}" install -y --no-install-recommends "$@" >&2 ||
+        { "${apt[@]}" update >&2 && "${apt[@]}" install -y --no-install-recommends "$@" >&2; } ||
         die "apt-get could not install: $*. Install these packages by hand, then try again."
 }
 
@@ -88,6 +91,30 @@ script_linters() {
     cp scripts/requirements.txt "$venv"
 }
 
+# Installing the package would start a server on every interface and enable it at boot. So it is unpacked into the
+# cache instead, where the tests look for it.
+prometheus_programs() {
+    local dir=$cache/prometheus packages=(prometheus) deb
+    { command -v prometheus && command -v promtool; } >/dev/null && return
+    [ -x "$dir/usr/bin/prometheus" ] && [ -x "$dir/usr/bin/promtool" ] && return
+    command -v apt-get >/dev/null || die "prometheus and promtool were not found. Put them on PATH, then try again."
+    say "unpacking Debian's prometheus into $dir"
+    rm -rf "$dir" "$dir.partial"
+    mkdir -p "$dir.partial"
+    download() {
+        # A package of its own since Debian 13.
+        ! apt-cache show promtool 2>/dev/null | grep '^Package:' >/dev/null || packages=(prometheus promtool)
+        (cd "$dir.partial" && apt-get -qq download "${packages[@]}" >&2)
+    }
+    download || { as_root "apt-get update" apt-get -qq update >&2 && download; } ||
+        die "apt-get could not download prometheus. Put prometheus and promtool on PATH, then try again."
+    for deb in "$dir.partial"/*.deb; do
+        dpkg-deb --extract "$deb" "$dir.partial"
+        rm "$deb"
+    done
+    mv "$dir.partial" "$dir"
+}
+
 machine
 target
 for extra in "$@"; do
@@ -95,6 +122,7 @@ for extra in "$@"; do
         rust_linters) component fmt rustfmt; component clippy clippy ;;
         script_linters) script_linters ;;
         go) command -v go >/dev/null || install_packages golang-go ;;
+        prometheus) prometheus_programs ;;
         git | jq | openssl | python3) program "$extra" ;;
         *) die "unknown extra: $extra" ;;
     esac

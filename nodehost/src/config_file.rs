@@ -3,7 +3,7 @@
 //! The field names decide the units, so a new setting needs no code here.
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
-use crate::options::{HostOptions, RocksDbOptions, TlsOptions, TransportOptions};
+use crate::options::{HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
 use longboat_raft::{GroupId, ReplicaId};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -85,6 +85,7 @@ struct Tables {
     transport: TransportOptions,
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
+    metrics: MetricsOptions,
 }
 
 /// A message, and the byte of the file that it is about.
@@ -134,8 +135,8 @@ impl ConfigFile {
         fields.visit("", root.get_ref())?;
         fields.substitute(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, transport, rocksdb, tls } = tables;
-        let options = HostOptions { transport, rocksdb, tls };
+        let Tables { host, group, transport, rocksdb, tls, metrics } = tables;
+        let options = HostOptions { transport, rocksdb, tls, metrics };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;

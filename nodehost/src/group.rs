@@ -1,7 +1,7 @@
 //! `Group`: the typed handle for proposals and reads.
 
 use crate::replica::Replica;
-use longboat_engine::GroupShared;
+use longboat_engine::{GroupShared, Operation};
 use longboat_raft::{Index, ProposeOptions};
 use longboat_rsm::{AnyReads, Machine, Pending, PendingBatch, Reads, RequestError};
 use std::marker::PhantomData;
@@ -79,8 +79,8 @@ impl<S: Machine> Group<S> {
         options: ProposeOptions,
         timeout: Duration,
     ) -> Result<Pending<S::Output>, RequestError> {
-        let deadline = self.shared.deadline_after(timeout);
-        let mut parts = self.shared.enqueue::<S>(std::iter::once(command), options, deadline)?;
+        let enqueue = |times| self.shared.enqueue::<S>(std::iter::once(command), options, times);
+        let mut parts = self.shared.submit(Operation::Proposal, 1, timeout, enqueue)?;
         let (completion, slots) = parts.pop().expect("one command, one part");
         Ok(Pending::new(completion, slots.start))
     }
@@ -94,8 +94,8 @@ impl<S: Machine> Group<S> {
     /// # Errors
     /// Returns [`RequestError::DiskFull`] if less than half of the reserve is free. See also [`Group::propose`].
     pub fn propose_deletion(&self, command: S::Command, timeout: Duration) -> Result<Pending<S::Output>, RequestError> {
-        let deadline = self.shared.deadline_after(timeout);
-        let mut parts = self.shared.enqueue_deletions::<S>(std::iter::once(command), deadline)?;
+        let enqueue = |times| self.shared.enqueue_deletions::<S>(std::iter::once(command), times);
+        let mut parts = self.shared.submit(Operation::Proposal, 1, timeout, enqueue)?;
         let (completion, slots) = parts.pop().expect("one command, one part");
         Ok(Pending::new(completion, slots.start))
     }
@@ -126,10 +126,10 @@ impl<S: Machine> Group<S> {
         I: IntoIterator<Item = S::Command>,
         I::IntoIter: ExactSizeIterator,
     {
-        let deadline = self.shared.deadline_after(timeout);
-        self.shared
-            .enqueue::<S>(commands.into_iter(), options, deadline)
-            .map(|parts| PendingBatch::new(parts.into_vec()))
+        let commands = commands.into_iter();
+        let count = commands.len();
+        let enqueue = |times| self.shared.enqueue::<S>(commands, options, times);
+        Ok(PendingBatch::new(self.shared.submit(Operation::Proposal, count, timeout, enqueue)?.into_vec()))
     }
 
     /// Performs a linearizable read on any replica. The answer reflects every proposal that completed before this call.
@@ -137,8 +137,8 @@ impl<S: Machine> Group<S> {
     /// # Errors
     /// Returns [`RequestError::Busy`] if the read queue is full. Also fails if the replica is not accepting requests.
     pub fn read(&self, query: S::Query, timeout: Duration) -> Result<Pending<S::Answer>, RequestError> {
-        let deadline = self.shared.deadline_after(timeout);
-        let (completion, slots) = self.shared.enqueue_reads::<S>(std::iter::once(query), deadline)?;
+        let enqueue = |times| self.shared.enqueue_reads::<S>(std::iter::once(query), times);
+        let (completion, slots) = self.shared.submit(Operation::Read, 1, timeout, enqueue)?;
         Ok(Pending::new(completion, slots.start))
     }
 
@@ -151,8 +151,10 @@ impl<S: Machine> Group<S> {
         I: IntoIterator<Item = S::Query>,
         I::IntoIter: ExactSizeIterator,
     {
-        let deadline = self.shared.deadline_after(timeout);
-        self.shared.enqueue_reads::<S>(queries.into_iter(), deadline).map(|part| PendingBatch::new(vec![part]))
+        let queries = queries.into_iter();
+        let count = queries.len();
+        let enqueue = |times| self.shared.enqueue_reads::<S>(queries, times);
+        Ok(PendingBatch::new(vec![self.shared.submit(Operation::Read, count, timeout, enqueue)?]))
     }
 
     /// Queries the local state machine, provided that it has applied the log through `at`.

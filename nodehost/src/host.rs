@@ -2,6 +2,7 @@
 
 mod builder;
 mod close;
+mod metrics;
 mod status;
 mod stopping;
 mod tls;
@@ -55,6 +56,15 @@ pub enum OpenError {
     /// A TLS file is unreadable or invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The metrics listener could not be started.
+    #[error("cannot serve metrics on {address}: {source}; check metrics.listen_address")]
+    #[non_exhaustive]
+    Metrics {
+        /// The configured address.
+        address: SocketAddr,
+        /// The cause.
+        source: std::io::Error,
+    },
 }
 
 /// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.
@@ -143,6 +153,7 @@ struct Inner {
     snapshots: SnapshotStore,
     threads: Mutex<Option<Threads>>,
     listener: Mutex<Option<JoinHandle<()>>>,
+    metrics_listener: Mutex<Option<crate::metrics::Listener>>,
 }
 
 /// A handle to a host, which owns a set of replicas and their log store, transport and threads.
@@ -152,6 +163,8 @@ struct Inner {
 #[derive(Clone)]
 pub struct NodeHost {
     inner: Arc<Inner>,
+    /// `None` in the handles of the host's own threads, and if there are no such handles.
+    owner: Option<Arc<close::Owner>>,
 }
 
 /// The minimum default size of the snapshot pool. Its threads mostly wait for disks and rate limits.
@@ -240,6 +253,7 @@ impl NodeHost {
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
+        shared.metrics.set_recording(options.metrics.record_requests);
         let listener = Mutex::new(listeners.start(&shared)?);
         starter.emit_quarantined();
         let threads =
@@ -250,6 +264,7 @@ impl NodeHost {
         tracing::info!(host = %config.host_id, address = %transport.local_address(), "host opened");
         let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));
         Ok(Self {
+            owner: None,
             inner: Arc::new(Inner {
                 shared,
                 starter,
@@ -262,6 +277,7 @@ impl NodeHost {
                 snapshots,
                 threads,
                 listener,
+                metrics_listener: Mutex::new(None),
             }),
         })
     }

@@ -73,7 +73,7 @@
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Finding out what is wrong | [`Replica::status`], [`NodeHost::group_summaries`], [`Problem`] |
-//! | Monitoring | [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
+//! | Monitoring | [`NodeHost::metrics`], [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
 
@@ -87,6 +87,7 @@ mod import;
 mod lifecycle;
 mod log;
 mod members;
+mod metrics;
 mod options;
 mod replica;
 mod retrying;
@@ -138,7 +139,8 @@ pub use longboat_rsm::{
 pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
-pub use options::{HostOptions, RocksDbOptions, TlsOptions, TransportOptions};
+pub use metrics::{Activity, Latencies};
+pub use options::{HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;

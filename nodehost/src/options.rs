@@ -5,6 +5,7 @@ use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
 use longboat_transport::tcp::{self, tls::TlsMode};
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Optional settings of a host, for [`NodeHostBuilder::options`](crate::NodeHostBuilder::options).
@@ -21,6 +22,8 @@ pub struct HostOptions {
     pub rocksdb: RocksDbOptions,
     /// Mutual TLS between hosts. Default: `None`, which means plaintext.
     pub tls: Option<TlsOptions>,
+    /// The recording of metrics, and the HTTP listener for scrapes and probes.
+    pub metrics: MetricsOptions,
 }
 
 impl HostOptions {
@@ -40,6 +43,7 @@ impl HostOptions {
         ] {
             within(field, bytes as u64, 1 << 20, 64 << 30)?;
         }
+        self.metrics.validate()?;
         within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
         within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
     }
@@ -85,6 +89,36 @@ impl TlsOptions {
     #[must_use]
     pub fn with_mode(self, mode: TlsMode) -> Self {
         Self { mode, ..self }
+    }
+}
+
+/// The recording of metrics, and the HTTP listener that serves `/metrics`, `/healthz` and `/readyz`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct MetricsOptions {
+    /// The address of the listener, which has neither TLS nor authentication. Default: `None`, for no listener.
+    pub listen_address: Option<SocketAddr>,
+    /// Whether to record latencies, applied entries and request failures. The other metrics cost nothing per request,
+    /// and are always available. Default: `true`.
+    pub record_requests: bool,
+    /// The listener's open connections. One more replaces the oldest. Default: 32. Range: 4 to 1,024.
+    pub connections_max: usize,
+    /// The time in which a client must send its request and read the response. Default: 10,000 ms. Range: 10 to
+    /// 600,000 ms.
+    pub request_timeout_ms: u64,
+}
+
+impl Default for MetricsOptions {
+    fn default() -> Self {
+        Self { listen_address: None, record_requests: true, connections_max: 32, request_timeout_ms: 10_000 }
+    }
+}
+
+impl MetricsOptions {
+    fn validate(&self) -> Result<(), ConfigError> {
+        within("metrics.connections_max", self.connections_max as u64, 4, 1024)?;
+        within("metrics.request_timeout_ms", self.request_timeout_ms, 10, 600_000)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::members::{self, ConfigChange, MemberInfo};
 use longboat_engine::{
-    AdminRequest, Changed, GroupShared, Replacement, SnapshotOptions, SnapshotOutcome, Transferred, Verdict,
+    AdminRequest, Changed, GroupShared, Operation, Replacement, SnapshotOptions, SnapshotOutcome, Transferred, Verdict,
 };
 use longboat_raft::{self as raft, ChangeError, GroupId, HostId, Index, Membership, ReplicaId, Term};
 use longboat_rsm::{Pending, RequestError};
@@ -83,7 +83,7 @@ impl Replica {
     /// # Errors
     /// See [`Group::read`](crate::Group::read).
     pub fn read_index(&self, timeout: Duration) -> Result<Pending<Index>, RequestError> {
-        self.shared.enqueue_read_index(self.shared.deadline_after(timeout))
+        self.shared.submit(Operation::Read, 1, timeout, |times| self.shared.enqueue_read_index(times))
     }
 
     /// Resolves to the applied index once it has reached `index`, which may be beyond the current end of the log.

@@ -1,6 +1,7 @@
 //! Client sessions, which deduplicate retried commands. See `docs/sessions.md`.
 
 use crate::group::Group;
+use longboat_engine::Operation;
 use longboat_raft::{SessionCall, SessionId};
 use longboat_rsm::retry::{ClientSession, Series};
 use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
@@ -93,8 +94,8 @@ impl<S: Machine> Group<S> {
         timeout: Duration,
     ) -> Result<Pending<S::Output>, RequestError> {
         let Some(call) = session.call(series) else { return self.propose(command, timeout) };
-        let deadline = self.shared.deadline_after(timeout);
-        let (completion, slots) = self.shared.enqueue_in_session::<S>(call, &command, deadline)?;
+        let enqueue = |times| self.shared.enqueue_in_session::<S>(call, &command, times);
+        let (completion, slots) = self.shared.submit(Operation::Proposal, 1, timeout, enqueue)?;
         Ok(Pending::new(completion, slots.start))
     }
 

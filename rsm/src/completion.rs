@@ -7,8 +7,9 @@
 //! woken and dropped outside the lock, and a panic in one does not reach the thread that resolves its slot.
 
 use crate::error::RequestError;
+use crate::measure::Measured;
 use crate::sync::{Condvar, Mutex};
-use longboat_raft::plant;
+use longboat_raft::{Time, plant};
 use smallvec::SmallVec;
 use std::any::Any;
 use std::fmt;
@@ -56,12 +57,19 @@ impl<T> Slots<T> {
 pub struct Completion<T> {
     inner: Mutex<Slots<T>>,
     ready: Condvar,
+    measured: Option<Measured>,
 }
 
 impl<T: Send + 'static> Completion<T> {
     /// Creates a completion. Slots are created on first use, so adding a request to a chunk takes no lock here.
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { inner: Mutex::new(Slots { slots: SmallVec::new(), blocked: 0 }), ready: Condvar::new() })
+        Self::measured(None)
+    }
+
+    /// Like [`Completion::new`], for requests that may count in the host's metrics.
+    pub fn measured(measured: Option<Measured>) -> Arc<Self> {
+        let inner = Mutex::new(Slots { slots: SmallVec::new(), blocked: 0 });
+        Arc::new(Self { inner, ready: Condvar::new(), measured })
     }
 
     /// Resolves consecutive slots, starting at `first`, under one lock. Resolved slots keep their outcome.
@@ -77,6 +85,9 @@ impl<T: Send + 'static> Completion<T> {
                 if let Slot::Waiting(waker) = slot {
                     if let Some(waker) = waker.take().filter(|_| !plant::is("waker-forgotten")) {
                         wakers.push(waker);
+                    }
+                    if let (Err(error), Some(measured)) = (&result, &self.measured) {
+                        measured.failures.add(error, 1);
                     }
                     *slot = Slot::Ready(result);
                 }
@@ -164,6 +175,11 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
     /// Resolves `count` slots from `first` on with an error.
     fn fail(&self, first: u32, count: u32, error: &RequestError);
 
+    /// When the first request was submitted, if the requests are measured.
+    fn submitted(&self) -> Option<Time> {
+        None
+    }
+
     /// Upcasts to [`Any`], for downcasting to the concrete type.
     fn as_any(&self) -> &dyn Any;
 
@@ -174,6 +190,10 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
 impl<T: Send + 'static> AnyCompletion for Completion<T> {
     fn fail(&self, first: u32, count: u32, error: &RequestError) {
         self.complete(first, (0..count).map(|_| Err(error.clone())));
+    }
+
+    fn submitted(&self) -> Option<Time> {
+        self.measured.as_ref().map(|measured| measured.submitted)
     }
 
     fn as_any(&self) -> &dyn Any {

@@ -9,6 +9,7 @@ pub mod completion;
 pub mod error;
 pub mod files;
 pub mod machine;
+pub mod measure;
 pub mod packed;
 mod plants;
 pub mod reads;

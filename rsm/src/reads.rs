@@ -3,8 +3,9 @@
 use crate::completion::{AnyCompletion, Completion, Pending};
 use crate::error::RequestError;
 use crate::machine::Machine;
+use crate::measure::Measured;
 use crate::slice::TimeSlice;
-use longboat_raft::Index;
+use longboat_raft::{Index, Time};
 use smallvec::SmallVec;
 use std::any::Any;
 use std::collections::VecDeque;
@@ -29,7 +30,12 @@ pub struct Reads<S: Machine> {
 impl<S: Machine> Reads<S> {
     /// Creates an empty batch.
     pub fn new() -> Self {
-        Self { queries: VecDeque::new(), answered: 0, completion: Completion::new() }
+        Self::measured(None)
+    }
+
+    /// Creates an empty batch that may count in the host's metrics.
+    pub fn measured(measured: Option<Measured>) -> Self {
+        Self { queries: VecDeque::new(), answered: 0, completion: Completion::measured(measured) }
     }
 
     /// Adds a query.
@@ -101,6 +107,11 @@ pub trait AnyReads: Send + fmt::Debug {
     /// The completion that receives the answers, starting at slot 0.
     fn results(&self) -> Arc<dyn AnyCompletion>;
 
+    /// When the first query was submitted, if the queries are measured.
+    fn submitted(&self) -> Option<Time> {
+        None
+    }
+
     /// Resolves the batch if it needs only the applied index. Returns `false` if it needs the state machine.
     fn answer_applied(&mut self, _applied: Index) -> bool {
         false
@@ -120,7 +131,12 @@ pub struct IndexReads {
 impl IndexReads {
     /// Creates an empty batch.
     pub fn new() -> Self {
-        Self { count: 0, completion: Completion::new() }
+        Self::measured(None)
+    }
+
+    /// Creates an empty batch that may count in the host's metrics.
+    pub fn measured(measured: Option<Measured>) -> Self {
+        Self { count: 0, completion: Completion::measured(measured) }
     }
 
     /// Adds a request and returns its slot and pending result.
@@ -150,6 +166,10 @@ impl AnyReads for IndexReads {
         Arc::clone(&self.completion) as Arc<dyn AnyCompletion>
     }
 
+    fn submitted(&self) -> Option<Time> {
+        self.completion.submitted()
+    }
+
     fn answer_applied(&mut self, applied: Index) -> bool {
         self.completion.complete(0, (0..self.count).map(|_| Ok(applied)));
         true
@@ -163,6 +183,10 @@ impl AnyReads for IndexReads {
 impl<S: Machine> AnyReads for Reads<S> {
     fn len(&self) -> usize {
         self.answered + self.queries.len()
+    }
+
+    fn submitted(&self) -> Option<Time> {
+        self.completion.submitted()
     }
 
     fn fail(&self, error: &RequestError) {

@@ -21,6 +21,7 @@ pub mod fuzzing;
 mod hello;
 mod inbound;
 mod outbound;
+mod peer_stats;
 mod poller;
 mod readiness;
 mod receive;
@@ -33,6 +34,7 @@ mod token;
 mod upgrade;
 mod wake;
 
+pub use peer_stats::PeerStats;
 pub use upgrade::UpgradeError;
 
 use crate::counters::{Counters, bump};

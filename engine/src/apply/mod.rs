@@ -14,8 +14,8 @@
 
 use crate::events::ReplicaEvent;
 use crate::shared::{
-    ApplyItem, ApplyItems, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Recovery, ReplicaKey,
-    SaveTask, SendTicket, Stalled, Waiter, reason,
+    ApplyItem, ApplyItems, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Operation, Recovery,
+    ReplicaKey, SaveTask, SendTicket, Stalled, Waiter, reason,
 };
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
@@ -118,7 +118,8 @@ impl ApplyWorker {
             let locked = &mut ***guard.as_mut().expect("the state machine is locked between jobs");
             let applied = shared.published.applied.load(Ordering::Relaxed);
             let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
-            let mut rest = None;
+            let (mut rest, mut reads_answered) = (None, 0);
+            let submitted = item.submitted().filter(|_| failed.is_none());
             let starts_job = match item {
                 ApplyItem::Run(run, waiter) => {
                     let after = run.first().prev();
@@ -131,12 +132,14 @@ impl ApplyWorker {
                 }
                 ApplyItem::Reads(reads) => {
                     let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
+                    let count = reads.len() as u64;
                     match failed {
                         None => rest = shared.lookup_slice(locked, reads, slice).map(ApplyItem::Reads),
                         Some(error) => reads.fail(&error),
                     }
                     if rest.is_none() {
                         shared.published.reads_done.fetch_add(1, Ordering::Release);
+                        reads_answered = count;
                     }
                     false
                 }
@@ -175,9 +178,16 @@ impl ApplyWorker {
                 }
             };
             let began = std::mem::replace(&mut round.now, self.host.clock.now());
-            if applies {
+            let (operation, requests) = if applies {
                 let entries = shared.published.applied.load(Ordering::Relaxed) - applied;
                 machine.batch_size.record(entries as u32, round.now.nanos_since(began));
+                self.host.metrics.record_apply(self.index, round.now.nanos_since(began), entries);
+                (Operation::Proposal, entries)
+            } else {
+                (Operation::Read, reads_answered)
+            };
+            if let Some(submitted) = submitted {
+                self.host.metrics.record_requests(self.index, operation, round.now.nanos_since(submitted), requests);
             }
             if let Some(rest) = rest {
                 items.push_front(rest);

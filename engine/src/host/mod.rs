@@ -18,8 +18,8 @@ use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
-    ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, PeerStores, PeerTable, ReplicaRegistry,
-    SnapshotStalls, Stalls, Transfers, WorkerInbox,
+    ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, Metrics, PeerStores, PeerTable,
+    ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
 };
 use crate::snapshot::SnapshotIo;
 use crate::step::StepWorker;
@@ -125,6 +125,7 @@ impl<L: LogDb> Host<L> {
             apply,
             interner: Interner::default(),
             counters: HostCounters::default(),
+            metrics: Metrics::new(notifiers.step.len(), notifiers.apply.len()),
             peers: PeerTable::default(),
             links: Default::default(),
             problem_log: ProblemLog::new(notifiers.step.len()),

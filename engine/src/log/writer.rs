@@ -54,6 +54,8 @@ pub struct SealedBatch {
 struct Waiting {
     seq: Seq,
     since: Time,
+    /// Whether it has updates.
+    writes: bool,
     worker: Option<usize>,
     worker_seq: u64,
     held: Vec<OutFrame>,
@@ -70,6 +72,8 @@ pub struct LogWriter<L: LogDb> {
     waiting: VecDeque<Waiting>,
     submitted: Seq,
     last_submit: Time,
+    /// When the last measured sync ended.
+    last_sync: Time,
     stated: bool,
     next_housekeeping: Time,
     next_look: Time,
@@ -99,6 +103,7 @@ impl<L: LogDb> LogWriter<L> {
             waiting: VecDeque::new(),
             submitted: Seq(0),
             last_submit: Time::ZERO,
+            last_sync: Time::ZERO,
             stated: true,
             next_housekeeping: Time::ZERO,
             next_look: Time::ZERO,
@@ -114,7 +119,8 @@ impl<L: LogDb> LogWriter<L> {
         let any = !self.taken.is_empty();
         for batch in self.taken.drain(..) {
             // A batch without updates waits for the preceding ones.
-            if !batch.updates.is_empty() {
+            let writes = !batch.updates.is_empty();
+            if writes {
                 // Published first, because submitting the write may block.
                 let since = self.waiting.front().map_or(now, |w| w.since);
                 self.host.peers.writing_since.store(since.0.max(1), Ordering::Relaxed);
@@ -125,6 +131,7 @@ impl<L: LogDb> LogWriter<L> {
             let mut waiting = Waiting {
                 seq: self.submitted,
                 since: now,
+                writes,
                 worker: batch.worker,
                 worker_seq: batch.seq,
                 held: batch.held,
@@ -140,6 +147,18 @@ impl<L: LogDb> LogWriter<L> {
     fn send(transport: &dyn Transport, held: &mut Vec<OutFrame>) {
         for frame in held.drain(..) {
             transport.send(frame.to, frame.lane, &frame.parts);
+        }
+    }
+
+    /// Records the sync that made the batches through `through` durable, if any wait. It began when the first of them
+    /// was submitted, or when the previous sync ended.
+    fn measure_sync(&mut self, through: Seq) {
+        if self.host.metrics.is_recording()
+            && let Some(first) = self.waiting.iter().take_while(|w| w.seq <= through).find(|w| w.writes)
+        {
+            let began = first.since.max(self.last_sync);
+            self.last_sync = self.host.clock.now();
+            self.host.metrics.record_fsync(self.last_sync.nanos_since(began));
         }
     }
 
@@ -220,6 +239,7 @@ impl<L: LogDb> LogWriter<L> {
         let any = self.submit(now);
         let progress = self.log.poll()?;
         self.host.openings.reached(progress.place);
+        self.measure_sync(progress.durable_through);
         self.release(progress.durable_through);
         // First, so that no job starts on a full disk without knowing it.
         self.poll_disk_space(now);

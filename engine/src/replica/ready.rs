@@ -134,6 +134,7 @@ impl Replica {
                     group = %self.config.group, replica = %to, host = ?self.host_of(to), %matched,
                     "replica responds but makes no progress; retrying with backoff. Check its host's log, disk and link"
                 ),
+                Event::RoleChanged { role, .. } => self.shared.host.metrics.role_changed(role),
                 Event::Removed { change } => self.cold.removed = Some(change),
                 Event::MembershipChanged { .. } => {
                     // The new members' hosts have not been checked for suspicion.

@@ -24,6 +24,7 @@ pub(crate) use host::fencing::{PeerFile, PeerStores};
 pub(crate) use host::health::Health;
 pub(crate) use host::incarnations::{Incarnations, StorePosition};
 pub(crate) use host::memory::LogMemory;
+pub(crate) use host::metrics::{Counted, Metrics, Operation, RequestTimes};
 pub(crate) use host::peers::{Peer, PeerTable, QuiesceSums, bucket_of, hosts_of};
 pub(crate) use host::registry::ReplicaRegistry;
 pub(crate) use host::save_permits::{SavePermit, SavePermits, SaveSlot};

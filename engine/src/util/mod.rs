@@ -4,6 +4,7 @@ pub(crate) mod backoff;
 mod batch_size;
 pub mod client_queue;
 pub mod heap_trim;
+pub mod histogram;
 pub mod intern;
 pub mod notify;
 pub(crate) mod rate_limit;

@@ -51,10 +51,11 @@ impl NodeHostBuilder {
     /// Opens the host like [`NodeHost::open`].
     ///
     /// # Errors
-    /// See [`NodeHost::open`]. Also fails if an option or a TLS file is invalid.
+    /// See [`NodeHost::open`]. Also fails if an option or a TLS file is invalid, or the metrics address cannot be bound.
     pub fn open(self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
         self.options.validate()?;
-        NodeHost::assemble(self.config, self.options, self.listeners)
+        let metrics = super::metrics::bind(&self.options.metrics)?;
+        NodeHost::assemble(self.config, self.options, self.listeners)?.with_metrics(metrics)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock.
 
-use super::Inner;
+use super::{Inner, NodeHost};
 use crate::after;
 use longboat_engine::{CloseError, Starter};
 use longboat_io::RayonSpawner;
@@ -38,6 +38,8 @@ impl Inner {
         let closed = closed.and(starter.map_or(Ok(()), |starter| drop_last(starter, deadline)));
         self.shared.release_replicas();
         self.shared.close_mailboxes();
+        let metrics_listener = self.metrics_listener.lock().take();
+        drop(metrics_listener);
         self.shared.events.close();
         if let Some(listener) = self.listener.lock().take() {
             join_listener(listener, deadline);
@@ -75,8 +77,32 @@ impl Inner {
     }
 }
 
+/// Closes the host when the application drops its last handle, although the host's own threads still have theirs.
+pub(super) struct Owner(Arc<Inner>);
+
+impl NodeHost {
+    /// Returns a handle for one of the host's own threads, which does not keep the host open. Call this only before
+    /// the application has `self`.
+    pub(super) fn internal_handle(&mut self) -> Self {
+        self.owner.get_or_insert_with(|| Arc::new(Owner(Arc::clone(&self.inner))));
+        Self { inner: Arc::clone(&self.inner), owner: None }
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.0.close_on_drop();
+    }
+}
+
 impl Drop for Inner {
     fn drop(&mut self) {
+        self.close_on_drop();
+    }
+}
+
+impl Inner {
+    fn close_on_drop(&self) {
         if let Err(error) = self.close(DROP_DEADLINE) {
             tracing::error!(%error, "host did not shut down cleanly");
         }

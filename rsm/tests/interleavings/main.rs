@@ -9,6 +9,9 @@ mod locks;
 mod error {
     pub use longboat_rsm::RequestError;
 }
+mod measure {
+    pub use longboat_rsm::measure::Measured;
+}
 mod sync {
     pub use crate::locks::{Condvar, Mutex};
 }

@@ -162,6 +162,7 @@ pub(super) struct Outbound {
     stall: StallDetector,
     /// Attempts that failed in a row.
     failed: u32,
+    bytes_sent: u64,
     rng: Rng,
 }
 
@@ -188,6 +189,7 @@ impl Outbound {
             received: BytesMut::new(),
             stall: StallDetector::default(),
             failed: 0,
+            bytes_sent: 0,
             rng: Rng::new(
                 config.seed ^ host.0.rotate_left(17) ^ (lane as u64) << 56 ^ config.host_id.0.rotate_left(40),
             ),
@@ -241,6 +243,7 @@ impl Outbound {
             };
         }
         shared.counters.sent(len);
+        self.bytes_sent += len as u64;
         self.stall.sent(total);
         if written < total {
             self.enqueue(shared, &header, parts, written);
@@ -287,6 +290,11 @@ impl Outbound {
             self.link = Link::Broken { since };
             shared.call_poller();
         }
+    }
+
+    /// The bytes sent so far, and those that wait.
+    pub(super) fn sent_and_queued_bytes(&self) -> (u64, usize) {
+        (self.bytes_sent, self.queue_bytes + self.backlog.as_ref().map_or(0, |backlog| backlog.bytes))
     }
 
     fn is_probe(&self) -> bool {

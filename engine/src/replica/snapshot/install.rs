@@ -7,7 +7,7 @@ use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, Recovery, SnapshotRequest};
+use crate::shared::{ApplyItem, Counted, Recovery, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::{Record, SnapshotRecord};
 use longboat_raft::{Guard, Index, SnapshotMeta, sometimes};
@@ -51,6 +51,7 @@ impl Replica {
             cx.apply(&self.shared, smallvec::smallvec![ApplyItem::Recover(meta)]);
         }
         let shared = &self.shared;
+        shared.host.metrics.count(Counted::SnapshotInstalled);
         shared.published.counters.installed.fetch_add(1, Ordering::Relaxed);
         shared.published.snapshot.store(index.0, Ordering::Relaxed);
         if shared.snapshot_entries > 0 {

@@ -7,7 +7,7 @@ use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::snapshot::state::SnapshotState;
-use crate::shared::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
+use crate::shared::{Counted, NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::{Record, SnapshotRecord, Update};
 use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};
@@ -45,7 +45,10 @@ impl Replica {
         };
         match error {
             RequestError::SnapshotAborted => tracing::debug!(%group, %replica, %index, "snapshot save aborted"),
-            _ => tracing::warn!(%group, %replica, %index, %error, "snapshot save failed"),
+            _ => {
+                self.shared.host.metrics.count(Counted::SnapshotSaveFailed);
+                tracing::warn!(%group, %replica, %index, %error, "snapshot save failed");
+            }
         }
         Err(error)
     }
@@ -84,6 +87,7 @@ impl Replica {
     ) {
         self.drop_compacted(compact_to);
         let published = &self.shared.published;
+        self.shared.host.metrics.count(Counted::SnapshotSaved);
         published.counters.saved.fetch_add(1, Ordering::Relaxed);
         published.snapshot.fetch_max(index.0, Ordering::Relaxed);
         tracing::debug!(group = %self.config.group, replica = %self.config.replica, %index, "snapshot saved");

@@ -5,7 +5,7 @@
 use crate::events::ReplicaEvent;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, ApplyItems, SendTicket, SnapshotRequest};
+use crate::shared::{ApplyItem, ApplyItems, Counted, SendTicket, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use longboat_raft::{Guard, HostId, Index, LogPos, Output, Progress, ReplicaId, SnapshotMeta};
 use longboat_rsm::MachineKind;
@@ -87,6 +87,7 @@ impl Replica {
 
     /// Handles the end of transfer `number` to a follower.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, number: u64, ok: bool) {
+        self.shared.host.metrics.count(if ok { Counted::SnapshotSent } else { Counted::SnapshotSendFailed });
         if self.sending.ended(to, number, ok, self.core.last().index) {
             self.core.snapshot_finished(to, ok);
         }

@@ -5,11 +5,12 @@
 
 use crate::config::CHUNK_BYTES_MAX;
 use crate::shared::{
-    AdminRequest, Chunk, Command, Deadlines, Extras, GroupShared, Inbox, ReadChunk, Reply, SnapshotOptions,
-    SnapshotOutcome, SnapshotRequest, reason,
+    AdminRequest, Chunk, Command, Deadlines, Extras, GroupShared, Inbox, Operation, ReadChunk, Reply, RequestTimes,
+    SnapshotOptions, SnapshotOutcome, SnapshotRequest, reason,
 };
 use bytes::BytesMut;
 use longboat_raft::{EntryKind, Index, PayloadCodec, ProposeOptions, RunBuilder, SessionCall, Time};
+use longboat_rsm::measure::Measured;
 use longboat_rsm::packed::PackedBatch;
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{
@@ -68,11 +69,16 @@ impl GroupShared {
 
     /// The deadline for a new request, rounded up to a millisecond so that concurrent requests share it.
     pub fn deadline_after(&self, timeout: Duration) -> Time {
+        self.now_and_deadline(timeout).1
+    }
+
+    pub(crate) fn now_and_deadline(&self, timeout: Duration) -> (Time, Time) {
         const TICK: u64 = 1_000_000;
         // The request is about to use most of this handle.
         longboat_raft::prefetch::prefetch(self);
-        let at = self.host.clock.now().plus_nanos(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX));
-        Time(at.0.saturating_add(TICK - 1) / TICK * TICK)
+        let now = self.host.clock.now();
+        let at = now.plus_nanos(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX));
+        (now, Time(at.0.saturating_add(TICK - 1) / TICK * TICK))
     }
 
     /// Enqueues commands in order. The replica's state machine must have type `S`.
@@ -83,11 +89,11 @@ impl GroupShared {
         &self,
         commands: impl ExactSizeIterator<Item = S::Command>,
         options: ProposeOptions,
-        deadline: Time,
+        times: impl Into<RequestTimes>,
     ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
         self.check_takes_commands()?;
-        self.enqueue_admitted::<S>(commands, options, deadline, false)
+        self.enqueue_admitted::<S>(commands, options, times.into(), false)
     }
 
     /// Like [`GroupShared::enqueue`], for commands that may use the upper half of the disk reserve.
@@ -97,21 +103,21 @@ impl GroupShared {
     pub fn enqueue_deletions<S: Machine>(
         &self,
         commands: impl ExactSizeIterator<Item = S::Command>,
-        deadline: Time,
+        times: impl Into<RequestTimes>,
     ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
         if self.host.is_out_of_memory() {
             return Err(RequestError::Busy);
         }
         self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)?;
-        self.enqueue_admitted::<S>(commands, ProposeOptions::default(), deadline, true)
+        self.enqueue_admitted::<S>(commands, ProposeOptions::default(), times.into(), true)
     }
 
     fn enqueue_admitted<S: Machine>(
         &self,
         commands: impl ExactSizeIterator<Item = S::Command>,
         options: ProposeOptions,
-        deadline: Time,
+        times: RequestTimes,
         deletes: bool,
     ) -> Result<Parts<S::Output>, RequestError> {
         let mut parts = Parts::new();
@@ -127,11 +133,11 @@ impl GroupShared {
             self.check_capacity(inbox, count)?;
             let mark = self.mark(inbox);
             if count > 0 && inbox.chunks.last().is_some_and(|c| deletes || c.options != options) {
-                self.begin_chunk::<S>(inbox, options);
+                self.begin_chunk::<S>(inbox, options, times);
             }
             let mut left = count;
             let mut add = |body: CommandBody<'_, S::Command>| {
-                let added = self.add::<S>(inbox, body, None, options, deadline, &mut parts);
+                let added = self.add::<S>(inbox, body, None, options, times, &mut parts);
                 added.inspect_err(|_| self.rollback(inbox, &mark))?;
                 left -= 1;
                 self.expect_more(inbox, left);
@@ -248,7 +254,7 @@ impl GroupShared {
         body: CommandBody<'_, S::Command>,
         call: Option<SessionCall>,
         options: ProposeOptions,
-        deadline: Time,
+        times: RequestTimes,
         parts: &mut Parts<S::Output>,
     ) -> Result<(), RequestError> {
         let entries_max = self.host.config.chunk_entries_max;
@@ -256,7 +262,7 @@ impl GroupShared {
             |c: &Chunk| c.closed || c.builder.encoded_len() >= CHUNK_BYTES_MAX || c.builder.count() >= entries_max;
         let sequence = self.sequence.load(Ordering::Relaxed);
         if inbox.chunks.last().is_none_or(full) {
-            self.begin_chunk::<S>(inbox, options);
+            self.begin_chunk::<S>(inbox, options, times);
         }
         let chunk = inbox.chunks.last_mut().expect("an open chunk exists");
         let slot = chunk.builder.count() as u32;
@@ -274,7 +280,7 @@ impl GroupShared {
             }
         };
         let bytes = pushed.map_err(|bytes| RequestError::PayloadTooLarge { bytes, limit })?;
-        chunk.deadlines.note(slot, deadline);
+        chunk.deadlines.note(slot, times.deadline);
         inbox.entries += 1;
         inbox.bytes += bytes;
         self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -295,10 +301,10 @@ impl GroupShared {
         }
     }
 
-    pub(crate) fn begin_chunk<S: Machine>(&self, inbox: &mut Inbox, options: ProposeOptions) {
+    pub(crate) fn begin_chunk<S: Machine>(&self, inbox: &mut Inbox, options: ProposeOptions, times: RequestTimes) {
         inbox.chunks.push(Chunk {
             builder: RunBuilder::new(),
-            completion: Completion::<S::Output>::new(),
+            completion: Completion::<S::Output>::measured(self.measured(Operation::Proposal, times)),
             first_sequence: self.sequence.load(Ordering::Relaxed),
             deadlines: Deadlines::default(),
             options,
@@ -335,8 +341,9 @@ impl GroupShared {
     pub fn enqueue_reads<S: Machine>(
         &self,
         queries: impl ExactSizeIterator<Item = S::Query>,
-        deadline: Time,
+        times: impl Into<RequestTimes>,
     ) -> Result<Part<S::Answer>, RequestError> {
+        let times = times.into();
         self.check_open()?;
         let (count, limit) = (queries.len(), self.host.config.queue_reads_max);
         if count > limit {
@@ -353,7 +360,7 @@ impl GroupShared {
             let mut slot = self.inbox.lock();
             let inbox = slot.get_or_insert_with(Box::default);
             let chunk = inbox.reads.get_or_insert_with(|| ReadChunk {
-                reads: Box::new(Reads::<S>::new()),
+                reads: Box::new(Reads::<S>::measured(self.measured(Operation::Read, times))),
                 deadlines: Deadlines::default(),
             });
             if chunk.reads.len() + count > limit {
@@ -362,7 +369,7 @@ impl GroupShared {
             let reads: &mut Reads<S> =
                 chunk.reads.as_any_mut().downcast_mut().expect("the reads match the state machine type");
             let (completion, first) = reads.add_many(queries);
-            chunk.deadlines.note(first, deadline);
+            chunk.deadlines.note(first, times.deadline);
             (completion, first..first + count as u32)
         };
         self.notify_worker();
@@ -414,10 +421,11 @@ impl GroupShared {
     ///
     /// # Errors
     /// As [`GroupShared::enqueue_reads`].
-    pub fn enqueue_read_index(&self, deadline: Time) -> Result<Pending<Index>, RequestError> {
+    pub fn enqueue_read_index(&self, times: impl Into<RequestTimes>) -> Result<Pending<Index>, RequestError> {
+        let times = times.into();
         self.enqueue_extra(|extras| {
-            let chunk = extras.index_reads.get_or_insert_with(index_chunk);
-            add_index_read(chunk, deadline)
+            let chunk = extras.index_reads.get_or_insert_with(|| index_chunk(self.measured(Operation::Read, times)));
+            add_index_read(chunk, times.deadline)
         })
     }
 
@@ -427,7 +435,7 @@ impl GroupShared {
     /// As [`GroupShared::enqueue_reads`].
     pub fn enqueue_wait(&self, index: Index, deadline: Time) -> Result<Pending<Index>, RequestError> {
         self.enqueue_extra(|extras| {
-            let mut chunk = index_chunk();
+            let mut chunk = index_chunk(None);
             let pending = add_index_read(&mut chunk, deadline);
             extras.waits.push((index, chunk));
             pending
@@ -476,8 +484,8 @@ impl GroupShared {
     }
 }
 
-fn index_chunk() -> ReadChunk {
-    ReadChunk { reads: Box::new(IndexReads::new()), deadlines: Deadlines::default() }
+fn index_chunk(measured: Option<Measured>) -> ReadChunk {
+    ReadChunk { reads: Box::new(IndexReads::measured(measured)), deadlines: Deadlines::default() }
 }
 
 fn add_index_read(chunk: &mut ReadChunk, deadline: Time) -> Pending<Index> {

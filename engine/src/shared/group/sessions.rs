@@ -3,7 +3,7 @@
 //! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
 
 use crate::config::FIRST_EPOCH;
-use crate::shared::{CommandBody, GroupShared, Part, Parts};
+use crate::shared::{CommandBody, GroupShared, Part, Parts, RequestTimes};
 use bytes::BytesMut;
 use longboat_raft::{ProposeOptions, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
@@ -32,8 +32,9 @@ impl GroupShared {
         &self,
         call: SessionCall,
         command: &S::Command,
-        deadline: Time,
+        times: impl Into<RequestTimes>,
     ) -> Result<Part<S::Output>, RequestError> {
+        let times = times.into();
         self.check_sessions::<S>()?;
         let mut parts = Parts::new();
         let mut packed = PackedBatch::default();
@@ -47,13 +48,13 @@ impl GroupShared {
             let mark = self.mark(inbox);
             let options = ProposeOptions::default();
             if inbox.chunks.last().is_some_and(|c| c.options != options) {
-                self.begin_chunk::<S>(inbox, options);
+                self.begin_chunk::<S>(inbox, options, times);
             }
             let body = match packed.payloads().next() {
                 Some((codec, payload)) => CommandBody::Packed(codec, payload),
                 None => CommandBody::Plain(command),
             };
-            let add = AssertUnwindSafe(|| self.add::<S>(inbox, body, Some(call), options, deadline, &mut parts));
+            let add = AssertUnwindSafe(|| self.add::<S>(inbox, body, Some(call), options, times, &mut parts));
             match std::panic::catch_unwind(add) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {

@@ -37,6 +37,11 @@ impl Budgets {
         &self.disk
     }
 
+    /// The free disk space, once it is measured.
+    pub fn disk_free_bytes(&self) -> Option<u64> {
+        self.disk.free_bytes()
+    }
+
     /// Bytes that are sealed and not yet durable.
     pub fn unsynced_bytes(&self) -> u64 {
         self.unsynced_bytes.load(Ordering::Relaxed)

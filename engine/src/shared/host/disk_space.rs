@@ -64,6 +64,11 @@ impl DiskSpace {
         }
     }
 
+    /// The free space, once it is measured.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        Some(self.free_bytes.load(Ordering::Relaxed)).filter(|&free| free != u64::MAX)
+    }
+
     /// Whether the log store should free space. This starts early enough that garbage alone causes no refusals.
     pub(crate) fn needs_reclaim(&self) -> bool {
         self.free_bytes.load(Ordering::Relaxed) < self.reserve_bytes / 2 * 3

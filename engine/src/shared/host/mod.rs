@@ -8,6 +8,7 @@ pub mod fencing;
 pub mod health;
 pub mod incarnations;
 pub mod memory;
+pub mod metrics;
 pub mod peers;
 pub mod registry;
 pub mod save_permits;
@@ -22,7 +23,7 @@ use crate::events::{EventQueue, HostEvent};
 use crate::shared::status::links::Links;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
-    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, PeerStores, PeerTable, ReplicaRegistry,
+    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, Metrics, PeerStores, PeerTable, ReplicaRegistry,
     SnapshotStalls, Stalls, Transfers, WorkerInbox,
 };
 use crate::util::{Interner, Notifier, ShrinkSignal};
@@ -60,6 +61,8 @@ pub struct HostShared {
     pub openings: Incarnations,
     /// Counters.
     pub counters: HostCounters,
+    /// Latencies, request failures and event counts.
+    pub metrics: Metrics,
     /// The peers, and the sums of their quiesced groups.
     pub peers: PeerTable,
     /// The state of the connections to the peers.

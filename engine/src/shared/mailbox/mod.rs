@@ -7,7 +7,7 @@ pub mod step;
 use crate::shared::status::{GroupSummary, ReplicaStatus};
 use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest};
 use bytes::Bytes;
-use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta};
+use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Time};
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
@@ -172,6 +172,18 @@ pub enum ApplyItem {
     Recover(Box<SnapshotMeta>),
     /// The replica is gone.
     Close,
+}
+
+impl ApplyItem {
+    /// When the requests that it completes were submitted, if they are measured.
+    pub(crate) fn submitted(&self) -> Option<Time> {
+        match self {
+            Self::Run(_, waiter) => waiter.as_ref()?.results.submitted(),
+            Self::Resume(part) => part.1.as_ref()?.results.submitted(),
+            Self::Reads(reads) => reads.submitted(),
+            _ => None,
+        }
+    }
 }
 
 /// How a pool job used a state machine.

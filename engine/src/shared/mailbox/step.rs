@@ -117,6 +117,11 @@ impl WorkerInbox {
         self.frame_bytes.fetch_sub(frame.frame.len() as u64, Ordering::Relaxed);
     }
 
+    /// The bytes of the frames that wait.
+    pub fn frame_bytes(&self) -> u64 {
+        self.frame_bytes.load(Ordering::Relaxed)
+    }
+
     /// Frees unused capacity.
     pub fn shrink(&self) {
         self.ready.lock().shrink_to_fit();

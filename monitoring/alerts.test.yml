@@ -1,0 +1,80 @@
+# For `promtool test rules`: after an hour, every alert fires for the sick host and none for the healthy one.
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{instance="sick",job="longboat"}', values: 0x60}
+      - {series: 'longboat_host_failed{instance="sick"}', values: 1x60}
+      - {series: 'longboat_peer_up{instance="sick",peer="2"}', values: 0x60}
+      - {series: 'longboat_leaderless_groups{instance="sick"}', values: 1x60}
+      - {series: 'longboat_under_replicated_groups{instance="sick"}', values: 1x60}
+      - {series: 'longboat_replica_problems{instance="sick",problem="machine_failed"}', values: 1x60}
+      - {series: 'longboat_replica_problems{instance="sick",problem="log_not_compacted"}', values: 1x60}
+      - {series: 'longboat_stalled_state_machines{instance="sick"}', values: 1x60}
+      - {series: 'longboat_replicas{instance="sick",role="leader"}', values: 10x60}
+      - {series: 'longboat_elections_total{instance="sick"}', values: 0+10x60}
+      - {series: 'longboat_follower_lag_max_entries{instance="sick"}', values: 200000x60}
+      - {series: 'longboat_apply_lag_max_entries{instance="sick"}', values: 200000x60}
+      - {series: 'longboat_request_failures_total{instance="sick",cause="busy",operation="proposal"}', values: 0+20x60}
+      - {series: 'longboat_proposal_duration_seconds_count{instance="sick"}', values: 0+100x60}
+      - {series: 'longboat_read_duration_seconds_count{instance="sick"}', values: 0x60}
+      - {series: 'longboat_proposal_duration_seconds_bucket{instance="sick",le="0.01"}', values: 0x60}
+      - {series: 'longboat_proposal_duration_seconds_bucket{instance="sick",le="5"}', values: 0+100x60}
+      - {series: 'longboat_proposal_duration_seconds_bucket{instance="sick",le="+Inf"}', values: 0+100x60}
+      - {series: 'longboat_fsync_duration_seconds_bucket{instance="sick",le="0.01"}', values: 0x60}
+      - {series: 'longboat_fsync_duration_seconds_bucket{instance="sick",le="5"}', values: 0+100x60}
+      - {series: 'longboat_fsync_duration_seconds_bucket{instance="sick",le="+Inf"}', values: 0+100x60}
+      - {series: 'longboat_fsync_pending_seconds{instance="sick"}', values: 20x60}
+      - {series: 'longboat_disk_free_bytes{instance="sick"}', values: 900-1x60}
+      - {series: 'longboat_disk_reserve_bytes{instance="sick"}', values: 1000x60}
+      - {series: 'longboat_snapshot_failures_total{instance="sick",operation="save"}', values: 0+1x60}
+      - {series: 'longboat_tls_certificate_expiry_timestamp_seconds{instance="sick"}', values: 86400x60}
+      - {series: 'up{instance="healthy",job="longboat"}', values: 1x60}
+      - {series: 'longboat_host_failed{instance="healthy"}', values: 0x60}
+      - {series: 'longboat_peer_up{instance="healthy",peer="2"}', values: 1x60}
+      - {series: 'longboat_leaderless_groups{instance="healthy"}', values: 0x60}
+      - {series: 'longboat_under_replicated_groups{instance="healthy"}', values: 0x60}
+      - {series: 'longboat_replica_problems{instance="healthy",problem="machine_failed"}', values: 0x60}
+      - {series: 'longboat_replica_problems{instance="healthy",problem="log_not_compacted"}', values: 0x60}
+      - {series: 'longboat_stalled_state_machines{instance="healthy"}', values: 0x60}
+      - {series: 'longboat_replicas{instance="healthy",role="leader"}', values: 10x60}
+      - {series: 'longboat_elections_total{instance="healthy"}', values: 0+1x60}
+      - {series: 'longboat_follower_lag_max_entries{instance="healthy"}', values: 500x60}
+      - {series: 'longboat_apply_lag_max_entries{instance="healthy"}', values: 500x60}
+      - {series: 'longboat_request_failures_total{instance="healthy",cause="busy",operation="proposal"}', values: 0+1x60}
+      - {series: 'longboat_proposal_duration_seconds_count{instance="healthy"}', values: 0+100x60}
+      - {series: 'longboat_read_duration_seconds_count{instance="healthy"}', values: 0x60}
+      - {series: 'longboat_proposal_duration_seconds_bucket{instance="healthy",le="0.01"}', values: 0+100x60}
+      - {series: 'longboat_proposal_duration_seconds_bucket{instance="healthy",le="5"}', values: 0+100x60}
+      - {series: 'longboat_proposal_duration_seconds_bucket{instance="healthy",le="+Inf"}', values: 0+100x60}
+      - {series: 'longboat_fsync_duration_seconds_bucket{instance="healthy",le="0.01"}', values: 0+100x60}
+      - {series: 'longboat_fsync_duration_seconds_bucket{instance="healthy",le="5"}', values: 0+100x60}
+      - {series: 'longboat_fsync_duration_seconds_bucket{instance="healthy",le="+Inf"}', values: 0+100x60}
+      - {series: 'longboat_fsync_pending_seconds{instance="healthy"}', values: 0.01x60}
+      - {series: 'longboat_disk_free_bytes{instance="healthy"}', values: 9000-1x60}
+      - {series: 'longboat_disk_reserve_bytes{instance="healthy"}', values: 1000x60}
+      - {series: 'longboat_snapshot_failures_total{instance="healthy",operation="save"}', values: 1x60}
+      - {series: 'longboat_tls_certificate_expiry_timestamp_seconds{instance="healthy"}', values: 8640000x60}
+    promql_expr_test:
+      - expr: count by (instance, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{instance="sick",alertname="LongboatHostDown"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatHostFailed"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatPeerUnreachable"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatLeaderlessGroups"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatUnderReplicatedGroups"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatReplicasFailed"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatStateMachineStalled"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatFrequentElections"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatFollowerLagging"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatApplyLagging"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatRequestsFailing"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatSlowProposals"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatSlowDisk"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatDiskStalled"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatDiskFilling"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatDiskFull"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatLogNotCompacted"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatSnapshotsFailing"}', value: 1}
+          - {labels: '{instance="sick",alertname="LongboatCertificateExpiring"}', value: 1}

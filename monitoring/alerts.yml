@@ -1,0 +1,157 @@
+# Prometheus alert rules for Longboat. docs/operations.md has a runbook under each alert's name.
+# LongboatHostDown expects the scrape job to be named "longboat".
+groups:
+  - name: longboat
+    rules:
+      - alert: LongboatHostDown
+        expr: up{job="longboat"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}"
+          runbook: docs/operations.md#longboathostdown
+
+      - alert: LongboatHostFailed
+        expr: longboat_host_failed == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has stopped serving"
+          runbook: docs/operations.md#longboathostfailed
+
+      - alert: LongboatPeerUnreachable
+        expr: longboat_peer_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not hear from host {{ $labels.peer }}"
+          runbook: docs/operations.md#longboatpeerunreachable
+
+      - alert: LongboatLeaderlessGroups
+        expr: longboat_leaderless_groups > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} groups have no leader on {{ $labels.instance }}"
+          runbook: docs/operations.md#longboatleaderlessgroups
+
+      - alert: LongboatUnderReplicatedGroups
+        expr: longboat_under_replicated_groups > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} groups led by {{ $labels.instance }} are missing a voter"
+          runbook: docs/operations.md#longboatunderreplicatedgroups
+
+      - alert: LongboatReplicasFailed
+        expr: longboat_replica_problems{problem=~"quarantined|machine_failed|origin_mismatch|state_lost"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} cannot serve: {{ $labels.problem }}"
+          runbook: docs/operations.md#longboatreplicasfailed
+
+      - alert: LongboatStateMachineStalled
+        expr: longboat_stalled_state_machines > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A state machine call on {{ $labels.instance }} does not return"
+          runbook: docs/operations.md#longboatstatemachinestalled
+
+      - alert: LongboatFrequentElections
+        expr: increase(longboat_elections_total[10m]) > 3 * sum without (role) (longboat_replicas)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Leaders keep changing on {{ $labels.instance }}"
+          runbook: docs/operations.md#longboatfrequentelections
+
+      - alert: LongboatFollowerLagging
+        expr: longboat_follower_lag_max_entries > 100000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A follower is {{ $value }} entries behind {{ $labels.instance }}"
+          runbook: docs/operations.md#longboatfollowerlagging
+
+      - alert: LongboatApplyLagging
+        expr: longboat_apply_lag_max_entries > 100000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A state machine on {{ $labels.instance }} is {{ $value }} entries behind its log"
+          runbook: docs/operations.md#longboatapplylagging
+
+      - alert: LongboatRequestsFailing
+        expr: >-
+          sum without (cause, operation) (rate(longboat_request_failures_total[5m]))
+          > 0.05 * (rate(longboat_proposal_duration_seconds_count[5m]) + rate(longboat_read_duration_seconds_count[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than one request fails per 20 that succeed on {{ $labels.instance }}"
+          runbook: docs/operations.md#longboatrequestsfailing
+
+      - alert: LongboatSlowProposals
+        expr: histogram_quantile(0.99, rate(longboat_proposal_duration_seconds_bucket[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The 99th percentile of proposals on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          runbook: docs/operations.md#longboatslowproposals
+
+      - alert: LongboatSlowDisk
+        expr: histogram_quantile(0.99, rate(longboat_fsync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The 99th percentile of log syncs on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          runbook: docs/operations.md#longboatslowdisk
+
+      - alert: LongboatDiskStalled
+        expr: longboat_fsync_pending_seconds > 10
+        labels: {severity: critical}
+        annotations:
+          summary: "A log write on {{ $labels.instance }} has been pending for {{ $value | humanizeDuration }}"
+          runbook: docs/operations.md#longboatdiskstalled
+
+      - alert: LongboatDiskFilling
+        expr: >-
+          predict_linear(longboat_disk_free_bytes[1h], 4 * 3600) < longboat_disk_reserve_bytes
+          or longboat_disk_free_bytes < 2 * longboat_disk_reserve_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is near its reserve, or will reach it within four hours"
+          runbook: docs/operations.md#longboatdiskfilling
+
+      - alert: LongboatDiskFull
+        expr: longboat_disk_free_bytes < longboat_disk_reserve_bytes
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses proposals for lack of disk space"
+          runbook: docs/operations.md#longboatdiskfull
+
+      - alert: LongboatLogNotCompacted
+        expr: longboat_replica_problems{problem="log_not_compacted"} > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The logs of {{ $value }} replicas on {{ $labels.instance }} keep growing"
+          runbook: docs/operations.md#longboatlognotcompacted
+
+      - alert: LongboatSnapshotsFailing
+        expr: increase(longboat_snapshot_failures_total[10m]) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} repeatedly fails to {{ $labels.operation }} snapshots"
+          runbook: docs/operations.md#longboatsnapshotsfailing
+
+      - alert: LongboatCertificateExpiring
+        expr: longboat_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate or CA of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          runbook: docs/operations.md#longboatcertificateexpiring

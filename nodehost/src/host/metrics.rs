@@ -1,0 +1,73 @@
+//! A host's metrics and probes, and the listener that serves them.
+
+use super::{NodeHost, OpenError};
+use crate::metrics::{Bound, Sample, Source};
+use crate::{Activity, MetricsOptions};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+impl NodeHost {
+    /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/metrics.md` lists them.
+    ///
+    /// The number of series does not depend on the number of groups, and no group is woken.
+    pub fn metrics(&self) -> String {
+        let sample = Sample {
+            shared: &self.inner.shared,
+            info: self.info(),
+            groups: self.group_summaries(),
+            peers: self.inner.transport.peer_stats(),
+            tls: self.tls_status(),
+        };
+        sample.encode()
+    }
+
+    /// Returns the address of the metrics listener, or `None` if there is none or the host has closed.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.inner.metrics_listener.lock().as_ref().map(|listener| listener.address())
+    }
+
+    /// Returns cumulative request counts and latencies. This takes no lock, and its cost does not depend on the number
+    /// of groups.
+    pub fn activity(&self) -> Activity {
+        Activity::of(&self.inner.shared)
+    }
+
+    /// Serves the socket from [`bind`].
+    pub(super) fn with_metrics(mut self, bound: Option<Bound>) -> Result<Self, OpenError> {
+        if let Some(bound) = bound {
+            let (address, host) = (bound.address(), self.inner.shared.config.host);
+            let listener = bound.serve(&format!("lb{host}"), Arc::new(self.internal_handle()));
+            *self.inner.metrics_listener.lock() =
+                Some(listener.map_err(|source| OpenError::Metrics { address, source })?);
+            tracing::info!(%host, %address, "serving metrics and probes");
+        }
+        Ok(self)
+    }
+}
+
+/// Binds the listener's address, if there is one. This comes before the host opens, so a bad address changes nothing.
+pub(super) fn bind(options: &MetricsOptions) -> Result<Option<Bound>, OpenError> {
+    let bind = |address| Bound::new(address, options).map_err(|source| OpenError::Metrics { address, source });
+    options.listen_address.map(bind).transpose()
+}
+
+impl Source for NodeHost {
+    fn metrics(&self) -> String {
+        Self::metrics(self)
+    }
+
+    fn health(&self) -> Result<(), &'static str> {
+        if self.inner.shared.health.has_failed() { Err("failed") } else { Ok(()) }
+    }
+
+    fn readiness(&self) -> Result<(), &'static str> {
+        self.health()?;
+        if self.inner.shared.health.is_closing() {
+            Err("closing")
+        } else if self.wait_ready(std::time::Duration::ZERO).is_err() {
+            Err("catching up")
+        } else {
+            Ok(())
+        }
+    }
+}

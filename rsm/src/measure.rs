@@ -1,0 +1,82 @@
+//! What a chunk of requests carries for metrics: its submission time, and the counters for its failures.
+
+use crate::error::{RequestError, Stage};
+use longboat_raft::Time;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Marks the requests of a [`Completion`](crate::Completion) as measured.
+#[derive(Debug)]
+pub struct Measured {
+    /// When the first of them was submitted.
+    pub submitted: Time,
+    /// Counts those that resolve to an error.
+    pub failures: Arc<FailureCounters>,
+}
+
+/// Failed requests, by cause.
+// Aligned so that the reference counts of different workers' counters share no cache line.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+pub struct FailureCounters([AtomicU64; FailureCause::ALL.len()]);
+
+impl FailureCounters {
+    /// Counts `requests` that failed with `error`.
+    #[cold]
+    pub fn add(&self, error: &RequestError, requests: u64) {
+        self.0[FailureCause::of(error) as usize].fetch_add(requests, Ordering::Relaxed);
+    }
+
+    /// The failures with this cause so far.
+    pub fn get(&self, cause: FailureCause) -> u64 {
+        self.0[cause as usize].load(Ordering::Relaxed)
+    }
+}
+
+macro_rules! causes {
+    ($($errors:pat => $cause:ident = $label:literal,)*) => {
+        /// A class of [`RequestError`]s with a common remedy.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum FailureCause {
+            $(#[doc = concat!("`", $label, "`")] $cause,)*
+        }
+
+        impl FailureCause {
+            /// Every cause.
+            pub const ALL: &[Self] = &[$(Self::$cause),*];
+
+            /// The cause's name in metrics.
+            pub fn label(self) -> &'static str {
+                match self {
+                    $(Self::$cause => $label,)*
+                }
+            }
+
+            fn of(error: &RequestError) -> Self {
+                use RequestError as E;
+                match error {
+                    $($errors => Self::$cause,)*
+                }
+            }
+        }
+    };
+}
+
+causes! {
+    E::Busy => Busy = "busy",
+    E::DiskFull { .. } => DiskFull = "disk_full",
+    E::TooMany { .. } | E::PayloadTooLarge { .. } => TooLarge = "too_large",
+    E::NoLeader | E::Timeout { stage: Stage::NoLeader, .. } => NoLeader = "no_leader",
+    E::NotLeader { .. } | E::TermChanged { .. } => NotLeader = "not_leader",
+    E::Dropped => Dropped = "dropped",
+    E::Timeout { stage: Stage::Queue, .. } => QueueTimeout = "queue_timeout",
+    E::Timeout { stage: Stage::Quorum | Stage::Disk, .. } => QuorumTimeout = "quorum_timeout",
+    E::Timeout { stage: Stage::Apply, .. } => ApplyTimeout = "apply_timeout",
+    E::OutcomeUnknown => OutcomeUnknown = "outcome_unknown",
+    E::Stopped | E::Removed | E::Superseded | E::OriginMismatch => Stopped = "stopped",
+    E::HostFailed(_) => HostFailed = "host_failed",
+    E::MachineFailed { .. } | E::StateLost => MachineFailed = "machine_failed",
+    E::LookupFailed(_) => LookupFailed = "lookup_failed",
+    E::SessionExpired | E::SessionAnswered | E::SessionWindow | E::SessionsUnsupported => Session = "session",
+    _ => Other = "other",
+}
