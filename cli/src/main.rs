@@ -1,4 +1,4 @@
-//! `longboat`: offline tools for configuration files, certificates, snapshots and stopped hosts.
+//! `longboat`: operates running hosts, and works on stopped hosts, snapshots, configuration files and certificates.
 //!
 //! Invariant: a rejected command changes nothing and prints the reason to stderr. The exit code is 0 only if everything
 //! succeeded. This crate uses only the public API and does not know the snapshot format.
@@ -6,17 +6,25 @@
 #![forbid(unsafe_code)]
 
 mod cert;
+mod checkdisk;
 mod config;
+mod live;
 mod members;
+mod report;
 mod show;
+mod store;
+mod text;
 
 use clap::{Args, Parser, Subcommand};
 use longboat::{GroupEpoch, GroupId, HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
 use std::error::Error;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-/// Offline tools for Longboat configuration files, certificates, data directories and snapshots.
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// Operates Longboat hosts, and works on their data directories, snapshots, configuration files and certificates.
 #[derive(Debug, Parser)]
 #[command(name = "longboat", version)]
 struct Options {
@@ -26,6 +34,16 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Tool {
+    #[command(flatten)]
+    Live(live::Live),
+    /// Inspect and verify a stopped host's data directory, without changing it.
+    #[command(subcommand)]
+    Store(store::Store),
+    /// Read a stopped host's logs, without changing them.
+    #[command(subcommand)]
+    Log(store::Log),
+    /// Measure a directory's sync latency and throughput; fail if its disk does not suit a journal.
+    Checkdisk(checkdisk::CheckDisk),
     /// Export, inspect, verify and import snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
@@ -129,6 +147,10 @@ impl Host {
 
 fn main() -> ExitCode {
     let outcome = match Options::parse().tool {
+        Tool::Live(command) => live::run(command),
+        Tool::Store(command) => store::run(command),
+        Tool::Log(command) => store::dump(command).map(|()| true),
+        Tool::Checkdisk(check) => checkdisk::run(&check),
         Tool::Snapshot(snapshot) => run(snapshot),
         Tool::Config(config) => config::run(config).map(|()| true),
         Tool::Cert(cert) => cert::run(cert).map(|()| true),
@@ -137,9 +159,19 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("longboat: {error}");
+            eprintln!("longboat: {}", text::printable(&error.to_string()));
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Returns a parser for a time such as `10s`, within an inclusive range.
+fn time_within(min_ms: u64, max_ms: u64) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    let [min, max] = [min_ms, max_ms].map(Duration::from_millis);
+    move |text| {
+        let time = humantime::parse_duration(text).ok().filter(|time| (min..=max).contains(time));
+        let [min, max] = [min, max].map(humantime::format_duration);
+        time.ok_or_else(|| format!("must be a time with a unit, from {min} to {max}"))
     }
 }
 

@@ -11,7 +11,9 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+mod read_only;
 mod real;
+pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 
 /// A file system.

@@ -21,7 +21,7 @@ mod rocks;
 mod salvage;
 pub(crate) use mem::MemKv;
 #[cfg(feature = "rocksdb")]
-pub(crate) use rebuild::RebuildingKv;
+pub(crate) use rebuild::{RebuildingKv, open_read_only};
 
 /// The tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -39,6 +39,8 @@ pub use config::{
 pub use identity::{finalize, is_finalized, is_new_store};
 pub use plants::PLANTS;
 pub use store::SharedLog;
+#[cfg(feature = "rocksdb")]
+pub use store::read_only::ReadOnlyLog;
 
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, HardState, History, HostId, Index, LogPos, Membership, ReplicaId, Run,

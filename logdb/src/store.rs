@@ -1,5 +1,8 @@
 //! [`SharedLog`]: creating and opening the store, and its [`LogDb`] implementation.
 
+#[cfg(feature = "rocksdb")]
+pub(crate) mod read_only;
+
 use crate::checkpoint::archive::{self, Archive};
 use crate::checkpoint::compaction::RowGarbage;
 use crate::config::JOURNAL;

@@ -3,7 +3,7 @@
 //! The field names decide the units, so a new setting needs no code here.
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
-use crate::options::{HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
+use crate::options::{AdminOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
 use longboat_raft::{GroupId, ReplicaId};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -82,6 +82,7 @@ pub enum ConfigFileError {
 struct Tables {
     host: NodeHostConfig,
     group: GroupConfig,
+    admin: AdminOptions,
     transport: TransportOptions,
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
@@ -135,8 +136,8 @@ impl ConfigFile {
         fields.visit("", root.get_ref())?;
         fields.substitute(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, transport, rocksdb, tls, metrics } = tables;
-        let options = HostOptions { transport, rocksdb, tls, metrics };
+        let Tables { host, group, admin, transport, rocksdb, tls, metrics } = tables;
+        let options = HostOptions { admin, transport, rocksdb, tls, metrics };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;

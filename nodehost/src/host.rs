@@ -1,5 +1,6 @@
 //! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
 
+mod admin;
 mod builder;
 mod close;
 mod metrics;
@@ -62,6 +63,15 @@ pub enum OpenError {
     Metrics {
         /// The configured address.
         address: SocketAddr,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The admin socket could not be created.
+    #[error("cannot create the admin socket {}: {source}", path.display())]
+    #[non_exhaustive]
+    Admin {
+        /// The socket.
+        path: std::path::PathBuf,
         /// The cause.
         source: std::io::Error,
     },
@@ -139,6 +149,7 @@ pub struct HostInfo {
 }
 
 struct Inner {
+    admin: Mutex<Option<crate::admin::Server>>,
     shared: Arc<HostShared>,
     /// `None` after close, because the starter holds the log store and therefore the directory lock.
     starter: Mutex<Option<Arc<Starter>>>,
@@ -266,6 +277,7 @@ impl NodeHost {
         Ok(Self {
             owner: None,
             inner: Arc::new(Inner {
+                admin: Mutex::new(None),
                 shared,
                 starter,
                 writer,

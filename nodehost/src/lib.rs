@@ -77,8 +77,10 @@
 
 #![forbid(unsafe_code)]
 
+mod admin;
 mod config;
 mod config_file;
+mod disk_check;
 mod events;
 mod group;
 mod host;
@@ -92,11 +94,14 @@ mod options;
 mod replica;
 mod retrying;
 mod session;
+mod store_reader;
 
+pub use admin::{AdminClient, AdminError};
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
 pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 pub use config_file::{ConfigFile, ConfigFileError};
+pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
@@ -140,10 +145,11 @@ pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
 pub use metrics::{Activity, Latencies};
-pub use options::{HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
+pub use options::{AdminOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;
+pub use store_reader::{StoreInfo, StoreReader, StoreReaderError, StoredEntry, StoredGroup, VerifiedGroup};
 
 // Each of these types has two public names, and both are stable.
 #[doc(no_inline)]

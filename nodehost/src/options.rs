@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct HostOptions {
+    /// The admin socket, which the `longboat` command uses. Default: off.
+    pub admin: AdminOptions,
     /// Queues and timeouts of the connections between hosts.
     pub transport: TransportOptions,
     /// The resources of the log store's RocksDB.
@@ -44,8 +46,31 @@ impl HostOptions {
             within(field, bytes as u64, 1 << 20, 64 << 30)?;
         }
         self.metrics.validate()?;
+        within("admin.connections_max", self.admin.connections_max as u64, 1, 1024)?;
+        within("admin.io_timeout_ms", self.admin.io_timeout_ms, 10, 600_000)?;
         within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
         within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
+    }
+}
+
+/// The Unix socket `admin.sock` in the data directory, for the `longboat` command and
+/// [`AdminClient`](crate::AdminClient). Its mode is 0600, so only the host's user and root can connect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AdminOptions {
+    /// Whether to create the socket. Default: `false`.
+    pub enabled: bool,
+    /// The number of concurrent requests, each on its own thread. More are rejected. Default: 16. Range: 1 to 1,024.
+    pub connections_max: usize,
+    /// The time that a client has to send its request, and to read each line of the response.
+    /// Default: 10,000 ms. Range: 10 to 600,000 ms.
+    pub io_timeout_ms: u64,
+}
+
+impl Default for AdminOptions {
+    fn default() -> Self {
+        Self { enabled: false, connections_max: 16, io_timeout_ms: 10_000 }
     }
 }
 

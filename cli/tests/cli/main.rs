@@ -2,8 +2,12 @@
 #![allow(clippy::unwrap_used)]
 
 mod cert;
+mod cluster;
 mod config;
 mod config_file;
+mod live;
+mod socket;
+mod store;
 
 use longboat::*;
 use std::path::{Path, PathBuf};

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The file whose lock stands for its directory.
-const LOCK_FILE: &str = "LOCK";
+pub(super) const LOCK_FILE: &str = "LOCK";
 /// Alignment of a direct write's offset, length and address. No disk has larger sectors.
 const DIRECT_ALIGNMENT: usize = 4096;
 /// Bytes of one write of zeros: large enough that its cost is the disk's.

@@ -178,6 +178,19 @@ impl Kv for RebuildingKv {
     }
 }
 
+/// Opens a store without changing any file. Corruption fails the reads that meet it, and starts no rebuild.
+pub(crate) fn open_read_only(dir: &Path) -> Result<Box<dyn Kv>, OpenError> {
+    if RealDisk.exists(&dir.join(COPIED))? || RealDisk.exists(&dir.join(MOVING))? {
+        let why = format!("a rebuild of {} was interrupted; start the host to complete it", dir.display());
+        return Err(OpenError::KeyValue(why));
+    }
+    // The `rocksdb` crate would create it.
+    if !dir.is_dir() {
+        return Err(OpenError::Corrupt(format!("{} is missing", dir.display())));
+    }
+    Ok(Box::new(RocksKv::open_read_only(dir)?))
+}
+
 /// Replaces the closed store in `dir` by its complete copy, if there is one, and discards an incomplete one.
 fn install(dir: &Path) -> io::Result<()> {
     RealDisk.remove_dir_all(&dir.join(COPYING))?;

@@ -62,6 +62,16 @@ impl RocksKv {
         Self::open_with(dir, env, limits, true)
     }
 
+    /// Like [`RocksKv::open_corrupt`], but with default options, because loading the others writes a file.
+    pub(super) fn open_read_only(dir: &Path) -> Result<Self, OpenError> {
+        let mut options = Options::default();
+        options.set_paranoid_checks(false);
+        options.set_max_open_files(RocksLimits::default().open_files_max.try_into().unwrap_or(i32::MAX));
+        let db = DB::open_cf_for_read_only(&options, dir, TABLES, false);
+        let db = db.map_err(|e| OpenError::KeyValue(e.to_string()))?;
+        Ok(Self { db, no_wal: WriteOptions::default(), failed: OnceLock::new() })
+    }
+
     fn open_with(dir: &Path, env: Option<&RocksEnv>, limits: RocksLimits, corrupt: bool) -> Result<Self, OpenError> {
         let failed = |e: rocksdb::Error| OpenError::KeyValue(e.to_string());
         let mut options = Self::options(dir)?;

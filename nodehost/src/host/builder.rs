@@ -55,7 +55,8 @@ impl NodeHostBuilder {
     pub fn open(self) -> Result<NodeHost, OpenError> {
         self.config.validate()?;
         self.options.validate()?;
+        let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
-        NodeHost::assemble(self.config, self.options, self.listeners)?.with_metrics(metrics)
+        NodeHost::assemble(self.config, self.options, self.listeners)?.with_metrics(metrics)?.with_admin(&dir, admin)
     }
 }

@@ -20,6 +20,7 @@ impl Inner {
         let deadline = after(deadline);
         let Some(threads) = self.threads.lock().take() else { return Ok(()) };
         self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
+        drop(self.admin.lock().take());
         self.shared.health.begin_closing();
         wait_until(deadline, || self.drained());
         let starter = self.starter.lock().take();

@@ -92,6 +92,14 @@ impl PeerFile {
         decode(&bytes).ok_or_else(|| damaged(&self.path(FILE)))
     }
 
+    /// Checks the table of peers' stores, without changing it.
+    ///
+    /// # Errors
+    /// If the file is unreadable or corrupt.
+    pub fn check(&self) -> io::Result<()> {
+        self.read().map(drop)
+    }
+
     /// Reads a small file, if it exists.
     pub(crate) fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.path(name);

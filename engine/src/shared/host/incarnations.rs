@@ -67,6 +67,24 @@ impl Incarnations {
     /// # Errors
     /// If the directory is marked as rolled back, or the file is corrupt or cannot be read or written.
     pub fn begin(file: PeerFile, store: StoreId, incarnation: u64, place: u64) -> Result<Self, OpenError> {
+        let mut list = Self::read(&file)?;
+        // A clock that was set back must not make a new incarnation look old.
+        let after = list.last().map_or(1, |last: &Incarnation| last.incarnation + 1);
+        list.push(Incarnation { incarnation: incarnation.max(after), began_at: place });
+        list.drain(..list.len().saturating_sub(INCARNATIONS_MAX));
+        file.write(FILE, &encode(false, &list))?;
+        Ok(Self { store, list, place: AtomicU64::new(place), file, marking: Mutex::new(()) })
+    }
+
+    /// Checks the file as [`Incarnations::begin`] does, without changing it.
+    ///
+    /// # Errors
+    /// If the directory is marked as rolled back, or the file is corrupt or cannot be read.
+    pub fn check(file: &PeerFile) -> Result<(), OpenError> {
+        Self::read(file).map(drop)
+    }
+
+    fn read(file: &PeerFile) -> Result<Vec<Incarnation>, OpenError> {
         let mut list = Vec::new();
         if let Some(bytes) = file.read_bytes(FILE, (FRONT_BYTES + INCARNATIONS_MAX * INCARNATION_BYTES) as u64)? {
             let damaged = || OpenError::Corrupt(format!("{} is corrupt", file.path(FILE).display()));
@@ -76,12 +94,7 @@ impl Incarnations {
             }
             list = known;
         }
-        // A clock that was set back must not make a new incarnation look old.
-        let after = list.last().map_or(1, |last: &Incarnation| last.incarnation + 1);
-        list.push(Incarnation { incarnation: incarnation.max(after), began_at: place });
-        list.drain(..list.len().saturating_sub(INCARNATIONS_MAX));
-        file.write(FILE, &encode(false, &list))?;
-        Ok(Self { store, list, place: AtomicU64::new(place), file, marking: Mutex::new(()) })
+        Ok(list)
     }
 
     /// The current incarnation.

@@ -1,0 +1,94 @@
+//! The commands that operate a running host through its admin socket.
+
+use crate::text::{Out, cell};
+use crate::{Outcome, report};
+use clap::{ArgGroup, Args, Subcommand};
+use longboat::{AdminClient, AdminError};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// How much longer than a request's own timeout to wait for the host's answer.
+const GRACE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Live {
+    /// Show the state of a running host.
+    Status(Running),
+    /// Transfer the leadership of a group. The host must have a replica of it.
+    #[command(group(ArgGroup::new("target").required(true)))]
+    Transfer {
+        /// The group's ID.
+        group: u64,
+        /// The voter that is to lead.
+        #[arg(long, value_name = "REPLICA", group = "target")]
+        to: Option<u64>,
+        /// The host whose voter is to lead.
+        #[arg(long, value_name = "HOST", group = "target")]
+        to_host: Option<u64>,
+        #[command(flatten)]
+        host: Running,
+    },
+    /// Manage a rolling upgrade.
+    #[command(subcommand)]
+    Upgrade(Upgrade),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Upgrade {
+    /// End a rolling upgrade. Afterwards no host can be rolled back to an older build.
+    ///
+    /// Run this on one host. It changes nothing unless all known hosts are connected and upgraded.
+    Finalize(Running),
+}
+
+/// Identifies a running host.
+#[derive(Debug, Args)]
+pub(crate) struct Running {
+    /// The host's data directory, which contains its admin socket.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// How long to wait, up to 1h.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = crate::time_within(1, 3_600_000))]
+    timeout: Duration,
+    /// Print JSON, one object per line.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Running {
+    fn timeout_ms(&self) -> u64 {
+        self.timeout.as_millis() as u64
+    }
+
+    fn request(&self, request: &Value, progress: impl FnMut(Value)) -> Result<Value, AdminError> {
+        let grace = if request.get("timeout_ms").is_some() { GRACE } else { Duration::ZERO };
+        AdminClient::new(&self.data_dir).request(request, self.timeout + grace, progress)
+    }
+
+    /// Sends a request, prints its result as JSON or with `text`, and returns it.
+    fn show(&self, request: &Value, text: impl FnOnce(&mut Out, &Value) -> Outcome<()>) -> Outcome<Value> {
+        let result = self.request(request, drop)?;
+        Out::with(|out| if self.json { out.json(&result) } else { text(out, &result) })?;
+        Ok(result)
+    }
+}
+
+/// Runs a command and returns whether it achieved all that was asked.
+pub(crate) fn run(command: Live) -> Outcome<bool> {
+    match command {
+        Live::Status(host) => host.show(&json!({ "command": "status" }), report::status)?,
+        Live::Transfer { group, to, to_host, host } => {
+            let to = to.map_or_else(|| json!({ "host": to_host }), |replica| json!({ "replica": replica }));
+            let request = json!({ "command": "transfer", "group": group, "to": to, "timeout_ms": host.timeout_ms() });
+            host.show(&request, |out, done| {
+                out.line(format!("group {group}: replica {} leads in term {}", done["leader"], done["term"]))
+            })?
+        }
+        Live::Upgrade(Upgrade::Finalize(host)) => host
+            .show(&json!({ "command": "finalize_upgrade" }), |out, done| {
+                out.line(format!("host {}: upgrade finalized; the other hosts follow", cell(&done["host"])))
+            })?,
+    };
+    Ok(true)
+}

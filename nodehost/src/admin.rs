@@ -1,0 +1,18 @@
+//! The admin socket: a Unix socket in the data directory, through which `longboat` inspects and operates a running host.
+//!
+//! A connection carries one request, a line of JSON. The host sends any number of progress lines, then a result or an
+//! error. To add a command, add a variant in `request` and an arm in `commands`.
+
+mod address;
+mod client;
+mod commands;
+mod request;
+mod server;
+mod status;
+mod wire;
+
+pub use client::{AdminClient, AdminError};
+pub(crate) use server::Server;
+
+/// The socket's name in the data directory.
+pub(crate) const SOCKET_NAME: &str = "admin.sock";

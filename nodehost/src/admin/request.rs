@@ -1,0 +1,58 @@
+//! The requests of the admin socket and their limits. The fuzz target includes this file, so it imports nothing from
+//! this crate.
+
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The size limit of a request, including its newline: room for several paths.
+pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// How long a command may wait for the cluster, in milliseconds: at most an hour.
+pub(crate) type Timeout = Within<1, 3_600_000>;
+
+/// A validated request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum Request {
+    // Serde ignores the unknown fields of a variant without braces.
+    Status {},
+    Transfer { group: u64, to: Target, timeout_ms: Timeout },
+    FinalizeUpgrade {},
+}
+
+/// The member that is to lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Target {
+    Replica(u64),
+    Host(u64),
+}
+
+impl Request {
+    pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
+        serde_json::from_slice(line).map_err(|error| format!("invalid request: {error}"))
+    }
+}
+
+/// A number in an inclusive range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u64")]
+pub(crate) struct Within<const MIN: u64, const MAX: u64>(u64);
+
+impl<const MIN: u64, const MAX: u64> Within<MIN, MAX> {
+    pub(crate) fn millis(self) -> Duration {
+        Duration::from_millis(self.0)
+    }
+}
+
+impl<const MIN: u64, const MAX: u64> TryFrom<u64> for Within<MIN, MAX> {
+    type Error = String;
+
+    fn try_from(number: u64) -> Result<Self, String> {
+        if (MIN..=MAX).contains(&number) {
+            Ok(Self(number))
+        } else {
+            Err(format!("{number} must be from {MIN} to {MAX}"))
+        }
+    }
+}

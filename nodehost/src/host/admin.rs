@@ -1,0 +1,31 @@
+//! Starts the admin socket, and gives it what the public API lacks.
+
+use super::{NodeHost, OpenError};
+use crate::AdminOptions;
+use crate::admin::{SOCKET_NAME, Server};
+use longboat_raft::HostId;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+impl NodeHost {
+    /// Starts the admin socket, if it is enabled. Call this before the handle is cloned.
+    pub(super) fn with_admin(mut self, dir: &Path, options: AdminOptions) -> Result<Self, OpenError> {
+        if options.enabled {
+            let server = Server::start(self.internal_handle(), dir, options);
+            let server = server.map_err(|source| OpenError::Admin { path: dir.join(SOCKET_NAME), source })?;
+            *self.inner.admin.lock() = Some(server);
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn id(&self) -> HostId {
+        self.inner.shared.config.host
+    }
+
+    /// Returns the peers that share groups with this host: the ID, the number of groups and whether it is suspected.
+    pub(crate) fn sharing_peers(&self) -> Vec<(HostId, u64, bool)> {
+        let peers = self.inner.shared.peers.all().into_iter();
+        let peers = peers.map(|p| (p.host, p.shares.load(Ordering::Relaxed), p.suspected.load(Ordering::Relaxed)));
+        peers.filter(|(_, shares, _)| *shares > 0).collect()
+    }
+}
