@@ -20,4 +20,8 @@ mod pages {
     struct Security;
     #[doc = include_str!("troubleshooting.md")]
     struct Troubleshooting;
+    #[doc = include_str!("state-machines.md")]
+    struct StateMachines;
+    #[doc = include_str!("own-storage.md")]
+    struct OwnStorage;
 }

@@ -170,4 +170,22 @@ pub enum CloseError {
         /// The replica.
         replica: ReplicaId,
     },
+    /// A state machine returned an error or panicked when it was closed, now or after an earlier stop that nobody
+    /// waited for. The host itself closed cleanly.
+    #[error("cannot close the state machine of group {group} (replica {replica}): {reason}{}", also(*others))]
+    #[non_exhaustive]
+    MachineCloseFailed {
+        /// The group.
+        group: GroupId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The error or panic message.
+        reason: String,
+        /// The number of later failures. Each is logged and reported as an event.
+        others: usize,
+    },
+}
+
+fn also(others: usize) -> String {
+    if others == 0 { String::new() } else { format!(" (other state machines affected: {others})") }
 }

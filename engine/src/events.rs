@@ -162,6 +162,12 @@ pub enum ReplicaEvent {
         /// The state machine's error.
         reason: String,
     },
+    /// The state machine of a stopped replica returned an error or panicked when it was closed.
+    #[non_exhaustive]
+    MachineCloseFailed {
+        /// The state machine's error.
+        reason: String,
+    },
     /// A state machine call has stalled, and blocks its thread.
     MachineStalled {
         /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If no spare is left,

@@ -8,6 +8,7 @@
 pub mod clock;
 pub mod descriptors;
 pub mod disk;
+pub mod file_system;
 pub mod heap;
 pub mod job;
 mod job_pool;

@@ -1,7 +1,7 @@
 //! Log store configuration.
 
-use crate::OpenError;
 use crate::journal::format::BLOCK;
+use crate::{CustomBackend, OpenError};
 use longboat_raft::HostId;
 use std::path::PathBuf;
 
@@ -92,6 +92,10 @@ pub struct SharedLogConfig {
     pub ballast_bytes: u64,
     /// The key-value store to use.
     pub key_value: KeyValue,
+    /// The application's key-value store, which overrides `key_value`.
+    pub backend: Option<CustomBackend>,
+    /// Whether the store's disk is the application's file system, which RocksDB does not use.
+    pub custom_file_system: bool,
     /// The resources of RocksDB.
     pub rocks_limits: RocksLimits,
     /// The I/O environment of RocksDB; the real file system by default. Set by power loss tests.
@@ -116,11 +120,17 @@ impl SharedLogConfig {
             record_bytes_max: RECORD_BYTES_MAX_DEFAULT,
             ballast_bytes: 0,
             key_value: KeyValue::default(),
+            backend: None,
+            custom_file_system: false,
             rocks_limits: RocksLimits::default(),
             #[cfg(feature = "rocksdb")]
             rocks_env: None,
             seed: None,
         }
+    }
+
+    pub(crate) fn has_custom_storage(&self) -> bool {
+        self.backend.is_some() || self.custom_file_system
     }
 
     pub(crate) fn journal_dir(&self) -> PathBuf {

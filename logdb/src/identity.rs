@@ -17,12 +17,13 @@ const VERSION: u32 = 3;
 const VERSION_FINALIZED: u32 = 4;
 /// The low 32 bits of the ID of a store that was created at feature level 1. An older store's are random.
 const NEW_STORE_TAG: u32 = 0x4C42_0001;
-const FILE: &str = "store";
+pub(crate) const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
 
 /// Names allowed in a directory without an identity: leftovers of an interrupted creation, and file system entries.
-pub(crate) const LEFTOVERS: [&str; 6] = [LOCK, FILE_NEXT, "journal", "kv", crate::space::BALLAST, LOST_AND_FOUND];
+pub(crate) const LEFTOVERS: [&str; 7] =
+    [LOCK, FILE_NEXT, "journal", "kv", crate::space::BALLAST, crate::pairing::MARKER, LOST_AND_FOUND];
 /// The file that the real disk locks for its directory.
 pub(crate) const LOCK: &str = "LOCK";
 /// Where file systems put what they repaired. A directory may be the root of one.

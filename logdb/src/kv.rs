@@ -1,4 +1,5 @@
-//! The key-value store behind the journal: its trait and schema, with RocksDB and in-memory implementations.
+//! The key-value store behind the journal: its trait and schema, with RocksDB, in-memory and custom
+//! implementations.
 //!
 //! It holds the journal's state up to a checkpoint and is never ahead of the journal. A crash may lose writes since the
 //! last flush, but what survives is a prefix of whole batches, across both tables.
@@ -12,6 +13,7 @@ use std::ops::Range;
 
 #[cfg(feature = "rocksdb")]
 mod bindings;
+mod custom;
 mod mem;
 #[cfg(feature = "rocksdb")]
 mod rebuild;
@@ -19,6 +21,8 @@ mod rebuild;
 mod rocks;
 #[cfg(feature = "rocksdb")]
 mod salvage;
+pub(crate) use custom::CustomKv;
+pub use custom::{CustomBackend, LogBackend};
 pub(crate) use mem::MemKv;
 #[cfg(feature = "rocksdb")]
 pub(crate) use rebuild::{RebuildingKv, open_read_only};
@@ -135,6 +139,8 @@ pub(crate) trait Kv: Send + Sync + std::fmt::Debug {
 
 /// The store id, so that another host's key-value store is noticed.
 pub(crate) const KEY_IDENTITY: &[u8] = b"\0identity";
+/// Present once a store with custom storage has been opened: its rows are no leftovers of an interrupted creation.
+pub(crate) const KEY_CREATED: &[u8] = b"\0created";
 /// The key of the [`Checkpoint`].
 pub(crate) const KEY_CHECKPOINT: &[u8] = b"\0settled";
 /// The journal position that the key-value store reflects, and where replay starts.

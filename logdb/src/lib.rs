@@ -23,6 +23,7 @@ mod identity;
 mod index;
 mod journal;
 mod kv;
+mod pairing;
 mod plants;
 mod reader;
 mod recovery;
@@ -37,6 +38,7 @@ pub use config::{
     SharedLogConfig,
 };
 pub use identity::{finalize, is_finalized, is_new_store};
+pub use kv::{CustomBackend, LogBackend};
 pub use plants::PLANTS;
 pub use store::SharedLog;
 #[cfg(feature = "rocksdb")]
@@ -220,6 +222,15 @@ pub enum OpenError {
     /// The key-value store failed.
     #[error("key-value store failed: {0}")]
     KeyValue(String),
+    /// The store's data is in another file system or log back end than the configured one.
+    #[error("storage mismatch in {}: {reason}; use the file system and log back end that hold its data", dir.display())]
+    #[non_exhaustive]
+    StorageMismatch {
+        /// The data directory.
+        dir: std::path::PathBuf,
+        /// What does not match.
+        reason: &'static str,
+    },
 }
 
 /// An error reading log entries.

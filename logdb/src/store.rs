@@ -13,17 +13,19 @@ use crate::journal::pool::{Countdown, FilePool, Files};
 use crate::journal::prealloc;
 use crate::journal::segment::{LostBlocks, SegmentFile};
 use crate::journal::writer::{Active, ResumePoint, Writer, open_active};
-use crate::kv::{Checkpoint, KEY_CHECKPOINT, KEY_CHECKPOINTING, KEY_IDENTITY, Kv, KvBatch, MemKv, Table, group_of_key};
+use crate::kv::{
+    Checkpoint, CustomKv, KEY_CHECKPOINT, KEY_CHECKPOINTING, KEY_IDENTITY, Kv, KvBatch, MemKv, Table, group_of_key,
+};
 use crate::reader::SharedReader;
 use crate::recovery::{self, LastWritten, Owner, Replayed};
 use crate::shared::{Pins, Shared};
 use crate::space::Space;
 use crate::{
     KeyValue, LogDb, LogError, LogReader, LogStats, OpenError, Opened, Progress, Seq, SharedLogConfig, Update,
-    checkpoint,
+    checkpoint, pairing,
 };
 use longboat_io::descriptors::DescriptorReserve;
-use longboat_io::{DiskFile, DiskLock, Job, SharedDisk};
+use longboat_io::{DiskFile, DiskLock, Job, RealDisk, SharedDisk};
 use longboat_raft::{GroupId, StoreId, plant};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
@@ -53,6 +55,7 @@ impl SharedLog {
         let mut locks = vec![lock(&disk, dir)?];
         let (store, kv) = match identity::read(&disk, dir, config.host_id)? {
             Some((store, _)) => {
+                pairing::check_backend(&disk, &config)?;
                 lock_journal(&disk, &config, &mut locks)?;
                 Space::new(Arc::clone(&disk), &config).prepare_open();
                 (store, open_kv(&disk, &config)?)
@@ -61,11 +64,15 @@ impl SharedLog {
         };
         let rows_of = kv.get(Table::State, KEY_IDENTITY)?;
         if rows_of.as_deref() != Some(&store.0.to_le_bytes()[..]) {
+            if config.has_custom_storage() {
+                return Err(pairing::mismatch(&config, "the log back end is empty or belongs to another store"));
+            }
             return Err(OpenError::Corrupt(format!(
                 "the key-value store in {} belongs to another store",
                 dir.display()
             )));
         }
+        pairing::complete(&config, &*kv)?;
         recover_store(disk, &config, ids, store, kv, locks)
     }
 
@@ -199,6 +206,9 @@ fn lock_journal(
 }
 
 fn open_kv(disk: &SharedDisk, config: &SharedLogConfig) -> Result<Box<dyn Kv>, OpenError> {
+    if let Some(backend) = &config.backend {
+        return Ok(Box::new(CustomKv::open(backend.clone())?));
+    }
     let dir = config.data_dir.join("kv");
     Ok(match config.key_value {
         #[cfg(feature = "rocksdb")]
@@ -217,8 +227,11 @@ fn create(
     locks: &mut Vec<Box<dyn DiskLock>>,
 ) -> Result<(StoreId, Box<dyn Kv>), OpenError> {
     let (dir, journal) = (&config.data_dir, config.journal_dir());
+    pairing::check_not_hidden(config)?;
     for name in disk.list(dir)? {
-        if !recovery::is_system_file(&name) && !identity::LEFTOVERS.iter().any(|l| Path::new(l) == name) {
+        let is_backend = config.backend.is_some() && name == Path::new(pairing::BACKEND_DIR);
+        if !is_backend && !recovery::is_system_file(&name) && !identity::LEFTOVERS.iter().any(|l| Path::new(l) == name)
+        {
             return Err(OpenError::Format(format!(
                 "{} contains {} but no log store; use an empty directory",
                 dir.display(),
@@ -235,6 +248,7 @@ fn create(
         )));
     }
     let kv = open_kv(disk, config)?;
+    pairing::begin(disk, config, &*kv)?;
     let mut rows = 0;
     kv.scan(Table::State, &[], &mut |key, _| {
         rows += usize::from(group_of_key(key).is_some());
@@ -256,6 +270,10 @@ fn create(
     create_journal(disk, config, SegmentHeader { store, host: config.host_id, use_number, use_id, first_seq: 1 })?;
     sync_path(disk, &journal)?;
     sync_path(disk, dir)?;
+    if config.custom_file_system && config.backend.is_none() {
+        // RocksDB's directory is on the real disk.
+        sync_path(&(Arc::new(RealDisk) as SharedDisk), dir)?;
+    }
     identity::write(disk, dir, config.host_id, store)?;
     tracing::info!(dir = %dir.display(), %store, "created a log store");
     Ok((store, kv))

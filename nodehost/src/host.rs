@@ -3,9 +3,11 @@
 mod admin;
 mod builder;
 mod close;
+mod close_replica;
 mod metrics;
 mod status;
 mod stopping;
+mod storage;
 mod tls;
 
 pub use builder::NodeHostBuilder;
@@ -207,14 +209,19 @@ impl NodeHost {
     }
 
     /// Opens a host with validated settings.
-    fn assemble(config: NodeHostConfig, options: HostOptions, listeners: Listeners) -> Result<Self, OpenError> {
+    fn assemble(
+        config: NodeHostConfig,
+        options: HostOptions,
+        listeners: Listeners,
+        storage: &storage::Storage,
+    ) -> Result<Self, OpenError> {
         let mut tls = tls::TlsSettings::new(&config);
         let credentials = tls.load(options.tls)?;
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let disk: SharedDisk = Arc::new(RealDisk);
-        let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..config.log() };
+        let disk = storage.disk(&config);
+        let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..storage.log_config(&config) };
         let log = SharedLog::open(disk.clone(), log_config)?;
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
@@ -439,7 +446,8 @@ impl NodeHost {
         self.inner.shared.group(group).ok_or_else(|| self.inner.shared.not_running(group))
     }
 
-    /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop.
+    /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop; see
+    /// [`close_replica`](Self::close_replica) for that.
     ///
     /// # Errors
     /// Returns [`RequestError::NotHere`] if the group is not running on this host.
@@ -588,7 +596,8 @@ impl NodeHost {
     ///
     /// # Errors
     /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is
-    /// closed regardless, but that thread or call may hold the data directory lock until it finishes.
+    /// closed regardless, but that thread or call may hold the data directory lock until it finishes. Also fails with
+    /// [`CloseError::MachineCloseFailed`] if a state machine could not be closed.
     pub fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         self.inner.close(deadline)
     }

@@ -72,12 +72,14 @@
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
+//! | Your own storage | [`FileSystem`], [`LogBackend`] |
 //! | Finding out what is wrong | [`Replica::status`], [`NodeHost::group_summaries`], [`Problem`] |
 //! | Monitoring | [`NodeHost::metrics`], [`Listeners`], [`NodeHost::info`], [`Replica::verify`] |
 
 #![forbid(unsafe_code)]
 
 mod admin;
+mod commit_notice;
 mod config;
 mod config_file;
 mod disk_check;
@@ -99,6 +101,7 @@ mod store_reader;
 pub use admin::{AdminClient, AdminError};
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
+pub use commit_notice::Proposal;
 pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 pub use config_file::{ConfigFile, ConfigFileError};
 pub use disk_check::{DiskReport, check_disk};
@@ -124,7 +127,8 @@ pub use longboat_engine::{
 pub use longboat_engine::{
     Diagnosis, FollowerState, FollowerStatus, GroupSummary, Problem, ReplicaRole, ReplicaStatus,
 };
-pub use longboat_logdb::{LogError, LogStats, OpenError as StoreError, ReadError};
+pub use longboat_io::file_system::{FileHandle, FileSystem, OsFileSystem};
+pub use longboat_logdb::{LogBackend, LogError, LogStats, OpenError as StoreError, ReadError};
 /// Planted bugs, for testing the checkers. Not part of the public API.
 #[cfg(feature = "plant")]
 #[doc(hidden)]

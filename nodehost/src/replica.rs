@@ -183,6 +183,17 @@ impl Replica {
         Arc::clone(&self.shared.membership.lock())
     }
 
+    /// Performs a linearizable read of the membership, on a leader or follower.
+    ///
+    /// Unlike [`Replica::membership`], which may be stale, the answer has every change that completed on any host before
+    /// this call. Like other reads, it needs a quorum and waits until this replica has applied the read index.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::LookupFailed`] on a witness. See also [`Group::read`](crate::Group::read).
+    pub fn read_membership(&self, timeout: Duration) -> Result<Pending<Arc<Membership>>, RequestError> {
+        self.shared.enqueue_membership_read(self.shared.deadline_after(timeout))
+    }
+
     /// Returns the members known to this replica, sorted by replica ID.
     pub fn members(&self) -> Vec<MemberInfo> {
         members::infos(&self.membership())

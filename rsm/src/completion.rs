@@ -9,7 +9,7 @@
 use crate::error::RequestError;
 use crate::measure::Measured;
 use crate::sync::{Condvar, Mutex};
-use longboat_raft::{Time, plant};
+use longboat_raft::{Index, Time, plant};
 use smallvec::SmallVec;
 use std::any::Any;
 use std::fmt;
@@ -177,6 +177,11 @@ pub trait AnyCompletion: Send + Sync + fmt::Debug {
 
     /// When the first request was submitted, if the requests are measured.
     fn submitted(&self) -> Option<Time> {
+        None
+    }
+
+    /// The slots that receive the log indexes of committed entries, if a proposer has asked for them.
+    fn commits(&self) -> Option<&Arc<Completion<Index>>> {
         None
     }
 

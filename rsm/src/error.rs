@@ -201,6 +201,14 @@ pub enum RequestError {
         /// The error or panic message.
         reason: String,
     },
+    /// The state machine returned an error or panicked when it was closed. Its replica has stopped regardless.
+    #[error("cannot close the state machine of replica {replica}: {reason}")]
+    MachineCloseFailed {
+        /// The replica that stopped.
+        replica: ReplicaId,
+        /// The error or panic message.
+        reason: String,
+    },
     /// This replica is not the leader, and the request does not allow forwarding. It was not applied.
     #[error("this replica is not the leader; send the request to the leader")]
     NotLeader {

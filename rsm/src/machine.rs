@@ -95,7 +95,8 @@ pub enum SavePart {
     Done,
 }
 
-/// A cancellation flag that long-running calls such as [`DiskMachine::open`] should poll.
+/// A cancellation flag that long-running calls such as [`DiskMachine::open`] and
+/// [`StateMachine::save_with_stop_signal`] should poll. Once set, it stays set. The default is never set.
 #[derive(Clone, Debug, Default)]
 pub struct StopSignal(Arc<AtomicBool>);
 
@@ -149,6 +150,11 @@ pub trait Lookups: Send + Sync {
 pub trait SaveView: Send {
     /// Writes the next part: about one block, or the remainder. Not called again after [`SavePart::Done`].
     fn write_part(&mut self, out: &mut dyn io::Write) -> Result<SavePart, MachineError>;
+
+    /// Like [`SaveView::write_part`], but may return early once `stop` is set.
+    fn write_part_until(&mut self, out: &mut dyn io::Write, _stop: &StopSignal) -> Result<SavePart, MachineError> {
+        self.write_part(out)
+    }
 
     /// Lists the external files that belong to the state.
     fn files(&mut self, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
@@ -212,6 +218,11 @@ pub trait DynMachine: Send {
     /// See [`StateMachine::save`].
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
+    /// See [`StateMachine::save_with_stop_signal`].
+    fn save_until(&self, out: &mut dyn io::Write, _stop: &StopSignal) -> Result<(), MachineError> {
+        self.save(out)
+    }
+
     /// See [`StateMachine::save_files`].
     fn save_files(&self, _files: &mut SnapshotFiles) -> Result<(), MachineError> {
         Ok(())
@@ -219,6 +230,11 @@ pub trait DynMachine: Send {
 
     /// See [`StateMachine::recover`].
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
+
+    /// See [`StateMachine::recover_with_stop_signal`].
+    fn recover_until(&mut self, input: &mut dyn io::Read, _stop: &StopSignal) -> Result<(), MachineError> {
+        self.recover(input)
+    }
 
     /// See [`StateMachine::recover_files`].
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
@@ -256,6 +272,11 @@ pub trait DynMachine: Send {
     /// Invariant: from [`DynMachine::recover`] until this call the state is partial, so lookups do not see it and
     /// nothing resumes from it. A failed recovery leaves it partial.
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {}
+
+    /// See [`StateMachine::close_state_machine`]. The caller makes this call once, and no other after it.
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        Ok(())
+    }
 }
 
 /// The progress of an on-disk state machine's storage.

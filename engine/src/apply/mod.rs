@@ -6,7 +6,7 @@
 //!   `shared::mailbox::apply_queue` and `shared::host::stalls`).
 //! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
 //!   stream, whose state is obsolete.
-//! - An on-disk state machine's storage is closed after its last task.
+//! - A state machine is closed after its last task.
 //! - A state machine error or panic, or a failed assertion about a replica's tasks, stops only that replica.
 //! - A full snapshot, saved or streamed, holds the state at exactly its index.
 //! - `published.applied` advances only after the state machine has returned, and before any waiter is woken.
@@ -173,7 +173,7 @@ impl ApplyWorker {
                 }
                 ApplyItem::Close => {
                     guard = None;
-                    self.close(shared);
+                    shared.close_machine();
                     false
                 }
             };
@@ -208,15 +208,6 @@ impl ApplyWorker {
 
     fn is_behind(&self, shared: &GroupShared, meta: &SnapshotMeta) -> bool {
         meta.pos.index.0 <= shared.published.applied.load(Ordering::Acquire)
-    }
-
-    /// Ends the use of the state machine. An on-disk one is dropped, so that its storage can be reopened.
-    fn close(&self, shared: &Arc<GroupShared>) {
-        if shared.machine.kind() != MachineKind::OnDisk {
-            return;
-        }
-        shared.release_machine(shared.machine.lock());
-        self.host.workers[shared.worker()].command(Command::StorageClosed(Arc::clone(shared)));
     }
 
     /// Streams a view to a follower, if the state machine is ready and not already streaming. Otherwise the ticket is
@@ -439,6 +430,7 @@ impl ApplyWorker {
         while let Some(items) = self.queue().give_back(self.runner, shared) {
             self.run(shared, items, &mut Round::begin(self.host.clock.now()));
         }
+        shared.resume_close();
         self.host.stalls.returned(&self.host, ReplicaKey::of(shared));
     }
 }

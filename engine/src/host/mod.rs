@@ -115,6 +115,7 @@ impl<L: LogDb> Host<L> {
         let shared = Arc::new(HostShared {
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
+            machine_closes: Default::default(),
             health: Health::default(),
             stores,
             openings,

@@ -410,10 +410,13 @@ impl Starter {
     ///
     /// Returns false if it is not running.
     pub fn stop(&self, group: GroupId) -> bool {
-        let Some(shared) = self.host.group(group) else { return false };
+        self.host.group(group).map(|shared| self.stop_incarnation(shared)).is_some()
+    }
+
+    /// Stops this incarnation of a replica, unless it has stopped already.
+    pub fn stop_incarnation(&self, shared: Arc<GroupShared>) {
         shared.stopping.store(true, Ordering::SeqCst);
         self.host.workers[shared.worker()].command(Command::Stop(shared));
-        true
     }
 }
 

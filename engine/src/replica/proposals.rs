@@ -62,7 +62,7 @@ impl Replica {
         if !extras.waits.is_empty() {
             self.waiting.waits.add(extras.waits);
         }
-        for reads in inbox.reads.take().into_iter().chain(extras.index_reads) {
+        for reads in inbox.reads.take().into_iter().chain(extras.index_reads).chain(extras.membership_reads) {
             self.start_reads(cx, now, reads);
         }
         let snapshot = inbox.snapshot.take();
@@ -118,11 +118,11 @@ impl Replica {
         if self.core.is_full() && !chunk.deletes {
             return chunk.fail(&RequestError::Busy);
         }
-        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes } = chunk;
+        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies } = chunk;
         let count = builder.count() as u32;
         match self.core.propose(now, builder, self.origin, options) {
             Ok(proposed) => {
-                let ticket = Ticket { results: completion, first_sequence, count, deadlines };
+                let ticket = Ticket { results: completion, first_sequence, count, deadlines, notifies };
                 match proposed {
                     Proposed::Appended { term, first, .. } => self.tracker.appended(ticket, term, first),
                     Proposed::Forwarded { .. } => {
@@ -132,8 +132,16 @@ impl Replica {
                 }
             }
             Err(refused) => {
-                let chunk =
-                    Chunk { builder: *refused.chunk, completion, first_sequence, deadlines, options, closed, deletes };
+                let chunk = Chunk {
+                    builder: *refused.chunk,
+                    completion,
+                    first_sequence,
+                    deadlines,
+                    options,
+                    closed,
+                    deletes,
+                    notifies,
+                };
                 match refusal_of(refused.reason, self.core.leader()) {
                     // Retried when a leader is known or the transfer ends.
                     Refusal::Later => self.waiting.parked.push_back(chunk),

@@ -27,9 +27,21 @@ pub struct Ticket {
     pub count: u32,
     /// The clients' deadlines.
     pub deadlines: Deadlines,
+    /// Whether `results` has slots for commit notices.
+    pub notifies: bool,
 }
 
 impl Ticket {
+    /// Sends the commit notices of `run`, whose first entry has `first_slot`, and returns its waiter.
+    fn committed(&self, first_slot: u32, run: &Run) -> Waiter {
+        if self.notifies
+            && let Some(commits) = self.results.commits()
+        {
+            commits.complete(first_slot, (0..run.count()).map(|nth| Ok(Index(run.first().0 + nth as u64))));
+        }
+        Waiter { results: Arc::clone(&self.results), first_slot }
+    }
+
     /// Resolves the entries from `from` on with an error.
     fn fail(&self, from: u32, error: &RequestError) {
         self.results.fail(from, self.count - from, error);
@@ -267,7 +279,7 @@ impl Tracker {
                     front.last()
                 );
                 let first_slot = (run.first().0 - front.first.0) as u32;
-                let waiter = Waiter { results: Arc::clone(&front.ticket.results), first_slot };
+                let waiter = front.ticket.committed(first_slot, run);
                 let deadlines = front.ticket.deadlines.clone();
                 front.next_slot = first_slot + run.count() as u32;
                 if run.last() == front.last() {
@@ -292,7 +304,7 @@ impl Tracker {
         let at = self.find_forwarded(sequence).ok()?;
         let f = &mut self.forwarded[at];
         let first_slot = (sequence - f.ticket.first_sequence) as u32;
-        let waiter = Waiter { results: Arc::clone(&f.ticket.results), first_slot };
+        let waiter = f.ticket.committed(first_slot, run);
         let deadlines = f.ticket.deadlines.clone();
         f.next_slot = first_slot + run.count() as u32;
         f.open = f.open.saturating_sub(run.count() as u32);
@@ -408,7 +420,7 @@ mod tests {
         let results = Completion::new();
         let mut deadlines = Deadlines::default();
         deadlines.note(0, Time(at));
-        (Ticket { results: results.clone(), first_sequence, count, deadlines }, results)
+        (Ticket { results: results.clone(), first_sequence, count, deadlines, notifies: false }, results)
     }
 
     fn outcome(results: &Arc<Completion<u32>>, slot: u32) -> Option<Result<u32, RequestError>> {

@@ -12,6 +12,7 @@ pub(crate) use group::admin::{AdminRequest, Changed, Replacement, Reply, Timeout
 pub(crate) use group::client::{CommandBody, Part, Parts, typed};
 pub(crate) use group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
 pub(crate) use group::machine::MachineHandle;
+pub(crate) use group::machine_close::{MachineUse, MachineUsers};
 pub(crate) use group::queue::{Chunk, Deadlines, Extras, Inbox, ReadChunk};
 pub(crate) use group::snapshot::{NotSaved, SaveOutcome, SaveTask, SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 pub(crate) use group::verify::{CHECKS_MAX, NotCompared, Verdict};
@@ -23,6 +24,7 @@ pub(crate) use host::disk_space::{DiskLevel, DiskSpace};
 pub(crate) use host::fencing::{PeerFile, PeerStores};
 pub(crate) use host::health::Health;
 pub(crate) use host::incarnations::{Incarnations, StorePosition};
+pub(crate) use host::machine_closes::MachineCloses;
 pub(crate) use host::memory::LogMemory;
 pub(crate) use host::metrics::{Counted, Metrics, Operation, RequestTimes};
 pub(crate) use host::peers::{Peer, PeerTable, QuiesceSums, bucket_of, hosts_of};

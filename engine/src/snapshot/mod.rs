@@ -12,7 +12,7 @@ pub(crate) mod send;
 mod space;
 mod window;
 
-use crate::shared::{GroupShared, HeldPermit, HostShared, SavePermits, SendPermits};
+use crate::shared::{GroupShared, HeldPermit, HostShared, MachineUse, SavePermits, SendPermits};
 use crate::snapshot::receive::Receives;
 use crate::snapshot::send::Sends;
 use ahash::{AHashMap, AHashSet};
@@ -95,7 +95,7 @@ impl SnapshotIo {
 
     /// Runs a job that calls the replica's state machine, under the stall watch.
     fn spawn_watched(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) {
-        self.spawner.spawn(self.host.snapshot_stalls.watch(shared, place, job));
+        self.spawner.spawn(self.host.snapshot_stalls.watch(shared, place, MachineUse::during(shared, job)));
     }
 }
 

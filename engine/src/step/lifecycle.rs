@@ -79,6 +79,7 @@ impl StepWorker {
         let shared = &replica.shared;
         // Handles outlive the replica, and must not keep reporting its last leader.
         shared.published.leader.store(0, Ordering::Release);
+        self.host.machine_closes.expect(shared);
         self.cx.apply(shared, smallvec![ApplyItem::Close]);
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica stopped");
     }

@@ -19,7 +19,8 @@ fn a_command_that_a_snapshot_covers_is_not_said_to_be_dropped() {
         let results = Completion::<u32>::new();
         let mut deadlines = Deadlines::default();
         deadlines.note(0, Time(1000));
-        let ticket = Ticket { results: results.clone(), first_sequence: sequence, count: 1, deadlines };
+        let ticket =
+            Ticket { results: results.clone(), first_sequence: sequence, count: 1, deadlines, notifies: false };
         tracker.appended(ticket, Term(term), Index(index));
         Pending::new(results, 0)
     };

@@ -1,7 +1,14 @@
 //! Collects what a host is opened with.
 
+use super::storage::Storage;
 use super::{NodeHost, OpenError};
-use crate::{HostOptions, Listeners, NodeHostConfig, TlsOptions};
+use crate::import::import_into;
+use crate::{
+    FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
+};
+use longboat_logdb::{CustomBackend, SharedLog};
+use longboat_rsm::snapshot::SnapshotStore;
+use std::sync::Arc;
 
 /// Opens a host with options or listeners. Created by [`NodeHost::builder`].
 ///
@@ -22,12 +29,18 @@ pub struct NodeHostBuilder {
     config: NodeHostConfig,
     options: HostOptions,
     listeners: Listeners,
+    storage: Storage,
 }
 
 impl NodeHost {
     /// Returns a builder for a host with default options and no listeners.
     pub fn builder(config: NodeHostConfig) -> NodeHostBuilder {
-        NodeHostBuilder { config, options: HostOptions::default(), listeners: Listeners::default() }
+        NodeHostBuilder {
+            config,
+            options: HostOptions::default(),
+            listeners: Listeners::default(),
+            storage: Storage::default(),
+        }
     }
 }
 
@@ -48,6 +61,39 @@ impl NodeHostBuilder {
         Self { listeners, ..self }
     }
 
+    /// Keeps the data and journal directories on `file_system`. Always open the host with the same one.
+    ///
+    /// RocksDB does not use it, and creates `kv` in the data directory on the operating system's file system unless a
+    /// [`log_backend`](Self::log_backend) is set. Paths outside the two directories, such as those of exports, backups and
+    /// TLS files, also bypass it.
+    pub fn file_system(mut self, file_system: Arc<dyn FileSystem>) -> Self {
+        self.storage.file_system = Some(file_system);
+        self
+    }
+
+    /// Keeps the log store's checkpoints in `backend` instead of RocksDB. The journal stays on the file system.
+    ///
+    /// A new host needs an empty back end, and must be opened with the same data from then on. Otherwise `open` fails
+    /// with [`StoreError::StorageMismatch`](crate::StoreError::StorageMismatch). The back end's own files belong outside
+    /// the data directory, or in its subdirectory `backend`.
+    pub fn log_backend(mut self, backend: Arc<dyn LogBackend>) -> Self {
+        self.storage.backend = Some(CustomBackend(backend));
+        self
+    }
+
+    /// Runs [`import_snapshots`](crate::import_snapshots) on this builder's file system and log back end, while the host
+    /// is closed. Creates the store if there is none, even if an import is then rejected.
+    ///
+    /// # Errors
+    /// See [`import_snapshots`](crate::import_snapshots).
+    pub fn import_snapshots(&self, imports: impl IntoIterator<Item = Import>) -> Result<Vec<Imported>, ImportError> {
+        self.config.validate()?;
+        let disk = self.storage.disk(&self.config);
+        let opened = SharedLog::open(Arc::clone(&disk), self.storage.log_config(&self.config))?;
+        let snapshots = SnapshotStore::new(Arc::clone(&disk), self.config.data_dir.join("snapshots"));
+        import_into(opened, &snapshots, &disk, self.config.host_id, imports)
+    }
+
     /// Opens the host like [`NodeHost::open`].
     ///
     /// # Errors
@@ -57,6 +103,8 @@ impl NodeHostBuilder {
         self.options.validate()?;
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
-        NodeHost::assemble(self.config, self.options, self.listeners)?.with_metrics(metrics)?.with_admin(&dir, admin)
+        NodeHost::assemble(self.config, self.options, self.listeners, &self.storage)?
+            .with_metrics(metrics)?
+            .with_admin(&dir, admin)
     }
 }

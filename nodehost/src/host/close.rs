@@ -37,6 +37,7 @@ impl Inner {
         let closed = closed.and_then(|()| self.machines_returned());
         let closed = closed.and(self.drop_jobs());
         let closed = closed.and(starter.map_or(Ok(()), |starter| drop_last(starter, deadline)));
+        let closed = closed.and(self.close_machines(deadline));
         self.shared.release_replicas();
         self.shared.close_mailboxes();
         let metrics_listener = self.metrics_listener.lock().take();

@@ -3,7 +3,7 @@
 //! Invariant: a batch's view is published before its results are delivered, so clients read their own writes.
 
 use super::apply::{Applier, Applies, Commands};
-use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView};
+use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::error::RequestError;
@@ -70,6 +70,18 @@ pub trait ConcurrentMachine: Send + 'static {
     /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save(view: &Self::View, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
+    /// See [`StateMachine::save_with_stop_signal`](super::StateMachine::save_with_stop_signal).
+    ///
+    /// # Errors
+    /// As [`ConcurrentMachine::save`].
+    fn save_with_stop_signal(
+        view: &Self::View,
+        out: &mut dyn io::Write,
+        _stop: &StopSignal,
+    ) -> Result<(), MachineError> {
+        Self::save(view, out)
+    }
+
     /// Lists external files to copy into the snapshot. They must not change while the view exists.
     ///
     /// # Errors
@@ -84,6 +96,14 @@ pub trait ConcurrentMachine: Send + 'static {
     /// # Errors
     /// An error stops this replica, unless it is caused by a corrupt snapshot: then another snapshot is tried.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
+
+    /// See [`StateMachine::recover_with_stop_signal`](super::StateMachine::recover_with_stop_signal).
+    ///
+    /// # Errors
+    /// As [`ConcurrentMachine::recover`].
+    fn recover_with_stop_signal(&mut self, input: &mut dyn io::Read, _stop: &StopSignal) -> Result<(), MachineError> {
+        self.recover(input)
+    }
 
     /// See [`StateMachine::recover_files`](super::StateMachine::recover_files).
     ///
@@ -101,6 +121,15 @@ pub trait ConcurrentMachine: Send + 'static {
     /// See [`StateMachine::session_results`](super::StateMachine::session_results).
     fn session_results() -> Option<OutputCodec<Self::Output>> {
         None
+    }
+
+    /// See [`StateMachine::close_state_machine`](super::StateMachine::close_state_machine). No lookup or save is
+    /// running. The last view is dropped later, with the state machine.
+    ///
+    /// # Errors
+    /// An error is reported, and the replica stops regardless.
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        Ok(())
     }
 }
 
@@ -223,7 +252,11 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
-        self.machine.0.recover(input)
+        self.recover_until(input, &StopSignal::default())
+    }
+
+    fn recover_until(&mut self, input: &mut dyn io::Read, stop: &StopSignal) -> Result<(), MachineError> {
+        self.machine.0.recover_with_stop_signal(input, stop)
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
@@ -237,13 +270,21 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
     fn state_hash(&self) -> Option<u64> {
         self.applier.state_hash(self.machine.0.state_hash())
     }
+
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        self.machine.0.close_state_machine()
+    }
 }
 
 struct ConcurrentSave<M: ConcurrentMachine>(Arc<M::View>);
 
 impl<M: ConcurrentMachine> SaveView for ConcurrentSave<M> {
     fn write_part(&mut self, out: &mut dyn io::Write) -> Result<SavePart, MachineError> {
-        M::save(&self.0, out)?;
+        self.write_part_until(out, &StopSignal::default())
+    }
+
+    fn write_part_until(&mut self, out: &mut dyn io::Write, stop: &StopSignal) -> Result<SavePart, MachineError> {
+        M::save_with_stop_signal(&self.0, out, stop)?;
         Ok(SavePart::Done)
     }
 

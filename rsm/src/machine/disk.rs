@@ -98,6 +98,22 @@ pub trait DiskMachine: Send + 'static {
     /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save_part(view: &mut Self::View, out: &mut dyn io::Write) -> Result<SavePart, MachineError>;
 
+    /// Writes a part like [`DiskMachine::save_part`], which the default implementation calls. The engine calls only this
+    /// method.
+    ///
+    /// Override it if a part can take long to produce. `stop` is set when the export is aborted, the view is obsolete or
+    /// the replica stops. Return early then, with any result: the partial snapshot is discarded.
+    ///
+    /// # Errors
+    /// As [`DiskMachine::save_part`].
+    fn save_part_with_stop_signal(
+        view: &mut Self::View,
+        out: &mut dyn io::Write,
+        _stop: &StopSignal,
+    ) -> Result<SavePart, MachineError> {
+        Self::save_part(view, out)
+    }
+
     /// Durably replaces the whole state with one written by [`DiskMachine::save_part`], possibly on another host.
     ///
     /// If this is interrupted, [`DiskMachine::open`] must find the old state, the new state, or an empty state at index
@@ -107,9 +123,27 @@ pub trait DiskMachine: Send + 'static {
     /// Any other error stops this replica.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
 
+    /// See [`StateMachine::recover_with_stop_signal`](super::StateMachine::recover_with_stop_signal). An early return
+    /// must leave the storage as an interrupted [`DiskMachine::recover`] would.
+    ///
+    /// # Errors
+    /// As [`DiskMachine::recover`].
+    fn recover_with_stop_signal(&mut self, input: &mut dyn io::Read, _stop: &StopSignal) -> Result<(), MachineError> {
+        self.recover(input)
+    }
+
     /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
     fn state_hash(&self) -> Option<u64> {
         None
+    }
+
+    /// Closes the storage. Called exactly once if [`DiskMachine::open`] succeeded, after all readers and views have been
+    /// dropped. See [`StateMachine::close_state_machine`](super::StateMachine::close_state_machine).
+    ///
+    /// # Errors
+    /// An error is reported, and the replica stops regardless.
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        Ok(())
     }
 }
 
@@ -248,10 +282,14 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        self.recover_until(input, &StopSignal::default())
+    }
+
+    fn recover_until(&mut self, input: &mut dyn io::Read, stop: &StopSignal) -> Result<(), MachineError> {
         self.check_open()?;
         self.state = StorageState::default();
         self.half_recovered = true;
-        self.machine.0.recover(input)
+        self.machine.0.recover_with_stop_signal(input, stop)
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -301,13 +339,21 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         self.half_recovered = false;
         self.publish_reader();
     }
+
+    /// Drops the reader first, so that remaining lookup handles do not prevent the storage from being reopened.
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        let reader = self.reader.0.write().take();
+        drop(reader);
+        if std::mem::take(&mut self.opened) { self.machine.0.close_state_machine() } else { Ok(()) }
+    }
 }
 
 impl<M: DiskMachine> Drop for TypedDisk<M> {
-    /// Drops the reader, so that remaining lookup handles do not prevent the storage from being reopened.
+    /// Closes storage that was opened for a start that then failed.
     fn drop(&mut self) {
-        let reader = self.reader.0.write().take();
-        drop(reader);
+        if let Err(error) = self.close_state_machine() {
+            tracing::error!(%error, "cannot close the state machine of a replica that did not start");
+        }
     }
 }
 
@@ -315,6 +361,10 @@ struct DiskSave<M: DiskMachine>(M::View);
 
 impl<M: DiskMachine> SaveView for DiskSave<M> {
     fn write_part(&mut self, out: &mut dyn io::Write) -> Result<SavePart, MachineError> {
-        M::save_part(&mut self.0, out)
+        self.write_part_until(out, &StopSignal::default())
+    }
+
+    fn write_part_until(&mut self, out: &mut dyn io::Write, stop: &StopSignal) -> Result<SavePart, MachineError> {
+        M::save_part_with_stop_signal(&mut self.0, out, stop)
     }
 }

@@ -1,7 +1,7 @@
 //! In-memory state machines with exclusive access: one call at a time.
 
 use super::apply::{Applier, Applies, Commands};
-use super::{DynMachine, Machine, MachineError, MachineKind};
+use super::{DynMachine, Machine, MachineError, MachineKind, StopSignal};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::error::RequestError;
@@ -66,6 +66,17 @@ pub trait StateMachine: Send + 'static {
     /// Propagate errors from `out`: they are also how a save is cancelled.
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError>;
 
+    /// Saves like [`StateMachine::save`], which the default implementation calls. The engine calls only this method.
+    ///
+    /// Override it if a save can run for long without writing to `out`. `stop` is set when the snapshot is aborted or
+    /// the replica stops. Return early then, with any result: the partial snapshot is discarded.
+    ///
+    /// # Errors
+    /// As [`StateMachine::save`].
+    fn save_with_stop_signal(&self, out: &mut dyn io::Write, _stop: &StopSignal) -> Result<(), MachineError> {
+        self.save(out)
+    }
+
     /// Lists external files to copy into the snapshot. Called after [`StateMachine::save`]. The files must not change
     /// until the next call of this method.
     ///
@@ -83,6 +94,18 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// An error stops this replica, unless it is caused by a corrupt snapshot: then another snapshot is tried.
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError>;
+
+    /// Recovers like [`StateMachine::recover`], which the default implementation calls. The engine calls only this
+    /// method.
+    ///
+    /// Override it if a recovery can run for long without reading from `input`. `stop` is set when the replica stops.
+    /// Return early then, with any result: the state machine is closed without further use.
+    ///
+    /// # Errors
+    /// As [`StateMachine::recover`].
+    fn recover_with_stop_signal(&mut self, input: &mut dyn io::Read, _stop: &StopSignal) -> Result<(), MachineError> {
+        self.recover(input)
+    }
 
     /// Receives the snapshot's external files, after [`StateMachine::recover`]. Rename the files that you want to keep;
     /// the rest are deleted when this returns.
@@ -105,6 +128,17 @@ pub trait StateMachine: Send + 'static {
     /// sessions.
     fn session_results() -> Option<OutputCodec<Self::Output>> {
         None
+    }
+
+    /// Releases the state machine's resources, where a destructor could not report a failure.
+    ///
+    /// Called exactly once when the replica has stopped for any reason, after every other call has returned. The state
+    /// may be partial, after a failed call or an interrupted recovery.
+    ///
+    /// # Errors
+    /// An error or panic is reported as an event, and to the caller of `NodeHost::close_replica` or `NodeHost::close`.
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        Ok(())
     }
 }
 
@@ -186,7 +220,11 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {
-        self.machine.save(out)
+        self.save_until(out, &StopSignal::default())
+    }
+
+    fn save_until(&self, out: &mut dyn io::Write, stop: &StopSignal) -> Result<(), MachineError> {
+        self.machine.save_with_stop_signal(out, stop)
     }
 
     fn save_files(&self, files: &mut SnapshotFiles) -> Result<(), MachineError> {
@@ -194,8 +232,12 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        self.recover_until(input, &StopSignal::default())
+    }
+
+    fn recover_until(&mut self, input: &mut dyn io::Read, stop: &StopSignal) -> Result<(), MachineError> {
         self.half_recovered = true;
-        self.machine.recover(input)
+        self.machine.recover_with_stop_signal(input, stop)
     }
 
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
@@ -208,5 +250,9 @@ impl<S: StateMachine> DynMachine for Typed<S> {
 
     fn state_hash(&self) -> Option<u64> {
         self.applier.state_hash(self.machine.state_hash())
+    }
+
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        self.machine.close_state_machine()
     }
 }

@@ -5,7 +5,7 @@ use super::error::SnapshotError;
 use super::format::SnapshotHeader;
 use super::jobs::{Watched, run_user_code};
 use super::transfer::{Chunk, TransferKey};
-use crate::machine::{SavePart, SaveView};
+use crate::machine::{SavePart, SaveView, StopSignal};
 use bytes::BytesMut;
 use longboat_io::Progress;
 use std::io;
@@ -105,9 +105,10 @@ impl LiveSnapshot {
         }
         let Self { view, encoder, made, stop, progress, .. } = self;
         let mut part = SavePart::Done;
+        let signal = StopSignal::new(Arc::clone(stop));
         let mut blocks = Blocks { encoder, made, stop };
         let written = run_user_code(progress, || {
-            part = view.write_part(&mut Watched { inner: &mut blocks, progress })?;
+            part = view.write_part_until(&mut Watched { inner: &mut blocks, progress }, &signal)?;
             Ok(())
         });
         if self.stop.load(Ordering::Relaxed) {

@@ -9,7 +9,7 @@ use super::jobs::{Outcome, Report, SharedMachine, Watched, run_user_code};
 use super::reader::SnapshotReader;
 use super::store::SnapshotStore;
 use crate::files::{RecoveredFile, RecoveredFiles};
-use crate::machine::{DynMachine, MachineError, MachineKind};
+use crate::machine::{DynMachine, MachineError, MachineKind, StopSignal};
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{GroupId, Index, ReplicaId, SnapshotMeta};
 use std::fmt;
@@ -178,7 +178,7 @@ impl RecoverJob {
         let mut watched = Watched { inner: &mut *reader, progress: &self.progress };
         let recovered = run_user_code(&self.progress, || {
             machine.restore_sessions(&sessions)?;
-            machine.recover(&mut watched)
+            machine.recover_until(&mut watched, &StopSignal::new(Arc::clone(&self.stop)))
         });
         self.check_stop()?;
         // Report corruption as such; the state machine only saw an I/O error.

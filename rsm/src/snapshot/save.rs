@@ -10,7 +10,7 @@ use super::publish::Publication;
 use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
 use crate::files::SnapshotFiles;
-use crate::machine::{DynMachine, MachineError, SavePart, SaveView};
+use crate::machine::{DynMachine, MachineError, SavePart, SaveView, StopSignal};
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, ReplicaId, SnapshotMeta, plant};
 use std::fmt;
@@ -162,17 +162,17 @@ impl SaveJob {
     fn write(&mut self, writer: &mut SnapshotWriter) -> Result<SavePart, SnapshotError> {
         let (mut part, mut files) = (SavePart::Done, SnapshotFiles::default());
         let index = self.header.meta.pos.index;
-        let progress = &*self.progress;
+        let (progress, stop) = (&*self.progress, StopSignal::new(Arc::clone(&self.stop)));
         let mut watched = Watched { inner: &mut *writer, progress };
         let saved = run_user_code(progress, || match &mut self.prepared.source {
             Source::Locked(machine) => {
                 let machine = machine.lock();
-                machine.save(&mut watched)?;
-                machine.save_files(&mut files)
+                machine.save_until(&mut watched, &stop)?;
+                if stop.is_set() { Ok(()) } else { machine.save_files(&mut files) }
             }
             Source::View(view) => {
-                part = view.write_part(&mut watched)?;
-                if part == SavePart::Done { view.files(&mut files) } else { Ok(()) }
+                part = view.write_part_until(&mut watched, &stop)?;
+                if part == SavePart::Done && !stop.is_set() { view.files(&mut files) } else { Ok(()) }
             }
             Source::Durable(machine) => make_durable(&mut **machine.lock(), index),
             Source::Nothing => Ok(()),

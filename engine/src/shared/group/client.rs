@@ -93,7 +93,25 @@ impl GroupShared {
     ) -> Result<Parts<S::Output>, RequestError> {
         self.check_open()?;
         self.check_takes_commands()?;
-        self.enqueue_admitted::<S>(commands, options, times.into(), false)
+        self.enqueue_admitted::<S>(commands, options, times.into(), false, |_| ())
+    }
+
+    /// Like [`GroupShared::enqueue`] for one command. Also returns its commit notice.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue`].
+    pub fn enqueue_with_notice<S: Machine>(
+        &self,
+        command: S::Command,
+        options: ProposeOptions,
+        times: impl Into<RequestTimes>,
+    ) -> Result<(Part<S::Output>, Pending<Index>), RequestError> {
+        self.check_open()?;
+        self.check_takes_commands()?;
+        let mut notice = None;
+        let added = |inbox: &mut Inbox| notice = Some(inbox.notice_of_last());
+        let mut parts = self.enqueue_admitted::<S>(std::iter::once(command), options, times.into(), false, added)?;
+        Ok(parts.pop().zip(notice).expect("one command was added"))
     }
 
     /// Like [`GroupShared::enqueue`], for commands that may use the upper half of the disk reserve.
@@ -110,15 +128,17 @@ impl GroupShared {
             return Err(RequestError::Busy);
         }
         self.host.budgets.disk().refuses_deletions().map_or(Ok(()), Err)?;
-        self.enqueue_admitted::<S>(commands, ProposeOptions::default(), times.into(), true)
+        self.enqueue_admitted::<S>(commands, ProposeOptions::default(), times.into(), true, |_| ())
     }
 
+    /// Calls `on_added` after the last command, while the queue is still locked.
     fn enqueue_admitted<S: Machine>(
         &self,
         commands: impl ExactSizeIterator<Item = S::Command>,
         options: ProposeOptions,
         times: RequestTimes,
         deletes: bool,
+        on_added: impl FnOnce(&mut Inbox),
     ) -> Result<Parts<S::Output>, RequestError> {
         let mut parts = Parts::new();
         let mut commands = commands;
@@ -154,6 +174,7 @@ impl GroupShared {
             if deletes {
                 inbox.chunks[mark.chunks..].iter_mut().for_each(|chunk| (chunk.closed, chunk.deletes) = (true, true));
             }
+            on_added(inbox);
         }
         if !parts.is_empty() {
             self.notify_worker();
@@ -199,6 +220,7 @@ impl GroupShared {
                 options: ProposeOptions::default(),
                 closed: true,
                 deletes: false,
+                notifies: false,
             });
             inbox.entries += 1;
             self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -310,6 +332,7 @@ impl GroupShared {
             options,
             closed: false,
             deletes: false,
+            notifies: false,
         });
     }
 
@@ -442,7 +465,7 @@ impl GroupShared {
         })
     }
 
-    fn enqueue_extra<T>(&self, add: impl FnOnce(&mut Extras) -> T) -> Result<T, RequestError> {
+    pub(super) fn enqueue_extra<T>(&self, add: impl FnOnce(&mut Extras) -> T) -> Result<T, RequestError> {
         self.check_open()?;
         let pending = {
             let mut slot = self.inbox.lock();

@@ -1,7 +1,7 @@
 //! The handle through which threads share a replica's state machine, and the isolation of its failures.
 
 use crate::events::ReplicaEvent;
-use crate::shared::{GroupShared, reason};
+use crate::shared::{GroupShared, MachineUse, reason};
 use crate::util::BatchSize;
 use longboat_raft::Index;
 use longboat_raft::prefetch::{prefetch, prefetch_range};
@@ -96,7 +96,11 @@ impl GroupShared {
     /// the reads.
     pub fn lookup(&self, machine: Option<&dyn DynMachine>, reads: Box<dyn AnyReads>) {
         self.guarded(reads, |reads| match (&self.machine.lookups, machine) {
-            (Some(lookups), _) => lookups.lookup(reads),
+            (Some(lookups), Some(_)) => lookups.lookup(reads),
+            (Some(lookups), None) => match MachineUse::for_lookup(self) {
+                Some(_use) => lookups.lookup(reads),
+                None => reads.fail(&self.refusal().unwrap_or(RequestError::Stopped)),
+            },
             (None, Some(machine)) => machine.lookup(reads),
             (None, None) => {
                 let machine = self.machine.lock();
@@ -159,6 +163,7 @@ impl GroupShared {
 impl Drop for GroupShared {
     /// Any thread may drop the last handle, and must not see a panic of the state machine's destructor.
     fn drop(&mut self) {
+        self.try_close_machine();
         if Arc::get_mut(&mut self.machine.machine).is_some() {
             self.release_machine(self.machine.lock());
         }

@@ -4,15 +4,18 @@
 
 pub mod admin;
 pub mod client;
+mod commit_notice;
 pub mod log;
 pub mod machine;
+pub(crate) mod machine_close;
+mod membership_read;
 pub mod queue;
 mod sessions;
 pub mod snapshot;
 pub mod verify;
 
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::shared::{HostShared, Inbox, MachineHandle};
+use crate::shared::{HostShared, Inbox, MachineHandle, MachineUsers};
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
@@ -109,6 +112,7 @@ pub struct GroupShared {
     pub witness: bool,
     /// The state machine.
     pub machine: MachineHandle,
+    machine_users: MachineUsers,
     /// Set once the replica is asked to stop or is removed.
     pub stopping: AtomicBool,
     /// The session limit that registrations from this replica carry.
@@ -143,6 +147,8 @@ struct ColdShared {
     recoveries: Vec<Weak<AtomicBool>>,
     /// The last checks, and the hash of the state at each if it has one.
     checks: Vec<(Index, Option<u64>)>,
+    /// Why closing the state machine failed.
+    close_error: Option<String>,
 }
 
 fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
@@ -222,6 +228,7 @@ impl GroupShared {
             membership: Mutex::new(parts.membership),
             witness: parts.witness,
             machine: MachineHandle::new(parts.machine, parts.machine_type),
+            machine_users: MachineUsers::default(),
             stopping: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
             cold: Mutex::new(None),

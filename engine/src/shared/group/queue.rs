@@ -82,6 +82,8 @@ pub struct Chunk {
     pub closed: bool,
     /// Whether it holds deletions, which may use the upper half of the disk reserve.
     pub deletes: bool,
+    /// Whether `completion` has slots for commit notices.
+    pub notifies: bool,
 }
 
 impl Chunk {
@@ -132,6 +134,8 @@ impl ReadChunk {
 pub struct Extras {
     /// Read index requests.
     pub index_reads: Option<ReadChunk>,
+    /// Linearizable membership reads.
+    pub membership_reads: Option<ReadChunk>,
     /// Requests that wait for an applied index.
     pub waits: Vec<(Index, ReadChunk)>,
 }
@@ -139,7 +143,7 @@ pub struct Extras {
 impl Extras {
     /// How many requests there are.
     pub fn len(&self) -> usize {
-        self.index_reads.as_ref().map_or(0, |r| r.reads.len()) + self.waits.len()
+        self.index_reads.iter().chain(&self.membership_reads).map(|r| r.reads.len()).sum::<usize>() + self.waits.len()
     }
 
     /// Whether there are none.
@@ -204,7 +208,7 @@ impl Inbox {
         }
         let extras = self.extras.map(|e| *e).unwrap_or_default();
         let waits = extras.waits.into_iter().map(|w| w.1);
-        for r in self.reads.into_iter().chain(extras.index_reads).chain(waits) {
+        for r in self.reads.into_iter().chain(extras.index_reads).chain(extras.membership_reads).chain(waits) {
             r.reads.fail(error);
         }
         if let Some(request) = self.snapshot {

@@ -3,9 +3,9 @@
 //! Invariant: a table call is alone in a closed chunk, because its result type differs from that of commands.
 
 use crate::config::FIRST_EPOCH;
-use crate::shared::{CommandBody, GroupShared, Part, Parts, RequestTimes};
+use crate::shared::{CommandBody, GroupShared, Inbox, Part, Parts, RequestTimes};
 use bytes::BytesMut;
-use longboat_raft::{ProposeOptions, SessionCall, Time};
+use longboat_raft::{Index, ProposeOptions, SessionCall, Time};
 use longboat_rsm::packed::PackedBatch;
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{Machine, Pending, RequestError, SessionAnswer};
@@ -34,7 +34,33 @@ impl GroupShared {
         command: &S::Command,
         times: impl Into<RequestTimes>,
     ) -> Result<Part<S::Output>, RequestError> {
-        let times = times.into();
+        self.enqueue_session_command::<S>(call, command, times.into(), |_| ())
+    }
+
+    /// Like [`GroupShared::enqueue_in_session`]. Also returns the command's commit notice.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue_in_session`].
+    pub fn enqueue_in_session_with_notice<S: Machine>(
+        &self,
+        call: SessionCall,
+        command: &S::Command,
+        times: impl Into<RequestTimes>,
+    ) -> Result<(Part<S::Output>, Pending<Index>), RequestError> {
+        let mut notice = None;
+        let added = |inbox: &mut Inbox| notice = Some(inbox.notice_of_last());
+        let part = self.enqueue_session_command::<S>(call, command, times.into(), added)?;
+        Ok((part, notice.expect("one command was added")))
+    }
+
+    /// Calls `on_added` while the queue is still locked.
+    fn enqueue_session_command<S: Machine>(
+        &self,
+        call: SessionCall,
+        command: &S::Command,
+        times: RequestTimes,
+        on_added: impl FnOnce(&mut Inbox),
+    ) -> Result<Part<S::Output>, RequestError> {
         self.check_sessions::<S>()?;
         let mut parts = Parts::new();
         let mut packed = PackedBatch::default();
@@ -56,7 +82,7 @@ impl GroupShared {
             };
             let add = AssertUnwindSafe(|| self.add::<S>(inbox, body, Some(call), options, times, &mut parts));
             match std::panic::catch_unwind(add) {
-                Ok(Ok(())) => {}
+                Ok(Ok(())) => on_added(inbox),
                 Ok(Err(error)) => {
                     self.rollback(inbox, &mark);
                     return Err(error);

@@ -7,6 +7,7 @@ pub mod disk_space;
 pub mod fencing;
 pub mod health;
 pub mod incarnations;
+pub(crate) mod machine_closes;
 pub mod memory;
 pub mod metrics;
 pub mod peers;
@@ -23,8 +24,8 @@ use crate::events::{EventQueue, HostEvent};
 use crate::shared::status::links::Links;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
-    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, Metrics, PeerStores, PeerTable, ReplicaRegistry,
-    SnapshotStalls, Stalls, Transfers, WorkerInbox,
+    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, MachineCloses, Metrics, PeerStores, PeerTable,
+    ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
 };
 use crate::util::{Interner, Notifier, ShrinkSignal};
 use longboat_io::Clock;
@@ -51,6 +52,8 @@ pub struct HostShared {
     pub interner: Interner,
     /// The replicas on this host, by lifecycle state.
     pub registry: ReplicaRegistry,
+    /// The state machines of stopping replicas.
+    pub(crate) machine_closes: MachineCloses,
     /// The memory and disk budgets.
     pub budgets: Budgets,
     /// Whether the host has failed or is closing.
@@ -120,13 +123,16 @@ impl HostShared {
     /// Drops the remaining replicas after all threads and jobs have ended, so that this process can reopen their
     /// storage. Exiting threads may leave work undone, and replicas and host form a reference cycle.
     pub fn release_replicas(&self) {
+        if self.close_machines().is_err() {
+            self.machine_closes.abandon();
+        }
         for shared in self.registry.take_running() {
             shared.close(RequestError::Stopped);
             if let Some(inbox) = shared.inbox.take() {
                 inbox.fail(&RequestError::Stopped);
             }
-            // A locked state machine belongs to a stalled thread, and is dropped with it.
-            if let Some(locked) = shared.machine.try_lock() {
+            // A state machine that is still in use is closed and dropped by its last user.
+            if let Some(locked) = shared.machine.try_lock().filter(|_| shared.is_machine_closed()) {
                 shared.release_machine(locked);
             }
         }
