@@ -144,11 +144,15 @@ impl Replica {
             true => view.link.is_idle() || (is_gone && view.link.is_connected()),
             false => view.link.failure().is_none(),
         };
+        let is_unheard = core.last_contact(member).is_none();
+        // A host reports a replica that it never had as stopped, too.
+        let is_new =
+            core.awaits_added(member) || (leads && is_unheard && core.membership().promotions.contains_key(&member));
         Some(if !is_up || self.has_other_origin(member, host) {
             FollowerState::Unreachable
-        } else if is_gone || (view.is_suspected && (!leads || core.last_contact(member).is_some())) {
+        } else if (is_gone || view.is_suspected) && !is_new {
             FollowerState::Stopped
-        } else if core.last_contact(member).is_none() {
+        } else if is_unheard {
             FollowerState::NotStarted
         } else {
             FollowerState::Unreachable

@@ -93,7 +93,12 @@ impl Node {
 
     /// Waits for the warning about `problem`, without asking for any status.
     fn await_warning(&self, problem: Problem) -> String {
-        let line = until(problem.name(), || self.lines(&format!("problem=\"{problem}\" groups=")).pop());
+        let mut seen = 0;
+        let line = until(problem.name(), || {
+            // Shown if the test fails.
+            self.lines("").iter().skip(seen).inspect(|line| print!("{line}")).for_each(|_| seen += 1);
+            self.lines(&format!("problem=\"{problem}\" groups=")).pop()
+        });
         assert!(line.contains("WARN") && line.contains(problem.description()) && line.contains("remedy="), "{line}");
         line
     }

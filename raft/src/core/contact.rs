@@ -7,19 +7,26 @@ use std::hash::{Hash, Hasher};
 /// The bits of a time in nanoseconds that are dropped, which leaves units of about a millisecond.
 const UNIT_BITS: u32 = 20;
 
-/// When a member was last heard; zero for never. Five bytes last for 36 years, and fit the padding of a `Progress`.
+/// When a member was last heard, if it was. Five bytes last for 36 years, and fit the padding of a `Progress`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LastContact([u8; 5]);
 
 impl LastContact {
+    /// Never heard, and added by this leader. The default is never heard, and a member since before the election.
+    const ADDED: Self = Self([1, 0, 0, 0, 0]);
+
+    pub(super) fn never(is_added: bool) -> Self {
+        if is_added { Self::ADDED } else { Self::default() }
+    }
+
     fn at(now: Time) -> Self {
-        let [a, b, c, d, e, ..] = (now.0 >> UNIT_BITS).clamp(1, (1 << 40) - 1).to_le_bytes();
+        let [a, b, c, d, e, ..] = (now.0 >> UNIT_BITS).clamp(2, (1 << 40) - 1).to_le_bytes();
         Self([a, b, c, d, e])
     }
 
     fn time(self) -> Option<Time> {
         let [a, b, c, d, e] = self.0;
-        Some(Time(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]) << UNIT_BITS)).filter(|time| !time.is_zero())
+        Some(Time(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]) << UNIT_BITS)).filter(|time| time.0 >> UNIT_BITS >= 2)
     }
 }
 
@@ -32,6 +39,11 @@ impl Core {
     /// When this leader last received a message from the member. A delegated member sends none while it is up to date.
     pub fn last_contact(&self, replica: ReplicaId) -> Option<Time> {
         self.progress(replica)?.last_contact.time()
+    }
+
+    /// Whether the member was added under this leader, which has not heard from it since.
+    pub fn awaits_added(&self, replica: ReplicaId) -> bool {
+        self.progress(replica).is_some_and(|peer| peer.last_contact == LastContact::ADDED)
     }
 
     /// Whether the member has ignored this leader for an election timeout, or has not answered the current campaign.

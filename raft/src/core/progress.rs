@@ -166,7 +166,8 @@ impl Progress {
             backoff: 0,
             delegated: false,
             has_answered: false,
-            last_contact: LastContact::default(),
+            // Only an added member starts as active.
+            last_contact: LastContact::never(active),
             pacing: if paced { Pacing::Exempt } else { Pacing::Off },
             inflights: Inflights::default(),
         }

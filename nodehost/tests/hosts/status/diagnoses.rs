@@ -134,6 +134,32 @@ fn log_that_is_not_compacted_names_what_holds_it() {
 }
 
 #[test]
+fn log_is_held_by_an_older_snapshot_while_a_follower_is_sent_the_newer() {
+    let (a, b) = (Node::with(|config| config.snapshot_send_bytes_per_s = 1000), Node::new());
+    connect(&[&a, &b]);
+    let config = GroupConfig { snapshots_kept: 2, ..a.config() };
+    let group = a.host.start_replica(bootstrap(&[&a]), config, List::default).unwrap();
+    put(&group, 1);
+    group.add_non_voting(b.replica(), b.id, PATIENCE).unwrap().wait().unwrap();
+    let older = snapshot(&group);
+    (0..101).for_each(|_| assert!(group.propose_batch([0; 1000], PATIENCE).unwrap().wait().iter().all(Result::is_ok)));
+    snapshot(&group);
+    a.expect(Problem::LogNotCompacted, &format!("the older snapshot at index {older} is kept"));
+    b.start(ReplicaStart::Join);
+    a.await_status("the transfer", |s| s.followers[0].state == FollowerState::Snapshot && s.lag > 100_000);
+}
+
+#[test]
+fn log_is_not_compacted_because_saves_fail() {
+    let (node, trap) = (Node::new(), Arc::<Trap>::default());
+    trap.fails(At::Save);
+    let config = GroupConfig { snapshot_entries: 5000, ..node.config() };
+    let group = node.host.start_replica(bootstrap(&[&node]), config, || Counter::with(&trap)).unwrap();
+    (0..111).for_each(|_| assert!(group.propose_batch([0; 1000], PATIENCE).unwrap().wait().iter().all(Result::is_ok)));
+    node.expect(Problem::LogNotCompacted, "no snapshot has been saved");
+}
+
+#[test]
 fn member_is_stopped_then_unreachable_then_fenced() {
     let [a, b, c] = trio();
     let state = || a.status().followers.get(1).map(|follower| follower.state);
