@@ -12,6 +12,8 @@ mod pages {
     struct Tutorial;
     #[doc = include_str!("metrics.md")]
     struct Metrics;
+    #[doc = include_str!("codecs.md")]
+    struct Codecs;
     #[doc = include_str!("sessions.md")]
     struct Sessions;
     #[doc = include_str!("snapshots.md")]

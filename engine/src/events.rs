@@ -259,7 +259,8 @@ pub enum ReplicaEvent {
 }
 
 /// The direction of a snapshot transfer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Direction {
     /// From this host.
     Sending,
@@ -268,7 +269,7 @@ pub enum Direction {
 }
 
 /// A snapshot transfer in progress between this host and a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct TransferInfo {
     /// The group.
     pub group: GroupId,

@@ -252,7 +252,7 @@ pub enum ReadError {
 }
 
 /// Log store statistics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LogStats {
     /// Batches that were written and synced.
     pub syncs: u64,

@@ -83,7 +83,7 @@ pub enum OpenError {
 pub type ReplicaSpec<S> = (ReplicaStart, GroupConfig, S);
 
 /// A state machine call that has exceeded its stall threshold. See [`HostInfo::stalled`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct StalledMachine {
     /// The group's ID.
@@ -100,7 +100,7 @@ pub struct StalledMachine {
 }
 
 /// The status and statistics of a host, returned by [`NodeHost::info`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct HostInfo {
     /// The host's ID.

@@ -68,6 +68,7 @@
 //! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`], [`HostOptions`], [`ConfigFile`] |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
+//! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
@@ -91,6 +92,7 @@ mod import;
 mod lifecycle;
 mod log;
 mod members;
+mod members_serde;
 mod metrics;
 mod options;
 mod replica;
@@ -137,6 +139,10 @@ pub use longboat_raft::{
     ChangeError, EntryKind, GroupEpoch, GroupId, HostId, Index, LogPos, Member, Membership, ProposeOptions, ReplicaId,
     ReplicaKind, SessionId, SnapshotMeta, StoreId, Term, Violation,
 };
+#[cfg(feature = "prost")]
+pub use longboat_rsm::codec::Prost;
+#[cfg(feature = "postcard")]
+pub use longboat_rsm::codec::{Postcard, SavedState, StateError, StateFormat};
 pub use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};
 pub use longboat_rsm::snapshot::Compression;
 pub use longboat_rsm::snapshot::SnapshotError;

@@ -5,7 +5,7 @@ use longboat_raft::{HostId, Index, Member, Membership, Promotion, ReplicaId, Rep
 use std::path::PathBuf;
 
 /// A member of a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct MemberInfo {
     /// The member's replica ID.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A group's leader, as known to the local replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Leader {
     /// The leader's replica ID.
     pub replica: ReplicaId,
@@ -20,7 +20,7 @@ pub struct Leader {
 }
 
 /// The status and statistics of a running replica, returned by [`Replica::info`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct GroupInfo {
     /// The group's ID.

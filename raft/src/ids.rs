@@ -91,7 +91,7 @@ impl Term {
 /// A log position: an index and the term of its entry.
 ///
 /// Ordered by term and then by index, as elections compare logs (paper section 5.4.1).
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct LogPos {
     /// The term of the entry at `index`.
     pub term: Term,

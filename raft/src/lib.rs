@@ -16,6 +16,7 @@
 #[allow(unsafe_code, reason = "calls the processor's CRC instructions")]
 pub mod crc;
 pub mod ids;
+mod ids_serde;
 pub mod lazy_box;
 pub mod membership;
 pub mod message;

@@ -341,7 +341,7 @@ pub enum RefusedReason {
 }
 
 /// A snapshot's log position and membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotMeta {
     /// The last entry that the snapshot covers.
     pub pos: LogPos,

@@ -1,5 +1,21 @@
 //! Serialization of commands and of the outputs that client sessions cache.
 
+#[cfg(feature = "postcard")]
+mod postcard_codec;
+#[cfg(feature = "prost")]
+mod prost_codec;
+#[cfg(feature = "postcard")]
+mod state;
+#[cfg(feature = "postcard")]
+mod state_stream;
+
+#[cfg(feature = "postcard")]
+pub use postcard_codec::Postcard;
+#[cfg(feature = "prost")]
+pub use prost_codec::Prost;
+#[cfg(feature = "postcard")]
+pub use state::{SavedState, StateError, StateFormat};
+
 use crate::error::RequestError;
 use bytes::{Bytes, BytesMut};
 use std::ops::{Deref, Range};
@@ -100,7 +116,8 @@ impl<O> OutputCodec<O> {
 /// `decode(encode(x))` must equal `x` on every replica and across versions of your application: entries are stored on
 /// disk, replayed after a restart, and exchanged between old and new hosts during an upgrade.
 ///
-/// Implemented for [`Bytes`], `Vec<u8>`, `String` (UTF-8), `u64` (little-endian) and `()`.
+/// Implemented for [`Bytes`], `Vec<u8>`, `String` (UTF-8), `u64` (little-endian) and `()`. The features
+/// `postcard` and `prost` add wrappers of those names for serde types and Protocol Buffers messages.
 pub trait Codec: Sized + Send + 'static {
     /// Appends the encoded value to `out`. Must not modify the bytes already in `out`.
     fn encode(&self, out: &mut BytesMut);

@@ -74,7 +74,8 @@ impl MachineError {
 }
 
 /// Identifies the trait that a state machine implements.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum MachineKind {
     /// In memory, exclusive access: [`StateMachine`].

@@ -3,6 +3,8 @@
 //! A command that may have been applied is retried only in a session, with the same sequence number. See
 //! `docs/sessions.md`.
 
+mod serde_impls;
+
 use crate::error::RequestError;
 use crate::session::SESSION_WINDOW;
 use longboat_raft::{SessionCall, SessionId, plant};
@@ -17,6 +19,9 @@ pub const BACKOFF_MS_MAX: u64 = 256;
 ///
 /// For each command, call [`begin`](Self::begin) once, use its [`Series`] for every attempt, and then call
 /// [`end`](Self::end).
+///
+/// To resume a session after a client restart, serialize it after each `begin` and before the command's first attempt.
+/// An older copy would assign a used number to a new command, which would then not be applied.
 #[derive(Debug)]
 pub struct ClientSession {
     id: SessionId,
@@ -69,6 +74,13 @@ impl ClientSession {
         Some(series)
     }
 
+    /// Returns the commands that have begun and not ended, oldest first. After deserializing a session, retry or
+    /// [end](Self::end) each of them. A no-op session tracks none.
+    pub fn outstanding(&self) -> Vec<Series> {
+        let end = if self.is_noop() { 0 } else { self.next };
+        (self.responded_to + 1..end).filter(|series| !self.arrived.contains(series)).map(Series).collect()
+    }
+
     /// Returns the session data to attach to each attempt of a command, or `None` for a no-op session.
     pub fn call(&self, series: Series) -> Option<SessionCall> {
         let responded_to = self.responded_to.min(series.0 - 1);
@@ -77,7 +89,7 @@ impl ClientSession {
 
     /// Marks a command as answered or abandoned, so that the group can discard its cached result. Do not retry it.
     pub fn end(&mut self, series: Series) {
-        if series.0 > self.responded_to && !self.is_noop() {
+        if series.0 > self.responded_to && series.0 < self.next && !self.is_noop() {
             self.arrived.insert(series.0);
         }
         while self.arrived.remove(&(self.responded_to + 1)) {

@@ -123,7 +123,7 @@ pub trait FrameSink {
 }
 
 /// Cumulative network counters of a host, summed over all peers. One frame can carry messages of many groups.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct TransportStats {
     /// Frames written to a socket or queued for one.
     pub frames_sent: u64,

@@ -7,7 +7,7 @@ use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
 use longboat_raft::{GroupId, Index, ReplicaId, ReplicaKind};
 
 /// A replica that is stored in the data directory and is not running.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct StoredReplica {
     /// The group.
     pub group: GroupId,
@@ -24,7 +24,7 @@ pub struct StoredReplica {
 
 /// A stored replica that can never run again, because part of its durable state is corrupt. It neither votes nor
 /// acknowledges entries. Replace it under a new replica ID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct QuarantinedReplica {
     /// The group.
     pub group: GroupId,

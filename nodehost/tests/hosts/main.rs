@@ -4,6 +4,7 @@
 mod aliases;
 mod closing;
 mod cluster;
+mod codecs;
 mod commit_notices;
 mod compressed;
 mod connections;
@@ -32,6 +33,7 @@ mod refusals;
 mod replication;
 mod reports;
 mod rot;
+mod serde_types;
 mod sessions;
 mod snapshots;
 mod stalls;

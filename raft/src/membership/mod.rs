@@ -3,6 +3,7 @@
 pub mod changer;
 mod pb;
 pub mod quorum;
+mod serde_impls;
 
 use crate::ids::{HostId, Index, ReplicaId, StoreId};
 use changer::{Change, ChangeError, ChangeKind, ConfigChange, Promotion};
@@ -40,7 +41,7 @@ pub struct Membership {
 }
 
 /// A member's location.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Member {
     /// The host that holds the replica.
     pub host: HostId,
@@ -49,7 +50,8 @@ pub struct Member {
 }
 
 /// A member's role in its group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ReplicaKind {
     /// Votes, and has a state machine.
     Voter,

@@ -41,7 +41,7 @@ pub enum TlsMode {
 }
 
 /// The state of a host's TLS.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TlsStatus {
     /// The current mode.

@@ -47,7 +47,8 @@ pub struct LogEntries {
 }
 
 /// The reason why a log is not compacted further.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LogHold {
     /// There is no snapshot to cover the entries.
@@ -76,7 +77,7 @@ pub enum LogHold {
 }
 
 /// The extent and retention of a group's log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct LogInfo {
     /// The first entry that is kept.

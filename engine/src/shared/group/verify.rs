@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 pub(crate) const CHECKS_MAX: usize = 16;
 
 /// A consistency report: the result of comparing the state of a group's replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Verdict {
     /// The index at which the replicas were compared.
     pub index: Index,
@@ -35,7 +35,8 @@ impl Verdict {
 }
 
 /// Why a member was not compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum NotCompared {
     /// The member did not respond in time: it is stopped or unreachable.
