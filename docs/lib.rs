@@ -10,6 +10,8 @@ mod pages {
     struct Readme;
     #[doc = include_str!("tutorial.md")]
     struct Tutorial;
+    #[doc = include_str!("discovery.md")]
+    struct Discovery;
     #[doc = include_str!("metrics.md")]
     struct Metrics;
     #[doc = include_str!("codecs.md")]

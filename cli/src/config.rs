@@ -33,7 +33,8 @@ pub(crate) fn run(Config::Check { file: path, json }: Config) -> Result<(), Box<
         tables["group"] = serde_json::to_value(group)?;
         println!("{tables}");
     } else {
-        let (id, address, peers) = (host.host_id, host.listen_address, host.peers.len());
+        let (id, address, peers) =
+            (host.host_id, host.listen_address, host.peers.len() + options.discovery.peers.len());
         let tls = expires.map_or_else(|| "off".into(), |at| format!("until {}", humantime::format_rfc3339_seconds(at)));
         println!("{}: valid (host: {id}, address: {address}, peers: {peers}, TLS: {tls})", path.display());
     }

@@ -114,6 +114,7 @@ impl KvHost {
         }
         if members.is_empty() {
             members.extend(file.host.peers.keys().chain([&file.host.host_id]).map(|host| host.0));
+            members.extend(file.options.discovery.peers.keys().map(|host| host.0));
         }
         let host = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners).open()?;
         let kv = Self {

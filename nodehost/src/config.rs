@@ -75,7 +75,8 @@ pub struct NodeHostConfig {
     /// The address on which to accept connections from peers. Port 0 picks a free port. Default: `127.0.0.1:0`.
     pub listen_address: SocketAddr,
     /// The addresses of the other hosts. Use [`set_peer_address`](crate::NodeHost::set_peer_address) to change them at
-    /// runtime. Default: empty. Host IDs and ports must not be 0.
+    /// runtime, and [`DiscoveryOptions`](crate::DiscoveryOptions) for DNS names and gossip.
+    /// Default: empty. Host IDs and ports must not be 0.
     #[serde(with = "crate::ids_serde::peers")]
     pub peers: BTreeMap<HostId, SocketAddr>,
     /// The number of workers that run Raft. Default: 0, meaning one per 4 cores and at least one. Maximum: 256.

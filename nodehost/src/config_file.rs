@@ -3,11 +3,14 @@
 //! The field names decide the units, so a new setting needs no code here.
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
+use crate::discovery_options::DiscoveryOptions;
 use crate::options::{AdminOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
-use longboat_raft::{GroupId, ReplicaId};
+use longboat_raft::{GroupId, HostId, ReplicaId};
+use longboat_transport::discovery::Address;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue, Deserializer};
@@ -18,7 +21,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The contents of a configuration file.
 ///
 /// The file has the tables `[host]`, `[group]` and one for each field of [`HostOptions`]. Fields in milliseconds also
-/// take text such as `"10s"`, and fields in bytes text such as `"64MiB"`.
+/// take text such as `"10s"`, and fields in bytes text such as `"64MiB"`. The entries of `[host.peers]` that are DNS names
+/// end up in [`DiscoveryOptions::peers`], because [`NodeHostConfig::peers`] holds only IP addresses.
 ///
 /// # Examples
 /// ```
@@ -83,6 +87,7 @@ struct Tables {
     host: NodeHostConfig,
     group: GroupConfig,
     admin: AdminOptions,
+    discovery: DiscoveryOptions,
     transport: TransportOptions,
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
@@ -99,6 +104,8 @@ struct Fields {
     spans: Vec<(String, Range<usize>)>,
     /// The digits that stand for each quantity with a unit, by the first byte of its value.
     numbers: BTreeMap<usize, String>,
+    /// The entries of `[host.peers]` that are DNS names, with the first byte of each.
+    named_peers: Vec<(usize, HostId, Address)>,
 }
 
 impl ConfigFile {
@@ -135,13 +142,20 @@ impl ConfigFile {
         let mut root = DeTable::parse(text).map_err(|error| syntax_problem(text, &error))?;
         fields.visit("", root.get_ref())?;
         fields.substitute(root.get_mut());
+        fields.remove_named_peers(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, admin, transport, rocksdb, tls, metrics } = tables;
-        let options = HostOptions { admin, transport, rocksdb, tls, metrics };
+        let Tables { host, group, admin, mut discovery, transport, rocksdb, tls, metrics } = tables;
+        for (at, id, address) in fields.named_peers.drain(..) {
+            if discovery.peers.insert(id, address).is_some() {
+                return Err((Some(at), format!("host.peers.{id}: this host is also in discovery.peers")));
+            }
+        }
+        let options = HostOptions { admin, discovery, transport, rocksdb, tls, metrics };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;
         options.validate().map_err(|error| fields.locate("", &error))?;
+        options.discovery.validate_for(&host).map_err(|error| fields.locate("", &error))?;
         Ok(Self { host, group, options })
     }
 }
@@ -157,14 +171,20 @@ impl Fields {
                 return Err(problem("must not be set, because [group] applies to all groups"));
             }
             // `2` and `02` are different keys, but one would silently replace the other.
-            if prefix == "host.peers." && !key.parse::<u64>().is_ok_and(|id| id.to_string() == *key) {
+            let peer = key.parse::<u64>().ok().filter(|id| id.to_string() == *key);
+            if prefix.ends_with(".peers.") && peer.is_none() {
                 return Err(problem("the key must be a host ID, in decimal without leading zeros"));
             }
             self.spans.push((name.clone(), start..value.span().end));
             match value.get_ref() {
                 // No setting is nested more deeply.
-                DeValue::Table(table) if prefix.is_empty() || name == "host.peers" => {
+                DeValue::Table(table) if prefix.is_empty() || matches!(&*name, "host.peers" | "discovery.peers") => {
                     self.visit(&format!("{name}."), table)?;
+                }
+                DeValue::String(text) if prefix == "host.peers." && text.parse::<SocketAddr>().is_err() => {
+                    let id = peer.filter(|id| *id != 0).ok_or_else(|| problem("a host ID must not be zero"))?;
+                    let address = text.parse::<Address>().map_err(|why| problem(&why.to_string()))?;
+                    self.named_peers.push((start, HostId(id), address));
                 }
                 DeValue::String(text) => {
                     if let Some(number) = quantity(key, text).map_err(|why| problem(&why))? {
@@ -184,6 +204,17 @@ impl Fields {
                 (_, DeValue::Table(table)) => self.substitute(table),
                 (Some(digits), value) => *value = DeValue::parse(digits).expect("digits are an integer").into_inner(),
                 (None, _) => {}
+            }
+        }
+    }
+
+    /// Removes the peers that [`NodeHostConfig::peers`] cannot hold.
+    fn remove_named_peers(&self, root: &mut DeTable<'_>) {
+        if let Some(DeValue::Table(host)) = root.get_mut("host").map(|host| host.get_mut())
+            && let Some(DeValue::Table(peers)) = host.get_mut("peers").map(|peers| peers.get_mut())
+        {
+            for (_, id, _) in &self.named_peers {
+                peers.remove(id.to_string().as_str());
             }
         }
     }

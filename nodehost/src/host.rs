@@ -4,6 +4,7 @@ mod admin;
 mod builder;
 mod close;
 mod close_replica;
+mod discovery;
 mod metrics;
 mod status;
 mod stopping;
@@ -11,6 +12,7 @@ mod storage;
 mod tls;
 
 pub use builder::NodeHostBuilder;
+pub use discovery::{HostConflict, KnownHost};
 pub use tls::TlsError;
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
@@ -30,7 +32,7 @@ use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
-use longboat_transport::{StaticRegistry, TcpConfig, TcpTransport, Transport, TransportStats, UpgradeError};
+use longboat_transport::{Registry, TcpConfig, TcpTransport, Transport, TransportStats, UpgradeError};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::net::SocketAddr;
@@ -159,7 +161,7 @@ struct Inner {
     transport: Arc<TcpTransport>,
     /// Held during a change, so that the options and the transport agree.
     tls: Mutex<tls::TlsSettings>,
-    registry: Arc<StaticRegistry>,
+    discovery: discovery::Discovery,
     store: StoreId,
     /// The snapshot pool and the housekeeping pool.
     pools: [RayonSpawner; 2],
@@ -214,7 +216,9 @@ impl NodeHost {
         options: HostOptions,
         listeners: Listeners,
         storage: &storage::Storage,
+        network: discovery::NetworkParts,
     ) -> Result<Self, OpenError> {
+        let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
         let mut tls = tls::TlsSettings::new(&config);
         let credentials = tls.load(options.tls)?;
         longboat_io::allow_open_files();
@@ -227,7 +231,7 @@ impl NodeHost {
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = openings.incarnation();
-        let registry = Arc::new(StaticRegistry::new(config.peers.clone()));
+        let gossiped = discovery.load(&file)?;
         let transport = TcpTransport::bind(
             TcpConfig {
                 deployment_id: config.deployment_id,
@@ -240,7 +244,7 @@ impl NodeHost {
                 handshake_ms_max: options.transport.handshake_timeout_ms,
                 ..TcpConfig::new(config.host_id, config.listen_address)
             },
-            registry.clone(),
+            discovery.directory.clone(),
         )?;
         transport.set_tls(credentials);
         let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
@@ -260,7 +264,7 @@ impl NodeHost {
             config: engine,
             clock,
             log,
-            stores: PeerStores::open(file).map_err(longboat_logdb::OpenError::from)?,
+            stores: PeerStores::open(file.clone()).map_err(longboat_logdb::OpenError::from)?,
             openings,
             snapshots: snapshots.clone(),
             spawner: Arc::new(spawner.clone()),
@@ -274,11 +278,12 @@ impl NodeHost {
         shared.metrics.set_recording(options.metrics.record_requests);
         let listener = Mutex::new(listeners.start(&shared)?);
         starter.emit_quarantined();
+        if let Some(table) = gossiped {
+            discovery.start(&transport, table, file, &shared).inspect_err(|_| shared.events.close())?;
+        }
         let threads =
             Threads::start(host, &notifiers, layout, transport.clone()).inspect_err(|_| shared.events.close())?;
-        for &peer in config.peers.keys().filter(|&&id| id != config.host_id) {
-            transport.connect(peer);
-        }
+        discovery.directory.hosts().into_iter().for_each(|peer| transport.connect(peer));
         tracing::info!(host = %config.host_id, address = %transport.local_address(), "host opened");
         let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));
         Ok(Self {
@@ -290,7 +295,7 @@ impl NodeHost {
                 writer,
                 transport,
                 tls: Mutex::new(tls),
-                registry,
+                discovery,
                 store,
                 pools: [spawner, housekeeping],
                 snapshots,
@@ -490,20 +495,23 @@ impl NodeHost {
 
     /// Adds a peer or changes its address. The change is not persisted, so also update [`NodeHostConfig::peers`].
     ///
-    /// Hosts reject connections from unknown peers. To add a host to a cluster:
+    /// [`set_peer`](Self::set_peer) also takes DNS names.
+    ///
+    /// Without [gossip](crate::DiscoveryOptions), hosts reject connections from unknown peers. To add a host to a cluster:
     ///
     /// 1. Call this method on every running host.
     /// 2. Open the new host with all other hosts in its `peers`.
     /// 3. Start its replicas with [`ReplicaStart::Join`].
     /// 4. Add them to their groups with [`Replica::add_voter`] or [`Replica::replace_replica`].
     pub fn set_peer_address(&self, host: HostId, address: SocketAddr) {
-        self.inner.registry.set_peer_address(host, address);
-        self.inner.transport.connect(host);
+        self.set_peer(host, address.into());
     }
 
     /// Removes a peer that no longer has replicas. Its connections are closed, and no new ones are made or accepted.
+    ///
+    /// With gossip, this removes only the static address; use [`retire_host`](Self::retire_host) to remove the host.
     pub fn remove_peer(&self, host: HostId) {
-        self.inner.registry.remove_peer(host);
+        self.inner.discovery.directory.remove_static(host);
     }
 
     /// Ends a rolling upgrade. **Afterwards no host can be rolled back to an older build.**

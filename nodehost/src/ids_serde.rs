@@ -4,7 +4,6 @@ use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_rsm::snapshot::Compression;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 /// Defines a `#[serde(with)]` module for an ID type.
 macro_rules! plain {
@@ -59,13 +58,15 @@ pub(crate) mod compression {
 pub(crate) mod peers {
     use super::*;
 
-    pub(crate) fn serialize<S: Serializer>(peers: &BTreeMap<HostId, SocketAddr>, s: S) -> Result<S::Ok, S::Error> {
-        let plain: BTreeMap<u64, SocketAddr> = peers.iter().map(|(id, at)| (id.0, *at)).collect();
+    pub(crate) fn serialize<A: Serialize, S: Serializer>(peers: &BTreeMap<HostId, A>, s: S) -> Result<S::Ok, S::Error> {
+        let plain: BTreeMap<u64, &A> = peers.iter().map(|(id, at)| (id.0, at)).collect();
         plain.serialize(s)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<BTreeMap<HostId, SocketAddr>, D::Error> {
-        let plain = BTreeMap::<u64, SocketAddr>::deserialize(d)?;
+    pub(crate) fn deserialize<'de, A: Deserialize<'de>, D: Deserializer<'de>>(
+        d: D,
+    ) -> Result<BTreeMap<HostId, A>, D::Error> {
+        let plain = BTreeMap::<u64, A>::deserialize(d)?;
         Ok(plain.into_iter().map(|(id, at)| (HostId(id), at)).collect())
     }
 }

@@ -72,6 +72,7 @@
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
+//! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Your own storage | [`FileSystem`], [`LogBackend`] |
 //! | Finding out what is wrong | [`Replica::status`], [`NodeHost::group_summaries`], [`Problem`] |
@@ -83,6 +84,7 @@ mod admin;
 mod commit_notice;
 mod config;
 mod config_file;
+mod discovery_options;
 mod disk_check;
 mod events;
 mod group;
@@ -106,9 +108,11 @@ pub use bytes;
 pub use commit_notice::Proposal;
 pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
 pub use config_file::{ConfigFile, ConfigFileError};
+pub use discovery_options::DiscoveryOptions;
 pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
+pub use host::{HostConflict, KnownHost};
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,
@@ -151,6 +155,8 @@ pub use longboat_rsm::{
     OnDisk, OutputCodec, Payload, Pending, PendingBatch, RecoveredFile, RecoveredFiles, RequestError, SavePart,
     SnapshotFiles, SnapshotRefusal, Stage, StateMachine, StopSignal, TransferError,
 };
+pub use longboat_transport::discovery::{Address, AddressError, AddressSource, Resolver};
+pub use longboat_transport::tcp::gossip::DiscoveryError;
 pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};

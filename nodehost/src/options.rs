@@ -1,6 +1,7 @@
 //! The settings of a host beyond `NodeHostConfig`: defaults and validation.
 
 use crate::config::{ConfigError, within};
+use crate::discovery_options::DiscoveryOptions;
 use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
 use longboat_transport::tcp::{self, tls::TlsMode};
@@ -18,6 +19,8 @@ use std::path::{Path, PathBuf};
 pub struct HostOptions {
     /// The admin socket, which the `longboat` command uses. Default: off.
     pub admin: AdminOptions,
+    /// DNS names, seeds and gossip.
+    pub discovery: DiscoveryOptions,
     /// Queues and timeouts of the connections between hosts.
     pub transport: TransportOptions,
     /// The resources of the log store's RocksDB.
@@ -35,6 +38,7 @@ impl HostOptions {
     /// Returns an error for the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let Self { transport, rocksdb, .. } = self;
+        self.discovery.validate(self)?;
         for (field, bytes) in [
             ("transport.control_queue_bytes_max", transport.control_queue_bytes_max),
             ("transport.bulk_queue_bytes_max", transport.bulk_queue_bytes_max),

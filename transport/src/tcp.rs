@@ -18,6 +18,7 @@
 mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzzing;
+pub mod gossip;
 mod hello;
 mod inbound;
 mod outbound;
@@ -52,8 +53,8 @@ use sockets::{EventFlags, Listener, Sockets};
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use system::System;
 
@@ -174,6 +175,7 @@ struct Shared {
     counters: Counters,
     upgrade: upgrade::Upgrade,
     tls: tls::Tls,
+    gossip: OnceLock<gossip::Gossip>,
     peers: RwLock<Peers>,
     /// Hosts whose address has changed, for the polling thread.
     moved: Mutex<Vec<HostId>>,
@@ -231,7 +233,7 @@ impl Shared {
 
     /// Makes a peer of a host that the registry knows. Their number is bounded by the registry's.
     fn make_peer(&self, host: HostId) -> Option<Arc<Peer>> {
-        if host == self.config.host_id || self.registry.resolve(host).is_none() {
+        if host == self.config.host_id || !self.registry.knows(host) {
             return None;
         }
         let mut peers = self.peers.write();
@@ -286,6 +288,7 @@ impl TcpTransport {
             counters: Counters::default(),
             upgrade: upgrade::Upgrade::default(),
             tls: tls::Tls::default(),
+            gossip: OnceLock::new(),
             peers: RwLock::default(),
             moved: Mutex::default(),
             failed_attempts: Mutex::default(),
@@ -343,7 +346,7 @@ impl Transport for TcpTransport {
     }
 
     fn knows(&self, host: HostId) -> bool {
-        self.shared.registry.resolve(host).is_some()
+        self.shared.registry.knows(host)
     }
 
     fn connect(&self, host: HostId) {
@@ -397,6 +400,9 @@ impl Transport for TcpTransport {
         // Not forever: a sink may call this in the middle of a poll, which then closes by itself.
         if let Some(mut poller) = self.poller.try_lock_for(CLOSE_WAIT) {
             poller.close_all(&self.shared);
+        }
+        if let Some(gossip) = self.shared.gossip.get() {
+            gossip.close();
         }
     }
 }

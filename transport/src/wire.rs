@@ -102,6 +102,7 @@ const BODY_MESSAGES: u8 = 1;
 const BODY_CHUNK: u8 = 2;
 const BODY_CHUNK_STATUS: u8 = 3;
 const BODY_HOST: u8 = 4;
+pub(crate) const BODY_GOSSIP: u8 = 5;
 
 /// Bytes before the first record: kind, version, zero (2), length of the records (4), length of the tail (4), zero (4).
 const BODY_HEADER_BYTES: usize = 16;

@@ -6,6 +6,8 @@
 mod config;
 #[path = "../../../nodehost/src/config_file.rs"]
 mod config_file;
+#[path = "../../../nodehost/src/discovery_options.rs"]
+mod discovery_options;
 #[path = "../../../nodehost/src/ids_serde.rs"]
 mod ids_serde;
 #[path = "../../../nodehost/src/options.rs"]

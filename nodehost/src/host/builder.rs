@@ -1,5 +1,6 @@
 //! Collects what a host is opened with.
 
+use super::discovery::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
 use crate::import::import_into;
@@ -30,6 +31,7 @@ pub struct NodeHostBuilder {
     options: HostOptions,
     listeners: Listeners,
     storage: Storage,
+    pub(super) network: NetworkParts,
 }
 
 impl NodeHost {
@@ -40,6 +42,7 @@ impl NodeHost {
             options: HostOptions::default(),
             listeners: Listeners::default(),
             storage: Storage::default(),
+            network: NetworkParts::default(),
         }
     }
 }
@@ -103,7 +106,7 @@ impl NodeHostBuilder {
         self.options.validate()?;
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
-        NodeHost::assemble(self.config, self.options, self.listeners, &self.storage)?
+        NodeHost::assemble(self.config, self.options, self.listeners, &self.storage, self.network)?
             .with_metrics(metrics)?
             .with_admin(&dir, admin)
     }

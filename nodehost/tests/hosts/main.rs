@@ -9,6 +9,7 @@ mod commit_notices;
 mod compressed;
 mod connections;
 mod descriptors;
+mod discovery;
 mod disk;
 mod faulty;
 mod file_system;

@@ -62,6 +62,7 @@ fn answered(hello: &Hello) {
     for lane in Lane::ALL {
         let _ = hello.check_answer(&config, HostId(1), lane);
     }
+    let _ = hello.check_seed(&config);
     let asked = hello.check_request(&config, |host| host == HostId(1));
     let answer = Hello::answer(&config, hello, asked.as_ref().err());
     let mut wire = BytesMut::from(&answer.encode_enveloped()[..]);
@@ -135,8 +136,15 @@ pub fn frames(data: &[u8]) -> Vec<Incoming> {
     let lane = Lane::ALL[usize::from(mode >> 1) % Lane::ALL.len()];
     let stream = if mode & 1 == 0 { framed(lane, bytes.to_vec()) } else { bytes.to_vec() };
     let (mut far, near) = Socket::pair(Domain::UNIX, Type::STREAM, None).expect("a socket pair");
-    let greeting =
-        Greeting { host: HostId(1), store: StoreId(1), incarnation: 1, lane, version: WIRE_VERSION, level: 0 };
+    let greeting = Greeting {
+        host: HostId(1),
+        store: StoreId(1),
+        incarnation: 1,
+        lane,
+        version: WIRE_VERSION,
+        level: 0,
+        gossips: false,
+    };
     static SYSTEM: LazyLock<System> = LazyLock::new(|| System::new().expect("descriptors"));
     let mut connection = Inbound::new(Box::new(SYSTEM.adopt(near)), None, Instant::now());
     connection.phase = Phase::Open(greeting);

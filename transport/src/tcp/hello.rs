@@ -4,7 +4,10 @@
 //! rejects the connection. The envelope never changes, so any two versions can report an incompatibility.
 
 use crate::Lane;
+use crate::discovery::Record;
+use crate::discovery::table::Rejection;
 use crate::tcp::TcpConfig;
+use crate::tcp::gossip::Gossip;
 use crate::wire::{FEATURE_LEVEL, WIRE_VERSION};
 use bytes::{Buf, BytesMut};
 use longboat_raft::{HostId, StoreId};
@@ -13,7 +16,7 @@ use prost::Message as _;
 /// The lowest wire version that this build speaks.
 pub(super) const WIRE_VERSION_LOWEST: u8 = 1;
 
-/// The most bytes of a handshake message; ours have less than 200.
+/// The most bytes of a handshake message; ours have less than 800.
 pub(super) const HELLO_BYTES_MAX: usize = 1024;
 pub(super) const HELLO_ENVELOPE_BYTES: usize = 16;
 /// The lane of a probe. No such lane exists, so every build replies with its identity and replaces no connection.
@@ -50,6 +53,9 @@ pub(super) struct Hello {
     refusal: String,
     #[prost(uint32, tag = "11")]
     feature_level: u32,
+    /// Empty unless the sender gossips over this connection.
+    #[prost(string, tag = "12")]
+    advertised_address: String,
 }
 
 /// The peer's identity, from a validated handshake.
@@ -63,6 +69,8 @@ pub(super) struct Greeting {
     pub(super) version: u8,
     /// The peer's feature level.
     pub(super) level: u32,
+    /// Whether the connection carries gossip. Set once both sides have offered it.
+    pub(super) gossips: bool,
 }
 
 /// One start of a host: its store and incarnation.
@@ -107,6 +115,10 @@ pub(super) enum HelloError {
     Duplicate { host: HostId, store: StoreId },
     #[error("host {0} runs an older build, and the cluster's upgrade is finalized; upgrade that host")]
     OlderBuild(HostId),
+    #[error("host {host} is refused: {why}")]
+    Rejected { host: HostId, why: Rejection },
+    #[error("host {0} does not gossip; it needs this build, discovery.gossip, and TLS or discovery.insecure")]
+    NoGossip(HostId),
     #[error("rejected by peer: {0}")]
     Refused(String),
 }
@@ -126,7 +138,32 @@ impl Hello {
             expected_host_id: other.0,
             refusal: String::new(),
             feature_level: FEATURE_LEVEL,
+            advertised_address: String::new(),
         }
+    }
+
+    /// Offers gossip, if the connection allows it.
+    pub(super) fn offering(self, gossip: Option<&Gossip>) -> Self {
+        Self { advertised_address: gossip.map(|gossip| gossip.address().to_string()).unwrap_or_default(), ..self }
+    }
+
+    pub(super) fn offers_gossip(&self) -> bool {
+        !self.advertised_address.is_empty()
+    }
+
+    /// What a sender that offers gossip says about itself.
+    pub(super) fn claim(&self) -> Result<Record, HelloError> {
+        let address = self.advertised_address.parse().map_err(|_| HelloError::Malformed)?;
+        Ok(Record::claim(self.host(), self.process(), address))
+    }
+
+    /// Validates a seed's reply. As the reply to a probe, it always has a refusal.
+    pub(super) fn check_seed(&self, config: &TcpConfig) -> Result<Record, HelloError> {
+        if self.host().is_zero() {
+            return Err(HelloError::Refused(self.refusal.clone()));
+        }
+        Self { lane: Lane::Control as u32, ..self.clone() }.check(config)?;
+        if self.offers_gossip() { self.claim() } else { Err(HelloError::NoGossip(self.host())) }
     }
 
     /// A handshake that only asks which process listens at the address of `other`.
@@ -224,6 +261,7 @@ impl Hello {
             lane,
             version: version as u8,
             level: self.feature_level,
+            gossips: false,
         })
     }
 
@@ -308,6 +346,7 @@ mod tests {
             lane: Lane::Bulk,
             version: WIRE_VERSION,
             level: FEATURE_LEVEL,
+            gossips: false,
         };
         assert_eq!(asker, expected);
         let answer = Hello::answer(&two, &asked, None);

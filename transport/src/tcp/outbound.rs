@@ -16,6 +16,7 @@ use super::stall::{Action, RECEIPT_BYTES, RECEIPT_LEVEL, RENEWAL_REQUEST, StallD
 use super::tls::{Direction, Refusal, Session};
 use super::{Shared, token};
 use crate::counters::bump;
+use crate::discovery::codec::is_gossip;
 use crate::{Lane, Sent};
 use bytes::{Buf, Bytes, BytesMut};
 use longboat_raft::{HostId, Rng};
@@ -68,6 +69,17 @@ impl Peer {
     /// The process at the registered address, if a lane is connected to it.
     pub(super) fn connected_to(&self) -> Option<Process> {
         self.lanes().iter().find_map(|lane| lane.lock().connected_to())
+    }
+
+    /// The process at the registered address, if the control lane is connected to it and not stalled.
+    pub(super) fn responsive(&self) -> Option<Process> {
+        let control = self.links[Lane::Control as usize].lock();
+        control.connected_to().filter(|_| !control.stall.is_stalled())
+    }
+
+    /// Whether the bulk lane is connected and carries gossip.
+    pub(super) fn gossips(&self) -> bool {
+        matches!(&self.links[Lane::Bulk as usize].lock().link, Link::Up { greeting, .. } if greeting.gossips)
     }
 
     /// Asks which process answers at the registered address now, without disturbing the lanes.
@@ -221,6 +233,9 @@ impl Outbound {
             return Sent::Full;
         }
         // Decided per connection, because the peer may have been rolled back since the frame was built.
+        if shared.gossip.get().is_some() && !greeting.gossips && is_gossip(&parts[0]) {
+            return Sent::Unreachable;
+        }
         let downgraded = (greeting.level == 0).then(|| crate::wire::to_level_zero(parts));
         let Some(parts) = downgraded.as_ref().map_or(Some(parts), Option::as_deref) else { return Sent::Unreachable };
         let finalized = shared.upgrade.is_finalized();
@@ -376,7 +391,7 @@ impl Outbound {
         let config = &shared.config;
         let hello =
             if self.is_probe() { Hello::probe(config, self.host) } else { Hello::new(config, self.lane, self.host) };
-        let hello = hello.encode_enveloped();
+        let hello = hello.offering(shared.gossip_over(&*socket)).encode_enveloped();
         if write(&*socket, [&hello[..]]) != Ok(hello.len()) {
             return self.attempt_failed(shared, now, "the handshake could not be sent");
         }
@@ -403,6 +418,7 @@ impl Outbound {
         if let Err(error) = shared.tls.policy().check(&**socket, Direction::Outbound, self.host) {
             return self.handshake_failed(shared, now, &error);
         }
+        let may_gossip = shared.gossip_over(&**socket).is_some();
         let greeting = match Hello::take(&mut self.received) {
             Ok(None) => return Change::None,
             Ok(Some(_)) if !self.received.is_empty() => Err(HelloError::Trailing(self.received.len())),
@@ -410,7 +426,9 @@ impl Outbound {
                 self.close();
                 return Change::Probed(answer.process());
             }
-            Ok(Some(answer)) => answer.check_answer(&shared.config, self.host, self.lane),
+            Ok(Some(answer)) => answer
+                .check_answer(&shared.config, self.host, self.lane)
+                .map(|greeting| Greeting { gossips: may_gossip && answer.offers_gossip(), ..greeting }),
             Err(error) => Err(error),
         };
         match greeting.and_then(|greeting| shared.upgrade.admit(greeting)) {
@@ -606,6 +624,9 @@ impl Outbound {
         if !self.is_probe() {
             shared.failed_attempts.lock().push((self.host, why.to_owned()));
         }
+        if let Some(address) = self.address {
+            shared.registry.connect_failed(self.host, address);
+        }
         self.failed = self.failed.saturating_add(1);
         let until = now + self.delay(shared);
         let change = if self.is_renewing() { Change::Lost } else { Change::Rescheduled };
@@ -623,6 +644,7 @@ impl Outbound {
     }
 
     fn dial(&mut self, shared: &Shared, now: Instant) -> Change {
+        shared.registry.refresh(self.host);
         self.address = shared.registry.resolve(self.host);
         let Some(address) = self.address else {
             return self.attempt_failed(shared, now, "the host has no address in the registry");

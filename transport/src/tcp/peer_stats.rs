@@ -20,7 +20,7 @@ pub struct PeerStats {
 impl TcpTransport {
     /// Returns the peers that were dialled and are still in the registry.
     pub fn peer_stats(&self) -> Vec<PeerStats> {
-        let peers = self.shared.peers().into_iter().filter(|peer| self.shared.registry.resolve(peer.host).is_some());
+        let peers = self.shared.peers().into_iter().filter(|peer| self.shared.registry.knows(peer.host));
         let stats = peers.map(|peer| {
             let lanes = peer.lanes().iter().map(|lane| lane.lock().sent_and_queued_bytes());
             let (bytes_sent, queued_bytes) = lanes.fold((0, 0), |sum, lane| (sum.0 + lane.0, sum.1 + lane.1 as u64));

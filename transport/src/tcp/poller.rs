@@ -7,6 +7,7 @@
 mod review;
 
 use super::Shared;
+use super::gossip::Diverter;
 use super::hello::{Greeting, Hello, HelloError, Process};
 use super::inbound::{CloseReason, Inbound, Inbounds, Phase, Read};
 use super::outbound::{Change, Peer};
@@ -198,6 +199,9 @@ impl Poller {
             }
         }
         self.connected(greeting, sink);
+        if let Some(gossip) = shared.gossip.get().filter(|_| greeting.gossips && greeting.lane == Lane::Bulk) {
+            gossip.sync_with([peer.host]);
+        }
         for (slot, claim) in self.inbound.claims(peer.host) {
             if self.is_verified(&claim) && self.enter(shared, slot, Phase::Open(claim)) {
                 self.opened(shared, sink, slot, claim);
@@ -240,7 +244,12 @@ impl Poller {
     ) {
         // Three times at most: the start of TLS, the handshake, and the frames that came with it.
         while let Some(connection) = self.inbound.at(slot, generation) {
-            match connection.read(&shared.counters, &shared.upgrade, sink, frames) {
+            let (counters, upgrade) = (&shared.counters, &shared.upgrade);
+            let read = match shared.gossip.get().filter(|_| matches!(connection.phase, Phase::Open(p) if p.gossips)) {
+                Some(gossip) => connection.read(counters, upgrade, &mut Diverter { gossip, sink: &mut *sink }, frames),
+                None => connection.read(counters, upgrade, sink, frames),
+            };
+            match read {
                 Ok(Read::Later) => return self.send_receipt(shared, now, slot),
                 Ok(Read::Tls) => match shared.tls.policy().accepting() {
                     Some(ours) => self.inbound.encrypt(slot, ours),
@@ -276,12 +285,18 @@ impl Poller {
         let answer = |answer: Hello| _ = socket.write(&[IoSlice::new(&answer.encode_enveloped())]);
         let authenticated = shared.tls.policy().check(socket, Direction::Inbound, hello.host());
         authenticated.inspect_err(|why| answer(Hello::refusal(&why.to_string())))?;
-        let known = |host| shared.registry.resolve(host).is_some();
+        let offer = shared.gossip_over(socket);
+        let gossip = offer.filter(|_| hello.offers_gossip());
+        let known = |host| gossip.is_some() || shared.registry.knows(host);
         let judged = hello
             .check_request(&shared.config, known)
             .and_then(|greeting| shared.upgrade.admit(greeting))
-            .and_then(|greeting| admit(shared, greeting, now));
-        answer(Hello::answer(&shared.config, hello, judged.as_ref().err()));
+            .and_then(|greeting| admit(shared, greeting, now))
+            .and_then(|greeting| {
+                gossip.map_or(Ok(()), |gossip| gossip.admit(shared, hello))?;
+                Ok(Greeting { gossips: gossip.is_some(), ..greeting })
+            });
+        answer(Hello::answer(&shared.config, hello, judged.as_ref().err()).offering(offer));
         let greeting = judged.map_err(|error| if hello.is_probe() { CloseReason::Probe } else { error.into() })?;
         // Dial back for verification and replies, on the control lane and on the peer's lane.
         shared.want(greeting.host, &[Lane::Control, greeting.lane]);
@@ -304,6 +319,8 @@ impl Poller {
 
     /// Leaves a connection unread until it is verified. Only the newest per host and lane is kept.
     fn hold(&mut self, shared: &Shared, now: Instant, slot: usize, greeting: Greeting) {
+        // The host may have restarted at another address of its name.
+        shared.registry.refresh(greeting.host);
         for (older, _) in self.inbound.claims(greeting.host).into_iter().filter(|(_, c)| c.lane == greeting.lane) {
             self.close(shared, older, &CloseReason::Unverified);
         }
@@ -444,7 +461,7 @@ impl Poller {
     }
 
     fn forget_if_unknown(&mut self, shared: &Shared, host: HostId) {
-        if shared.registry.resolve(host).is_some() {
+        if shared.registry.knows(host) {
             return;
         }
         self.verified.remove(&host);

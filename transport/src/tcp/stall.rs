@@ -68,6 +68,11 @@ impl StallDetector {
         self.probe_answered = self.stalled >= STALLED_CHECKS << self.doublings;
     }
 
+    /// Whether data has been outstanding for almost two election timeouts.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled >= STALLED_CHECKS
+    }
+
     /// Whether nothing was delivered for an election timeout, if only because nothing was sent.
     pub(super) fn is_quiet(&self) -> bool {
         self.quiet > STALLED_CHECKS / 2

@@ -7,6 +7,7 @@
 //!   outlives its certificate, its CA or the mode that allowed it.
 //! - The mode alone decides how to dial. A failed TLS connection is never retried in plaintext.
 
+mod any_host;
 mod credentials;
 mod refusal;
 mod session;

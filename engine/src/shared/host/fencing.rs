@@ -83,7 +83,8 @@ impl PeerFile {
         Self { disk, dir: dir.into() }
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    /// The path of the file `name`.
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
@@ -101,7 +102,7 @@ impl PeerFile {
     }
 
     /// Reads a small file, if it exists.
-    pub(crate) fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
+    pub fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.path(name);
         if !self.disk.exists(&path)? {
             return Ok(None);
@@ -126,7 +127,7 @@ impl PeerFile {
     }
 
     /// Replaces a file durably.
-    pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    pub fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let next = self.forget_next(name)?;
         let made = self.disk.create(&next).and_then(|mut file| {
             file.write_all_at(bytes, 0)?;

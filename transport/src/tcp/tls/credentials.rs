@@ -1,5 +1,6 @@
 //! A host's certificate, key and trusted CAs, and the check that binds a certificate to a host. Reads no files.
 
+use super::any_host::AnyHost;
 use super::{Direction, Refusal, TlsMode};
 use longboat_raft::HostId;
 use rustls::client::Resumption;
@@ -11,6 +12,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 use webpki::{EndEntityCert, KeyUsage};
@@ -124,6 +126,15 @@ impl Credentials {
     pub(super) fn client(&self, host: HostId) -> Result<ClientConnection, Refusal> {
         let name = ServerName::try_from(certificate_name(host, self.trust.deployment_id));
         Ok(ClientConnection::new(Arc::clone(&self.client), name.expect("numbers make valid labels"))?)
+    }
+
+    /// A client for a seed, whose certificate must be matched to its host ID afterwards.
+    pub(super) fn seed_client(&self, ip: IpAddr) -> Result<ClientConnection, Refusal> {
+        let roots = self.trust.authorities.iter().map(|(anchor, _)| anchor.clone()).collect();
+        let verifier = AnyHost { roots, algorithms: PROVIDER.signature_verification_algorithms };
+        let mut config = ClientConfig::clone(&self.client);
+        config.dangerous().set_certificate_verifier(Arc::new(verifier));
+        Ok(ClientConnection::new(Arc::new(config), ip.into())?)
     }
 
     pub(super) fn server(&self) -> ServerConnection {

@@ -12,6 +12,7 @@ use longboat_raft::HostId;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::io::{self, BufRead, IoSlice, Write};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -58,6 +59,16 @@ impl Session {
         host: HostId,
     ) -> Result<Self, Refusal> {
         Ok(Self::new(socket, name, ours, Direction::Outbound, ours.client(host)?.into()))
+    }
+
+    /// Like [`Session::dial`], with whichever host listens at `ip`.
+    pub(in crate::tcp) fn dial_seed(
+        socket: Box<dyn Connection>,
+        name: u64,
+        ours: &Arc<Credentials>,
+        ip: IpAddr,
+    ) -> Result<Self, Refusal> {
+        Ok(Self::new(socket, name, ours, Direction::Outbound, ours.seed_client(ip)?.into()))
     }
 
     /// Starts a session over an accepted socket that is watched under `name`, and from which `received` has been read.

@@ -1,0 +1,242 @@
+//! Connects a host to names and gossip, and lists the hosts that it knows.
+
+use super::{NodeHost, NodeHostBuilder, OpenError};
+use crate::{DiscoveryOptions, NodeHostConfig, StoreError};
+use longboat_engine::{HostShared, PeerFile};
+use longboat_raft::{HostId, StoreId};
+use longboat_transport::discovery::{
+    Address, AddressSource, Directory, ENCODED_BYTES_MAX, Labels, Resolver, SystemResolver, Table,
+};
+use longboat_transport::tcp::gossip::{DiscoveryError, GossipConfig, GossipStore};
+use longboat_transport::{Registry, TcpTransport, Transport};
+use serde::{Serialize, Serializer};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{fmt, io};
+
+/// The gossiped table, in the data directory.
+const FILE: &str = "hosts";
+
+/// A host as the local host knows it. Returned by [`NodeHost::hosts`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct KnownHost {
+    /// The host's ID.
+    #[serde(with = "crate::ids_serde::host")]
+    pub host: HostId,
+    /// The address in use. `None` for a retired host.
+    pub address: Option<Address>,
+    /// Where that address comes from.
+    pub source: Option<AddressSource>,
+    /// The host's zone. Like the metadata, it arrives by gossip, shortly after the address of a new host.
+    pub zone: Option<String>,
+    /// The application's data about the host.
+    pub metadata: BTreeMap<String, String>,
+    /// The store that owns the host ID, if known. It is serialized as a decimal string.
+    #[serde(serialize_with = "optional_store")]
+    pub store: Option<StoreId>,
+    /// Whether the local host has a working connection to it. Always true for the local host.
+    pub connected: bool,
+    /// Whether the host is [retired](NodeHost::retire_host).
+    pub retired: bool,
+    /// Another store that has claimed this host ID within the last minute.
+    pub conflict: Option<HostConflict>,
+}
+
+/// A process that uses a known host ID with another store at another address. See [`NodeHost::approve_store`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HostConflict {
+    /// Its store. It is serialized as a decimal string.
+    #[serde(serialize_with = "store")]
+    pub store: StoreId,
+    /// The address that it advertises.
+    pub address: Address,
+}
+
+/// As text, because many JSON readers cannot hold 128 bits.
+fn store<S: Serializer>(store: &StoreId, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(store)
+}
+
+fn optional_store<S: Serializer>(store: &Option<StoreId>, serializer: S) -> Result<S::Ok, S::Error> {
+    store.map(|store| store.to_string()).serialize(serializer)
+}
+
+/// The application's replacements for parts of the network layer.
+#[derive(Clone, Default)]
+pub(super) struct NetworkParts {
+    resolver: Option<Arc<dyn Resolver>>,
+}
+
+impl fmt::Debug for NetworkParts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NetworkParts").finish_non_exhaustive()
+    }
+}
+
+impl NodeHostBuilder {
+    /// Resolves DNS names with `resolver` instead of the operating system.
+    pub fn resolver(mut self, resolver: Arc<dyn Resolver>) -> Self {
+        self.network.resolver = Some(resolver);
+        self
+    }
+}
+
+/// The addresses of a host's peers, and what it publishes about itself.
+pub(super) struct Discovery {
+    pub(super) directory: Arc<Directory>,
+    options: DiscoveryOptions,
+    labels: Labels,
+}
+
+impl Discovery {
+    /// Registers the static peers.
+    pub(super) fn new(
+        config: &NodeHostConfig,
+        options: &DiscoveryOptions,
+        parts: &NetworkParts,
+    ) -> Result<Self, OpenError> {
+        options.validate_for(config)?;
+        let resolver = parts.resolver.clone().unwrap_or_else(|| Arc::new(SystemResolver));
+        let directory = Arc::new(Directory::new(config.host_id, resolver, None));
+        config.peers.iter().for_each(|(host, address)| directory.set_static(*host, (*address).into()));
+        options.peers.iter().for_each(|(host, address)| directory.set_static(*host, address.clone()));
+        Ok(Self { directory, options: options.clone(), labels: options.labels()? })
+    }
+
+    /// Reads the stored table, if gossip is on.
+    pub(super) fn load(&self, file: &PeerFile) -> Result<Option<Table>, StoreError> {
+        if !self.options.gossip {
+            return Ok(None);
+        }
+        let table = match file.read_bytes(FILE, ENCODED_BYTES_MAX as u64) {
+            Ok(bytes) => bytes.map_or_else(|| Some(Table::default()), |bytes| Table::from_file(&bytes)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            Err(error) => {
+                return Err(io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display())).into());
+            }
+        };
+        let remedy = "is corrupt or has an unknown version; delete it, and the host learns the table from its seeds";
+        table.map(Some).ok_or_else(|| StoreError::Corrupt(format!("{} {remedy}", file.path(FILE).display())))
+    }
+
+    /// Starts gossip from the table that [`Self::load`] returned.
+    pub(super) fn start(
+        &self,
+        transport: &Arc<TcpTransport>,
+        table: Table,
+        file: PeerFile,
+        host: &Arc<HostShared>,
+    ) -> io::Result<()> {
+        let config = GossipConfig {
+            address: self.advertised(transport.local_address()),
+            labels: self.labels.clone(),
+            seeds: self.options.seeds.clone(),
+            interval: Duration::from_millis(self.options.gossip_interval_ms),
+            insecure: self.options.insecure,
+        };
+        transport.start_gossip(config, Arc::clone(&self.directory), table, Store { file, host: Arc::downgrade(host) })
+    }
+
+    fn advertised(&self, listening: SocketAddr) -> Address {
+        self.options.advertised_address.clone().unwrap_or_else(|| listening.into())
+    }
+}
+
+struct Store {
+    file: PeerFile,
+    host: Weak<HostShared>,
+}
+
+impl GossipStore for Store {
+    fn save(&self, bytes: &[u8]) -> io::Result<()> {
+        let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", self.file.path(FILE).display()));
+        self.file.write(FILE, bytes).map_err(with_path)
+    }
+
+    fn last_store(&self, host: HostId) -> Option<StoreId> {
+        self.host.upgrade()?.stores.standing(host).map(|standing| standing.store)
+    }
+}
+
+impl NodeHost {
+    /// Returns all known hosts, including this one and the retired ones, ordered by ID. Does not block.
+    pub fn hosts(&self) -> Vec<KnownHost> {
+        let (discovery, local) = (&self.inner.discovery, self.inner.shared.config.host);
+        let (table, conflicts) = self.inner.transport.gossiped();
+        let mut hosts: BTreeSet<_> = discovery.directory.hosts().into_iter().chain([local]).collect();
+        hosts.extend(table.retired().iter().chain(conflicts.iter().map(|claim| &claim.host)));
+        let describe = |host| {
+            let (record, is_local) = (table.get(host), host == local);
+            let (route, store) = if is_local {
+                (Some((discovery.advertised(self.local_address()), AddressSource::Local)), Some(self.inner.store))
+            } else {
+                (discovery.directory.address(host), record.map(|record| record.store).or_else(|| self.peer_store(host)))
+            };
+            let (address, source) = route.unzip();
+            let labels = record.map(|record| &record.labels).or(is_local.then_some(&discovery.labels));
+            let conflict = conflicts.iter().find(|claim| claim.host == host);
+            KnownHost {
+                host,
+                address,
+                source,
+                zone: labels.and_then(Labels::zone).map(str::to_owned),
+                metadata: labels.map(Labels::metadata).cloned().unwrap_or_default(),
+                store,
+                connected: is_local || self.inner.transport.is_connected(host),
+                retired: table.retired().contains(&host),
+                conflict: conflict.map(|claim| HostConflict { store: claim.store, address: claim.address.clone() }),
+            }
+        };
+        hosts.into_iter().map(describe).collect()
+    }
+
+    /// Like [`NodeHost::set_peer_address`], but also takes a DNS name. Does not block: the name is resolved in the
+    /// background, and again on every reconnect.
+    ///
+    /// The change is not persisted, so also update [`DiscoveryOptions::peers`].
+    pub fn set_peer(&self, host: HostId, address: Address) {
+        self.inner.discovery.directory.set_static(host, address);
+        self.inner.transport.connect(host);
+    }
+
+    /// Replaces the [metadata](DiscoveryOptions::metadata) that this host gossips, until it restarts.
+    ///
+    /// # Errors
+    /// Fails if gossip is off, the metadata exceeds its limits, or this host is retired or closed.
+    pub fn set_host_metadata(&self, metadata: BTreeMap<String, String>) -> Result<(), DiscoveryError> {
+        self.starter().ok_or(DiscoveryError::Closed)?;
+        self.inner.transport.set_metadata(metadata)
+    }
+
+    /// Removes a host from the cluster. **No host that gossips accepts its ID again**, even at a static address.
+    ///
+    /// First remove its replicas from all groups; this call can check only the groups that run here. Call it on any one
+    /// other host. It blocks until the change is durable there, and gossip then spreads it. Repeating it is harmless.
+    ///
+    /// # Errors
+    /// Fails if gossip is off, or `host` is unknown, is this host, or is a member of a group that runs here. Also fails
+    /// if the table cannot be written.
+    pub fn retire_host(&self, host: HostId) -> Result<(), DiscoveryError> {
+        let _directory_lock = self.starter().ok_or(DiscoveryError::Closed)?;
+        if host == self.inner.shared.config.host || self.inner.shared.peers.sharing().contains(&host) {
+            return Err(DiscoveryError::InUse(host));
+        }
+        self.inner.transport.retire_host(host)
+    }
+
+    /// Gives a host ID to a new store at a new address. **This fences the replicas of its previous store for good.**
+    ///
+    /// Use it after a host has lost its data directory and also moved. Start that host, and call this on any one host
+    /// that lists it as a [`KnownHost::conflict`]. It blocks until the change is durable there, and gossip then spreads it.
+    ///
+    /// # Errors
+    /// Fails if gossip is off, `host` is retired, `store` has not claimed its ID, or the table cannot be written.
+    pub fn approve_store(&self, host: HostId, store: StoreId) -> Result<(), DiscoveryError> {
+        let _directory_lock = self.starter().ok_or(DiscoveryError::Closed)?;
+        self.inner.transport.approve_store(host, store)
+    }
+}
