@@ -51,6 +51,7 @@ pub use shared::host::HostShared;
 pub use shared::host::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
 pub use shared::host::incarnations::{Incarnations, StorePosition};
 pub use shared::host::metrics::{Counted, Operation};
+pub use shared::host::leadership::{Balancing, DrainProgress, DrainSurvey};
 pub use shared::host::stalls::{StallWatch, StalledMachine};
 pub use shared::status::problem::{Diagnosis, Problem};
 pub use shared::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};

@@ -44,7 +44,7 @@ pub enum TransferError {
     /// The target did not catch up within an election timeout. The current leader keeps leading.
     #[error("the target is too far behind (at index {matched} of {last}); retry when it has caught up")]
     TooFarBehind {
-        /// The last index known to be replicated to the target.
+        /// The target's applied index or, if it has not reported one, the last index replicated to it.
         matched: Index,
         /// The leader's last log index.
         last: Index,
@@ -64,6 +64,9 @@ pub enum TransferError {
     /// A transfer to the given replica is already in progress.
     #[error("a leader transfer to replica {0} is already in progress")]
     Busy(ReplicaId),
+    /// The target's host is draining.
+    #[error("the host of replica {0} is draining and takes no leaders; choose another target or undrain it")]
+    Draining(ReplicaId),
 }
 
 impl From<TransferRefused> for TransferError {

@@ -20,6 +20,7 @@ pub use build::{FrameBuilder, Parts};
 pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
 pub(crate) use downgrade::to_level_zero;
+pub use host::LeadershipStatus;
 pub use host::{
     DIGEST_BUCKETS, Digest, HOST_ITEMS_MAX, HostHeartbeat, HostMessage, OriginNotice, QuiescedGroup, QuiescedSum,
     ReadCheck, Side, Starts, StoppedReplica,

@@ -18,7 +18,7 @@ use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
-    ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, Metrics, PeerStores, PeerTable,
+    ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, Leadership, Metrics, PeerStores, PeerTable,
     ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
 };
 use crate::snapshot::SnapshotIo;
@@ -117,6 +117,7 @@ impl<L: LogDb> Host<L> {
             registry: ReplicaRegistry::default(),
             machine_closes: Default::default(),
             health: Health::default(),
+            leadership: Leadership::new(notifiers.step.len()),
             stores,
             openings,
             config,

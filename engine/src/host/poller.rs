@@ -107,6 +107,7 @@ impl FrameSink for Sink {
         tracing::debug!(%host, "peer disconnected");
         self.host.stores.disconnected(host);
         self.host.links.disconnected(host);
+        self.host.leadership.set_connected(host, false);
     }
 
     fn connect_failed(&mut self, host: HostId, reason: &str) {
@@ -115,6 +116,7 @@ impl FrameSink for Sink {
 
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         self.host.link_established(host, incarnation);
+        self.host.leadership.set_connected(host, true);
         let job = self.host.store_seen(host, store);
         self.detector.store(self.now, host, store);
         self.detector.shown(self.now, host, incarnation);

@@ -388,6 +388,7 @@ impl Starter {
             quiesce_after_nanos: config.quiesce_after_nanos,
             delegates: self.delegates(config),
             paced_elections: true,
+            checks_transfer_target: true,
             disk_timeout_nanos: DISK_STALL_TIMEOUTS * config.election_timeout_nanos,
             ..CoreConfig::default()
         }

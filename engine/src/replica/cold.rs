@@ -3,6 +3,7 @@
 //! Invariant: empty cold state is freed when the replica quiesces, and then costs one pointer.
 
 use crate::replica::origin::Mismatch;
+use crate::replica::redirect::HeldForwards;
 use crate::replica::verify::Comparison;
 use crate::shared::SnapshotRequest;
 use longboat_raft::lazy_box::Emptied;
@@ -38,6 +39,8 @@ pub(crate) struct ColdState {
     pub(crate) missed: Vec<(ReplicaId, Starts)>,
     /// Locally requested consistency checks.
     pub(crate) comparisons: Vec<Comparison>,
+    /// Forwarded proposals that wait for the end of a leader transfer.
+    pub(super) held_forwards: HeldForwards,
 }
 
 impl Emptied for ColdState {
@@ -54,12 +57,14 @@ impl Emptied for ColdState {
         mismatches: Vec::new(),
         missed: Vec::new(),
         comparisons: Vec::new(),
+        held_forwards: HeldForwards::new(),
     };
 
     fn is_emptied(&self) -> bool {
         let Self { removed, gone, next_save, older, routes, delivered, recover_first, installing, .. } = self;
         let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
+        let none = none && self.held_forwards.is_empty();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
         none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }

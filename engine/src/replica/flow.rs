@@ -2,6 +2,7 @@
 
 use crate::replica::Replica;
 use longboat_raft::Time;
+use std::sync::atomic::Ordering;
 
 /// Tracks which of its worker's queues a replica is in, so that it is in each at most once.
 #[derive(Default)]
@@ -19,6 +20,10 @@ pub(crate) struct FlowState {
     timer: Option<bool>,
     /// It is counted as quiesced.
     quiesced: bool,
+    /// It is counted as a leader.
+    leads: bool,
+    /// It has published the index through which it must apply to be caught up.
+    knows_catch_up: bool,
 }
 
 /// A replica's place in the queues for election permits.
@@ -54,6 +59,11 @@ impl FlowState {
         i64::from(quiesced) - i64::from(std::mem::replace(&mut self.quiesced, quiesced))
     }
 
+    /// Returns whether this is a change.
+    pub(crate) fn set_leads(&mut self, leads: bool) -> bool {
+        std::mem::replace(&mut self.leads, leads) != leads
+    }
+
     pub(crate) fn charged_bytes(&self) -> usize {
         self.charged_bytes
     }
@@ -83,6 +93,18 @@ impl FlowState {
 }
 
 impl Replica {
+    /// Publishes the first commit index that the replica learns from its group.
+    pub(super) fn publish_catch_up(&mut self) {
+        if !self.flow.knows_catch_up
+            && let Some(commit) = self.core.group_commit().filter(|commit| !commit.is_zero())
+        {
+            self.flow.knows_catch_up = true;
+            // A read index may have set it already.
+            let _ =
+                self.shared.published.catch_up_to.compare_exchange(0, commit.0, Ordering::AcqRel, Ordering::Acquire);
+        }
+    }
+
     /// Makes the core refuse or accept appends. Returns whether this is a change.
     pub(crate) fn set_overloaded(&mut self, now: Time, overloaded: bool) -> bool {
         let changed = std::mem::replace(&mut self.flow.overloaded, overloaded) != overloaded;

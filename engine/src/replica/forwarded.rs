@@ -1,6 +1,6 @@
 //! Detects and fails forwarded proposals that were lost.
 //!
-//! A proposal is forwarded once. If it is lost while the leader stays in office, no entry of a later term reveals that.
+//! A proposal is forwarded once per term. If it is lost while the leader stays in office, no entry of a later term reveals that.
 //! One that the transport rejects fails immediately. For the others, the replica asks whether they are in the leader's
 //! log, once per election timeout after forwarding the oldest. The Raft crate's `forwards` module explains why the
 //! answer is exact. Nothing is sent while proposals complete in time.
@@ -59,7 +59,7 @@ impl Replica {
 
     /// Handles a forwarded run that never left this host.
     pub(crate) fn forward_not_sent(&mut self, refused: &RefusedForward) {
-        if self.admin_refused(refused) {
+        if self.admin_refused(refused, false) {
             return;
         }
         if let Some(tracker) = self.tracker.get_mut() {

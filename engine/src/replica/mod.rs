@@ -16,6 +16,7 @@ pub(crate) mod pending;
 pub(crate) mod proposals;
 mod reads;
 mod ready;
+mod redirect;
 mod retention;
 mod routes;
 pub mod snapshot;

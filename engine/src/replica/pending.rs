@@ -15,6 +15,8 @@ use std::collections::VecDeque;
 pub(crate) struct Asked {
     pub(crate) via: Via,
     pub(crate) since: Time,
+    /// No entry of the current term had been handed to apply at that time, so the leader may refuse the request.
+    pub(crate) is_early: bool,
     pub(crate) chunk: ReadChunk,
 }
 

@@ -110,7 +110,7 @@ impl Replica {
         if chunk.builder.is_empty() {
             return;
         }
-        if !self.waiting.parked.is_empty() {
+        if !self.waiting.parked.is_empty() || self.awaits_term() {
             self.waiting.parked.push_back(chunk);
             return;
         }
@@ -118,7 +118,7 @@ impl Replica {
         if self.core.is_full() && !chunk.deletes {
             return chunk.fail(&RequestError::Busy);
         }
-        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies } = chunk;
+        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies, is_repeat } = chunk;
         let count = builder.count() as u32;
         match self.core.propose(now, builder, self.origin, options) {
             Ok(proposed) => {
@@ -128,6 +128,9 @@ impl Replica {
                     Proposed::Forwarded { .. } => {
                         let ask_at = now.plus_nanos(self.forward_timeout_nanos());
                         self.tracker.forwarded(ticket, self.core.term(), ask_at);
+                        if let Some(run) = self.core.last_forwarded().filter(|_| options.expected_term.is_none()) {
+                            self.tracker.keep_forwarded(run, deletes, is_repeat);
+                        }
                     }
                 }
             }
@@ -141,6 +144,7 @@ impl Replica {
                     closed,
                     deletes,
                     notifies,
+                    is_repeat,
                 };
                 match refusal_of(refused.reason, self.core.leader()) {
                     // Retried when a leader is known or the transfer ends.

@@ -6,7 +6,7 @@ use crate::replica::liveness::PeerRole;
 use crate::replica::pending::{Asked, Via};
 use crate::shared::{ApplyItem, ApplyItems, ReadChunk};
 use crate::util::NEVER;
-use longboat_raft::{Guard, HostId, Index, Progress, ReplicaId, Time};
+use longboat_raft::{Guard, HostId, Index, Progress, ReplicaId, Run, Time};
 use smallvec::SmallVec;
 
 /// The heartbeat intervals after which a read index request is presumed lost and retried.
@@ -73,7 +73,7 @@ impl Replica {
         let checks = &mut cx.outbound.read_checks;
         members.into_iter().for_each(|(host, _)| checks.ask(host, self.at));
         let via = Via::Hosts { number: checks.number(), term: self.core.term(), confirmed: SmallVec::new() };
-        self.waiting.asked.push_back(Asked { via, since: now, chunk });
+        self.waiting.asked.push_back(Asked { via, since: now, is_early: false, chunk });
     }
 
     /// The members that this host's sums count as following this leader in its current term, with their hosts.
@@ -125,9 +125,21 @@ impl Replica {
     pub(crate) fn ask_reads(&mut self, now: Time) {
         for reads in std::mem::take(&mut self.waiting.unasked) {
             let context = self.ask_for_index(now);
-            self.waiting.asked.push_back(Asked { via: Via::Core(context), since: now, chunk: reads });
+            let is_early = !self.term_has_begun();
+            self.waiting.asked.push_back(Asked { via: Via::Core(context), since: now, is_early, chunk: reads });
         }
         self.reads.retry_at = NEVER;
+    }
+
+    /// Whether an entry of the current term has been handed to apply. A leader serves reads only once it has committed one.
+    fn term_has_begun(&self) -> bool {
+        self.core.term_at(self.core.handed()) == Some(self.core.term())
+    }
+
+    /// Whether these committed runs include the first entry of the current term.
+    pub(super) fn begins_term(&self, runs: &[Run]) -> bool {
+        let is_first = |run: &Run| self.core.term_at(run.first().prev()) != Some(self.core.term());
+        self.term_has_begun() && runs.first().is_some_and(is_first)
     }
 
     /// The read index timeout. Late responses are ignored, so it doubles until they arrive in time.
@@ -158,12 +170,16 @@ impl Replica {
         let Some(at) = self.waiting.asked.iter().position(|r| r.via == Via::Core(context)) else {
             return self.admin_read_ready(context, index);
         };
-        let Asked { since, chunk: reads, .. } = self.waiting.asked.remove(at).expect("the position is valid");
+        let Asked { since, is_early, chunk: reads, .. } = self.waiting.asked.remove(at).expect("the position is valid");
         if now.nanos_since(since) < self.read_timeout_nanos() / 4 {
             self.reads.backoff = self.reads.backoff.saturating_sub(1);
         }
         match index {
             Some(index) => self.waiting.confirmed.push((index, reads)),
+            None if is_early && self.term_has_begun() => {
+                self.waiting.unasked.push(reads);
+                self.reads.retry_at = now;
+            }
             None => {
                 self.waiting.unasked.push(reads);
                 self.reads.retry_at = self.reads.retry_at.min(now.plus_nanos(self.heartbeat_nanos()));

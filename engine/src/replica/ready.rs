@@ -6,7 +6,6 @@
 use crate::events::ReplicaEvent;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::replica::proposals::forward_refusal_of;
 use crate::shared::{ApplyItem, ApplyItems};
 use longboat_logdb::Update;
 use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
@@ -46,6 +45,7 @@ impl Replica {
             self.shared.reads_on_at.store(index.0, Ordering::SeqCst);
             again |= self.shared.published.applied.load(Ordering::SeqCst) >= index.0;
         }
+        self.publish_catch_up();
         self.publish();
         cx.apply(&self.shared, items);
         if self.can_resume_compaction() {
@@ -86,14 +86,10 @@ impl Replica {
     /// Handles the core's output other than messages and writes, and appends apply work to `items` in order. Returns
     /// whether the core got new input and needs another pass.
     fn digest(&mut self, now: Time, out: &mut Output, items: &mut ApplyItems) -> bool {
+        let awaited_term = self.awaits_term();
+        let retries_reads = !self.waiting.unasked.is_empty() && self.begins_term(&out.committed);
         for refused in out.refused.drain(..) {
-            if self.admin_refused(&refused) {
-                continue;
-            }
-            let error = forward_refusal_of(refused.reason);
-            if let Some(tracker) = self.tracker.get_mut() {
-                tracker.refused(refused.first_sequence, &error);
-            }
+            self.forward_refused(&refused);
         }
         if let Some(meta) = out.install.take() {
             self.skipped(meta.pos);
@@ -104,6 +100,7 @@ impl Replica {
             items.push(ApplyItem::Recover(Box::new(meta)));
         }
         for run in out.committed.drain(..) {
+            self.park_outlived(run.term());
             let waiter = if run.is_check() {
                 self.check_committed(now, &run);
                 None
@@ -162,10 +159,13 @@ impl Replica {
         if moved {
             tracing::debug!(group = %self.config.group, replica = %self.config.replica, term = %self.core.term(), leader = ?self.core.leader(), "leader changed");
             self.admin_leader_changed(now);
-            if !self.waiting.unasked.is_empty() {
-                self.ask_reads(now);
-            }
         }
+        if (moved || retries_reads) && !self.waiting.unasked.is_empty() {
+            self.ask_reads(now);
+            self.has_new_input = true;
+        }
+        self.release_forwards(now);
+        ended |= awaited_term && !self.awaits_term();
         // Retry the requests that waited for a leader or for the end of a transfer.
         if moved || ended {
             self.unpark(now);

@@ -1,20 +1,25 @@
 //! Tracks proposals from the client queue to their results.
 //!
 //! Invariants:
-//! - The proposing replica completes a proposal, with its state machine's result. Nothing is proposed again.
+//! - The proposing replica completes a proposal, with its state machine's result.
+//! - A chunk is proposed again only if it was forwarded, and a later term proves that it was not applied.
 //! - A leader identifies a chunk by term and first index. The chunk was definitely not applied if another term commits
 //!   at that index, or a later term before it.
 //! - A forwarded chunk is identified by its sequence numbers. An applied entry completes only its own slot; earlier
 //!   slots stay open until they are applied, refused, found lost or timed out.
 
-use crate::shared::{Deadlines, Waiter};
+use crate::shared::{Chunk, Deadlines, Waiter};
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::prefetch::{prefetch, prefetch_range};
-use longboat_raft::{Index, LogPos, Origin, Run, Term, Time, sometimes};
+use longboat_raft::{Index, LogPos, Origin, ProposeOptions, Run, RunBuilder, Term, Time, sometimes};
 use longboat_rsm::{AnyCompletion, RequestError, Stage};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// The most bytes of forwarded entries that a replica keeps for the next leader. Further chunks fail if the leader
+/// changes.
+const KEPT_BYTES_MAX: usize = 16 << 20;
 
 /// A chunk whose entries were given to the core.
 #[derive(Debug)]
@@ -77,9 +82,19 @@ struct Forwarded {
     open: u32,
     /// When to query the leader about it.
     ask_at: Time,
+    /// Its entries, and whether they are deletions, to propose it again in a later term.
+    kept: Option<(Run, bool)>,
+    /// The kept bytes of all chunks forwarded before this one, counted from an arbitrary start.
+    kept_before: usize,
+    /// It was also forwarded in an earlier term.
+    is_repeat: bool,
 }
 
 impl Forwarded {
+    fn kept_through(&self) -> usize {
+        self.kept_before + self.kept.as_ref().map_or(0, |(run, _)| run.encoded_len())
+    }
+
     /// The sequence number after its last one.
     fn end(&self) -> u64 {
         self.ticket.first_sequence + u64::from(self.ticket.count)
@@ -159,7 +174,67 @@ impl Tracker {
     pub fn forwarded(&mut self, ticket: Ticket, term: Term, ask_at: Time) {
         self.note(ticket.deadlines.earliest().min(ask_at));
         let open = ticket.count;
-        self.forwarded.push_back(Forwarded { term, ticket, next_slot: 0, open, ask_at });
+        let kept_before = self.forwarded.back().map_or(0, Forwarded::kept_through);
+        self.forwarded.push_back(Forwarded {
+            term,
+            ticket,
+            next_slot: 0,
+            open,
+            ask_at,
+            kept: None,
+            kept_before,
+            is_repeat: false,
+        });
+    }
+
+    /// Keeps the entries of the chunk that was forwarded last, if there is room.
+    pub(crate) fn keep_forwarded(&mut self, run: &Run, deletes: bool, is_repeat: bool) {
+        let start = self.forwarded.front().map_or(0, |f| f.kept_before);
+        if let Some(last) = self.forwarded.back_mut() {
+            last.kept = (last.kept_before - start < KEPT_BYTES_MAX).then(|| (run.clone(), deletes));
+            last.is_repeat = is_repeat;
+        }
+    }
+
+    /// Whether a chunk that was forwarded before `term` is pending.
+    pub(crate) fn has_forwarded_before(&self, term: Term) -> bool {
+        self.forwarded.front().is_some_and(|f| f.term < term)
+    }
+
+    /// Ends the chunks forwarded before `term`, once an entry of that term is committed. Only the leader of a chunk's own
+    /// term appends it, so it cannot appear later. Returns those that can be proposed again, and fails the others.
+    pub(crate) fn take_outlived(&mut self, term: Term) -> Vec<Chunk> {
+        let mut chunks = Vec::new();
+        while self.has_forwarded_before(term) {
+            sometimes!("forwarded-chunk-outlived-by-a-term");
+            let f = self.forwarded.pop_front().expect("the queue is not empty");
+            let Some((run, deletes)) = f.kept.filter(|_| f.open == f.ticket.count) else {
+                f.ticket.fail(f.next_slot, &RequestError::Dropped);
+                continue;
+            };
+            let Ticket { results: completion, first_sequence, deadlines, notifies, .. } = f.ticket;
+            let (builder, options) = (RunBuilder::reopen(&run), ProposeOptions::default());
+            chunks.push(Chunk {
+                builder,
+                completion,
+                first_sequence,
+                deadlines,
+                options,
+                closed: true,
+                deletes,
+                notifies,
+                is_repeat: true,
+            });
+        }
+        self.drop_closed();
+        chunks
+    }
+
+    /// Whether the chunk stays pending despite a refusal: it can go to the next leader, or it is a repeat. A refusal names
+    /// no term, so that of a repeat may concern the earlier attempt.
+    pub(crate) fn ignores_refusal(&self, first_sequence: u64, awaits_leader: bool) -> bool {
+        let chunk = self.find_forwarded(first_sequence).map(|at| &self.forwarded[at]);
+        chunk.is_ok_and(|f| f.is_repeat || (awaits_leader && f.kept.is_some()))
     }
 
     /// Returns the sequence number below which to query the leader of the current `term`, or 0 if nothing is overdue.
@@ -221,7 +296,6 @@ impl Tracker {
 
     /// Passes the waiter and deadlines of a committed run to the caller. `own` is this replica's origin.
     pub(crate) fn claim(&mut self, run: &Run, own: Origin) -> Option<(Waiter, Deadlines)> {
-        self.drop_forwarded_before(run.term());
         self.match_local(run).or_else(|| self.match_forwarded(run, own))
     }
 
@@ -310,16 +384,6 @@ impl Tracker {
         f.open = f.open.saturating_sub(run.count() as u32);
         self.drop_closed();
         Some((waiter, deadlines))
-    }
-
-    /// Fails the chunks forwarded before `term`, once an entry of that term is committed. Only the leader of a chunk's
-    /// own term appends it, so it cannot appear later.
-    fn drop_forwarded_before(&mut self, term: Term) {
-        while self.forwarded.front().is_some_and(|f| f.term < term) {
-            sometimes!("forwarded-chunk-outlived-by-a-term");
-            let f = self.forwarded.pop_front().expect("the queue is not empty");
-            f.ticket.fail(f.next_slot, &RequestError::Dropped);
-        }
     }
 
     fn find_forwarded(&self, sequence: u64) -> Result<usize, usize> {
@@ -516,6 +580,7 @@ mod tests {
         tracker.forwarded(new, Term(6), NEVER);
         assert!(tracker.handed(&run(5, 20, 1..2, OWN), OWN).is_some(), "its first entry is committed");
         let other = Origin { replica: ReplicaId(2), start: 5 };
+        assert!(tracker.take_outlived(Term(6)).is_empty(), "its entries were not kept");
         assert!(tracker.handed(&run(6, 21, 1..2, other), OWN).is_none());
         assert_eq!(outcome(&o, 0), None, "its result comes from the state machine");
         assert_eq!(outcome(&o, 1), Some(Err(RequestError::Dropped)));

@@ -25,6 +25,7 @@ pub(crate) use host::fencing::{PeerFile, PeerStores};
 pub(crate) use host::health::Health;
 pub(crate) use host::incarnations::{Incarnations, StorePosition};
 pub(crate) use host::machine_closes::MachineCloses;
+pub(crate) use host::leadership::{DrainProgress, DrainSurvey, Leadership};
 pub(crate) use host::memory::LogMemory;
 pub(crate) use host::metrics::{Counted, Metrics, Operation, RequestTimes};
 pub(crate) use host::peers::{Peer, PeerTable, QuiesceSums, bucket_of, hosts_of};

@@ -13,9 +13,6 @@ use std::collections::VecDeque;
 
 /// The most replicas whose cache is evicted in one round.
 const EVICTIONS_MAX: usize = 256;
-/// When disk space runs low, quiesced leaders are woken to hand over: this many per interval, to spread the elections.
-const DRAIN_BATCH: usize = 64;
-const DRAIN_INTERVAL_NANOS: u64 = 20_000_000;
 
 /// The replicas of a worker that hold memory or are throttled.
 #[derive(Default)]
@@ -30,9 +27,6 @@ pub(super) struct Backpressure {
     delta_bytes: i64,
     /// The disk level that the replicas know.
     disk: DiskLevel,
-    /// Leaders that are yet to be woken for lack of disk space, and when to wake the next ones.
-    draining: Vec<SlotRef>,
-    drain_at: Time,
 }
 
 impl Backpressure {
@@ -70,43 +64,22 @@ impl Backpressure {
         self.disk != DiskLevel::Enough
     }
 
-    /// When the next leaders are to be woken, if any are left.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        (!self.draining.is_empty()).then_some(self.drain_at)
-    }
-
-    /// Passes a change of the disk level on to every replica, and continues to drain leaders.
-    pub(super) fn check_disk(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) {
+    /// Passes a change of the disk level on to every replica. Returns whether leaders must be handed over because of it.
+    pub(super) fn check_disk(&mut self, now: Time, budgets: &Budgets, table: &mut ReplicaTable) -> bool {
         let level = budgets.disk().level();
-        if self.disk != level {
-            self.set_disk_level(now, level, table);
+        if std::mem::replace(&mut self.disk, level) == level {
+            return false;
         }
-        if self.deadline().is_some_and(|at| at <= now) {
-            self.drain_at = now.plus_nanos(DRAIN_INTERVAL_NANOS);
-            for at in self.draining.drain(self.draining.len().saturating_sub(DRAIN_BATCH)..) {
-                if let Some(replica) = table.replica_at(at) {
-                    replica.core.wake(now);
-                    table.activate(at.slot);
-                }
-            }
-        }
-    }
-
-    fn set_disk_level(&mut self, now: Time, level: DiskLevel, table: &mut ReplicaTable) {
-        (self.disk, self.draining) = (level, Vec::new());
         sometimes!(level == DiskLevel::Low, "disk-has-little-room");
         sometimes!(level == DiskLevel::Full, "disk-has-no-room-for-entries");
         let full = self.is_disk_low() && !plant::is("commands-fill-the-disk");
         for slot in table.slots() {
             if table.get(slot).is_some() {
-                let replica = table.replica(slot);
-                replica.core.set_full(now, full);
-                if full && replica.core.role() == Role::Leader {
-                    self.draining.push(replica.at());
-                }
+                table.replica(slot).core.set_full(now, full);
                 table.activate(slot);
             }
         }
+        full
     }
 
     fn is_storage_full(&self, budgets: &Budgets) -> bool {

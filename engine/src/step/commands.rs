@@ -18,6 +18,7 @@ impl StepWorker {
                 w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
             }),
             Command::RemoveData(group, reply) => self.teardown.remove_data(&mut self.cx, group, reply),
+            Command::Survey(mut reply) => reply.resolve(Ok(self.survey(now))),
             Command::Request(shared, request) => {
                 self.with_replica(&shared, |replica, cx| replica.admin_request(cx, now, request));
                 shared.admin_waiting.fetch_sub(1, Ordering::SeqCst);

@@ -56,6 +56,7 @@ impl StepWorker {
         tracing::debug!(group = %shared.group, replica = %shared.replica, "replica started");
         shared.emit(|| ReplicaEvent::Started);
         replica.core.set_full(now, self.backpressure.is_disk_low());
+        replica.core.set_draining(self.handover.is_draining());
         replica.advance(now, 0);
         self.table.activate(slot);
         // A stop was accepted after the replica was registered, and its command arrived before the load.
@@ -68,6 +69,7 @@ impl StepWorker {
     pub(super) fn unload(&mut self, slot: u32, queued: &RequestError, under_way: &RequestError) {
         let Some(mut replica) = self.table.remove(slot) else { return };
         self.backpressure.release(&mut replica);
+        self.handover.count_leader(&self.host, &mut replica, false);
         self.unindex(&mut replica);
         let timeout = replica.core.shared_config().election_timeout_nanos;
         self.host.peers.replica_stopped(self.host.config.host, &replica.shared.membership.lock(), timeout);

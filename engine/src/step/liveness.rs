@@ -271,6 +271,8 @@ impl StepWorker {
         if !replica.core.take_liveness_change() {
             return;
         }
+        let leads = replica.core.role() == Role::Leader;
+        self.handover.count_leader(&self.host, replica, leads);
         let fresh = match replica.liveness_entry(&self.host.peers) {
             Ok(fresh) => fresh,
             Err(UnknownHost) => {

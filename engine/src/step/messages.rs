@@ -157,6 +157,10 @@ impl StepWorker {
             Body::Forward(ref run) if run.has_config() && replica.refuse_misplaced(message.from, run) => {
                 return self.table.activate(slot);
             }
+            Body::Forward(_) if replica.holds_forwards() => {
+                replica.hold_forward(now, message);
+                return self.table.activate(slot);
+            }
             // Only members may request a leader transfer.
             Body::Transfer { to, question } if replica.core.membership().contains(message.from) => {
                 replica.asked_to_transfer(now, TransferRequester { replica: message.from, question, to });
@@ -179,6 +183,8 @@ impl StepWorker {
             }
             Body::CheckAnswer { index, answer } => {
                 replica.check_answered(message.from, index, answer);
+                replica.take_applied();
+                replica.core.target_answered(now, message.from, index, answer, !self.host.is_draining(now, from));
                 return self.table.activate(slot);
             }
             _ => {}

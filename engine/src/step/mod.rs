@@ -9,6 +9,7 @@ mod commands;
 mod corruption;
 mod elections;
 mod epochs;
+mod handover;
 mod lifecycle;
 mod liveness;
 mod liveness_index;
@@ -29,6 +30,7 @@ use crate::shared::{Command, HostShared, WorkerInbox, reason};
 use crate::snapshot::SnapshotIo;
 use crate::step::backpressure::Backpressure;
 use crate::step::elections::Elections;
+use crate::step::handover::Handover;
 use crate::step::liveness::Wakeups;
 use crate::step::messages::Inbound;
 use crate::step::settle::Applying;
@@ -74,6 +76,7 @@ pub struct StepWorker {
     inbound: Inbound,
     cx: StepContext,
     backpressure: Backpressure,
+    handover: Handover,
     wakeups: Wakeups,
     teardown: Teardown,
     health: HealthCheck,
@@ -95,7 +98,10 @@ impl Worker for StepWorker {
             return Work::idle();
         }
         self.run_commands(now);
-        self.backpressure.check_disk(now, &self.host.budgets, &mut self.table);
+        if self.backpressure.check_disk(now, &self.host.budgets, &mut self.table) {
+            self.handover.request_pass();
+        }
+        self.hand_over_leaders(now);
         self.complete_durable(now);
         let behind = self.take_frames(now);
         self.take_ready(now, if behind { DRAINS_PER_ROUND_BEHIND } else { DRAINS_PER_ROUND });
@@ -117,7 +123,7 @@ impl Worker for StepWorker {
             self.elections.deadline(),
             self.wakeups.next(),
             self.cx.outbound.due(),
-            self.backpressure.deadline(),
+            self.handover.deadline(),
         ];
         let next = deadlines.into_iter().flatten().min();
         Work {
@@ -157,6 +163,7 @@ impl StepWorker {
             inbound: Inbound::default(),
             cx: StepContext::new(index, writer, io),
             backpressure: Backpressure::default(),
+            handover: Handover::default(),
             wakeups: Wakeups::default(),
             teardown: Teardown::default(),
             health: HealthCheck::default(),

@@ -65,6 +65,9 @@ pub struct CoreConfig {
     /// A replica whose election timeout has passed waits for
     /// [`Core::permit_campaign`](crate::Core::permit_campaign), and one of two concurrent pre-candidates yields.
     pub paced_elections: bool,
+    /// A leader transfer first checks the target's applied index. The caller must answer `Check` messages, and pass the
+    /// answers to [`Core::target_answered`](crate::Core::target_answered).
+    pub checks_transfer_target: bool,
 }
 
 impl Default for CoreConfig {
@@ -96,6 +99,7 @@ impl Default for CoreConfig {
             paced: false,
             delegates: false,
             paced_elections: false,
+            checks_transfer_target: false,
         }
     }
 }

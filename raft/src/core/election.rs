@@ -15,6 +15,9 @@ use crate::message::{Body, TransferOutcome};
 use crate::plant;
 use crate::sometimes;
 
+/// The election timeouts by which a draining replica delays its campaign: any other voter times out first.
+const DRAINING_DELAY_TIMEOUTS: u64 = 2;
+
 /// The vote responses received by a candidate. Empty in other roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Votes(Vec<(ReplicaId, bool)>);
@@ -101,7 +104,8 @@ impl Core {
         match self.role {
             Role::Leader => {
                 let heartbeat = self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos);
-                heartbeat.min(self.election_base.plus_nanos(self.config.election_timeout_nanos))
+                let quorum_check = self.election_base.plus_nanos(self.config.election_timeout_nanos);
+                heartbeat.min(quorum_check).min(self.target_check_deadline())
             }
             _ if self.campaign_due => Time(u64::MAX),
             _ if self.may_time_out() || self.transfer.awaited.is_some() => self.election_deadline(),
@@ -151,7 +155,8 @@ impl Core {
     }
 
     fn election_deadline(&self) -> Time {
-        self.election_base.plus_nanos(self.election_timeout_nanos)
+        let delay = if self.draining && !self.is_needed { DRAINING_DELAY_TIMEOUTS } else { 0 };
+        self.election_base.plus_nanos(self.election_timeout_nanos + delay * self.config.election_timeout_nanos)
     }
 
     fn advance_leader(&mut self, heard_until: Time) {
@@ -177,6 +182,7 @@ impl Core {
             }
             self.transfer_times_out();
         }
+        self.advance_target_check();
         if !self.advance_round() && self.now >= self.heartbeat_base.plus_nanos(self.config.heartbeat_interval_nanos) {
             self.heartbeat_base = self.now;
             self.maybe_transfer_automatically();
@@ -368,6 +374,7 @@ impl Core {
         self.role = Role::Follower;
         self.leader = leader;
         if leader.is_some() {
+            self.is_needed = false;
             self.transfer_is_decided(leader);
         }
     }
@@ -517,6 +524,7 @@ impl Core {
         let granted = may && (last >= self.log.last() || plant::is("vote-for-an-older-log"));
         sometimes!(may && !granted, "vote-refused-for-an-older-log");
         sometimes!(!may, "vote-refused-for-another");
+        self.is_needed |= self.draining && last < self.log.last();
         if granted && !pre {
             self.vote = from;
             self.election_base = self.now;
@@ -572,13 +580,18 @@ impl Core {
     }
 
     pub(super) fn on_timeout_now(&mut self, from: ReplicaId) {
-        if self.full {
-            // Declining keeps leadership from circling between full hosts. The reply spares the leader its timeout.
+        if self.full || self.draining || self.machine_stalled {
+            // Declining keeps leadership from circling between such hosts. The reply spares the leader its timeout.
             let body = Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: self.is_delegated() };
-            return self.send_early(from, self.term, body);
+            self.send_early(from, self.term, body);
+            if !self.full {
+                // That reply also pauses replication, and this one resumes it.
+                self.respond_to_heartbeat(from, 0);
+            }
+            return;
         }
         // Only its leader, or one of a later term, can ask it to.
-        if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) && !self.machine_stalled {
+        if self.role == Role::Follower && self.leader.is_none_or(|l| l == from) {
             sometimes!("transfer-target-campaigns");
             if self.waits_for_a_change() {
                 // Defer the campaign for at most as long as the leader waits.

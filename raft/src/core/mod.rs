@@ -2,8 +2,8 @@
 //!
 //! [`Core`] is a state machine: every input is a method, and [`Core::take_output`] collects every output. Each
 //! submodule implements one part of the protocol: `election`, `replication` (leader side), `follower`, `proposals`,
-//! `pacing`, `forwards`, `read`, `transfer`, `promotion`, `removal`, `delegation`, `quiesce`, and `ready` (building
-//! the output).
+//! `pacing`, `forwards`, `read`, `transfer`, `target_check`, `promotion`, `removal`, `delegation`, `quiesce`, and
+//! `ready` (building the output).
 //!
 //! An entry is *handed out* when it is returned to the caller to be applied.
 //!
@@ -30,6 +30,7 @@ mod ready;
 mod removal;
 mod replication;
 mod status;
+mod target_check;
 mod transfer;
 
 use crate::error::Violation;
@@ -233,6 +234,10 @@ pub struct Core {
     /// The host is low on disk space, and should not lead.
     full: bool,
     machine_stalled: bool,
+    /// The host is draining, and should not lead.
+    draining: bool,
+    /// While draining, this replica has met a candidate with an older log, so the group may need it to campaign.
+    is_needed: bool,
     /// The last index at which the log may hold a config entry that is not in effect.
     pending_change: Index,
     /// The start of the election timeout; for a leader, the start of the check-quorum interval.
@@ -323,6 +328,8 @@ impl Core {
             overloaded: false,
             full: false,
             machine_stalled: false,
+            draining: false,
+            is_needed: false,
             membership,
             pending_change: Index::ZERO,
             election_base: now,
@@ -544,6 +551,12 @@ impl Core {
     /// Whether the host is low on disk space.
     pub fn is_full(&self) -> bool {
         self.full
+    }
+
+    /// Sets whether the host is draining. While set, the replica declines transfers and campaigns late. It still votes,
+    /// and leads until the caller moves its leadership with [`Core::hand_over`]. Clearing it may advance the deadline.
+    pub fn set_draining(&mut self, draining: bool) {
+        (self.draining, self.is_needed) = (draining, false);
     }
 
     /// Sets whether the state machine is stalled in a call. A stalled leader cannot answer clients or apply membership

@@ -37,6 +37,8 @@ impl Core {
             overloaded,
             full,
             machine_stalled,
+            draining,
+            is_needed,
             pending_change,
             election_base,
             election_timeout_nanos: _,
@@ -70,7 +72,7 @@ impl Core {
         durability.hash_without_numbers(state);
         (commit, apply, membership, is_voter, pending_change).hash(state);
         votes.hash(state);
-        (is_witness, guard, catch_up_to, overloaded, full, machine_stalled).hash(state);
+        (is_witness, guard, catch_up_to, overloaded, full, machine_stalled, draining, is_needed).hash(state);
         (removal, first_peer, verified, leader_commit).hash(state);
         self.hash_transfer(transfer, state);
         self.hash_rounds(rounds, state);

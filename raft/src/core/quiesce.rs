@@ -413,7 +413,7 @@ impl Core {
 
     /// Whether a membership change or a transfer is in progress, or one is due and its target is present.
     pub(super) fn has_pending_admin_work(&self) -> bool {
-        if !self.is_voter || self.membership.is_joint() || self.helps_out || self.transferee.is_some() {
+        if !self.is_voter || self.membership.is_joint() || self.helps_out || self.transfer_target().is_some() {
             return true;
         }
         let here = |replica: &ReplicaId| !self.quiesce.is_absent(*replica);

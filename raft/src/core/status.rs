@@ -6,6 +6,7 @@ use super::{Core, Guard, Role};
 use crate::ids::{HardState, Index, LogPos, ReplicaId, Term};
 use crate::log::run::Run;
 use crate::membership::Membership;
+use crate::message::Body;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -38,6 +39,23 @@ impl Core {
     /// The commit index.
     pub fn commit(&self) -> Index {
         self.commit
+    }
+
+    /// The group's commit index, if this replica has learned it from the current leader and has the log through it. A
+    /// heartbeat does not tell: it carries no more than the follower has acknowledged.
+    pub fn group_commit(&self) -> Option<Index> {
+        let is_told = self.role == Role::Leader
+            || self.is_quiesced()
+            || (!self.leader_commit.is_zero() && self.commit >= self.leader_commit);
+        (is_told && self.log.term_at(self.commit) == Some(self.term)).then_some(self.commit)
+    }
+
+    /// The run that [`Core::propose`] has just forwarded.
+    pub fn last_forwarded(&self) -> Option<&Run> {
+        match &self.outbox.early.last()?.body {
+            Body::Forward(run) => Some(run),
+            _ => None,
+        }
     }
 
     /// The last index of the log's durable prefix.

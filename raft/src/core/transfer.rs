@@ -1,13 +1,14 @@
-//! Leader transfer (thesis section 3.10), on request or to a preferred replica.
+//! Leader transfer (thesis section 3.10), on request or automatic.
 //!
-//! The leader rejects proposals, brings the target's log up to date and sends it `TimeoutNow`. After stepping down it
-//! waits to see the next leader before it reports the outcome.
+//! The leader checks the target (see `target_check`), rejects proposals, brings the target's log up to date and sends it
+//! `TimeoutNow`. After stepping down it waits to see the next leader before it reports the outcome.
 //!
 //! Invariants: one transfer runs at a time; each requested transfer ends with one [`Event::TransferEnded`]; a
 //! preference affects no vote or timeout, and backs off after each attempt.
 
 use super::output::Event;
 use super::progress::{Progress, ProgressState};
+use super::target_check::TargetCheck;
 use super::{Core, Role};
 use crate::ids::{ReplicaId, Time};
 use crate::lazy_box::Emptied;
@@ -26,6 +27,8 @@ const FULL_DOUBLINGS_MAX: u32 = 2;
 /// Leader transfer state, other than the target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TransferState {
+    /// The check that precedes the transfer.
+    pub(super) check: Option<TargetCheck>,
     /// The target was told to campaign.
     timeout_now_sent: bool,
     /// This replica received `TimeoutNow`, and waits until this time for a membership change to take effect.
@@ -46,6 +49,7 @@ pub(super) struct TransferState {
 
 impl Emptied for TransferState {
     const EMPTY: &'static Self = &Self {
+        check: None,
         timeout_now_sent: false,
         deferred_until: Time::ZERO,
         by_preference: false,
@@ -91,13 +95,40 @@ impl Core {
             Some(other) if !self.transfer.by_preference => return Err(TransferRefused::Busy(other)),
             _ => {}
         }
-        self.begin_transfer(to, false);
+        match self.transfer.check.filter(|check| !check.is_automatic) {
+            Some(check) if check.to != to => return Err(TransferRefused::Busy(check.to)),
+            Some(_) => {}
+            None => self.start_transfer(to, false),
+        }
         Ok(())
+    }
+
+    /// Starts an automatic transfer to `to`, unless that replica is known not to be ready or the group is in the middle
+    /// of a change. Returns whether it did. The transfer has ended when [`Core::transfer_target`] is `None`.
+    pub fn hand_over(&mut self, now: Time, to: ReplicaId) -> bool {
+        self.set_time(now);
+        // A quiesced group has no recent responses. The check of the target stands for them.
+        let starts = self.role == Role::Leader
+            && to != self.id
+            && self.transfer_target().is_none()
+            && self.is_settled_leader()
+            && !self.is_absent(to)
+            && self.progress(to).is_some_and(|peer| self.is_up_to_date(peer));
+        if starts {
+            self.start_transfer(to, true);
+        }
+        starts
+    }
+
+    /// The target of the transfer that this replica began, from its check until the next leader is known.
+    pub fn transfer_target(&self) -> Option<ReplicaId> {
+        self.transferee.or(self.transfer.check.map(|check| check.to)).or(self.transfer.awaited)
     }
 
     /// Aborts the transfer in progress as if it had timed out, for example to choose another target.
     pub fn give_up_transfer(&mut self, now: Time) {
         self.wake(now);
+        self.fail_target_check();
         self.transfer_times_out();
     }
 
@@ -108,7 +139,7 @@ impl Core {
         self.unquiesce();
     }
 
-    fn begin_transfer(&mut self, to: ReplicaId, by_preference: bool) {
+    pub(super) fn begin_transfer(&mut self, to: ReplicaId, by_preference: bool) {
         self.transferee = Some(to);
         (self.transfer.timeout_now_sent, self.transfer.by_preference) = (false, by_preference);
         // The time to do it in is one election timeout from here.
@@ -141,9 +172,10 @@ impl Core {
         });
     }
 
-    /// Ends an automatic transfer whose target has reported that it has no capacity.
+    /// Ends a transfer whose target has reported that it has no capacity. A requested one waits for capacity until the
+    /// target is told to campaign.
     pub(super) fn transfer_declined(&mut self, from: ReplicaId) {
-        if self.transferee == Some(from) && self.transfer.by_preference {
+        if self.transferee == Some(from) && (self.transfer.by_preference || self.transfer.timeout_now_sent) {
             self.transfer_times_out();
         }
     }
@@ -157,6 +189,13 @@ impl Core {
 
     /// This replica stops leading, for a later term or not.
     pub(super) fn transfer_loses_its_leader(&mut self, for_later_term: bool) {
+        if let Some(transfer) = self.transfer.get_mut().filter(|_| self.config.checks_transfer_target) {
+            // A request ends in the same way during its check as afterwards.
+            let requested = transfer.check.take().filter(|check| !check.is_automatic);
+            self.transferee = self.transferee.or(requested.map(|check| check.to));
+            // Lets a quiescing replica free this state.
+            (transfer.timeout_now_sent, transfer.by_preference) = (false, false);
+        }
         match self.transferee {
             // Probably deposed by the target. The next leader will show.
             Some(to) if for_later_term => (self.transfer.awaited, self.transferee) = (Some(to), None),
@@ -187,13 +226,27 @@ impl Core {
 
     /// Whether the replica could lead at once.
     fn can_take_over(&self, to: ReplicaId) -> bool {
-        let last = self.log.last().index.0;
-        let is_able = |p: &Progress| {
-            let here = p.is_responsive(self.config.check_quorum);
-            let near = here && p.state == ProgressState::Replicate && last - p.matched.0 <= LAG_ENTRIES_MAX;
-            near && !p.overloaded && !p.witness && !p.lacks_state()
-        };
-        self.membership.voters.contains(&to) && self.peers.iter().any(|p| p.id == to && is_able(p))
+        self.progress(to).is_some_and(|peer| peer.is_responsive(self.config.check_quorum) && self.is_up_to_date(peer))
+    }
+
+    /// Whether the member is a voter with a state machine and nearly all of the log.
+    fn is_up_to_date(&self, p: &Progress) -> bool {
+        let near = p.state == ProgressState::Replicate && self.log.last().index.0 - p.matched.0 <= LAG_ENTRIES_MAX;
+        near && !p.overloaded && !p.witness && !p.lacks_state() && self.membership.voters.contains(&p.id)
+    }
+
+    /// Whether this leader has committed in its term, and has no membership change in progress.
+    pub(super) fn is_settled_leader(&self) -> bool {
+        self.pending_change <= self.apply.handed
+            && !self.membership.is_joint()
+            && self.log.term_at(self.commit) == Some(self.term)
+    }
+
+    /// A failed check has disrupted nothing, so the next attempt follows after one election timeout.
+    pub(super) fn cancel_transfer_backoff(&mut self) {
+        let next = self.now.plus_nanos(self.config.election_timeout_nanos);
+        self.transfer.attempts = self.transfer.attempts.saturating_sub(1);
+        self.transfer.not_before = self.transfer.not_before.min(next);
     }
 
     /// Picks a target while this replica is unfit to lead, round-robin because others may be unfit too.
@@ -209,11 +262,7 @@ impl Core {
         let unfit = self.machine_stalled || self.full;
         let to = if unfit { self.successor() } else { self.config.preferred.filter(|to| *to != self.id) };
         let Some(to) = to else { return };
-        let idle = self.transferee.is_none()
-            && self.now >= self.transfer.not_before
-            && self.pending_change <= self.apply.handed
-            && !self.membership.is_joint()
-            && self.log.term_at(self.commit) == Some(self.term);
+        let idle = self.transfer_target().is_none() && self.now >= self.transfer.not_before && self.is_settled_leader();
         if !idle || !self.can_take_over(to) {
             return;
         }
@@ -232,7 +281,7 @@ impl Core {
         }
         transfer.not_before = self.now.plus_nanos(timeout.saturating_mul(1 << transfer.attempts));
         sometimes!(!unfit, "preferred-replica-takes-over");
-        self.begin_transfer(to, true);
+        self.start_transfer(to, true);
     }
 }
 

@@ -124,6 +124,19 @@ pub struct ReadCheck {
     pub number: u64,
 }
 
+/// Whether a host takes leaders. Sent only by a host that drains or balances, or has just stopped draining.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeadershipStatus {
+    /// The sender's incarnation.
+    pub incarnation: u64,
+    /// How long the status holds unless it is repeated, in nanoseconds.
+    pub valid_nanos: u64,
+    /// The sender is draining.
+    pub draining: bool,
+    /// The number of groups that the sender leads, if it takes part in balancing.
+    pub leaders: Option<u32>,
+}
+
 /// A message between hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostMessage {
@@ -137,6 +150,8 @@ pub enum HostMessage {
     Differing(Vec<GroupId>),
     /// Replicas that have stopped although their host lives, at most [`HOST_ITEMS_MAX`].
     Gone(Vec<StoppedReplica>),
+    /// Whether the sender takes leaders. Needs feature level 1.
+    Leadership(LeadershipStatus),
     /// Origins to compare, at most [`HOST_ITEMS_MAX`]. Needs feature level 1.
     Origins(Vec<OriginNotice>),
     /// Asks which followers on the receiver are delegated to the sender. Sent only to a host that has accepted delegation.
@@ -175,6 +190,7 @@ const ANSWERED: u8 = 7;
 const ORIGINS: u8 = 8;
 const READ_CHECK: u8 = 9;
 const READ_REPLY: u8 = 10;
+const LEADERSHIP: u8 = 16;
 /// Later kinds are not sent to a peer at feature level 0.
 pub(super) const LEVEL_ZERO_KIND_MAX: u8 = ANSWERED;
 
@@ -185,6 +201,7 @@ const DIFFERING_BYTES: usize = 8;
 const GONE_BYTES: usize = 40;
 const ASKED_BYTES: usize = 32;
 const ANSWERED_BYTES: usize = 32;
+const LEADERSHIP_BYTES: usize = 32;
 const ORIGIN_BYTES: usize = 32;
 const READ_CHECK_BYTES: usize = 24;
 const READ_REPLY_BYTES: usize = 40;
@@ -203,6 +220,7 @@ impl HostMessage {
             Self::Quiesced(side, list) => (SILENT, *side as u8, list.len(), SILENT_BYTES),
             Self::Differing(list) => (DIFFERING, 0, list.len(), DIFFERING_BYTES),
             Self::Gone(list) => (GONE, 0, list.len(), GONE_BYTES),
+            Self::Leadership(_) => (LEADERSHIP, 0, 0, LEADERSHIP_BYTES),
             Self::Origins(list) => (ORIGINS, 0, list.len(), ORIGIN_BYTES),
             Self::ReadCheck(_) => (READ_CHECK, 0, 0, READ_CHECK_BYTES),
             Self::ReadReply(..) => (READ_REPLY, 0, 0, READ_REPLY_BYTES),
@@ -234,6 +252,10 @@ impl HostMessage {
                 for g in list {
                     put(&[g.group.0, g.epoch.0, g.replica.0, g.as_of.incarnation, g.as_of.count]);
                 }
+            }
+            Self::Leadership(s) => {
+                let flags = u64::from(s.draining) | u64::from(s.leaders.is_some()) << 1;
+                put(&[s.incarnation, s.valid_nanos, flags, s.leaders.unwrap_or(0).into()]);
             }
             Self::Origins(list) => {
                 for n in list {
@@ -270,6 +292,7 @@ impl HostMessage {
             SILENT => SILENT_BYTES,
             DIFFERING => DIFFERING_BYTES,
             GONE => GONE_BYTES,
+            LEADERSHIP => LEADERSHIP_BYTES,
             ORIGINS => ORIGIN_BYTES,
             READ_CHECK => READ_CHECK_BYTES,
             READ_REPLY => READ_REPLY_BYTES,
@@ -277,7 +300,11 @@ impl HostMessage {
             ANSWERED => ANSWERED_BYTES,
             kind => return Err(WireError::Kind { what: "host message", kind }),
         };
-        let items = if matches!(kind, BEAT | DIGEST | ASKED | ANSWERED | READ_CHECK | READ_REPLY) { 1 } else { count };
+        let items = if matches!(kind, BEAT | DIGEST | ASKED | ANSWERED | READ_CHECK | READ_REPLY | LEADERSHIP) {
+            1
+        } else {
+            count
+        };
         // Before anything is allocated: the count is bounded, and the bytes are there.
         if items > HOST_ITEMS_MAX {
             return Err(WireError::Malformed("too many list items"));
@@ -318,6 +345,12 @@ impl HostMessage {
                 Self::Quiesced(side, (0..items).map(item).collect())
             }
             DIFFERING => Self::Differing((0..items).map(|_| GroupId(word())).collect()),
+            LEADERSHIP => {
+                let (incarnation, valid_nanos, flags) = (word(), word(), word());
+                let leaders = u32::try_from(word()).map_err(|_| WireError::Malformed("too many leaders"))?;
+                let (draining, leaders) = (flags & 1 != 0, (flags & 2 != 0).then_some(leaders));
+                Self::Leadership(LeadershipStatus { incarnation, valid_nanos, draining, leaders })
+            }
             ORIGINS => {
                 let item = |_| {
                     let (group, history, replica, flags) =
@@ -384,6 +417,9 @@ mod tests {
             || any::<[u64; 3]>().prop_map(|[incarnation, worker, number]| ReadCheck { incarnation, worker, number });
         prop_oneof![
             check().prop_map(HostMessage::ReadCheck),
+            any::<(u64, u64, bool, Option<u32>)>().prop_map(|(incarnation, valid_nanos, draining, leaders)| {
+                HostMessage::Leadership(LeadershipStatus { incarnation, valid_nanos, draining, leaders })
+            }),
             (check(), any_sum()).prop_map(|(check, followed)| HostMessage::ReadReply(check, followed)),
             vec(origin, 0..20).prop_map(HostMessage::Origins),
             (any::<[u64; 5]>(), any_sum(), any_sum()).prop_map(|(n, led, followed)| HostMessage::Heartbeat(
@@ -435,7 +471,7 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_refused_or_read_and_never_panics(kind in 0u8..10, side in 0u8..4, count in 0u32..12, bytes in vec(any::<u8>(), 0..400)) {
+        fn garbage_is_refused_or_read_and_never_panics(kind in 0u8..20, side in 0u8..4, count in 0u32..12, bytes in vec(any::<u8>(), 0..400)) {
             let mut frame = vec![BODY_HOST, WIRE_VERSION, kind, side];
             frame.extend_from_slice(&count.to_le_bytes());
             frame.extend_from_slice(&[0; 8]);
@@ -443,6 +479,12 @@ mod tests {
             let _ = HostMessage::decode(&frame);
             let _ = HostMessage::decode(&bytes);
         }
+    }
+
+    #[test]
+    fn a_leadership_status_is_not_sent_to_an_old_build() {
+        let frame = HostMessage::Leadership(LeadershipStatus::default()).encode();
+        assert!(crate::wire::downgrade::to_level_zero(&[frame]).is_none());
     }
 
     #[test]

@@ -19,6 +19,7 @@
 pub(crate) mod rollback_check;
 
 use crate::net::failure_detector::rollback_check::RollbackCheck;
+use crate::net::leadership::LeadershipExchange;
 use crate::net::origin::{send_notices, stored_notice};
 use crate::shared::{Command, HostShared, InFrame, Peer, PeerEvent, QuiesceSums, StorePosition};
 use crate::util::NEVER;
@@ -80,6 +81,7 @@ pub(crate) struct FailureDetector {
     persisted_at: Time,
     /// Held frames of peers that have now passed the rollback check.
     released: Vec<InFrame>,
+    leadership: LeadershipExchange,
 }
 
 impl FailureDetector {
@@ -87,6 +89,7 @@ impl FailureDetector {
         let last_round = host.clock.now();
         let (watches, persisted_at) = (BTreeMap::new(), last_round);
         Self {
+            leadership: LeadershipExchange::new(host.config.seed),
             host,
             transport,
             watches,
@@ -116,20 +119,22 @@ impl FailureDetector {
         let due = self.last_heartbeat.map_or(now, |last| last.plus_nanos(interval));
         let slept = now.nanos_since(self.last_round);
         self.last_round = now;
+        let may_send = self.may_heartbeat(now, shortest);
+        let status_at =
+            if may_send { self.leadership.round(now, &self.host, &*self.transport, interval) } else { NEVER };
         if now < due {
-            return due.min(self.check_timeouts(now, slept, shortest));
+            return due.min(status_at).min(self.check_timeouts(now, slept, shortest));
         }
         self.last_heartbeat = Some(now);
-        let beats = self.may_heartbeat(now, shortest);
         self.timeout_at = Time::ZERO;
         let timeout_at = self.check_timeouts(now, slept, shortest);
         for peer in self.host.peers.all() {
-            if beats && self.expects_heartbeats(now, &peer) {
+            if may_send && self.expects_heartbeats(now, &peer) {
                 self.beat(now, &peer, interval);
             }
         }
         self.transport.check_connections();
-        now.plus_nanos(interval).min(timeout_at)
+        now.plus_nanos(interval).min(timeout_at).min(status_at)
     }
 
     /// Suspects the peers whose timeout has passed, and returns the next timeout. This does not wait for a heartbeat, so
@@ -289,6 +294,7 @@ impl FailureDetector {
                 let news = |list| PeerEvent::Gone(from, Arc::new(list));
                 self.give(list, |gone| gone.group, news);
             }
+            HostMessage::Leadership(status) => self.host.leadership.heard(now, from, status),
             HostMessage::Origins(list) => {
                 let absent = self.give(list, |notice| notice.group, |list| PeerEvent::Origins(from, Arc::new(list)));
                 let asked = absent.iter().filter(|notice| notice.wants_reply);
@@ -323,6 +329,7 @@ impl FailureDetector {
             self.shown(now, from, beat.incarnation);
         }
         self.incarnation(now, from, beat.incarnation);
+        self.host.leadership.set_connected(from, true);
         let peer = self.host.peers.peer(from);
         let watch = self.watches.get_mut(&from).expect("the watch was inserted above");
         if beat.incarnation < watch.incarnation {

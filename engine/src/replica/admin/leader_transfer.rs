@@ -5,7 +5,7 @@ use crate::replica::admin::AdminState;
 use crate::shared::{Reply, Transferred};
 use crate::util::NEVER;
 use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
-use longboat_rsm::{RequestError, Stage};
+use longboat_rsm::{RequestError, Stage, TransferError};
 
 /// The most follower requests, including retries, that may wait for a transfer on a leader.
 const REQUESTERS_MAX: usize = 256;
@@ -57,10 +57,14 @@ impl Replica {
             let done = Transferred { leader: to, term: self.core.term() };
             return transfer.reply.resolve(Ok(done));
         }
+        if self.host_of(to).is_some_and(|host| self.shared.host.is_draining(now, host)) {
+            return transfer.reply.resolve(Err(RequestError::TransferFailed(TransferError::Draining(to))));
+        }
         if self.core.role() == Role::Leader {
             if !transfer.asked_here {
                 transfer.again = NEVER;
                 self.has_new_input = true;
+                self.take_applied();
                 match self.core.transfer_leader(now, to) {
                     Ok(()) => transfer.asked_here = true,
                     Err(why) => transfer.reply.resolve(Err(RequestError::TransferFailed(why.into()))),
@@ -117,6 +121,7 @@ impl Replica {
     /// Handles a follower's transfer request.
     pub(crate) fn asked_to_transfer(&mut self, now: Time, requester: TransferRequester) {
         self.core.wake(now);
+        self.take_applied();
         let mut state = self.admin.take().unwrap_or_default();
         let TransferRequester { replica, question, to } = requester;
         let answer = match self.core.transfer_leader(now, to) {

@@ -163,6 +163,10 @@ impl Replica {
             match c.progress.outcome(run, self.origin) {
                 ChangeOutcome::Open => {}
                 ChangeOutcome::InEffect => c.progress = ChangeState::Leaving,
+                // The leader changed before it appended the change.
+                ChangeOutcome::Dropped if matches!(c.progress, ChangeState::Forwarded(..)) => {
+                    c.progress = ChangeState::Waiting { again: Time::ZERO };
+                }
                 ChangeOutcome::Dropped => c.reply.resolve(Err(RequestError::Dropped)),
                 ChangeOutcome::Unknown => c.reply.resolve(Err(RequestError::OutcomeUnknown)),
             }
@@ -190,8 +194,9 @@ impl Replica {
         self.admin = Some(state);
     }
 
-    /// Handles a refused forward. Returns whether it belonged to an admin request.
-    pub(crate) fn admin_refused(&mut self, refused: &RefusedForward) -> bool {
+    /// Handles a refused forward. Returns whether it belonged to an admin request. With `awaits_leader`, a change stays
+    /// pending until the next leader is known.
+    pub(crate) fn admin_refused(&mut self, refused: &RefusedForward, awaits_leader: bool) -> bool {
         if refused.first_sequence & CHANGE_SEQUENCES == 0 {
             return false;
         }
@@ -199,7 +204,7 @@ impl Replica {
         let is_it =
             |progress: ChangeState| matches!(progress, ChangeState::Forwarded(_, s, _) if s == refused.first_sequence);
         let error = forward_refusal_of(refused.reason);
-        for c in state.changes.iter_mut().filter(|c| is_it(c.progress)) {
+        for c in state.changes.iter_mut().filter(|c| !awaits_leader && is_it(c.progress)) {
             c.reply.resolve(Err(error.clone()));
         }
         for r in state.replaces.iter_mut().filter(|r| is_it(r.progress())) {

@@ -4,8 +4,10 @@
 //! proposal and a transfer as a message; the leader's refusal carries its reason.
 //!
 //! Invariants: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
-//! Nothing is proposed twice, except by a replacement, whose steps are conditional on the preceding change.
+//! A change is proposed again only if a later term proves that it was not appended, or as part of a replacement, whose
+//! steps are conditional on the preceding change.
 
+mod drain;
 pub(crate) mod leader_transfer;
 pub(crate) mod membership;
 mod placement;

@@ -221,6 +221,7 @@ impl GroupShared {
                 closed: true,
                 deletes: false,
                 notifies: false,
+                is_repeat: false,
             });
             inbox.entries += 1;
             self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -333,6 +334,7 @@ impl GroupShared {
             closed: false,
             deletes: false,
             notifies: false,
+            is_repeat: false,
         });
     }
 

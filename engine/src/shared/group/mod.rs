@@ -61,6 +61,8 @@ pub struct Published {
     pub last: AtomicU64,
     /// The applied index.
     pub applied: AtomicU64,
+    /// The first commit index that the replica learned after it started; 0 until then.
+    pub catch_up_to: AtomicU64,
     /// The index of the newest snapshot.
     pub snapshot: AtomicU64,
     /// Dequeued but unresolved requests, as of the last ready handling.

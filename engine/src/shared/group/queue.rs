@@ -84,6 +84,8 @@ pub struct Chunk {
     pub deletes: bool,
     /// Whether `completion` has slots for commit notices.
     pub notifies: bool,
+    /// It was forwarded in an earlier term, whose leader did not append it.
+    pub is_repeat: bool,
 }
 
 impl Chunk {

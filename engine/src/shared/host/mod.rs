@@ -7,6 +7,7 @@ pub mod disk_space;
 pub mod fencing;
 pub mod health;
 pub mod incarnations;
+pub mod leadership;
 pub(crate) mod machine_closes;
 pub mod memory;
 pub mod metrics;
@@ -24,7 +25,7 @@ use crate::events::{EventQueue, HostEvent};
 use crate::shared::status::links::Links;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
-    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, MachineCloses, Metrics, PeerStores, PeerTable,
+    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, Leadership, MachineCloses, Metrics, PeerStores, PeerTable,
     ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
 };
 use crate::util::{Interner, Notifier, ShrinkSignal};
@@ -58,6 +59,8 @@ pub struct HostShared {
     pub budgets: Budgets,
     /// Whether the host has failed or is closing.
     pub health: Health,
+    /// The state of draining and leader balancing.
+    pub leadership: Leadership,
     /// The peers' store IDs and fenced members.
     pub stores: PeerStores,
     /// The incarnations of this host's store.

@@ -5,7 +5,7 @@ pub(crate) mod apply_queue;
 pub mod step;
 
 use crate::shared::status::{GroupSummary, ReplicaStatus};
-use crate::shared::{AdminRequest, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest};
+use crate::shared::{AdminRequest, DrainSurvey, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest};
 use bytes::Bytes;
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Time};
 use longboat_rsm::{AnyCompletion, AnyReads};
@@ -22,6 +22,8 @@ pub enum Command {
     Stop(Arc<GroupShared>),
     /// Remove the group's data once it is unloaded.
     RemoveData(GroupId, Reply<()>),
+    /// List the groups that depend on this host.
+    Survey(Reply<DrainSurvey>),
     /// A client's admin request.
     Request(Arc<GroupShared>, AdminRequest),
     /// Report the replica's status, without waking it.

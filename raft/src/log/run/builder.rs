@@ -135,6 +135,17 @@ impl RunBuilder {
         Self::default()
     }
 
+    /// A chunk with the entries of `run`, to propose them again.
+    pub fn reopen(run: &Run) -> Self {
+        let mut chunk = Self::new();
+        for entry in run.entries() {
+            let write = |out: &mut BytesMut| out.put_slice(entry.payload);
+            let pushed = chunk.push_entry(entry.kind, (entry.session, entry.codec), entry.sequence, usize::MAX, write);
+            pushed.expect("there is no length limit");
+        }
+        chunk
+    }
+
     /// The number of entries so far.
     #[inline]
     pub fn count(&self) -> usize {

@@ -1,0 +1,95 @@
+//! Carries forwarded proposals across a change of leader, so that a leader transfer fails none.
+//!
+//! During a transfer the leader holds the proposals that reach it, and appends them if the transfer fails. Otherwise it
+//! refuses them as a follower. Their proposer has kept a copy, which it proposes again once an entry of a later term is
+//! committed without them.
+//!
+//! Invariants: a command is applied at most once, because only the leader of the term in which it was forwarded appends
+//! it. A replica's proposals stay in order, because newer ones wait until those of earlier terms are settled.
+
+use crate::replica::Replica;
+use crate::replica::proposals::forward_refusal_of;
+use longboat_raft::{Body, Message, RefusedForward, RefusedReason, Term, Time};
+
+/// The most bytes of forwarded entries that a leader holds. Beyond that it refuses them as busy.
+const HELD_BYTES_MAX: usize = 16 << 20;
+
+/// The forwarded proposals that a leader holds, in order of arrival.
+#[derive(Debug, Default)]
+pub(super) struct HeldForwards {
+    messages: Vec<Message>,
+    bytes: usize,
+}
+
+impl HeldForwards {
+    pub(super) const fn new() -> Self {
+        Self { messages: Vec::new(), bytes: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+}
+
+/// The leader's side.
+impl Replica {
+    /// Whether forwarded proposals must go through [`Replica::hold_forward`].
+    pub(crate) fn holds_forwards(&self) -> bool {
+        self.core.transferee().is_some() || !self.cold.held_forwards.is_empty()
+    }
+
+    pub(crate) fn hold_forward(&mut self, now: Time, message: Message) {
+        self.release_forwards(now);
+        match &message.body {
+            Body::Forward(run) if self.holds_forwards() && self.cold.held_forwards.bytes < HELD_BYTES_MAX => {
+                self.cold.held_forwards.bytes += run.encoded_len();
+                self.cold.held_forwards.messages.push(message);
+            }
+            _ => self.step_forward(now, message),
+        }
+    }
+
+    /// Passes the held proposals to the core if the transfer has ended.
+    pub(super) fn release_forwards(&mut self, now: Time) {
+        if !self.cold.held_forwards.is_empty() && self.core.transferee().is_none() {
+            let held = std::mem::take(&mut self.cold.held_forwards);
+            held.messages.into_iter().for_each(|message| self.step_forward(now, message));
+            self.has_new_input = true;
+        }
+    }
+
+    fn step_forward(&mut self, now: Time, message: Message) {
+        self.core.step(now, message).expect("a forwarded proposal reveals no violation");
+    }
+}
+
+/// The proposer's side.
+impl Replica {
+    /// Handles the refusal of a forwarded run.
+    pub(super) fn forward_refused(&mut self, refused: &RefusedForward) {
+        // The addressee leads no longer, so a later term will follow.
+        let awaits_leader = refused.reason == RefusedReason::NotLeader;
+        if self.admin_refused(refused, awaits_leader) {
+            return;
+        }
+        if let Some(tracker) = self.tracker.get_mut()
+            && !tracker.ignores_refusal(refused.first_sequence, awaits_leader)
+        {
+            tracker.refused(refused.first_sequence, &forward_refusal_of(refused.reason));
+        }
+    }
+
+    /// Whether new proposals must wait for those that were forwarded in an earlier term.
+    pub(super) fn awaits_term(&self) -> bool {
+        self.tracker.has_forwarded_before(self.core.term())
+    }
+
+    /// Parks the proposals that the committed `term` has left out, ahead of newer ones.
+    pub(super) fn park_outlived(&mut self, term: Term) {
+        if self.tracker.has_forwarded_before(term) {
+            for chunk in self.tracker.take_outlived(term).into_iter().rev() {
+                self.waiting.parked.push_front(chunk);
+            }
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Moves a step worker's leaders to other hosts at a bounded rate: to drain the host, to balance leaders, or because the
+//! disk is nearly full.
+//!
+//! A *pass* visits every replica once. On a draining host it offers each leader to its successors in turn, and is
+//! repeated while leaders remain. For balancing it offers leaders until the plan is met. On a full disk it wakes them,
+//! and their cores choose a successor.
+//!
+//! Invariants: a pass wakes only the groups that it tries to move. Without a reason there is no pass and no deadline.
+
+use crate::replica::Replica;
+use crate::shared::{DrainProgress, DrainSurvey, HostShared};
+use crate::step::StepWorker;
+use crate::util::SlotRef;
+use longboat_raft::{HostId, ReplicaId, Role, Time};
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+
+/// The time between two steps of a pass.
+const STEP_NANOS: u64 = 5_000_000;
+/// The most leaders that a step wakes: 3,200 a second share frames and syncs, and leave room for clients.
+const STARTS_PER_STEP: usize = 16;
+/// The most replicas that a step looks at.
+const VISITS_PER_STEP: u32 = 4096;
+/// The most transfers in flight, so that slow peers slow the pass down instead of pausing more groups.
+const ATTEMPTS_MAX: usize = 64;
+
+/// A worker's part in moving leaders.
+#[derive(Default)]
+pub(super) struct Handover {
+    /// The host's request that this worker acts on, and whether it is to drain.
+    request: u64,
+    draining: bool,
+    leaders: usize,
+    pass: Option<Pass>,
+    /// When the next pass starts, once the current one has ended.
+    next_pass: Option<Time>,
+    /// The next slot to visit. It outlasts a pass, so that balancing does not always pick the same groups.
+    cursor: u32,
+    attempts: Vec<Attempt>,
+    /// The leaders that this drain has offered to each host.
+    offered: BTreeMap<HostId, u64>,
+}
+
+#[derive(Default)]
+struct Pass {
+    slots_left: u32,
+    step_at: Time,
+    has_moved: bool,
+    /// A leader stayed although it has a successor, which was not ready.
+    has_waiting: bool,
+}
+
+/// A leader that is being moved.
+struct Attempt {
+    at: SlotRef,
+    tried: SmallVec<[ReplicaId; 2]>,
+    /// How long to wait for a replica that is being elected.
+    until: Time,
+}
+
+impl Handover {
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining
+    }
+
+    pub(super) fn request_pass(&mut self) {
+        self.next_pass = Some(Time::ZERO);
+    }
+
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.pass.as_ref().map(|pass| pass.step_at).or(self.next_pass)
+    }
+
+    /// Records whether the replica leads.
+    pub(super) fn count_leader(&mut self, host: &HostShared, replica: &mut Replica, leads: bool) {
+        if !replica.flow.set_leads(leads) {
+            return;
+        }
+        host.leadership.count_leader(leads);
+        self.leaders = if leads { self.leaders + 1 } else { self.leaders - 1 };
+        if leads && self.draining {
+            self.request_pass();
+        }
+    }
+
+    /// Starts a transfer to the next successor. Returns false if there is none.
+    fn offer(&mut self, now: Time, replica: &mut Replica, attempt: &mut Attempt, available: &[HostId]) -> bool {
+        let mut successors = replica.successors(available);
+        let preferred = replica.core.shared_config().preferred;
+        replica.take_applied();
+        let core = &mut replica.core;
+        let mut start = |to| {
+            let is_new = !attempt.tried.contains(&to);
+            let starts = is_new && core.hand_over(now, to);
+            attempt.tried.extend(starts.then_some(to));
+            starts
+        };
+        if !self.draining {
+            let give = |to| successors.iter().any(|&(id, host)| host == to && start(id));
+            return preferred.is_none() && replica.shared.host.leadership.spend_quota(give);
+        }
+        successors.sort_by_key(|(id, host)| (Some(*id) != preferred, self.offered.get(host).copied()));
+        let Some(&(_, host)) = successors.iter().find(|(id, _)| start(*id)) else {
+            self.pass.iter_mut().for_each(|pass| pass.has_waiting |= !successors.is_empty());
+            return false;
+        };
+        *self.offered.entry(host).or_default() += 1;
+        true
+    }
+}
+
+impl StepWorker {
+    /// Acts on the host's requests, and takes the step of a pass that is due.
+    pub(super) fn hand_over_leaders(&mut self, now: Time) {
+        let request = self.host.leadership.request();
+        if std::mem::replace(&mut self.handover.request, request) != request {
+            self.set_draining(self.host.leadership.is_draining());
+            self.handover.pass = None;
+            self.handover.request_pass();
+        }
+        if self.handover.deadline().is_none_or(|at| now < at) {
+            return;
+        }
+        if self.handover.pass.is_none() {
+            self.handover.next_pass = None;
+            self.handover.pass = Some(Pass { slots_left: self.table.slots().end, ..Pass::default() });
+        }
+        let available = self.host.available_peers(now);
+        for attempt in std::mem::take(&mut self.handover.attempts) {
+            self.continue_attempt(now, attempt, &available);
+        }
+        self.visit_replicas(now, &available);
+        let is_over = |pass: &mut Pass| pass.slots_left == 0 && self.handover.attempts.is_empty();
+        match self.handover.pass.take_if(is_over) {
+            Some(pass) => self.end_pass(now, &pass),
+            None => self.handover.pass.iter_mut().for_each(|pass| pass.step_at = now.plus_nanos(STEP_NANOS)),
+        }
+    }
+
+    fn set_draining(&mut self, draining: bool) {
+        if std::mem::replace(&mut self.handover.draining, draining) == draining {
+            return;
+        }
+        self.handover.offered.clear();
+        for slot in self.table.slots() {
+            if self.table.get(slot).is_some() {
+                let replica = self.table.replica(slot);
+                replica.core.set_draining(draining);
+                if !draining {
+                    self.timers.wheel.schedule(slot, replica.deadline());
+                }
+            }
+        }
+    }
+
+    fn visit_replicas(&mut self, now: Time, available: &[HostId]) {
+        let (is_full, draining) = (self.backpressure.is_disk_low(), self.handover.draining);
+        let moves = !available.is_empty() && (draining || self.host.leadership.has_quotas());
+        let Some(pass) = &mut self.handover.pass else { return };
+        let mut left = if is_full || moves { pass.slots_left } else { 0 };
+        let (end, mut starts) = (left.saturating_sub(VISITS_PER_STEP), 0);
+        while left > end && starts < STARTS_PER_STEP && self.handover.attempts.len() < ATTEMPTS_MAX {
+            let slot = self.handover.cursor;
+            (self.handover.cursor, left) = ((slot + 1) % self.table.slots().end, left - 1);
+            let role = self.table.get(slot).map(|replica| replica.core.role());
+            if role != Some(Role::Leader) && !(draining && role == Some(Role::Candidate)) {
+                continue;
+            }
+            let replica = self.table.replica(slot);
+            let at = replica.at();
+            let until = now.plus_nanos(replica.core.shared_config().election_timeout_nanos);
+            let wakes = is_full && role == Some(Role::Leader);
+            if wakes {
+                replica.core.wake(now);
+                self.table.activate(slot);
+            }
+            let is_new = moves && self.handover.attempts.iter().all(|attempt| attempt.at != at);
+            let began = is_new && self.continue_attempt(now, Attempt { at, tried: SmallVec::new(), until }, available);
+            starts += usize::from(wakes || began);
+        }
+        self.handover.pass.iter_mut().for_each(|pass| pass.slots_left = left);
+    }
+
+    /// Keeps the attempt, and returns true, if it is in flight or has another successor to try.
+    fn continue_attempt(&mut self, now: Time, mut attempt: Attempt, available: &[HostId]) -> bool {
+        let handover = &mut self.handover;
+        let Some(replica) = self.table.replica_at(attempt.at) else { return false };
+        let core = &replica.core;
+        let is_elected = core.role() == Role::Leader && core.group_commit().is_some();
+        let goes_on = match core.role() {
+            _ if core.transfer_target().is_some() => true,
+            Role::Leader if is_elected => {
+                let may_try = handover.draining || attempt.tried.is_empty();
+                let began = may_try && handover.offer(now, replica, &mut attempt, available);
+                if began {
+                    self.table.activate(attempt.at.slot);
+                }
+                began
+            }
+            Role::Leader | Role::Candidate => {
+                handover.draining && now < attempt.until && !replica.successors(available).is_empty()
+            }
+            Role::Follower | Role::PreCandidate => {
+                if !attempt.tried.is_empty() && core.leader().is_some() {
+                    self.host.leadership.count_move();
+                    handover.pass.iter_mut().for_each(|pass| pass.has_moved = true);
+                }
+                false
+            }
+        };
+        handover.attempts.extend(goes_on.then_some(attempt));
+        goes_on
+    }
+
+    fn end_pass(&mut self, now: Time, pass: &Pass) {
+        let handover = &mut self.handover;
+        if !handover.draining {
+            return;
+        }
+        let progress = if handover.next_pass.is_some() || (pass.has_moved && pass.has_waiting) {
+            handover.request_pass();
+            DrainProgress::Moving
+        } else if handover.leaders == 0 {
+            DrainProgress::Done
+        } else {
+            // A successor may catch up, return or stop draining.
+            handover.next_pass = self.host.peers.shortest_timeout().map(|timeout| now.plus_nanos(timeout / 2));
+            if pass.has_waiting { DrainProgress::Waiting } else { DrainProgress::Done }
+        };
+        self.host.leadership.report(self.index, handover.request, progress);
+    }
+
+    /// Lists the groups that depend on this host, without waking any.
+    pub(super) fn survey(&mut self, now: Time) -> DrainSurvey {
+        let (available, mut survey) = (self.host.available_peers(now), DrainSurvey::default());
+        for slot in self.table.slots() {
+            if self.table.get(slot).is_some() {
+                let replica = self.table.replica(slot);
+                let group = replica.config.group;
+                survey.leaders.extend((replica.core.role() == Role::Leader).then_some(group));
+                survey.quorum_at_risk.extend(replica.is_needed_for_quorum(&available).then_some(group));
+            }
+        }
+        survey
+    }
+}
