@@ -20,6 +20,8 @@ mod pages {
     struct Sessions;
     #[doc = include_str!("snapshots.md")]
     struct Snapshots;
+    #[doc = include_str!("restarts.md")]
+    struct Restarts;
     #[doc = include_str!("security.md")]
     struct Security;
     #[doc = include_str!("troubleshooting.md")]

@@ -89,6 +89,7 @@ struct Tables {
     admin: AdminOptions,
     discovery: DiscoveryOptions,
     transport: TransportOptions,
+    leadership: crate::LeadershipOptions,
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
     metrics: MetricsOptions,
@@ -144,13 +145,13 @@ impl ConfigFile {
         fields.substitute(root.get_mut());
         fields.remove_named_peers(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, admin, mut discovery, transport, rocksdb, tls, metrics } = tables;
+        let Tables { host, group, admin, mut discovery, transport, leadership, rocksdb, tls, metrics } = tables;
         for (at, id, address) in fields.named_peers.drain(..) {
             if discovery.peers.insert(id, address).is_some() {
                 return Err((Some(at), format!("host.peers.{id}: this host is also in discovery.peers")));
             }
         }
-        let options = HostOptions { admin, discovery, transport, rocksdb, tls, metrics };
+        let options = HostOptions { admin, discovery, transport, leadership, rocksdb, tls, metrics };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;

@@ -2,17 +2,20 @@
 
 mod admin;
 mod builder;
+mod catch_up;
 mod close;
 mod close_replica;
 mod discovery;
 mod metrics;
 mod status;
+mod drain;
 mod stopping;
 mod storage;
 mod tls;
 
 pub use builder::NodeHostBuilder;
 pub use discovery::{HostConflict, KnownHost};
+pub use drain::{DrainReport, LeadershipOptions};
 pub use tls::TlsError;
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
@@ -169,6 +172,9 @@ struct Inner {
     threads: Mutex<Option<Threads>>,
     listener: Mutex<Option<JoinHandle<()>>>,
     metrics_listener: Mutex<Option<crate::metrics::Listener>>,
+    catch_up: catch_up::CatchUp,
+    /// The longest that closing spends moving leaders away.
+    close_drain: Duration,
 }
 
 /// A handle to a host, which owns a set of replicas and their log store, transport and threads.
@@ -276,6 +282,9 @@ impl NodeHost {
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
         shared.metrics.set_recording(options.metrics.record_requests);
+        if let Some(balancing) = options.leadership.balancing() {
+            shared.leadership.balance(balancing);
+        }
         let listener = Mutex::new(listeners.start(&shared)?);
         starter.emit_quarantined();
         if let Some(table) = gossiped {
@@ -302,6 +311,8 @@ impl NodeHost {
                 threads,
                 listener,
                 metrics_listener: Mutex::new(None),
+                catch_up: catch_up::CatchUp::default(),
+                close_drain: Duration::from_millis(options.leadership.close_drain_ms),
             }),
         })
     }
@@ -423,6 +434,7 @@ impl NodeHost {
 
     fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
         let starter = self.inner.starter().ok_or_else(closed)?;
+        let _starting = self.starting();
         starter.start(specs)
     }
 
@@ -597,8 +609,9 @@ impl NodeHost {
 
     /// Shuts the host down, blocking until it has stopped.
     ///
-    /// New requests are rejected. In-flight requests have until `deadline` to complete and then fail. The host then
-    /// seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
+    /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
+    /// [`LeadershipOptions::close_drain_ms`]. In-flight requests have until `deadline` to complete and then fail. The
+    /// host then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
     ///
     /// After a clean shutdown, the data directory and listen address can be reused immediately.
     ///
@@ -608,6 +621,17 @@ impl NodeHost {
     /// [`CloseError::MachineCloseFailed`] if a state machine could not be closed.
     pub fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         self.inner.close(deadline)
+    }
+
+    /// Stops the host abruptly, for tests and benchmarks. To its peers this looks like a crash.
+    ///
+    /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads are
+    /// then joined as in [`close`](Self::close), and the data directory can be reopened.
+    ///
+    /// # Errors
+    /// See [`close`](Self::close).
+    pub fn abort(&self) -> Result<(), CloseError> {
+        self.inner.abort()
     }
 }
 

@@ -71,8 +71,8 @@
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
-//! | Restarting a host | [`NodeHost::resume_all`], [`NodeHost::wait_ready`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
+//! | Restarting a host | [`NodeHost::drain`], [`NodeHost::resume_all`], [`NodeHost::wait_caught_up`], [`LeadershipOptions`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Your own storage | [`FileSystem`], [`LogBackend`] |
 //! | Finding out what is wrong | [`Replica::status`], [`NodeHost::group_summaries`], [`Problem`] |
@@ -113,6 +113,7 @@ pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
 pub use host::{HostConflict, KnownHost};
+pub use host::{DrainReport, LeadershipOptions};
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,

@@ -114,6 +114,7 @@ impl NodeHost {
         &self,
         mut choose: impl FnMut(&StoredReplica, ReplicaKind) -> Option<(GroupConfig, Option<S>)>,
     ) -> Resumed<S> {
+        let _starting = self.starting();
         let running: Vec<_> = self.running().iter().map(Replica::id).collect();
         self.await_stops(running);
         let mut resumed =
@@ -150,7 +151,8 @@ impl NodeHost {
     /// Blocks until every running replica is ready.
     ///
     /// A replica is ready when it knows a leader and has applied the commit index it had at that moment. A joining
-    /// replica must also have learned the membership.
+    /// replica must also have learned the membership. After a restart that index may be far behind the group's: use
+    /// [`wait_caught_up`](Self::wait_caught_up) to wait for the rest.
     ///
     /// # Errors
     /// Returns the groups that are not ready when `timeout` elapses, sorted. A replica that was stopped by a failure

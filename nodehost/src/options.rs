@@ -2,6 +2,7 @@
 
 use crate::config::{ConfigError, within};
 use crate::discovery_options::DiscoveryOptions;
+use crate::host::LeadershipOptions;
 use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
 use longboat_transport::tcp::{self, tls::TlsMode};
@@ -23,6 +24,8 @@ pub struct HostOptions {
     pub discovery: DiscoveryOptions,
     /// Queues and timeouts of the connections between hosts.
     pub transport: TransportOptions,
+    /// Leader balancing, and draining on close.
+    pub leadership: LeadershipOptions,
     /// The resources of the log store's RocksDB.
     pub rocksdb: RocksDbOptions,
     /// Mutual TLS between hosts. Default: `None`, which means plaintext.
@@ -52,6 +55,7 @@ impl HostOptions {
         self.metrics.validate()?;
         within("admin.connections_max", self.admin.connections_max as u64, 1, 1024)?;
         within("admin.io_timeout_ms", self.admin.io_timeout_ms, 10, 600_000)?;
+        self.leadership.validate()?;
         within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
         within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
     }

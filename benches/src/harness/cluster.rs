@@ -235,12 +235,12 @@ impl<S: StateMachine + Default> Cluster<S> {
         }
     }
 
-    /// Closes one host for good, and waits until the others lead all groups.
+    /// Stops one host abruptly and for good, and waits until the others lead all groups.
     ///
     /// # Errors
     /// When it does not close, or a group finds no leader.
     pub fn close_host(&mut self, host: usize) -> Result<(), BoxError> {
-        self.hosts[host].close(CLOSE_PATIENCE)?;
+        self.hosts[host].abort()?;
         self.closed = Some(host);
         self.require_leaders()
     }

@@ -163,7 +163,7 @@ pub fn run(case: Case, options: &Options, dir: &Path) -> Result<LinkReport, BoxE
     write_small(&hosts)?;
 
     if !is_live {
-        hosts[2].host.close(CLOSE_TIMEOUT)?;
+        hosts[2].host.abort()?;
         relays.clear();
         match case {
             Case::Snapshot => hosts[0].save(total_bytes / groups)?,

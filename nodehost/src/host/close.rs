@@ -1,17 +1,20 @@
-//! Host shutdown: drains requests, then waits for threads, pool jobs and concurrent API calls.
+//! Host shutdown: moves leaders away and completes requests, then waits for threads, pool jobs and concurrent API calls.
 //!
 //! Invariant: after a clean shutdown, none of them holds the log store or, through it, the directory lock.
 
 use super::{Inner, NodeHost};
 use crate::after;
-use longboat_engine::{CloseError, Starter};
+use longboat_engine::{CloseError, Starter, Threads};
 use longboat_io::RayonSpawner;
+use longboat_transport::Transport;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// How long dropping the last handle waits for in-flight requests.
 const DROP_DEADLINE: Duration = Duration::from_secs(5);
+/// How long an abort waits for the host's threads.
+const ABORT_DEADLINE: Duration = Duration::from_secs(10);
 /// Extra time for threads to exit after the request deadline, and again for jobs to finish their last step.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -22,7 +25,20 @@ impl Inner {
         self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
         drop(self.admin.lock().take());
         self.shared.health.begin_closing();
+        self.drain_for_close(deadline);
         wait_until(deadline, || self.drained());
+        self.stop(threads, deadline)
+    }
+
+    pub(super) fn abort(&self) -> Result<(), CloseError> {
+        let Some(threads) = self.threads.lock().take() else { return Ok(()) };
+        self.shared.health.begin_closing();
+        self.transport.close();
+        self.stop(threads, after(ABORT_DEADLINE))
+    }
+
+    /// Stops the replicas, and releases the host's resources.
+    fn stop(&self, threads: Threads, deadline: Instant) -> Result<(), CloseError> {
         let starter = self.starter.lock().take();
         if let Some(starter) = &starter {
             let groups: Vec<_> = self.shared.registry.running().iter().map(|shared| shared.group).collect();

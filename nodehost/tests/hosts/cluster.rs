@@ -160,6 +160,11 @@ impl Cluster {
         self.hosts[i].take().unwrap().close(Duration::from_secs(5)).expect("closes in order");
     }
 
+    /// Stops host `i` as if it had crashed.
+    pub(crate) fn abort(&mut self, i: usize) {
+        self.hosts[i].take().unwrap().abort().expect("its threads end");
+    }
+
     pub(crate) fn group(&self, i: usize, group: u64) -> Group<List> {
         self.hosts[i].as_ref().unwrap().group(GroupId(group)).unwrap()
     }

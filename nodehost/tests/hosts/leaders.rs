@@ -48,7 +48,7 @@ fn a_target_that_is_down_is_given_up_and_the_leader_goes_on() {
     cluster.put(0, 1, 1);
     let leader = cluster.leader(1);
     let (down, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.close(down);
+    cluster.abort(down);
     let target = ReplicaId(down as u64 + 1);
     for at in [leader, other] {
         let why = failed(cluster.group(at, 1).transfer_leader(target, PATIENCE).unwrap().wait());

@@ -33,6 +33,7 @@ mod reclaim;
 mod refusals;
 mod replication;
 mod reports;
+mod restarts;
 mod rot;
 mod serde_types;
 mod sessions;

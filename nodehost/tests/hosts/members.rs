@@ -208,8 +208,7 @@ fn a_replica_is_replaced_under_load_although_whoever_asked_for_it_has_died() {
         let first = cluster.group(caller, 1).replace_replica(old_id, new_id, HostId(4), PATIENCE).unwrap();
         until("the intent in the membership", || group.membership().promotions.contains_key(&new_id).then_some(()));
         drop(first);
-        let dead = cluster.hosts[caller].take().unwrap();
-        dead.close(Duration::from_secs(5)).expect("closes in order");
+        cluster.abort(caller);
         cluster.open(caller);
         cluster.join(new, 1, 4).expect("joins");
         // Asked again, at another replica: it waits for the same thing.

@@ -35,7 +35,7 @@ fn a_group_goes_on_without_one_host_and_the_host_catches_up() {
     let mut cluster = Cluster::start(3, 0);
     (1..=3).for_each(|g| assert_eq!(cluster.put(0, g, 1), 1));
     let down = cluster.leader(2);
-    cluster.close(down);
+    cluster.abort(down);
     let up = (down + 1) % 3;
     for g in 1..=3 {
         cluster.leader(g);

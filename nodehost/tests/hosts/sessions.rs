@@ -65,7 +65,7 @@ fn a_session_outlives_leaders_snapshots_and_restarts() {
         assert_eq!(send(&cluster, (i + 1) % 3, &session, series, 5), answer);
         let saved = cluster.group(i, 1).request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait();
         assert!(matches!(saved, Ok(SnapshotOutcome::Saved { .. })), "{saved:?}");
-        cluster.close(i);
+        cluster.abort(i);
         cluster.open(i);
         assert!(cluster.group(i, 1).info().snapshot_index.0 > 0);
         assert_eq!(send(&cluster, i, &session, series, 5), answer);
@@ -187,7 +187,7 @@ fn a_retrying_client_applies_each_command_once_while_hosts_come_and_go() {
     drop(hosts);
     for _ in 0..3 {
         let _ = cluster.group(0, 1).transfer_leader(ReplicaId(3), PATIENCE).map(|p| p.wait());
-        cluster.close(2);
+        cluster.abort(2);
         cluster.open(2);
     }
     threads.into_iter().for_each(|t| t.join().unwrap());

@@ -67,7 +67,7 @@ fn a_verdict_comes_at_its_deadline_without_a_host_that_is_down() {
     cluster.put(0, GROUP, 1);
     let leader = cluster.leader(GROUP);
     let down = (leader + 1) % 3;
-    cluster.close(down);
+    cluster.abort(down);
     let verdict = until("a check that is committed in time", || {
         cluster.group(leader, GROUP).verify(Duration::from_secs(1)).unwrap().wait().ok().filter(|v| v.hashes.len() == 2)
     });

@@ -34,7 +34,7 @@ fn writes_go_on_when_one_of_two_voters_dies() {
     let (mut cluster, witness) = with_witness(0);
     (0..20).for_each(|v| assert!(put(&cluster, (v % 2) as usize, v) > 0));
     let leader = until("a leader", || witness.leader()).replica.0 as usize - 1;
-    cluster.close(1 - leader);
+    cluster.abort(1 - leader);
     assert_eq!(put(&cluster, leader, 20), 21);
     // The same with the leader gone: the witness votes for the other, which has everything.
     let (mut cluster, witness) = with_witness(0);
@@ -44,7 +44,7 @@ fn writes_go_on_when_one_of_two_voters_dies() {
     // Before its leader dies the other one may lag: what the quorum had with the witness's help it must have itself.
     let applied = cluster.host(leader).replica(GROUP).unwrap().info().applied;
     cluster.host(other).replica(GROUP).unwrap().wait_applied(applied, PATIENCE).unwrap().wait().expect("applied");
-    cluster.close(leader);
+    cluster.abort(leader);
     until("another leader", || cluster.host(other).replica(GROUP).unwrap().is_leader().then_some(()));
     assert_eq!(put(&cluster, other, 20), 21);
 }
@@ -111,6 +111,6 @@ fn a_witness_that_joins_late_gets_the_place_and_no_state() {
     // Of four, three decide: with one voter down the witness is needed.
     let leader = cluster.leader(1);
     let down = (leader + 1) % 3;
-    cluster.close(down);
+    cluster.abort(down);
     assert_eq!(cluster.put(leader, 1, 100), 101);
 }

@@ -1,0 +1,152 @@
+//! Whether a host's replicas have applied what their groups had committed when they started.
+//!
+//! Most replicas learn that index from their leader's messages, and publish it. An idle leader sends only heartbeats,
+//! which do not carry it, so such a replica is asked for a read index.
+//!
+//! Invariants: a replica that has caught up stays so until it stops. Nothing is tracked until the first query.
+
+use super::NodeHost;
+use crate::after;
+use longboat_engine::GroupShared;
+use longboat_raft::{GroupId, Index};
+use longboat_rsm::Pending;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+/// The polling interval of `wait_caught_up`.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The most replicas that are found behind in one poll. This also bounds the read index requests in flight.
+const BEHIND_PER_POLL: usize = 1024;
+/// The timeout of a read index request, after which it is repeated. Short, because closing the host waits for it.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Tracks the replicas that have not caught up.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// The calls that start replicas: those that have begun, and those that have returned.
+    starts_begun: AtomicU64,
+    starts_ended: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The counts of start calls and replica failures as of which `behind` and `has_failed` were listed.
+    listed_at: Option<(u64, u64)>,
+    behind: Vec<Behind>,
+    has_failed: bool,
+}
+
+struct Behind {
+    replica: Weak<GroupShared>,
+    read: Option<Pending<Index>>,
+}
+
+/// Keeps the host from counting as caught up while replicas are being started.
+pub(crate) struct Starting<'a>(&'a CatchUp);
+
+impl Drop for Starting<'_> {
+    fn drop(&mut self) {
+        self.0.starts_ended.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+impl NodeHost {
+    /// Returns whether every running replica has applied all that its group had committed when the replica started.
+    ///
+    /// This does not block, and is cheap enough for a readiness probe. It is `false` while replicas are being started,
+    /// until the first is started on a host that has stored ones, while one is stopped by a failure, and once the host has
+    /// failed or is closing. A replica that has caught up counts as such even if it later lags or loses its leader.
+    ///
+    /// Poll it: a replica of an idle group may have to ask its leader, and a later call sees the answer.
+    pub fn is_caught_up(&self) -> bool {
+        let (catch_up, counters) = (&self.inner.catch_up, &self.inner.shared.counters);
+        let starts = catch_up.starts_ended.load(Ordering::SeqCst);
+        if catch_up.starts_begun.load(Ordering::SeqCst) != starts || self.inner.check_serving().is_err() {
+            return false;
+        }
+        if starts == 0 {
+            return self.stopped_groups().is_empty();
+        }
+        let failures = counters.machine_failures.load(Ordering::SeqCst) + counters.violations.load(Ordering::SeqCst);
+        let mut state = catch_up.state.lock();
+        let is_stale = state.listed_at.replace((starts, failures)) != Some((starts, failures));
+        if is_stale {
+            let behind = self.shared_groups().into_iter().filter(|replica| !has_caught_up(replica));
+            state.behind = behind.map(|replica| Behind { replica: Arc::downgrade(&replica), read: None }).collect();
+        }
+        let (was_behind, mut found) = (!state.behind.is_empty(), 0);
+        // From the end, so that removals are cheap.
+        for at in (0..state.behind.len()).rev() {
+            if found == BEHIND_PER_POLL {
+                break;
+            } else if state.behind[at].poll() {
+                found += 1;
+            } else {
+                state.behind.swap_remove(at);
+            }
+        }
+        if found == 0 && (is_stale || was_behind || state.has_failed) {
+            (state.behind, state.has_failed) = (Vec::new(), !self.failed_groups().is_empty());
+        }
+        found == 0 && !state.has_failed
+    }
+
+    /// Blocks until [`is_caught_up`](Self::is_caught_up). Call it after a restart, before the host gets clients and
+    /// before the next host is restarted.
+    ///
+    /// # Errors
+    /// Returns the groups that have not caught up, sorted, when `timeout` elapses or the host fails or closes. They
+    /// include those whose replica was stopped by a failure and, if no replica has been started yet, all stored ones.
+    pub fn wait_caught_up(&self, timeout: Duration) -> Result<(), Vec<GroupId>> {
+        let until = after(timeout);
+        while !self.is_caught_up() {
+            if Instant::now() >= until || self.inner.check_serving().is_err() {
+                let running = self.shared_groups();
+                let mut groups = if running.is_empty() { self.stopped_groups() } else { Vec::new() };
+                groups.extend(running.iter().filter(|replica| !has_caught_up(replica)).map(|replica| replica.group));
+                groups.extend(self.failed_groups());
+                groups.sort_unstable();
+                groups.dedup();
+                return Err(groups);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Marks a call that starts replicas, until the guard is dropped.
+    pub(crate) fn starting(&self) -> Starting<'_> {
+        self.inner.catch_up.starts_begun.fetch_add(1, Ordering::SeqCst);
+        Starting(&self.inner.catch_up)
+    }
+}
+
+impl Behind {
+    /// Returns whether the replica runs and is still behind. Requests a read index if it needs one.
+    fn poll(&mut self) -> bool {
+        let Some(replica) = self.replica.upgrade().filter(|replica| !replica.is_closed()) else { return false };
+        let published = &replica.published;
+        let learn = |index| {
+            // The first index that is learned stays.
+            let _ = published.catch_up_to.compare_exchange(0, index, Ordering::AcqRel, Ordering::Acquire);
+        };
+        match self.read.take().map(|read| read.wait_timeout(Duration::ZERO)) {
+            Some(Err(pending)) => self.read = Some(pending),
+            Some(Ok(Ok(index))) => learn(index.0),
+            _ if published.catch_up_to.load(Ordering::Acquire) != 0 || replica.leader().is_none() => {}
+            // A witness cannot read, and serves no client that could notice its lag.
+            _ if replica.witness => learn(published.commit.load(Ordering::Acquire)),
+            _ => self.read = replica.enqueue_read_index(replica.deadline_after(READ_TIMEOUT)).ok(),
+        }
+        !has_caught_up(&replica)
+    }
+}
+
+fn has_caught_up(replica: &GroupShared) -> bool {
+    let published = &replica.published;
+    let target = published.catch_up_to.load(Ordering::Acquire);
+    target != 0 && published.applied.load(Ordering::Acquire) >= target
+}

@@ -1,0 +1,149 @@
+//! Draining a host before a restart, and the options of leader placement.
+
+use super::close::wait_until;
+use super::{Inner, NodeHost};
+use crate::after;
+use crate::config::{ConfigError, within};
+use longboat_engine::{Balancing, DrainProgress};
+use longboat_raft::GroupId;
+use longboat_rsm::{RequestError, Stage};
+use serde::{Deserialize, Serialize, Serializer};
+use std::time::{Duration, Instant};
+
+/// How long the workers may take to list their groups after the drain's timeout.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Leader balancing, and draining on close.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LeadershipOptions {
+    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many groups.
+    /// Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. Default: `false`.
+    pub balance: bool,
+    /// The cooldown between two rounds of balancing. Each pause is random, up to twice this.
+    /// Default: 1,000 ms. Range: 100 to 3,600,000 ms.
+    pub balance_interval_ms: u64,
+    /// How many percent more leaders than a peer this host may keep. A difference of one is always kept.
+    /// Default: 5. Range: 0 to 1,000.
+    pub balance_tolerance_percent: u32,
+    /// The longest that [`NodeHost::close`] spends moving leaders away; 0 to move none.
+    /// Default: 1,000 ms. Range: 0 to 600,000 ms.
+    pub close_drain_ms: u64,
+}
+
+impl Default for LeadershipOptions {
+    fn default() -> Self {
+        Self { balance: false, balance_interval_ms: 1_000, balance_tolerance_percent: 5, close_drain_ms: 1_000 }
+    }
+}
+
+impl LeadershipOptions {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        within("leadership.balance_interval_ms", self.balance_interval_ms, 100, 3_600_000)?;
+        within("leadership.balance_tolerance_percent", self.balance_tolerance_percent.into(), 0, 1_000)?;
+        within("leadership.close_drain_ms", self.close_drain_ms, 0, 600_000)
+    }
+
+    pub(super) fn balancing(&self) -> Option<Balancing> {
+        let interval_nanos = self.balance_interval_ms * 1_000_000;
+        self.balance.then_some(Balancing { interval_nanos, tolerance_percent: self.balance_tolerance_percent })
+    }
+}
+
+/// The result of [`NodeHost::drain`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DrainReport {
+    /// The number of leaders that were transferred during the call.
+    pub moved: u64,
+    /// The groups that this host still leads, sorted. They will hold an election when it stops.
+    #[serde(serialize_with = "group_ids")]
+    pub remaining: Vec<GroupId>,
+    /// The groups that have no quorum without this host, sorted. A voter does not count if it is known to be stopped or
+    /// fenced, or if its host is unreachable or draining.
+    #[serde(serialize_with = "group_ids")]
+    pub quorum_at_risk: Vec<GroupId>,
+}
+
+impl DrainReport {
+    /// Whether the host can stop without interrupting any group.
+    pub fn is_safe(&self) -> bool {
+        self.remaining.is_empty() && self.quorum_at_risk.is_empty()
+    }
+}
+
+fn group_ids<S: Serializer>(groups: &[GroupId], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(groups.iter().map(|group| group.0))
+}
+
+impl NodeHost {
+    /// Transfers this host's leaders to other hosts, and keeps new ones away until [`undrain`](Self::undrain) or a restart.
+    ///
+    /// The host keeps voting, replicating and serving requests. It refuses transfers, even as a group's preferred leader,
+    /// and campaigns only if no other replica wins an election.
+    ///
+    /// Blocks until every leader that has a possible successor has moved, or until `timeout` elapses. Leaders that remain
+    /// are moved in the background when a successor is ready. Check [`DrainReport::is_safe`] before you stop the host.
+    ///
+    /// # Errors
+    /// Fails if the host is closing or has failed, or if a step worker is blocked for 10 seconds beyond `timeout`.
+    pub fn drain(&self, timeout: Duration) -> Result<DrainReport, RequestError> {
+        let (inner, leadership) = (&self.inner, &self.inner.shared.leadership);
+        inner.check_serving()?;
+        let moved_before = leadership.moved();
+        inner.shared.set_draining(true);
+        wait_until(after(timeout), || inner.has_drained(DrainProgress::Done) || inner.check_serving().is_err());
+        let (mut report, until) = (DrainReport::default(), after(SURVEY_TIMEOUT));
+        for pending in inner.shared.survey() {
+            let survey = pending.wait_timeout(until.saturating_duration_since(Instant::now()));
+            inner.check_serving()?;
+            let survey =
+                survey.map_err(|_| RequestError::Timeout { stage: Stage::Queue, may_have_applied: false })??;
+            report.remaining.extend(survey.leaders);
+            report.quorum_at_risk.extend(survey.quorum_at_risk);
+        }
+        report.remaining.sort_unstable();
+        report.quorum_at_risk.sort_unstable();
+        report.moved = leadership.moved() - moved_before;
+        Ok(report)
+    }
+
+    /// Ends a drain, so that the host takes leaders again. They return only through balancing, preferred leaders,
+    /// transfers or elections. Has no effect on a host that is closing.
+    pub fn undrain(&self) {
+        if !self.inner.shared.health.is_closing() {
+            self.inner.shared.set_draining(false);
+        }
+    }
+
+    /// Returns whether the host is draining. See [`drain`](Self::drain).
+    pub fn is_draining(&self) -> bool {
+        self.inner.shared.leadership.is_draining()
+    }
+}
+
+impl Inner {
+    /// Moves the leaders that can move at once, within the configured bound.
+    pub(super) fn drain_for_close(&self, deadline: Instant) {
+        if !self.close_drain.is_zero() {
+            self.shared.set_draining(true);
+            let is_over = || self.has_drained(DrainProgress::Waiting) || self.shared.health.has_failed();
+            wait_until(deadline.min(after(self.close_drain)), is_over);
+        }
+    }
+
+    /// Whether the drain has come this far, or was cancelled.
+    fn has_drained(&self, progress: DrainProgress) -> bool {
+        let leadership = &self.shared.leadership;
+        leadership.drain_progress() >= progress || !leadership.is_draining()
+    }
+
+    pub(super) fn check_serving(&self) -> Result<(), RequestError> {
+        match self.shared.health.failure() {
+            Some(reason) => Err(RequestError::HostFailed(reason)),
+            None if self.shared.health.is_closing() => Err(RequestError::Stopped),
+            None => Ok(()),
+        }
+    }
+}
