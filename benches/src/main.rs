@@ -17,6 +17,7 @@ use longboat_bench::scenarios::kill::KillReport;
 use longboat_bench::scenarios::links::LinkReport;
 use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::RestartReport;
+use longboat_bench::scenarios::rolling_restart::{self, RollingRestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
 use longboat_bench::scenarios::transfer::TransferReport;
 use longboat_bench::scenarios::{
@@ -77,6 +78,10 @@ enum Command {
     Create(create::Options),
     /// Time a clean restart of three hosts with many groups, until each group has completed a write.
     Restart(restart::Options),
+    /// Drain and restart three hosts in turn under load, and measure the clients' pauses (three host processes and a client).
+    ///
+    /// Requests go to any serving host and are not retried; one in four is a linearizable read. Leader balancing is on.
+    RollingRestart(rolling_restart::Options),
     /// Measure the CPU time, memory and messages of idle groups, awake or quiesced.
     Idle(idle::Options),
     /// Run all scenarios, each in its own process (about ten minutes).
@@ -258,6 +263,11 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::Restart(options) => in_dir(options.dir.clone(), |dir| {
             let report = restart::run(&options, dir.to_path_buf())?;
             print(options.json, &report, RestartReport::table)
+        }),
+        Command::RollingRestart(options) => in_dir(options.dir.clone(), |dir| {
+            let Some(report) = rolling_restart::run(&options, dir)? else { return Ok(()) };
+            print(options.json, &report, RollingRestartReport::table)?;
+            if report.requests_failed == 0 { Ok(()) } else { Err("requests failed".into()) }
         }),
         Command::Idle(options) => in_dir(options.dir.clone(), |dir| {
             let report = idle::run(&options, dir.to_path_buf())?;

@@ -13,6 +13,7 @@ pub mod kill;
 pub mod links;
 pub mod replace;
 pub mod restart;
+pub mod rolling_restart;
 pub mod snapshot;
 pub mod throughput;
 pub mod transfer;

@@ -8,8 +8,8 @@ use crate::harness::cluster::HOSTS;
 use crate::harness::driver::Line;
 use crossbeam_channel::Sender;
 use longboat::{
-    Group, GroupConfig, GroupId, HostId, NodeHost, NodeHostConfig, Pending, ReplicaId, ReplicaStart, RequestError,
-    StateMachine,
+    Group, GroupConfig, GroupId, HostId, HostOptions, NodeHost, NodeHostConfig, Pending, ReplicaId, ReplicaStart,
+    RequestError, StateMachine,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead, BufWriter, Write as _};
@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// The timeout of ordinary requests, and of closing the host.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of draining and of catching up.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// Events handled between two flushes of standard output.
 const BATCH_MAX: usize = 1024;
 
@@ -31,19 +33,31 @@ pub(crate) type Groups<S> = BTreeMap<u64, Group<S>>;
 pub(crate) type Reply = Pin<Box<dyn Future<Output = String>>>;
 
 /// Runs host `id` until standard input closes. Handles `address`, `peer ID ADDRESS`, `start FIRST LAST`,
-/// `join FIRST LAST` and `resume`, and passes all other commands to `handle`.
+/// `join FIRST LAST`, `resume`, `drain` and `catch-up`, and passes all other commands to `handle`.
 pub(crate) fn serve<S: StateMachine + Default>(
     id: u64,
     dir: &Path,
     template: &GroupConfig,
     handle: impl Fn(&Groups<S>, &Line) -> Result<Reply, BoxError>,
 ) -> Result<(), BoxError> {
-    let host = NodeHost::open(NodeHostConfig {
+    serve_with(id, dir, HostOptions::default(), template, handle)
+}
+
+/// Like [`serve`], with these options.
+pub(crate) fn serve_with<S: StateMachine + Default>(
+    id: u64,
+    dir: &Path,
+    options: HostOptions,
+    template: &GroupConfig,
+    handle: impl Fn(&Groups<S>, &Line) -> Result<Reply, BoxError>,
+) -> Result<(), BoxError> {
+    let config = NodeHostConfig {
         data_dir: dir.join(format!("host-{id}")),
         host_id: HostId(id),
         deployment_id: 1,
         ..NodeHostConfig::default()
-    })?;
+    };
+    let host = NodeHost::builder(config).options(options).open()?;
     let mut groups = Groups::<S>::new();
     event_loop(|command| match command.word(0) {
         "address" => Ok(ready(host.local_address().to_string())),
@@ -68,6 +82,14 @@ pub(crate) fn serve<S: StateMachine + Default>(
             groups.extend(resumed.groups.into_iter().map(|group| (group.id().0, group)));
             Ok(ready(String::new()))
         }
+        "drain" => match host.drain(RESTART_TIMEOUT)? {
+            report if report.is_safe() => Ok(ready(String::new())),
+            report => Err(format!("host {id} cannot stop safely: {report:?}").into()),
+        },
+        "catch-up" => match host.wait_caught_up(RESTART_TIMEOUT) {
+            Ok(()) => Ok(ready(String::new())),
+            Err(behind) => Err(format!("{} groups have not caught up on host {id}", behind.len()).into()),
+        },
         _ => handle(&groups, command),
     })?;
     Ok(host.close(TIMEOUT)?)

@@ -135,6 +135,16 @@ impl Driver {
         Ok(())
     }
 
+    /// Shuts a host down by closing its input, and runs the load until it has exited. It must have no writers.
+    pub(crate) fn stop(&mut self, id: u64) -> Result<(), BoxError> {
+        self.hosts.get_mut(&id).expect("the host is running").process.stdin = None;
+        let status = self.run_until(&format!("host {id} to exit"), Duration::ZERO, |driver| {
+            Ok(driver.hosts.get_mut(&id).expect("the host is listed").process.try_wait()?)
+        })?;
+        self.hosts.remove(&id);
+        if status.success() { Ok(()) } else { Err(format!("host {id} failed: {status}").into()) }
+    }
+
     /// Shuts the hosts down by closing their input, and removes their directories.
     pub(crate) fn finish(mut self) -> Result<WriteStats, BoxError> {
         self.hosts.values_mut().for_each(|host| host.process.stdin = None);
@@ -224,6 +234,20 @@ impl Driver {
     /// Sends the group's future writes to `host`.
     pub(crate) fn redirect(&mut self, group: u64, host: u64) {
         self.writers[group as usize - 1].host = host;
+    }
+
+    /// Spreads the groups' future writes over `hosts`, and waits for the writes that are in flight.
+    pub(crate) fn spread_over(&mut self, hosts: &[u64]) -> Result<(), BoxError> {
+        self.writers.iter_mut().zip(hosts.iter().cycle()).for_each(|(writer, host)| writer.host = *host);
+        let last = self.last_serial;
+        self.run_until("the writes in flight", Duration::ZERO, |driver| {
+            Ok(driver.writers.iter().all(|writer| writer.write.is_none_or(|(serial, _)| serial > last)).then_some(()))
+        })
+    }
+
+    /// The longest write that was answered since the last call, in milliseconds.
+    pub(crate) fn take_longest_ms(&mut self) -> f64 {
+        std::mem::take(&mut self.stats.answered_ms_max)
     }
 
     /// The position of the group's newest acknowledged write.

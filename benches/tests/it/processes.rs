@@ -33,3 +33,10 @@ fn leadership_is_transferred_under_load() {
     assert_eq!(outcomes.values().filter_map(|count| count.as_u64()).sum::<u64>(), 5, "{report}");
     assert!(report["moved"].as_u64() > Some(0) && report["writes"].as_u64() > Some(0), "{report}");
 }
+
+#[test]
+fn hosts_restart_in_turn_under_load_and_no_request_fails() {
+    let report = run("rolling-restart");
+    assert_eq!(report["restarts"].as_array().map(Vec::len), Some(3), "{report}");
+    assert!(report["requests"].as_u64() > Some(0) && report["requests_failed"] == 0, "{report}");
+}
