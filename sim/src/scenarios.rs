@@ -5,6 +5,7 @@
 
 mod cluster;
 pub mod disk_full;
+pub mod leadership;
 pub mod links;
 pub mod mistakes;
 pub mod origins;

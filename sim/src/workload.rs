@@ -2,6 +2,7 @@
 
 pub mod client;
 pub(crate) mod import;
+pub mod leadership;
 pub(crate) mod maintenance;
 mod mistakes;
 pub mod operator;

@@ -140,6 +140,7 @@ impl World {
             swarm.draw_limits(&mut Rng::new(seed.rotate_left(56) ^ LIMITS));
             swarm.draw_mistakes(breadth);
         }
+        swarm.draw_leadership(seed);
         swarm.sessions = seed.rotate_left(32) ^ SESSIONS;
         (rng, swarm)
     }
@@ -168,7 +169,7 @@ impl World {
             oracle.group(*group, swarm.first_members(*group));
         }
         let mut operators = rng.clone();
-        let operated = swarm.operations.is_on();
+        let operations = swarm.operations.clone();
         let sessions = {
             // What is on a disk has no sessions.
             let groups = swarm.groups.iter().map(|g| g.0).filter(|g| !swarm.on_disk.contains_key(g));
@@ -183,7 +184,7 @@ impl World {
             around,
             hosts,
             plan,
-            desk: Desk::new(operators.fork(), operated, started),
+            desk: Desk::new(operators.fork(), &operations, started),
             loss: None,
             schedule: rng.fork(),
             requests: rng.fork(),

@@ -8,6 +8,7 @@
 use crate::env::host::SimHost;
 use crate::env::placement::Placed;
 use crate::workload::client::{Asked, Ended};
+use crate::workload::leadership::LeadershipPlan;
 use crate::world::World;
 use longboat_engine::{AdminRequest, GroupShared, Replacement};
 use longboat_raft::Rng;
@@ -87,6 +88,8 @@ pub struct Operations {
     pub options_permille: u32,
     /// Requests in 1,000 that ask for an index and read locally.
     pub index_read_permille: u32,
+    /// Draining and balancing, if any.
+    pub leadership: Option<LeadershipPlan>,
 }
 
 impl Operations {
@@ -104,6 +107,7 @@ impl Operations {
             kinds,
             options_permille: *rng.pick(&[0, 100, 400]),
             index_read_permille: *rng.pick(&[0, 100, 300]),
+            leadership: None,
         }
     }
 
@@ -120,6 +124,7 @@ pub(crate) struct Desk {
     pub(crate) next: Time,
     /// Healed at this moment: nothing new is begun.
     pub(crate) settling: Option<Time>,
+    pub(crate) leadership: Option<LeadershipPlan>,
     replicas: u64,
     exports: u64,
     /// The newest replacement of each group, which may be asked for again.
@@ -127,9 +132,18 @@ pub(crate) struct Desk {
 }
 
 impl Desk {
-    pub(crate) fn new(rng: Rng, on: bool, now: Time) -> Self {
-        let next = if on { now } else { Time(u64::MAX) };
-        Self { rng, next, settling: None, replicas: FIRST_JOINING, exports: 0, replacements: BTreeMap::new() }
+    pub(crate) fn new(rng: Rng, operations: &Operations, now: Time) -> Self {
+        let leadership = operations.leadership.clone();
+        let next = if operations.is_on() { now } else { Time(u64::MAX) };
+        Self {
+            rng,
+            next,
+            settling: None,
+            leadership,
+            replicas: FIRST_JOINING,
+            exports: 0,
+            replacements: BTreeMap::new(),
+        }
     }
 }
 
@@ -166,6 +180,7 @@ impl World {
         self.check_exports();
         self.tend();
         self.tend_losses(now);
+        self.move_leaders();
         if let Some(since) = self.desk.settling {
             self.desk.next = now.plus_nanos(LOOK_NANOS);
             return self.settle(now, since);

@@ -14,6 +14,8 @@ scenario_tests! {
     disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up,
     origins::a_replica_restored_from_another_export_stops_and_the_majority_continues,
     origins::new_hosts_with_an_extended_bootstrap_list_stop,
+    leadership::leaders_move_without_failing_or_pausing_requests,
+    leadership::random_drains_and_balancing_keep_groups_safe_and_live,
     links::large_entries_cross_a_slow_link_once,
     links::a_returning_host_catches_up_at_the_rate_of_its_link,
     links::a_snapshot_fills_a_link_with_a_long_round_trip,

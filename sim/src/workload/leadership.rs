@@ -1,0 +1,61 @@
+//! The operator drains and undrains hosts, and enables leader balancing.
+//!
+//! Some worlds end with hosts still draining, even all of them. Their groups must make progress and quiesce like any
+//! others, and so must those of a world that balances.
+//!
+//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that the worlds of
+//! regression seeds stay as they are.
+
+use crate::swarm::Swarm;
+use crate::world::World;
+use longboat_engine::Balancing;
+use longboat_raft::Rng;
+
+/// The first seed whose operator drains and balances.
+pub const FIRST_SEED: u64 = 1_000_000;
+
+/// How the operator of one world moves leaders.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeadershipPlan {
+    rng: Rng,
+    /// The chance per operation that a host is drained or undrained, in 1,000.
+    toggle_permille: u32,
+    balancing: Option<Balancing>,
+    /// Whether the hosts are undrained when the faults heal.
+    undrains: bool,
+}
+
+impl Swarm {
+    /// Lets the operator of a high seed drain and balance.
+    pub(crate) fn draw_leadership(&mut self, seed: u64) {
+        let mut rng = Rng::new(seed.rotate_left(12) ^ 0xD8A1_BA1A);
+        if seed >= FIRST_SEED && self.operations.is_on() {
+            let (interval_nanos, tolerance_percent) = (rng.magnitude(100, 1_000) * 1_000_000, *rng.pick(&[0, 5, 50]));
+            self.operations.leadership = Some(LeadershipPlan {
+                toggle_permille: *rng.pick(&[0, 100, 300, 700]),
+                balancing: rng.chance(600).then_some(Balancing { interval_nanos, tolerance_percent }),
+                undrains: rng.chance(500),
+                rng,
+            });
+        }
+    }
+}
+
+impl World {
+    /// Runs before each of the operator's operations.
+    pub(crate) fn move_leaders(&mut self) {
+        let is_healed = self.desk.settling.is_some();
+        let Some(plan) = &mut self.desk.leadership else { return };
+        let toggled = (!is_healed && plan.rng.chance(plan.toggle_permille)).then(|| plan.rng.pick(&self.hosts).id);
+        let (balancing, undrains) = (plan.balancing, is_healed && plan.undrains);
+        let running: Vec<_> = self.hosts.iter().filter_map(|h| Some(h.life.as_ref()?.host.shared.clone())).collect();
+        for shared in running {
+            let (host, draining) = (shared.config.host, shared.leadership.is_draining());
+            balancing.into_iter().for_each(|balancing| shared.leadership.balance(balancing));
+            if toggled == Some(host) || (draining && undrains) {
+                self.say(|_| format!("host {host}: {}", if draining { "undrained" } else { "draining" }));
+                shared.set_draining(!draining);
+            }
+        }
+    }
+}
