@@ -21,20 +21,25 @@ const GRACE: Duration = Duration::from_secs(1);
 impl Inner {
     pub(super) fn close(&self, deadline: Duration) -> Result<(), CloseError> {
         let deadline = after(deadline);
-        let Some(threads) = self.threads.lock().take() else { return Ok(()) };
-        self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
-        drop(self.admin.lock().take());
-        self.shared.health.begin_closing();
+        let Some(threads) = self.begin_closing() else { return Ok(()) };
         self.drain_for_close(deadline);
         wait_until(deadline, || self.drained());
         self.stop(threads, deadline)
     }
 
     pub(super) fn abort(&self) -> Result<(), CloseError> {
-        let Some(threads) = self.threads.lock().take() else { return Ok(()) };
-        self.shared.health.begin_closing();
+        let Some(threads) = self.begin_closing() else { return Ok(()) };
         self.transport.close();
         self.stop(threads, after(ABORT_DEADLINE))
+    }
+
+    /// Refuses new requests. Only the first call returns the threads.
+    fn begin_closing(&self) -> Option<Threads> {
+        let threads = self.threads.lock().take()?;
+        self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
+        drop(self.admin.lock().take());
+        self.shared.health.begin_closing();
+        Some(threads)
     }
 
     /// Stops the replicas, and releases the host's resources.
