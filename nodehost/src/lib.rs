@@ -112,8 +112,8 @@ pub use discovery_options::DiscoveryOptions;
 pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
-pub use host::{HostConflict, KnownHost};
 pub use host::{DrainReport, LeadershipOptions};
+pub use host::{HostConflict, KnownHost};
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
     ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,

@@ -118,7 +118,8 @@ impl Replica {
         if self.core.is_full() && !chunk.deletes {
             return chunk.fail(&RequestError::Busy);
         }
-        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies, is_repeat } = chunk;
+        let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies, is_repeat } =
+            chunk;
         let count = builder.count() as u32;
         match self.core.propose(now, builder, self.origin, options) {
             Ok(proposed) => {

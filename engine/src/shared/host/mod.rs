@@ -25,8 +25,8 @@ use crate::events::{EventQueue, HostEvent};
 use crate::shared::status::links::Links;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
-    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, Leadership, MachineCloses, Metrics, PeerStores, PeerTable,
-    ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
+    ApplyInbox, Budgets, Command, GroupShared, Health, Incarnations, Leadership, MachineCloses, Metrics, PeerStores,
+    PeerTable, ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
 };
 use crate::util::{Interner, Notifier, ShrinkSignal};
 use longboat_io::Clock;

@@ -5,7 +5,9 @@ pub(crate) mod apply_queue;
 pub mod step;
 
 use crate::shared::status::{GroupSummary, ReplicaStatus};
-use crate::shared::{AdminRequest, DrainSurvey, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest};
+use crate::shared::{
+    AdminRequest, DrainSurvey, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest,
+};
 use bytes::Bytes;
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Time};
 use longboat_rsm::{AnyCompletion, AnyReads};
