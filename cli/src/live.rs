@@ -1,6 +1,6 @@
 //! The commands that operate a running host through its admin socket.
 
-use crate::text::{Out, cell};
+use crate::text::{Out, cell, items};
 use crate::{Outcome, report};
 use clap::{ArgGroup, Args, Subcommand};
 use longboat::{AdminClient, AdminError};
@@ -9,12 +9,37 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// How much longer than a request's own timeout to wait for the host's answer.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Live {
     /// Show the state of a running host.
     Status(Running),
+    /// List a running host's replicas.
+    Groups {
+        /// List only those with a problem, without a leader or under-replicated.
+        #[arg(long)]
+        unhealthy: bool,
+        #[command(flatten)]
+        host: Running,
+    },
+    /// Show one replica, its followers, and the cause and remedy of each problem.
+    Group {
+        /// The group's ID.
+        id: u64,
+        #[command(flatten)]
+        host: Running,
+    },
+    /// Move all leaders off a host before a restart; fail if stopping it would interrupt a group.
+    ///
+    /// The host keeps voting and serving. It takes no leaders until `drain --undo` or a restart, even if this fails.
+    Drain {
+        /// End the drain.
+        #[arg(long)]
+        undo: bool,
+        #[command(flatten)]
+        host: Running,
+    },
     /// Transfer the leadership of a group. The host must have a replica of it.
     #[command(group(ArgGroup::new("target").required(true)))]
     Transfer {
@@ -78,6 +103,17 @@ impl Running {
 pub(crate) fn run(command: Live) -> Outcome<bool> {
     match command {
         Live::Status(host) => host.show(&json!({ "command": "status" }), report::status)?,
+        Live::Groups { unhealthy, host } => return groups(&host, unhealthy).map(|()| true),
+        Live::Group { id, host } => {
+            host.show(&json!({ "command": "group", "group": id, "timeout_ms": host.timeout_ms() }), report::group)?
+        }
+        Live::Drain { undo: false, host } => {
+            let request = json!({ "command": "drain", "timeout_ms": host.timeout_ms() });
+            return Ok(host.show(&request, report::drained)?["safe"] == true);
+        }
+        Live::Drain { undo: true, host } => {
+            host.show(&json!({ "command": "undrain" }), |out, _| out.line("the host accepts leaders again"))?
+        }
         Live::Transfer { group, to, to_host, host } => {
             let to = to.map_or_else(|| json!({ "host": to_host }), |replica| json!({ "replica": replica }));
             let request = json!({ "command": "transfer", "group": group, "to": to, "timeout_ms": host.timeout_ms() });
@@ -91,4 +127,25 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
             })?,
     };
     Ok(true)
+}
+
+/// Prints only after the last page has arrived, because the host disconnects a reader that a pager blocks.
+fn groups(host: &Running, unhealthy: bool) -> Outcome<()> {
+    let (mut lines, mut rows) = (Vec::new(), Vec::new());
+    let result = host.request(&json!({ "command": "groups", "unhealthy": unhealthy }), |page| {
+        if host.json {
+            lines.extend(items(&page).iter().map(Value::to_string));
+        } else {
+            rows.extend(items(&page).iter().map(report::group_row));
+        }
+    })?;
+    Out::with(|out| {
+        if host.json {
+            lines.iter().try_for_each(|line| out.encoded_json(line))
+        } else if rows.is_empty() && unhealthy {
+            out.line(format!("no unhealthy groups among {}", result["total"]))
+        } else {
+            out.table(report::GROUP_COLUMNS, &rows)
+        }
+    })
 }

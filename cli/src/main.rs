@@ -14,6 +14,7 @@ mod report;
 mod show;
 mod store;
 mod text;
+mod top;
 
 use clap::{Args, Parser, Subcommand};
 use longboat::{GroupEpoch, GroupId, HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
@@ -36,6 +37,8 @@ struct Options {
 enum Tool {
     #[command(flatten)]
     Live(live::Live),
+    /// Watch a running host: rates, latencies, hottest and lagging groups, peers and snapshot transfers.
+    Top(top::Top),
     /// Inspect and verify a stopped host's data directory, without changing it.
     #[command(subcommand)]
     Store(store::Store),
@@ -148,6 +151,7 @@ impl Host {
 fn main() -> ExitCode {
     let outcome = match Options::parse().tool {
         Tool::Live(command) => live::run(command),
+        Tool::Top(options) => top::run(options).map(|()| true),
         Tool::Store(command) => store::run(command),
         Tool::Log(command) => store::dump(command).map(|()| true),
         Tool::Checkdisk(check) => checkdisk::run(&check),

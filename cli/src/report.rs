@@ -4,8 +4,14 @@ use crate::Outcome;
 use crate::text::{Out, cell, duration, items, number, size};
 use serde_json::Value;
 
-pub(crate) const PEER_COLUMNS: [&str; 3] = ["PEER", "STATE", "GROUPS"];
+pub(crate) const PEER_COLUMNS: [&str; 5] = ["PEER", "STATE", "GROUPS", "ADDRESS", "ZONE"];
+pub(crate) const GROUP_COLUMNS: [&str; 9] =
+    ["GROUP", "REPLICA", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "LAG", "PROBLEM"];
 pub(crate) const TRANSFER_COLUMNS: [&str; 4] = ["GROUP", "SNAPSHOT", "INDEX", "PROGRESS"];
+/// The state of a host with nothing to report.
+pub(crate) const SERVING: &str = "serving";
+/// The group IDs that a line of text lists.
+const LISTED_MAX: usize = 20;
 
 pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     let (log, tls) = (&status["log"], &status["tls"]);
@@ -29,6 +35,53 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     section(out, TRANSFER_COLUMNS, &status["transfers"], transfer)
 }
 
+pub(crate) fn group(out: &mut Out, group: &Value) -> Outcome<()> {
+    let field = |name: &str| cell(&group[name]);
+    let quiesced = if group["quiesced"] == true { ", quiesced" } else { "" };
+    out.line(format!("group {}: replica {}, {}{quiesced}", field("group"), field("replica"), field("role")))?;
+    let leader = group["leader"].as_u64().map_or_else(|| "none".to_owned(), |leader| format!("replica {leader}"));
+    out.field("leader", format!("{leader}, in term {}", field("term")))?;
+    let is_empty = group["first_index"].as_u64() > group["last_index"].as_u64();
+    let log =
+        if is_empty { "empty".to_owned() } else { format!("{} to {}", field("first_index"), field("last_index")) };
+    out.field("log", format!("{log}, commit {}, applied {}", field("commit"), field("applied")))?;
+    out.field("snapshot index", field("snapshot_index"))?;
+    let header = ["REPLICA", "HOST", "KIND", "STATE", "MATCH", "LAG", "LAST CONTACT"];
+    section(out, header, &group["members"], |member| {
+        let follower = items(&group["followers"]).iter().find(|follower| follower["replica"] == member["replica"]);
+        let follower = follower.unwrap_or(&Value::Null);
+        let [replica, host, kind] = ["replica", "host", "kind"].map(|name| cell(&member[name]));
+        let [state, matched, lag] = ["state", "match_index", "lag"].map(|name| cell(&follower[name]));
+        let state = if member["replica"] == group["leader"] { "leader".to_owned() } else { state };
+        let contact = follower["last_contact_ms"].as_f64().map_or_else(|| "-".to_owned(), |ms| duration(ms / 1e3));
+        [replica, host, kind, state, matched, lag, contact]
+    })?;
+    items(&group["diagnoses"]).iter().try_for_each(|diagnosis| {
+        out.line("")?;
+        out.line(format!("problem: {}", cell(&diagnosis["problem"])))?;
+        out.field("cause", cell(&diagnosis["cause"]))?;
+        out.field("remedy", cell(&diagnosis["remedy"]))
+    })
+}
+
+pub(crate) fn drained(out: &mut Out, report: &Value) -> Outcome<()> {
+    out.line(format!("leaders moved: {}", report["moved"]))?;
+    for (name, meaning) in [("remaining", "still led here"), ("quorum_at_risk", "without a quorum if this host stops")]
+    {
+        let groups = items(&report[name]);
+        if !groups.is_empty() {
+            let listed: Vec<_> = groups.iter().take(LISTED_MAX).map(cell).collect();
+            let more = if groups.len() > LISTED_MAX { ", ..." } else { "" };
+            out.line(format!("groups {meaning}: {} ({}{more})", groups.len(), listed.join(", ")))?;
+        }
+    }
+    out.line(match (report["safe"] == true, report["draining"] == true) {
+        (true, _) => "the host is drained, and safe to stop",
+        (false, true) => "the host is NOT safe to stop; it keeps draining until `longboat drain --undo`",
+        (false, false) => "the host is NOT safe to stop; another request ended the drain",
+    })
+}
+
 /// Prints a table after a blank line, unless it is empty.
 fn section<const N: usize>(
     out: &mut Out,
@@ -41,18 +94,42 @@ fn section<const N: usize>(
 }
 
 pub(crate) fn state(status: &Value) -> String {
-    if !status["failed"].is_null() { format!("failed: {}", cell(&status["failed"])) } else { "serving".to_owned() }
+    if !status["failed"].is_null() {
+        format!("failed: {}", cell(&status["failed"]))
+    } else if status["draining"] == true {
+        "draining".to_owned()
+    } else if status["caught_up"] == false {
+        "not caught up".to_owned()
+    } else {
+        SERVING.to_owned()
+    }
 }
 
 pub(crate) fn groups(status: &Value) -> String {
-    let count = |name: &str| cell(&status[name]);
-    let (running, leaders, quiesced) = (count("groups"), count("leaders"), count("quiesced"));
-    format!("{running} running, {leaders} led here, {quiesced} quiesced")
+    let [running, leaders, quiesced, stopped, unhealthy] =
+        ["groups", "leaders", "quiesced", "stopped", "unhealthy"].map(|name| cell(&status[name]));
+    format!("{running} running, {leaders} led here, {quiesced} quiesced, {stopped} stopped, {unhealthy} unhealthy")
 }
 
-pub(crate) fn peer(peer: &Value) -> [String; 3] {
-    let state = if peer["suspected"] == true { "suspected" } else { "up" };
-    [cell(&peer["host"]), state.to_owned(), cell(&peer["shared_groups"])]
+pub(crate) fn group_row(row: &Value) -> [String; 9] {
+    let mut cells = ["group", "replica", "role", "leader", "term", "commit", "applied", "lag", "problem"]
+        .map(|name| cell(&row[name]));
+    // These hold from the first moment, before they have lasted long enough to be a problem.
+    let condition = ["leaderless", "under_replicated"].into_iter().find(|name| row[name] == true);
+    if let (Some(condition), Value::Null) = (condition, &row["problem"]) {
+        cells[8] = condition.to_owned();
+    }
+    cells
+}
+
+pub(crate) fn peer(peer: &Value) -> [String; 5] {
+    let state = match (peer["suspected"] == true, peer["connected"] == true) {
+        _ if peer["address"].is_null() => "no address",
+        (true, _) => "suspected",
+        (false, true) => "connected",
+        (false, false) => "not connected",
+    };
+    [cell(&peer["host"]), state.to_owned(), cell(&peer["shared_groups"]), cell(&peer["address"]), cell(&peer["zone"])]
 }
 
 pub(crate) fn transfer(transfer: &Value) -> [String; 4] {

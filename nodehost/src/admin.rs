@@ -9,6 +9,7 @@ mod commands;
 mod request;
 mod server;
 mod status;
+mod top;
 mod wire;
 
 pub use client::{AdminClient, AdminError};

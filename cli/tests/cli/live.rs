@@ -1,7 +1,7 @@
 //! The commands for a running host, on a cluster of three.
 
 use crate::PATIENCE;
-use crate::cluster::{Cluster, assert_has, json, on, refusal, text, until};
+use crate::cluster::{Cluster, assert_has, assert_printable, json, json_lines, on, open, refusal, spec, text, until};
 use longboat::*;
 
 #[test]
@@ -45,4 +45,87 @@ fn upgrade_finalize_needs_every_known_host() {
     host.remove_peer(HostId(9));
     until("finalization", || on(dir, "upgrade finalize").status.success());
     assert!(host.info().upgrade_finalized);
+}
+
+#[test]
+fn groups_and_group_name_a_lost_quorum() {
+    let cluster = Cluster::start(2);
+    let dir = cluster.dirs[0].path();
+    until("health", || text(dir, "groups --unhealthy").contains("no unhealthy groups among 2"));
+    assert_eq!(text(dir, "groups").lines().count(), 3);
+    until("followers", || {
+        on(dir, "transfer 2 --to 11");
+        let group = text(dir, "group 2");
+        group.contains("group 2: replica 11, leader") && group.matches("replicating").count() == 2
+    });
+    assert_has(&refusal(dir, "group 9"), "group 9");
+
+    cluster.hosts[1..].iter().for_each(|host| host.close(PATIENCE).unwrap());
+    until("diagnosis", || text(dir, "groups --unhealthy").matches("no_quorum").count() == 2);
+    let diagnosis = &json(dir, "group 1")["diagnoses"][0];
+    assert_has(&text(dir, "group 1"), diagnosis["remedy"].as_str().unwrap());
+    assert_eq!(json(dir, "status")["unhealthy"], 2);
+}
+
+/// Fails with a message that would clear a terminal.
+struct Hostile;
+
+impl StateMachine for Hostile {
+    type Command = u64;
+    type Output = u64;
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: Index, _: u64) -> Result<u64, MachineError> {
+        Err(std::io::Error::other("bad\x1b[2J\u{9b}\x7f").into())
+    }
+
+    fn lookup(&self, (): ()) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn save(&self, _: &mut dyn std::io::Write) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &mut dyn std::io::Read) -> Result<(), MachineError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_failed_state_machine_is_listed_and_its_message_stays_text() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let dir = dir.path();
+    let host = open(dir, 1);
+    let groups = host.start_replicas([1, 2].map(|group| spec(group, 1, 1, Hostile))).unwrap();
+    host.wait_ready(PATIENCE).unwrap();
+    groups[1].propose(1, PATIENCE).unwrap().wait().unwrap_err();
+    until("failure", || json_lines(dir, "groups --unhealthy").iter().any(|row| row["problem"] == "machine_failed"));
+    assert_eq!(json(dir, "groups --unhealthy")["group"], 2);
+    assert_eq!(json(dir, "top --interval 100ms")["lagging"][0]["group"], 2);
+    for command in ["group 2", "group 2 --json", "transfer 2 --to 11"] {
+        let output = crate::said(&on(dir, command));
+        assert_has(&output, "bad");
+        assert_printable(&output);
+    }
+    assert!(json(dir, "group 2")["diagnoses"][0]["cause"].is_string());
+}
+
+#[test]
+fn drain_moves_the_leaders_until_it_is_undone_and_fails_if_a_quorum_needs_the_host() {
+    let cluster = Cluster::start(4);
+    let (host, dir) = (&cluster.hosts[0], cluster.dirs[0].path());
+    let lead = || until("transfer", || on(dir, "transfer 1 --to 11").status.success());
+    lead();
+    until("drain", || on(dir, "drain").status.success());
+    assert_eq!(host.info().leaders, 0);
+    assert_has(&text(dir, "status"), "draining");
+    text(dir, "drain --undo");
+    assert!(!host.is_draining());
+    lead();
+
+    cluster.hosts[2].close(PATIENCE).unwrap();
+    until("suspicion", || host.info().suspected_hosts.contains(&HostId(3)));
+    assert_has(&refusal(dir, "drain --timeout 1s"), "without a quorum if this host stops: 4 (1, 2, 3, 4)");
 }

@@ -8,6 +8,8 @@ mod config_file;
 mod live;
 mod socket;
 mod store;
+mod terminal;
+mod top;
 
 use longboat::*;
 use std::path::{Path, PathBuf};

@@ -55,6 +55,7 @@ impl ReadOnlyLog {
         let mut locks = vec![lock(&disk, dir)?];
         let Some((store, _)) = identity::read(&disk, dir, host)? else { return Ok(None) };
         let finalized = identity::is_finalized(&disk, dir, host)?;
+        crate::pairing::check_backend(&disk, &config)?;
         lock_journal(&disk, &config, &mut locks)?;
         let kv = kv::open_read_only(&dir.join("kv"))?;
         if kv.get(Table::State, KEY_IDENTITY)?.as_deref() != Some(&store.0.to_le_bytes()[..]) {

@@ -16,7 +16,27 @@ pub(crate) type Timeout = Within<1, 3_600_000>;
 pub(crate) enum Request {
     // Serde ignores the unknown fields of a variant without braces.
     Status {},
-    Transfer { group: u64, to: Target, timeout_ms: Timeout },
+    Groups {
+        #[serde(default)]
+        unhealthy: bool,
+    },
+    Group {
+        group: u64,
+        timeout_ms: Timeout,
+    },
+    Top {
+        interval_ms: Within<100, 60_000>,
+        rows: Within<1, 1000>,
+    },
+    Drain {
+        timeout_ms: Timeout,
+    },
+    Undrain {},
+    Transfer {
+        group: u64,
+        to: Target,
+        timeout_ms: Timeout,
+    },
     FinalizeUpgrade {},
 }
 
@@ -40,6 +60,10 @@ impl Request {
 pub(crate) struct Within<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Within<MIN, MAX> {
+    pub(crate) fn count(self) -> usize {
+        self.0 as usize
+    }
+
     pub(crate) fn millis(self) -> Duration {
         Duration::from_millis(self.0)
     }

@@ -1,10 +1,9 @@
 //! The result of the `status` request. Its fields are a stable interface: add, but never rename or remove.
 
-use crate::{Direction, NodeHost, StalledMachine, TransferInfo};
+use crate::{Direction, GroupSummary, HostInfo, NodeHost, ReplicaRole, StalledMachine, TransferInfo};
 use serde_json::{Value, json};
 
-pub(super) fn of(host: &NodeHost) -> Value {
-    let info = host.info();
+pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
     let tls = host.tls_status().map(|tls| {
         let expires = humantime::format_rfc3339_seconds(tls.expires).to_string();
         json!({ "mode": tls.mode, "expires": expires, "plaintext_connections": tls.plaintext_connections })
@@ -29,11 +28,15 @@ pub(super) fn of(host: &NodeHost) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "address": host.local_address(),
         "failed": info.failed,
+        "draining": host.is_draining(),
+        "caught_up": host.is_caught_up(),
         "upgrade_finalized": info.upgrade_finalized,
         "tls": tls,
         "groups": info.groups,
         "leaders": info.leaders,
         "quiesced": info.silent,
+        "stopped": groups.iter().filter(|row| row.role == ReplicaRole::Stopped).count(),
+        "unhealthy": groups.iter().filter(|row| is_unhealthy(row)).count(),
         "quarantined": info.quarantined.len(),
         "log": log,
         "transport": transport,
@@ -43,9 +46,30 @@ pub(super) fn of(host: &NodeHost) -> Value {
     })
 }
 
+pub(super) fn is_unhealthy(row: &GroupSummary) -> bool {
+    row.problem.is_some() || row.leaderless || row.under_replicated
+}
+
+/// The known hosts, and those that a membership names.
 fn peers(host: &NodeHost) -> Value {
-    let peer = |(id, shared_groups, suspected): (crate::HostId, u64, bool)| json!({ "host": id.0, "shared_groups": shared_groups, "suspected": suspected });
-    host.sharing_peers().into_iter().map(peer).collect()
+    let mut peers = std::collections::BTreeMap::new();
+    for known in host.hosts().into_iter().filter(|known| known.host != host.id() && !known.retired) {
+        let peer = json!({
+            "host": known.host.0,
+            "address": known.address,
+            "zone": known.zone,
+            "connected": known.connected,
+            "suspected": false,
+            "shared_groups": 0,
+        });
+        peers.insert(known.host, peer);
+    }
+    for (id, shared_groups, suspected) in host.sharing_peers() {
+        let unknown = || json!({ "host": id.0, "address": null, "zone": null, "connected": false });
+        let peer = peers.entry(id).or_insert_with(unknown);
+        (peer["shared_groups"], peer["suspected"]) = (shared_groups.into(), suspected.into());
+    }
+    peers.into_values().collect()
 }
 
 fn transfer(transfer: &TransferInfo) -> Value {

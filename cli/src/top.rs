@@ -1,0 +1,115 @@
+//! `longboat top`: samples a running host and owns the terminal.
+//!
+//! Invariant: the terminal is restored on every exit that the process can see: a key, an error, a panic or a signal.
+//! Sampling has its own thread, so a host that does not answer delays no key.
+
+mod screen;
+
+use crate::Outcome;
+use crate::text::Out;
+use clap::Args;
+use longboat::{AdminClient, AdminError};
+use ratatui::Terminal;
+use ratatui::backend::TermionBackend;
+use ratatui::termion::event::Key;
+use ratatui::termion::input::TermRead;
+use ratatui::termion::raw::IntoRawMode;
+use ratatui::termion::screen::IntoAlternateScreen;
+use screen::Screen;
+use serde_json::{Value, json};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGWINCH};
+use signal_hook::iterator::Signals;
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
+use std::time::Duration;
+
+/// The first sample is short, so that the screen appears at once.
+const FIRST_INTERVAL: Duration = Duration::from_millis(200);
+/// How much longer than the interval the host may take to answer.
+const GRACE: Duration = Duration::from_secs(30);
+/// The pause before connecting again after an error.
+const BACKOFF: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(crate) struct Top {
+    /// The host's data directory, which contains its admin socket.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// The time that each sample covers, from 100ms to 1m.
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = crate::time_within(100, 60_000))]
+    interval: Duration,
+    /// The most groups in each list, up to 1000.
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    rows: u16,
+    /// Print one sample as JSON and exit.
+    #[arg(long)]
+    json: bool,
+}
+
+enum Event {
+    Sample(Result<Value, AdminError>),
+    TogglePause,
+    Resize,
+    Quit,
+}
+
+impl Top {
+    fn sample(&self, interval: Duration) -> Result<Value, AdminError> {
+        let request = json!({ "command": "top", "interval_ms": interval.as_millis() as u64, "rows": self.rows });
+        AdminClient::new(&self.data_dir).request(&request, interval + GRACE, drop)
+    }
+
+    fn keep_sampling(&self, events: &SyncSender<Event>) {
+        loop {
+            let sample = self.sample(self.interval);
+            let pause = if sample.is_ok() { Duration::ZERO } else { BACKOFF };
+            if events.send(Event::Sample(sample)).is_err() {
+                return;
+            }
+            thread::sleep(pause);
+        }
+    }
+}
+
+pub(crate) fn run(top: Top) -> Outcome<()> {
+    if top.json {
+        return Out::with(|out| out.json(&top.sample(top.interval)?));
+    }
+    if !(io::stdin().is_terminal() && io::stdout().is_terminal()) {
+        return Err("top needs a terminal; use --json in scripts".into());
+    }
+    let mut screen = Screen::new(top.sample(FIRST_INTERVAL)?);
+    let mut signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGWINCH])?;
+    // Dropping this shows the cursor, leaves the alternate screen and ends raw mode.
+    let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
+
+    let (sender, events) = sync_channel(16);
+    let [samples, keys] = [sender.clone(), sender.clone()];
+    thread::Builder::new().spawn(move || top.keep_sampling(&samples))?;
+    thread::Builder::new().spawn(move || read_keys(&keys))?;
+    thread::Builder::new().spawn(move || {
+        signals
+            .forever()
+            .try_for_each(|signal| sender.send(if signal == SIGWINCH { Event::Resize } else { Event::Quit }))
+    })?;
+    loop {
+        terminal.draw(|frame| screen.draw(frame))?;
+        match events.recv()? {
+            Event::Sample(sample) => screen.update(sample),
+            Event::TogglePause => screen.toggle_pause(),
+            Event::Resize => {}
+            Event::Quit => return Ok(()),
+        }
+    }
+}
+
+/// Sends `Quit` at the end of input too, which means that the terminal is gone.
+fn read_keys(events: &SyncSender<Event>) {
+    let quits = |key: &Key| matches!(key, Key::Char('q') | Key::Esc | Key::Ctrl('c'));
+    let keys = io::stdin().keys().map_while(Result::ok).take_while(|key| !quits(key));
+    let pauses = keys.filter(|key| matches!(key, Key::Char('p' | ' '))).map(|_| Event::TogglePause);
+    // The receiver is gone only when the process is exiting.
+    let _ = pauses.chain([Event::Quit]).try_for_each(|event| events.send(event));
+}
