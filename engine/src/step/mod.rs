@@ -203,7 +203,13 @@ impl StepWorker {
     }
 
     fn run_commands(&mut self, now: Time) {
-        self.commands.extend(self.inbox().take_commands());
+        for command in self.inbox().take_commands() {
+            match command {
+                // Behind 100,000 starts it would time out, and report a busy worker as stalled.
+                Command::Summarize(..) => self.run_command(now, command),
+                _ => self.commands.push_back(command),
+            }
+        }
         for _ in 0..COMMANDS_PER_ROUND {
             let Some(command) = self.commands.pop_front() else { return };
             self.run_command(now, command);
