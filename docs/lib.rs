@@ -16,6 +16,8 @@ mod pages {
     struct Metrics;
     #[doc = include_str!("codecs.md")]
     struct Codecs;
+    #[doc = include_str!("own-transport.md")]
+    struct OwnTransport;
     #[doc = include_str!("sessions.md")]
     struct Sessions;
     #[doc = include_str!("snapshots.md")]

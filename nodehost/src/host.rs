@@ -8,6 +8,7 @@ mod close_replica;
 mod discovery;
 mod drain;
 mod metrics;
+mod network;
 mod status;
 mod stopping;
 mod storage;
@@ -35,7 +36,8 @@ use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
-use longboat_transport::{Registry, TcpConfig, TcpTransport, Transport, TransportStats, UpgradeError};
+use longboat_transport::custom::Identity;
+use longboat_transport::{Registry, TransportStats, UpgradeError};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::net::SocketAddr;
@@ -64,6 +66,9 @@ pub enum OpenError {
     /// A TLS file is unreadable or invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// A custom transport could not be started.
+    #[error("cannot start the custom transport: {0}")]
+    Transport(#[source] std::io::Error),
     /// The metrics listener could not be started.
     #[error("cannot serve metrics on {address}: {source}; check metrics.listen_address")]
     #[non_exhaustive]
@@ -161,7 +166,7 @@ struct Inner {
     /// `None` after close, because the starter holds the log store and therefore the directory lock.
     starter: Mutex<Option<Arc<Starter>>>,
     writer: Arc<WriterInbox>,
-    transport: Arc<TcpTransport>,
+    transport: network::Network,
     /// Held during a change, so that the options and the transport agree.
     tls: Mutex<tls::TlsSettings>,
     discovery: discovery::Discovery,
@@ -222,11 +227,12 @@ impl NodeHost {
         options: HostOptions,
         listeners: Listeners,
         storage: &storage::Storage,
-        network: discovery::NetworkParts,
+        network: network::NetworkParts,
     ) -> Result<Self, OpenError> {
+        network.validate(&options)?;
         let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
         let mut tls = tls::TlsSettings::new(&config);
-        let credentials = tls.load(options.tls)?;
+        let credentials = tls.load(options.tls.clone())?;
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -238,21 +244,9 @@ impl NodeHost {
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = openings.incarnation();
         let gossiped = discovery.load(&file)?;
-        let transport = TcpTransport::bind(
-            TcpConfig {
-                deployment_id: config.deployment_id,
-                store_id: store,
-                incarnation,
-                seed: incarnation ^ config.host_id.0,
-                control_queue_bytes_max: options.transport.control_queue_bytes_max,
-                bulk_queue_bytes_max: options.transport.bulk_queue_bytes_max,
-                snapshot_queue_bytes_max: options.transport.snapshot_queue_bytes_max,
-                handshake_ms_max: options.transport.handshake_timeout_ms,
-                ..TcpConfig::new(config.host_id, config.listen_address)
-            },
-            discovery.directory.clone(),
-        )?;
-        transport.set_tls(credentials);
+        let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
+        let transport =
+            network::Network::open(&config, &options, network, local, discovery.directory.clone(), credentials)?;
         let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
         let finalized = longboat_logdb::is_finalized(&disk, &dir, id)?;
         transport.attach_store(finalized, move || longboat_logdb::finalize(&store_disk, &dir, id, store));
@@ -275,7 +269,7 @@ impl NodeHost {
             snapshots: snapshots.clone(),
             spawner: Arc::new(spawner.clone()),
             housekeeping: Arc::new(housekeeping.clone()),
-            transport: transport.clone(),
+            transport: transport.handle(),
         };
         let host = Host::new(parts, &notifiers);
         let (shared, starter, writer) =
@@ -287,11 +281,11 @@ impl NodeHost {
         }
         let listener = Mutex::new(listeners.start(&shared)?);
         starter.emit_quarantined();
-        if let Some(table) = gossiped {
-            discovery.start(&transport, table, file, &shared).inspect_err(|_| shared.events.close())?;
+        if let Some((table, tcp)) = gossiped.zip(transport.tcp()) {
+            discovery.start(tcp, table, file, &shared).inspect_err(|_| shared.events.close())?;
         }
         let threads =
-            Threads::start(host, &notifiers, layout, transport.clone()).inspect_err(|_| shared.events.close())?;
+            Threads::start(host, &notifiers, layout, transport.handle()).inspect_err(|_| shared.events.close())?;
         discovery.directory.hosts().into_iter().for_each(|peer| transport.connect(peer));
         tracing::info!(host = %config.host_id, address = %transport.local_address(), "host opened");
         let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));

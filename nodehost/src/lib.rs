@@ -72,6 +72,7 @@
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
+//! | Your own registry or transport | [`Registry`], [`CustomTransport`] |
 //! | Restarting a host | [`NodeHost::drain`], [`NodeHost::resume_all`], [`NodeHost::wait_caught_up`], [`LeadershipOptions`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Your own storage | [`FileSystem`], [`LogBackend`] |
@@ -156,7 +157,9 @@ pub use longboat_rsm::{
     OnDisk, OutputCodec, Payload, Pending, PendingBatch, RecoveredFile, RecoveredFiles, RequestError, SavePart,
     SnapshotFiles, SnapshotRefusal, Stage, StateMachine, StopSignal, TransferError,
 };
+pub use longboat_transport::custom::{CustomTransport, DeliverError, SendError, TrafficClass, TransportInbox};
 pub use longboat_transport::discovery::{Address, AddressError, AddressSource, Resolver};
+pub use longboat_transport::registry::{AddressWatcher, Registry};
 pub use longboat_transport::tcp::gossip::DiscoveryError;
 pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};

@@ -13,6 +13,7 @@ use longboat_raft::{HostId, StoreId};
 use std::time::Duration;
 
 mod counters;
+pub mod custom;
 pub mod discovery;
 pub mod in_process;
 mod plants;

@@ -32,7 +32,7 @@ mod stall;
 mod system;
 pub mod tls;
 mod token;
-mod upgrade;
+pub(crate) mod upgrade;
 mod wake;
 
 pub use peer_stats::PeerStats;

@@ -1,6 +1,6 @@
 //! Collects what a host is opened with.
 
-use super::discovery::NetworkParts;
+use super::network::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
 use crate::import::import_into;

@@ -6,7 +6,6 @@ use super::{Inner, NodeHost};
 use crate::after;
 use longboat_engine::{CloseError, Starter, Threads};
 use longboat_io::RayonSpawner;
-use longboat_transport::Transport;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};

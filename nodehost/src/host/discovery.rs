@@ -1,20 +1,21 @@
 //! Connects a host to names and gossip, and lists the hosts that it knows.
 
-use super::{NodeHost, NodeHostBuilder, OpenError};
+use super::network::NetworkParts;
+use super::{NodeHost, OpenError};
 use crate::{DiscoveryOptions, NodeHostConfig, StoreError};
 use longboat_engine::{HostShared, PeerFile};
 use longboat_raft::{HostId, StoreId};
 use longboat_transport::discovery::{
-    Address, AddressSource, Directory, ENCODED_BYTES_MAX, Labels, Resolver, SystemResolver, Table,
+    Address, AddressSource, Directory, ENCODED_BYTES_MAX, Labels, SystemResolver, Table,
 };
 use longboat_transport::tcp::gossip::{DiscoveryError, GossipConfig, GossipStore};
-use longboat_transport::{Registry, TcpTransport, Transport};
+use longboat_transport::{Registry, TcpTransport};
 use serde::{Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fmt, io};
 
 /// The gossiped table, in the data directory.
 const FILE: &str = "hosts";
@@ -26,7 +27,7 @@ pub struct KnownHost {
     /// The host's ID.
     #[serde(with = "crate::ids_serde::host")]
     pub host: HostId,
-    /// The address in use. `None` for a retired host.
+    /// The address in use. `None` for a retired host, and for one that only a custom transport knows.
     pub address: Option<Address>,
     /// Where that address comes from.
     pub source: Option<AddressSource>,
@@ -65,26 +66,6 @@ fn optional_store<S: Serializer>(store: &Option<StoreId>, serializer: S) -> Resu
     store.map(|store| store.to_string()).serialize(serializer)
 }
 
-/// The application's replacements for parts of the network layer.
-#[derive(Clone, Default)]
-pub(super) struct NetworkParts {
-    resolver: Option<Arc<dyn Resolver>>,
-}
-
-impl fmt::Debug for NetworkParts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NetworkParts").finish_non_exhaustive()
-    }
-}
-
-impl NodeHostBuilder {
-    /// Resolves DNS names with `resolver` instead of the operating system.
-    pub fn resolver(mut self, resolver: Arc<dyn Resolver>) -> Self {
-        self.network.resolver = Some(resolver);
-        self
-    }
-}
-
 /// The addresses of a host's peers, and what it publishes about itself.
 pub(super) struct Discovery {
     pub(super) directory: Arc<Directory>,
@@ -101,7 +82,7 @@ impl Discovery {
     ) -> Result<Self, OpenError> {
         options.validate_for(config)?;
         let resolver = parts.resolver.clone().unwrap_or_else(|| Arc::new(SystemResolver));
-        let directory = Arc::new(Directory::new(config.host_id, resolver, None));
+        let directory = Arc::new(Directory::new(config.host_id, resolver, parts.registry.clone()));
         config.peers.iter().for_each(|(host, address)| directory.set_static(*host, (*address).into()));
         options.peers.iter().for_each(|(host, address)| directory.set_static(*host, address.clone()));
         Ok(Self { directory, options: options.clone(), labels: options.labels()? })
@@ -166,9 +147,10 @@ impl NodeHost {
     /// Returns all known hosts, including this one and the retired ones, ordered by ID. Does not block.
     pub fn hosts(&self) -> Vec<KnownHost> {
         let (discovery, local) = (&self.inner.discovery, self.inner.shared.config.host);
-        let (table, conflicts) = self.inner.transport.gossiped();
+        let (table, conflicts) = self.inner.transport.tcp().map(|tcp| tcp.gossiped()).unwrap_or_default();
         let mut hosts: BTreeSet<_> = discovery.directory.hosts().into_iter().chain([local]).collect();
         hosts.extend(table.retired().iter().chain(conflicts.iter().map(|claim| &claim.host)));
+        hosts.extend(self.inner.transport.unlisted_hosts());
         let describe = |host| {
             let (record, is_local) = (table.get(host), host == local);
             let (route, store) = if is_local {
@@ -209,7 +191,7 @@ impl NodeHost {
     /// Fails if gossip is off, the metadata exceeds its limits, or this host is retired or closed.
     pub fn set_host_metadata(&self, metadata: BTreeMap<String, String>) -> Result<(), DiscoveryError> {
         self.starter().ok_or(DiscoveryError::Closed)?;
-        self.inner.transport.set_metadata(metadata)
+        self.gossip()?.set_metadata(metadata)
     }
 
     /// Removes a host from the cluster. **No host that gossips accepts its ID again**, even at a static address.
@@ -225,7 +207,7 @@ impl NodeHost {
         if host == self.inner.shared.config.host || self.inner.shared.peers.sharing().contains(&host) {
             return Err(DiscoveryError::InUse(host));
         }
-        self.inner.transport.retire_host(host)
+        self.gossip()?.retire_host(host)
     }
 
     /// Gives a host ID to a new store at a new address. **This fences the replicas of its previous store for good.**
@@ -237,6 +219,10 @@ impl NodeHost {
     /// Fails if gossip is off, `host` is retired, `store` has not claimed its ID, or the table cannot be written.
     pub fn approve_store(&self, host: HostId, store: StoreId) -> Result<(), DiscoveryError> {
         let _directory_lock = self.starter().ok_or(DiscoveryError::Closed)?;
-        self.inner.transport.approve_store(host, store)
+        self.gossip()?.approve_store(host, store)
+    }
+
+    fn gossip(&self) -> Result<&Arc<TcpTransport>, DiscoveryError> {
+        self.inner.transport.tcp().ok_or(DiscoveryError::GossipOff)
     }
 }

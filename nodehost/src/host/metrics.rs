@@ -15,7 +15,7 @@ impl NodeHost {
             shared: &self.inner.shared,
             info: self.info(),
             groups: self.group_summaries(),
-            peers: self.inner.transport.peer_stats(),
+            peers: self.inner.transport.tcp().map(|tcp| tcp.peer_stats()).unwrap_or_default(),
             tls: self.tls_status(),
         };
         sample.encode()

@@ -38,6 +38,9 @@ pub enum TlsError {
     /// There is nothing to reload.
     #[error("cannot reload the certificates: TLS is off on this host")]
     Off,
+    /// The host does not use the built-in transport.
+    #[error("cannot use TLS: this host has a custom transport")]
+    CustomTransport,
 }
 
 /// The TLS options in effect, and the host that they are for.
@@ -118,7 +121,7 @@ impl NodeHost {
     /// See [`TlsOptions::check`]. After an error the previous settings stay in effect.
     pub fn set_tls(&self, options: Option<TlsOptions>) -> Result<(), TlsError> {
         let mut settings = self.inner.tls.lock();
-        self.inner.transport.set_tls(settings.load(options)?);
+        self.inner.transport.tcp().ok_or(TlsError::CustomTransport)?.set_tls(settings.load(options)?);
         Ok(())
     }
 
@@ -129,12 +132,12 @@ impl NodeHost {
     pub fn reload_tls(&self) -> Result<(), TlsError> {
         let mut settings = self.inner.tls.lock();
         let options = settings.options.clone().ok_or(TlsError::Off)?;
-        self.inner.transport.set_tls(settings.load(Some(options))?);
+        self.inner.transport.tcp().ok_or(TlsError::CustomTransport)?.set_tls(settings.load(Some(options))?);
         Ok(())
     }
 
     /// Returns the state of TLS, or `None` if it is off.
     pub fn tls_status(&self) -> Option<TlsStatus> {
-        self.inner.transport.tls_status()
+        self.inner.transport.tcp()?.tls_status()
     }
 }

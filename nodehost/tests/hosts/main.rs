@@ -26,6 +26,7 @@ mod members;
 mod membership_reads;
 mod neighbours;
 mod origins;
+mod own_network;
 mod own_storage;
 mod placement;
 mod probe;

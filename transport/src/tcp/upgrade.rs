@@ -37,14 +37,19 @@ type Persist = Box<dyn Fn() -> io::Result<()> + Send>;
 
 /// Whether this host has finalized.
 #[derive(Default)]
-pub(super) struct Upgrade {
+pub(crate) struct Upgrade {
     finalized: AtomicBool,
     /// `None` for a transport without a store. The lock serializes writes.
     persist: Mutex<Option<Persist>>,
 }
 
 impl Upgrade {
-    pub(super) fn is_finalized(&self) -> bool {
+    pub(crate) fn attach(&self, finalized: bool, persist: Persist) {
+        *self.persist.lock() = Some(persist);
+        self.finalized.store(finalized, Ordering::Release);
+    }
+
+    pub(crate) fn is_finalized(&self) -> bool {
         self.finalized.load(Ordering::Acquire)
     }
 
@@ -58,7 +63,7 @@ impl Upgrade {
     }
 
     /// Finalizes durably. Blocks on the disk, once in the life of a store.
-    pub(super) fn finalize(&self) -> io::Result<()> {
+    pub(crate) fn finalize(&self) -> io::Result<()> {
         if self.is_finalized() {
             return Ok(());
         }
@@ -75,8 +80,7 @@ impl Upgrade {
 impl TcpTransport {
     /// Sets whether the store is finalized, and how to finalize it durably. Call this before the first poll.
     pub fn attach_store(&self, finalized: bool, persist: impl Fn() -> io::Result<()> + Send + 'static) {
-        *self.shared.upgrade.persist.lock() = Some(Box::new(persist));
-        self.shared.upgrade.finalized.store(finalized, Ordering::Release);
+        self.shared.upgrade.attach(finalized, Box::new(persist));
     }
 
     /// Whether the upgrade to this build's feature level is finalized.

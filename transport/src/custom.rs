@@ -1,0 +1,276 @@
+//! Runs a host over a transport of the application's own. See `docs/own-transport.md`.
+//!
+//! The application moves opaque frames. All that safety depends on is in their [`envelope`] and is checked here.
+//!
+//! Invariants: a process is reported to the sink before its first frame; frames of a superseded process are dropped,
+//! since its store would fence its successor's replicas; the application is never called with the inbox locked.
+
+mod envelope;
+mod inbox;
+
+#[cfg(any(test, feature = "fuzz"))]
+pub use envelope::fuzz;
+pub use inbox::{DeliverError, TransportInbox};
+
+use crate::counters::bump;
+use crate::tcp::upgrade::Upgrade;
+use crate::wire::FRAME_BYTES_LIMIT;
+use crate::{FrameSink, Lane, Sent, Transport, TransportStats, UpgradeError};
+use bytes::Bytes;
+use envelope::Envelope;
+use longboat_raft::{HostId, StoreId};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+/// The most replaced stores remembered per host. Frames are not delayed across more losses of a directory than this.
+const FORMER_STORES_MAX: usize = 8;
+
+/// Carries frames between hosts, in place of the built-in TCP transport.
+///
+/// An implementation may lose frames. It must deliver those of one sender and [`TrafficClass`] in order and at most
+/// once. It is responsible for addresses, authentication and encryption.
+pub trait CustomTransport: Send + Sync + 'static {
+    /// Starts passing received frames to `inbox`. Called once, while the host opens.
+    ///
+    /// # Errors
+    /// An error fails the opening of the host.
+    fn start(&self, inbox: TransportInbox) -> io::Result<()>;
+
+    /// Queues a frame of at most [`TransportInbox::FRAME_BYTES_MAX`] bytes. Called by many threads; must not block.
+    ///
+    /// # Errors
+    /// Returns why the frame was dropped. Raft then sends its contents again.
+    fn send(&self, to: HostId, class: TrafficClass, frame: Bytes) -> Result<(), SendError>;
+
+    /// Whether `host` is a peer, reachable or not. Other hosts cannot be added to groups, and their frames are dropped.
+    /// Must not block.
+    fn knows(&self, host: HostId) -> bool;
+
+    /// Stops receiving and releases all resources. Called once if `start` succeeded. Later sends must fail.
+    fn close(&self);
+}
+
+/// The kind of traffic in a frame. Give each class its own queue, so that large frames do not delay elections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum TrafficClass {
+    /// Votes, acknowledgements and heartbeats.
+    Control,
+    /// Log entries and forwarded proposals.
+    Bulk,
+    /// Snapshot chunks.
+    Snapshot,
+}
+
+/// The reason why a [`CustomTransport`] dropped a frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SendError {
+    /// The queue for that peer and class is full.
+    #[error("the send queue is full")]
+    Full,
+    /// There is no connection to the peer.
+    #[error("the peer is unreachable")]
+    Unreachable,
+}
+
+/// One start of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// Hosts of other deployments are refused.
+    pub deployment_id: u64,
+    /// The host.
+    pub host: HostId,
+    /// Its store.
+    pub store: StoreId,
+    /// Increases with every start from that store.
+    pub incarnation: u64,
+}
+
+/// Makes a [`Transport`] of a [`CustomTransport`].
+pub struct Adapter {
+    custom: Arc<dyn CustomTransport>,
+    local: Identity,
+    inbox: TransportInbox,
+    upgrade: Upgrade,
+    /// The known hosts that have sent a frame.
+    peers: Mutex<BTreeMap<HostId, Peer>>,
+}
+
+struct Peer {
+    current: Identity,
+    is_connected: bool,
+    /// The last incarnation of each replaced store.
+    former: Vec<Identity>,
+}
+
+/// How a frame's sender relates to the processes seen before.
+enum Sender {
+    Connected,
+    New,
+    Superseded,
+}
+
+impl Adapter {
+    /// Starts `custom`. Each traffic class may have `queue_bytes_max` waiting to be polled.
+    ///
+    /// # Errors
+    /// Returns the error of [`CustomTransport::start`].
+    pub fn start(custom: Arc<dyn CustomTransport>, local: Identity, queue_bytes_max: usize) -> io::Result<Self> {
+        let inbox = TransportInbox::new(local, queue_bytes_max);
+        custom.start(inbox.clone())?;
+        Ok(Self { custom, local, inbox, upgrade: Upgrade::default(), peers: Mutex::default() })
+    }
+
+    /// See [`crate::TcpTransport::attach_store`].
+    pub fn attach_store(&self, finalized: bool, persist: impl Fn() -> io::Result<()> + Send + 'static) {
+        self.upgrade.attach(finalized, Box::new(persist));
+    }
+
+    /// Whether the upgrade to this build's feature level is finalized.
+    pub fn is_finalized(&self) -> bool {
+        self.upgrade.is_finalized()
+    }
+
+    /// The hosts that have sent a frame, and whether each has done so since its last disconnect.
+    pub fn senders(&self) -> BTreeMap<HostId, bool> {
+        self.peers.lock().iter().map(|(host, peer)| (*host, peer.is_connected)).collect()
+    }
+
+    fn classify(&self, from: Identity) -> Sender {
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(from.host).or_insert(Peer { current: from, is_connected: false, former: Vec::new() });
+        if from == peer.current {
+            return if std::mem::replace(&mut peer.is_connected, true) { Sender::Connected } else { Sender::New };
+        }
+        let supersedes = |seen: &Identity| seen.store == from.store && seen.incarnation >= from.incarnation;
+        if peer.former.iter().chain([&peer.current]).any(supersedes) {
+            return Sender::Superseded;
+        }
+        if from.store != peer.current.store {
+            peer.former.insert(0, peer.current);
+            peer.former.truncate(FORMER_STORES_MAX);
+        }
+        (peer.current, peer.is_connected) = (from, true);
+        Sender::New
+    }
+
+    /// Passes a frame to the sink. Returns whether it was accepted and had a body.
+    fn receive(&self, Envelope { from, lane, finalized, .. }: Envelope, body: Bytes, sink: &mut dyn FrameSink) -> bool {
+        if !self.custom.knows(from.host) {
+            bump(&self.inbox.counters().closed_bad);
+            return false;
+        }
+        if finalized && let Err(error) = self.upgrade.finalize() {
+            tracing::warn!(host = from.host.0, %error, "dropped a finalized peer's frame: cannot write the store version");
+            return false;
+        }
+        match self.classify(from) {
+            Sender::Connected => {}
+            Sender::Superseded => return false,
+            Sender::New => {
+                bump(&self.inbox.counters().connected);
+                sink.connected(from.host, from.store, from.incarnation);
+                // The peer must learn this host's store even if no replica here answers it.
+                self.connect(from.host);
+            }
+        }
+        let has_body = !body.is_empty();
+        if has_body {
+            self.inbox.counters().received(body.len());
+            sink.frame(from.host, lane, body);
+        }
+        has_body
+    }
+}
+
+impl Transport for Adapter {
+    fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent {
+        let (len, counters) = (parts.iter().map(Bytes::len).sum(), self.inbox.counters());
+        let class = match lane {
+            Lane::Control => TrafficClass::Control,
+            Lane::Bulk => TrafficClass::Bulk,
+            Lane::Snapshot => TrafficClass::Snapshot,
+        };
+        let envelope = Envelope { from: self.local, to, lane, finalized: self.is_finalized() };
+        let sent = match len {
+            _ if to == self.local.host || self.inbox.is_closed() => Err(SendError::Unreachable),
+            ..=FRAME_BYTES_LIMIT => self.custom.send(to, class, envelope.seal(parts)),
+            _ => Err(SendError::Full),
+        };
+        match sent {
+            Ok(()) => {
+                counters.sent(len);
+                Sent::Queued
+            }
+            Err(SendError::Full) => {
+                bump(&counters.dropped_full);
+                Sent::Full
+            }
+            Err(SendError::Unreachable) => {
+                bump(&counters.dropped_unreachable);
+                Sent::Unreachable
+            }
+        }
+    }
+
+    fn knows(&self, host: HostId) -> bool {
+        self.custom.knows(host)
+    }
+
+    /// Sends an envelope without a body, which only introduces this host.
+    fn connect(&self, host: HostId) {
+        self.send(host, Lane::Control, &[]);
+    }
+
+    fn poll(&self, sink: &mut dyn FrameSink) -> usize {
+        let (frames, lost) = self.inbox.take();
+        let delivered =
+            frames.into_iter().map(|(envelope, body)| usize::from(self.receive(envelope, body, sink))).sum();
+        for host in lost {
+            self.peers.lock().entry(host).and_modify(|peer| peer.is_connected = false);
+            sink.disconnected(host);
+        }
+        delivered
+    }
+
+    fn wait(&self, timeout: Duration) {
+        self.inbox.wait(timeout);
+    }
+
+    fn wake(&self) {
+        self.inbox.wake();
+    }
+
+    /// No older build can use a custom transport, so there is nothing to check.
+    fn finalize_upgrade(&self, _members: &[HostId]) -> Result<(), UpgradeError> {
+        self.upgrade.finalize()?;
+        self.senders().into_keys().for_each(|host| self.connect(host));
+        Ok(())
+    }
+
+    fn stats(&self) -> TransportStats {
+        self.inbox.counters().stats()
+    }
+
+    fn close(&self) {
+        if self.inbox.close() {
+            self.custom.close();
+        }
+    }
+}
+
+impl Drop for Adapter {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl fmt::Debug for Adapter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Adapter").field("local", &self.local).finish_non_exhaustive()
+    }
+}

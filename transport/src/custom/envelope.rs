@@ -1,0 +1,83 @@
+//! The header of a frame on a custom transport, which stands in for the handshake. See `docs/wire-format.md`.
+
+use super::Identity;
+use crate::Lane;
+use bytes::{Buf, BufMut, Bytes};
+use longboat_raft::{HostId, StoreId};
+
+pub(super) const ENVELOPE_BYTES: usize = 56;
+const VERSION: u8 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Envelope {
+    pub(super) from: Identity,
+    pub(super) to: HostId,
+    pub(super) lane: Lane,
+    /// The sender has finalized its upgrade.
+    pub(super) finalized: bool,
+}
+
+impl Envelope {
+    /// Returns the frame whose body is the concatenation of `parts`.
+    pub(super) fn seal(&self, parts: &[Bytes]) -> Bytes {
+        let mut frame = Vec::with_capacity(ENVELOPE_BYTES + parts.iter().map(Bytes::len).sum::<usize>());
+        frame.put_slice(&[0, 0, 0, 0, VERSION, self.lane as u8, self.finalized.into(), 0]);
+        for word in [self.from.deployment_id, self.from.host.0, self.to.0, self.from.incarnation] {
+            frame.put_u64_le(word);
+        }
+        frame.put_u128_le(self.from.store.0);
+        parts.iter().for_each(|part| frame.put_slice(part));
+        set_checksum(&mut frame);
+        frame.into()
+    }
+
+    /// Splits a frame into its envelope and body. Returns `None` if it is corrupt or has another version.
+    pub(super) fn open(mut frame: Bytes) -> Option<(Self, Bytes)> {
+        if frame.len() < ENVELOPE_BYTES || frame.get_u32_le() != crc32fast::hash(&frame) {
+            return None;
+        }
+        let [VERSION, lane, finalized @ (0 | 1), _] = frame.get_u32().to_be_bytes() else { return None };
+        let [deployment_id, host, to, incarnation] = std::array::from_fn(|_| frame.get_u64_le());
+        let from = Identity { deployment_id, host: HostId(host), store: StoreId(frame.get_u128_le()), incarnation };
+        Some((
+            Self { from, to: HostId(to), lane: *Lane::ALL.get(usize::from(lane))?, finalized: finalized == 1 },
+            frame,
+        ))
+    }
+}
+
+fn set_checksum(frame: &mut [u8]) {
+    if let Some((checksum, rest)) = frame.split_first_chunk_mut() {
+        *checksum = crc32fast::hash(rest).to_le_bytes();
+    }
+}
+
+/// The fuzz target: opens a frame whose checksum, its first four bytes, is repaired.
+#[cfg(any(test, feature = "fuzz"))]
+pub fn fuzz(data: &[u8]) {
+    let mut frame = data.to_vec();
+    set_checksum(&mut frame);
+    if let Some((envelope, body)) = Envelope::open(frame.into()) {
+        assert_eq!(Envelope::open(envelope.seal(std::slice::from_ref(&body))), Some((envelope, body)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_1_frame_is_read_and_any_damage_is_detected() {
+        let frame = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/corpus/envelope/v1")).expect("the fixture");
+        let from = Identity { deployment_id: 7, host: HostId(1), store: StoreId(9), incarnation: 5 };
+        let (envelope, body) =
+            (Envelope { from, to: HostId(2), lane: Lane::Bulk, finalized: true }, Bytes::from("body"));
+        assert_eq!(Envelope::open(frame.clone().into()), Some((envelope, body)));
+        for at in 0..frame.len() {
+            let mut damaged = frame.clone();
+            damaged[at] ^= 2;
+            fuzz(&damaged);
+            assert_eq!((Envelope::open(damaged.into()), Envelope::open(frame[..at].to_vec().into())), (None, None));
+        }
+    }
+}
