@@ -3,22 +3,23 @@
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh rust_linters script_linters
 export RUFF_NO_CACHE=true
+python=(compat benches/compare examples/tests/redis_py)
 
 if [ "${1:-}" = format ]; then
     cargo fmt --all
     cargo fmt --manifest-path fuzz/Cargo.toml
-    exec "$venv/bin/ruff" format compat benches/compare
+    exec "$venv/bin/ruff" format "${python[@]}"
 fi
 
 step "format"
 cargo fmt --all --check
 cargo fmt --manifest-path fuzz/Cargo.toml --check
-"$venv/bin/ruff" format --check compat benches/compare
+"$venv/bin/ruff" format --check "${python[@]}"
 
 step "scripts"
 shellcheck --external-sources --source-path=scripts .ci/run scripts/*.sh
-"$venv/bin/ruff" check compat benches/compare
-"$venv/bin/mypy" --strict --cache-dir "$cache/mypy" compat benches/compare
+"$venv/bin/ruff" check "${python[@]}"
+"$venv/bin/mypy" --strict --cache-dir "$cache/mypy" "${python[@]}"
 
 step "clippy"
 with_progress scripts/clippy.sh --locked --release --workspace --all-targets

@@ -85,7 +85,7 @@ script_linters() {
     program python3
     cmp -s scripts/requirements.txt "$venv/requirements.txt" && [ -x "$venv/bin/python3" ] && return
     python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
-    say "installing ruff and mypy into $venv"
+    say "installing ruff, mypy and redis-py into $venv"
     python3 -m venv --clear "$venv"
     "$venv/bin/pip" install --quiet --disable-pip-version-check --requirement scripts/requirements.txt
     cp scripts/requirements.txt "$venv"

@@ -17,6 +17,7 @@ use std::error::Error;
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The deployment ID, which keeps out other applications that use the same ports.
@@ -85,6 +86,8 @@ pub struct KvHost {
     /// The hosts that bootstrap every group.
     members: BTreeSet<u64>,
     group_count: u16,
+    /// Caches `HostInfo::upgrade_finalized`, which never reverts.
+    upgraded: AtomicBool,
     /// The local replica of each group, if any.
     groups: RwLock<Vec<Option<Group<Kv>>>>,
 }
@@ -123,6 +126,7 @@ impl KvHost {
             config_path: None,
             members,
             group_count: groups,
+            upgraded: AtomicBool::new(false),
             groups: RwLock::new(vec![None; groups.into()]),
         };
         kv.check_group_count()?;
@@ -237,6 +241,16 @@ impl Shards for KvHost {
         timeout: Duration,
     ) -> Result<PendingBatch<Answer>, RequestError> {
         self.group(shard)?.read_batch(queries, timeout)
+    }
+
+    fn is_upgraded(&self) -> bool {
+        if !self.upgraded.load(Ordering::Relaxed) {
+            // Only clusters of several hosts finalize by themselves.
+            let is_alone = self.members.len() == 1 && self.file.host.peers.is_empty();
+            let upgraded = self.host.info().upgrade_finalized || (is_alone && self.host.finalize_upgrade().is_ok());
+            self.upgraded.fetch_or(upgraded, Ordering::Relaxed);
+        }
+        self.upgraded.load(Ordering::Relaxed)
     }
 
     fn admin(&self, admin: Admin, timeout: Duration) -> Answering {

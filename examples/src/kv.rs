@@ -1,7 +1,9 @@
 //! The replicated state of one group: an ordered map from keys to values.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};
+mod codec;
+
+use bytes::Bytes;
+use longboat::{Index, MachineError, StateMachine};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
@@ -33,15 +35,19 @@ pub enum Command {
         /// The key.
         key: Bytes,
     },
-    /// Adds one to a decimal number; a missing key counts as 0.
+    /// Adds to a decimal number; a missing key counts as 0.
     Incr {
         /// The key.
         key: Bytes,
+        /// The amount.
+        by: i64,
     },
+    /// Runs steps in order, with nothing between them. As in Redis, a step that fails does not undo the others.
+    Transaction(Vec<Step>),
 }
 
 /// The result of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// The key was set.
     Set,
@@ -51,6 +57,10 @@ pub enum Output {
     Number(i64),
     /// The value is not an integer or would overflow; nothing changed.
     NoNumber,
+    /// The answer to a query in a transaction.
+    Read(Answer),
+    /// The result of each step of a transaction.
+    Steps(Vec<Output>),
 }
 
 /// A read-only query.
@@ -73,63 +83,53 @@ pub enum Answer {
     Number(u64),
 }
 
+/// A part of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// A command other than a transaction.
+    Write(Command),
+    /// A query, which sees the preceding steps.
+    Read(Query),
+}
+
 impl Command {
-    /// The key that it changes.
-    pub fn key(&self) -> &Bytes {
+    /// The key that it changes, or `None` for a transaction.
+    pub fn key(&self) -> Option<&Bytes> {
         match self {
-            Self::Set { key, .. } | Self::Del { key } | Self::Incr { key } => key,
+            Self::Set { key, .. } | Self::Del { key } | Self::Incr { key, .. } => Some(key),
+            Self::Transaction(_) => None,
+        }
+    }
+
+    /// The size of its keys and values.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Set { key, value, .. } => key.len() + value.len(),
+            Self::Del { key } | Self::Incr { key, .. } => key.len(),
+            Self::Transaction(steps) => {
+                let bytes = |step: &Step| match step {
+                    Step::Write(command) => command.bytes(),
+                    Step::Read(query) => query.key().map_or(0, Bytes::len),
+                };
+                steps.iter().map(bytes).sum()
+            }
         }
     }
 }
 
-const TAG_SET: u8 = 1;
-const TAG_SET_ABSENT: u8 = 2;
-const TAG_SET_PRESENT: u8 = 3;
-const TAG_DEL: u8 = 4;
-const TAG_INCR: u8 = 5;
-const KEY_AT: usize = 5;
+impl Query {
+    /// The key that it reads, or `None` if it concerns all.
+    pub fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Get(key) | Self::Exists(key) => Some(key),
+            Self::Count => None,
+        }
+    }
+}
 
 /// The maximum size of a key or value in a snapshot. It exceeds the 15 MiB ceiling of `payload_bytes_max`, so anything
 /// that was applied can be recovered.
 const ITEM_BYTES_MAX: usize = 16 << 20;
-
-/// A tag, the key's length in four bytes, the key, the value.
-impl Codec for Command {
-    fn encode(&self, out: &mut BytesMut) {
-        let (tag, value) = match self {
-            Self::Set { value, when: When::Always, .. } => (TAG_SET, value.as_ref()),
-            Self::Set { value, when: When::Absent, .. } => (TAG_SET_ABSENT, value.as_ref()),
-            Self::Set { value, when: When::Present, .. } => (TAG_SET_PRESENT, value.as_ref()),
-            Self::Del { .. } => (TAG_DEL, &[][..]),
-            Self::Incr { .. } => (TAG_INCR, &[][..]),
-        };
-        let key = self.key();
-        out.reserve(KEY_AT + key.len() + value.len());
-        out.put_u8(tag);
-        out.put_u32_le(key.len() as u32);
-        out.put_slice(key);
-        out.put_slice(value);
-    }
-
-    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
-        let bytes = payload.as_slice();
-        let wrong = || CodecError(format!("malformed command of {} bytes", bytes.len()));
-        let (&tag, rest) = bytes.split_first().ok_or_else(wrong)?;
-        let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(wrong)?;
-        let (key, value) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(wrong)?;
-        // Copied: a slice of the log would keep a whole run of it in memory.
-        let key = Bytes::copy_from_slice(key);
-        let set = |when| Self::Set { key: key.clone(), value: Bytes::copy_from_slice(value), when };
-        match tag {
-            TAG_SET => Ok(set(When::Always)),
-            TAG_SET_ABSENT => Ok(set(When::Absent)),
-            TAG_SET_PRESENT => Ok(set(When::Present)),
-            TAG_DEL if value.is_empty() => Ok(Self::Del { key }),
-            TAG_INCR if value.is_empty() => Ok(Self::Incr { key }),
-            _ => Err(wrong()),
-        }
-    }
-}
 
 /// The map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -138,12 +138,12 @@ pub struct Kv {
 }
 
 impl Kv {
-    fn incr(&mut self, key: Bytes) -> Output {
+    fn incr(&mut self, key: Bytes, by: i64) -> Output {
         let now = match self.map.get(&key) {
             Some(value) => std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok()),
             None => Some(0),
         };
-        let Some(next) = now.and_then(|n| n.checked_add(1)) else { return Output::NoNumber };
+        let Some(next) = now.and_then(|n| n.checked_add(by)) else { return Output::NoNumber };
         self.map.insert(key, Bytes::from(next.to_string()));
         Output::Number(next)
     }
@@ -155,7 +155,7 @@ impl StateMachine for Kv {
     type Query = Query;
     type Answer = Answer;
 
-    fn apply(&mut self, _: Index, command: Command) -> Result<Output, MachineError> {
+    fn apply(&mut self, index: Index, command: Command) -> Result<Output, MachineError> {
         Ok(match command {
             Command::Set { key, value, when } => {
                 let wanted = match when {
@@ -171,7 +171,14 @@ impl StateMachine for Kv {
                 }
             }
             Command::Del { key } => Output::Number(self.map.remove(&key).map_or(0, |_| 1)),
-            Command::Incr { key } => self.incr(key),
+            Command::Incr { key, by } => self.incr(key, by),
+            Command::Transaction(steps) => {
+                let run = |step| match step {
+                    Step::Write(command) => self.apply(index, command),
+                    Step::Read(query) => self.lookup(query).map(Output::Read),
+                };
+                Output::Steps(steps.into_iter().map(run).collect::<Result<_, _>>()?)
+            }
         })
     }
 
@@ -246,39 +253,6 @@ mod tests {
         }
     }
 
-    fn encoded(command: &Command) -> Bytes {
-        let mut out = BytesMut::new();
-        command.encode(&mut out);
-        out.freeze()
-    }
-
-    #[test]
-    fn commands_survive_encoding() {
-        let all = [
-            set("k", "v", When::Always),
-            set("k", "", When::Absent),
-            set("", "v", When::Present),
-            Command::Del { key: "k".into() },
-            Command::Incr { key: "k".into() },
-        ];
-        for command in all {
-            let bytes = encoded(&command);
-            assert_eq!(Command::decode(Payload::new(&bytes, 0..bytes.len())).unwrap(), command);
-        }
-    }
-
-    #[test]
-    fn bytes_that_are_no_command_are_refused() {
-        let del = encoded(&Command::Del { key: "key".into() });
-        for length in 0..del.len() {
-            assert!(Command::decode(Payload::new(&del, 0..length)).is_err(), "{length} bytes");
-        }
-        for bad in [&[0, 0, 0, 0, 0][..], &[9, 0, 0, 0, 0], &[TAG_DEL, 0, 0, 0, 0, 1], &[TAG_SET, 255, 255, 255, 255]] {
-            let bad = Bytes::copy_from_slice(bad);
-            assert!(Command::decode(Payload::new(&bad, 0..bad.len())).is_err(), "{bad:?}");
-        }
-    }
-
     #[test]
     fn set_keeps_to_its_condition() {
         let mut kv = Kv::default();
@@ -295,7 +269,7 @@ mod tests {
     #[test]
     fn incr_counts_from_zero_and_refuses_what_is_no_number() {
         let mut kv = Kv::default();
-        let incr = || Command::Incr { key: "n".into() };
+        let incr = || Command::Incr { key: "n".into(), by: 1 };
         assert_eq!(apply(&mut kv, incr()), Output::Number(1));
         assert_eq!(apply(&mut kv, incr()), Output::Number(2));
         assert_eq!(get(&kv, "n"), Some("2".into()));

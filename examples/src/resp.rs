@@ -1,4 +1,4 @@
-//! RESP2 command parsing and reply encoding.
+//! RESP command parsing and reply encoding.
 //!
 //! Every length is checked against a limit before anything is allocated for it.
 
@@ -129,6 +129,34 @@ fn find_words(input: &[u8]) -> Result<Found, ProtocolError> {
         return refuse("this is not an HTTP server");
     }
     Ok(Some((words, end + 1)))
+}
+
+/// The version of RESP that a connection has chosen with `HELLO`. Commands and most replies are the same in both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocol {
+    /// RESP2.
+    #[default]
+    Two = 2,
+    /// RESP3.
+    Three = 3,
+}
+
+impl Protocol {
+    /// Appends a bulk string, or null.
+    pub fn write_value(self, out: &mut Vec<u8>, bytes: Option<&[u8]>) {
+        match (self, bytes) {
+            (Self::Three, None) => out.extend_from_slice(b"_\r\n"),
+            _ => write_bulk(out, bytes),
+        }
+    }
+
+    /// Appends the head of a map with this many pairs.
+    pub fn write_map(self, out: &mut Vec<u8>, pairs: usize) {
+        match self {
+            Self::Two => write_array(out, 2 * pairs),
+            Self::Three => write_number(out, b'%', pairs as i64),
+        }
+    }
 }
 
 /// Appends `+text`.

@@ -7,6 +7,7 @@ pub mod admin;
 mod commands;
 mod conn;
 mod rounds;
+mod transaction;
 
 use crate::kv::{Answer, Command, Output, Query};
 use admin::{Admin, Answering};
@@ -50,6 +51,9 @@ pub trait Shards: Send + Sync + 'static {
         queries: impl ExactSizeIterator<Item = Query>,
         timeout: Duration,
     ) -> Result<PendingBatch<Answer>, RequestError>;
+
+    /// Returns whether hosts of release 0.1.0 are excluded, so that commands which they cannot decode may be proposed.
+    fn is_upgraded(&self) -> bool;
 
     /// Runs an admin command.
     fn admin(&self, admin: Admin, timeout: Duration) -> Answering;
@@ -409,6 +413,11 @@ impl<S: Shards> Sink for LoopSink<'_, S> {
 
     fn shards(&self) -> usize {
         self.rounds.shards.count()
+    }
+
+    fn may_propose(&self, task: &Task) -> bool {
+        let is_new = matches!(&task.work, Work::Write(command) if !command.is_understood_by_old_builds());
+        !is_new || self.rounds.shards.is_upgraded()
     }
 
     fn task(&mut self, place: Place, task: Task) {

@@ -2,6 +2,7 @@
 //!
 //! CRC16 hash slots are spread over the groups, as in Redis cluster; any host serves any key; reads are linearizable.
 //! `MSET`, `MGET`, `DEL` and `EXISTS` are per key: each key's part is atomic and linearizable, the whole is not.
+//! `MULTI` and `EXEC` are atomic within one group, and refused across groups.
 //! An error that starts with `TRYAGAIN` had no effect; one that starts with `UNKNOWN` may have had it.
 
 #![forbid(unsafe_code)]
@@ -13,6 +14,7 @@ use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -37,7 +39,7 @@ struct Options {
     peers: Vec<(u64, SocketAddr)>,
     /// Hosts that bootstrap every group; others join with LONGBOAT JOIN. A host that lost its data directory must not
     /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
-    #[arg(long, value_name = "ID,..", value_delimiter = ',')]
+    #[arg(long, value_name = "ID,..", value_delimiter = ',', value_parser = host_id)]
     members: Vec<u64>,
     /// Address to listen on for clients.
     #[arg(long, value_name = "ADDRESS")]
@@ -110,10 +112,14 @@ impl SystemEventListener for ExitOnFailure {
     }
 }
 
+fn host_id(text: &str) -> Result<u64, String> {
+    text.trim().parse().map_err(|error| format!("invalid host ID {text:?}: {error}"))
+}
+
 fn peer(text: &str) -> Result<(u64, SocketAddr), String> {
     let (id, address) = text.split_once('=').ok_or("must be ID=ADDRESS")?;
-    let id = id.parse().map_err(|error| format!("invalid host ID {id}: {error}"))?;
-    let address = address.parse().map_err(|error| format!("invalid address {address}: {error}"))?;
+    let id = host_id(id)?;
+    let address = address.trim().parse().map_err(|error| format!("invalid address {address}: {error}"))?;
     Ok((id, address))
 }
 
@@ -130,7 +136,8 @@ fn main() -> ExitCode {
     longboat::plant::set(std::env::var("LONGBOAT_PLANT").ok().as_deref());
     let filter = tracing_subscriber::EnvFilter::try_from_default_env();
     let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    let colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour).with_writer(std::io::stderr).init();
     match serve(&Options::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

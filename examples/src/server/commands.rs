@@ -1,8 +1,9 @@
 //! Translates commands into per-group tasks, and task results into replies.
 
 use super::admin::{self, Admin, Said};
+use super::transaction::{self, Queued};
 use crate::kv::{Answer, Command, Output, Query, When};
-use crate::resp::{self, KEY_BYTES_MAX};
+use crate::resp::{self, KEY_BYTES_MAX, Protocol};
 use crate::slots;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -18,6 +19,11 @@ pub(crate) enum Request {
     Info(Option<String>),
     /// Work for groups, and how to reply to its results.
     Work(Shape, SmallVec<[Task; 1]>),
+    /// Switches the protocol.
+    Hello(Protocol),
+    Multi,
+    Exec,
+    Discard,
 }
 
 /// Work for one group.
@@ -36,7 +42,7 @@ pub(crate) enum Work {
 }
 
 /// How the results of a command's tasks make up its reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
     /// `OK`, or null where a condition did not hold.
     Set,
@@ -50,6 +56,8 @@ pub(crate) enum Shape {
     Sum,
     /// An admin reply.
     Said,
+    /// The reply of `EXEC`.
+    Transaction(Vec<Queued>),
 }
 
 /// The result of a task.
@@ -67,9 +75,20 @@ pub(crate) fn key_hash(key: &[u8]) -> u64 {
     key.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
+impl Work {
+    /// The size of its keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::Write(command) => command.bytes(),
+            Self::Read(query) => query.key().map_or(0, Bytes::len),
+            Self::Admin(_) => 0,
+        }
+    }
+}
+
 impl Task {
     fn write(command: Command, shards: usize) -> Self {
-        Self { shard: slots::shard(command.key(), shards), work: Work::Write(command) }
+        Self { shard: slots::shard(command.key().expect("not a transaction"), shards), work: Work::Write(command) }
     }
 
     fn get(key: &Bytes, shards: usize) -> Self {
@@ -80,18 +99,19 @@ impl Task {
         matches!(self.work, Work::Write(_))
     }
 
-    /// The hash of its key; `None` when it is about all keys.
+    /// The hash of its key; `None` if it may concern any key.
     pub(crate) fn key_hash(&self) -> Option<u64> {
-        match &self.work {
-            Work::Write(command) => Some(key_hash(command.key())),
-            Work::Read(Query::Get(key) | Query::Exists(key)) => Some(key_hash(key)),
-            Work::Read(Query::Count) | Work::Admin(_) => None,
-        }
+        let key = match &self.work {
+            Work::Write(command) => command.key(),
+            Work::Read(query) => query.key(),
+            Work::Admin(_) => None,
+        };
+        key.map(|key| key_hash(key))
     }
 }
 
 /// Parses a command. Unknown commands produce an error reply.
-pub(crate) fn interpret(args: &[Bytes], shards: usize) -> Request {
+pub(crate) fn interpret(args: &[Bytes], shards: usize, protocol: Protocol) -> Request {
     let Some((name, rest)) = args.split_first() else { return error("ERR empty command") };
     let mut upper = [0; 16];
     let Some(upper) = upper.get_mut(..name.len()) else { return unknown(name) };
@@ -100,9 +120,10 @@ pub(crate) fn interpret(args: &[Bytes], shards: usize) -> Request {
     match (&*upper, rest) {
         (b"GET", [key]) => keyed(rest, |_| Request::Work(Shape::Value, [Task::get(key, shards)].into())),
         (b"SET", [key, value, options @ ..]) => set(key, value, options, shards),
-        (b"INCR", [key]) => {
-            keyed(rest, |_| Request::Work(Shape::Sum, [Task::write(Command::Incr { key: key.clone() }, shards)].into()))
-        }
+        (b"INCR", [key]) => incr(key, Some(1), shards),
+        (b"DECR", [key]) => incr(key, Some(-1), shards),
+        (b"INCRBY", [key, by]) => incr(key, integer(by), shards),
+        (b"DECRBY", [key, by]) => incr(key, integer(by).and_then(i64::checked_neg), shards),
         (b"DEL", [_, ..]) => each(Shape::Sum, rest, |key| Task::write(Command::Del { key: key.clone() }, shards)),
         (b"EXISTS", [_, ..]) => each(Shape::Sum, rest, |key| Task {
             shard: slots::shard(key, shards),
@@ -118,6 +139,16 @@ pub(crate) fn interpret(args: &[Bytes], shards: usize) -> Request {
             Ok(admin) => Request::Work(Shape::Said, [Task { shard: 0, work: Work::Admin(admin) }].into()),
             Err(text) => error(&text),
         },
+        (b"MULTI", []) => Request::Multi,
+        (b"EXEC", []) => Request::Exec,
+        (b"DISCARD", []) => Request::Discard,
+        (b"HELLO", []) => Request::Hello(protocol),
+        (b"HELLO", [version]) if version == "2" => Request::Hello(Protocol::Two),
+        (b"HELLO", [version]) if version == "3" => Request::Hello(Protocol::Three),
+        (b"HELLO", [_]) => error("NOPROTO unsupported protocol version"),
+        (b"HELLO", _) => error("ERR HELLO takes only a protocol version; there is no authentication"),
+        (b"CLIENT", [sub, _, _]) if sub.eq_ignore_ascii_case(b"SETINFO") => Request::Reply(b"+OK\r\n".to_vec()),
+        (b"CLIENT", _) => error("ERR only CLIENT SETINFO is supported"),
         (b"PING", []) => Request::Reply(b"+PONG\r\n".to_vec()),
         (b"PING" | b"ECHO", [text]) => reply(|out| resp::write_bulk(out, Some(text))),
         (b"QUIT", _) => Request::Quit(b"+OK\r\n".to_vec()),
@@ -128,7 +159,7 @@ pub(crate) fn interpret(args: &[Bytes], shards: usize) -> Request {
             reply(|out| resp::write_integer(out, COMMANDS.len() as i64))
         }
         (b"COMMAND", _) => reply(|out| resp::write_array(out, 0)),
-        (b"CONFIG", [sub, name]) if sub.eq_ignore_ascii_case(b"GET") => config(name),
+        (b"CONFIG", [sub, name]) if sub.eq_ignore_ascii_case(b"GET") => config(name, protocol),
         (b"CONFIG", _) => error("ERR only CONFIG GET is supported"),
         (upper, _) if COMMANDS.iter().any(|known| known.as_bytes() == upper) => {
             let name = String::from_utf8_lossy(name).to_ascii_lowercase();
@@ -139,9 +170,33 @@ pub(crate) fn interpret(args: &[Bytes], shards: usize) -> Request {
 }
 
 const COMMANDS: &[&str] = &[
-    "COMMAND", "CONFIG", "DBSIZE", "DEL", "ECHO", "EXISTS", "GET", "INCR", "INFO", "LONGBOAT", "MGET", "MSET", "PING",
-    "QUIT", "SELECT", "SET",
+    "CLIENT", "COMMAND", "CONFIG", "DBSIZE", "DECR", "DECRBY", "DEL", "DISCARD", "ECHO", "EXEC", "EXISTS", "GET",
+    "HELLO", "INCR", "INCRBY", "INFO", "LONGBOAT", "MGET", "MSET", "MULTI", "PING", "QUIT", "SELECT", "SET",
 ];
+
+const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+
+fn integer(text: &[u8]) -> Option<i64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+fn incr(key: &Bytes, by: Option<i64>, shards: usize) -> Request {
+    let Some(by) = by else { return error(NOT_AN_INTEGER) };
+    each(Shape::Sum, std::slice::from_ref(key), |key| Task::write(Command::Incr { key: key.clone(), by }, shards))
+}
+
+/// The reply to `HELLO`.
+pub(crate) fn hello(protocol: Protocol) -> Vec<u8> {
+    let mut out = Vec::new();
+    protocol.write_map(&mut out, 5);
+    for text in
+        ["server", "longboat", "version", env!("CARGO_PKG_VERSION"), "mode", "standalone", "role", "master", "proto"]
+    {
+        resp::write_bulk(&mut out, Some(text.as_bytes()));
+    }
+    resp::write_integer(&mut out, protocol as i64);
+    out
+}
 
 fn set(key: &Bytes, value: &Bytes, options: &[Bytes], shards: usize) -> Request {
     let when = match options {
@@ -180,15 +235,15 @@ fn key_too_large() -> Request {
 }
 
 /// What redis-benchmark asks for before it starts.
-fn config(name: &Bytes) -> Request {
+fn config(name: &Bytes, protocol: Protocol) -> Request {
     let value = match name.to_ascii_lowercase().as_slice() {
         b"save" => "",
         b"appendonly" => "yes",
         b"databases" => "1",
-        _ => return reply(|out| resp::write_array(out, 0)),
+        _ => return reply(|out| protocol.write_map(out, 0)),
     };
     reply(|out| {
-        resp::write_array(out, 2);
+        protocol.write_map(out, 1);
         resp::write_bulk(out, Some(name));
         resp::write_bulk(out, Some(value.as_bytes()));
     })
@@ -200,7 +255,7 @@ fn reply(write: impl FnOnce(&mut Vec<u8>)) -> Request {
     Request::Reply(out)
 }
 
-fn error(text: &str) -> Request {
+pub(crate) fn error(text: &str) -> Request {
     reply(|out| resp::write_error(out, text))
 }
 
@@ -212,7 +267,12 @@ fn unknown(name: &[u8]) -> Request {
 impl Shape {
     /// Appends the reply for `outcomes`, which are in task order. The first failure becomes the reply, but `TRYAGAIN`
     /// promises no effect, so it becomes `UNKNOWN` if any task may have changed something.
-    pub(crate) fn write<'a>(self, outcomes: impl ExactSizeIterator<Item = &'a Outcome> + Clone, out: &mut Vec<u8>) {
+    pub(crate) fn write<'a>(
+        &self,
+        outcomes: impl ExactSizeIterator<Item = &'a Outcome> + Clone,
+        protocol: Protocol,
+        out: &mut Vec<u8>,
+    ) {
         let may_have_changed = |outcome: &Outcome| match outcome {
             Outcome::Failed(text) => text.starts_with("UNKNOWN"),
             Outcome::Written(_) => true,
@@ -220,7 +280,7 @@ impl Shape {
         };
         let failed = outcomes.clone().find_map(|outcome| match outcome {
             Outcome::Failed(text) => Some(text.as_str()),
-            Outcome::Written(Output::NoNumber) => Some("ERR value is not an integer or out of range"),
+            Outcome::Written(Output::NoNumber) => Some(NOT_AN_INTEGER),
             _ => None,
         });
         if let Some(text) = failed {
@@ -236,16 +296,20 @@ impl Shape {
             Self::Sum => resp::write_integer(out, outcomes.map(number).sum()),
             Self::Values => {
                 resp::write_array(out, outcomes.len());
-                outcomes.for_each(|outcome| write_value(outcome, out));
+                outcomes.for_each(|outcome| write_value(outcome, protocol, out));
             }
-            Self::Value => outcomes.for_each(|outcome| write_value(outcome, out)),
+            Self::Value => outcomes.for_each(|outcome| write_value(outcome, protocol, out)),
+            Self::Transaction(replies) => outcomes.for_each(|outcome| match outcome {
+                Outcome::Written(Output::Steps(outputs)) => transaction::write_reply(replies, outputs, protocol, out),
+                _ => protocol.write_value(out, None),
+            }),
             Self::Said => outcomes.for_each(|outcome| match outcome {
                 Outcome::Said(said) => said.write(out),
-                _ => resp::write_bulk(out, None),
+                _ => protocol.write_value(out, None),
             }),
             Self::Set => outcomes.for_each(|outcome| match outcome {
                 Outcome::Written(Output::Set) => resp::write_simple(out, "OK"),
-                _ => resp::write_bulk(out, None),
+                _ => protocol.write_value(out, None),
             }),
         }
     }
@@ -259,10 +323,10 @@ fn number(outcome: &Outcome) -> i64 {
     }
 }
 
-fn write_value(outcome: &Outcome, out: &mut Vec<u8>) {
+fn write_value(outcome: &Outcome, protocol: Protocol, out: &mut Vec<u8>) {
     match outcome {
-        Outcome::Answered(Answer::Value(value)) => resp::write_bulk(out, value.as_deref()),
-        _ => resp::write_bulk(out, None),
+        Outcome::Answered(Answer::Value(value)) => protocol.write_value(out, value.as_deref()),
+        _ => protocol.write_value(out, None),
     }
 }
 
@@ -272,7 +336,7 @@ mod tests {
 
     fn ask(words: &[&'static str]) -> Request {
         let args: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
-        interpret(&args, 64)
+        interpret(&args, 64, Protocol::Two)
     }
 
     fn text(request: Request) -> String {
@@ -321,7 +385,7 @@ mod tests {
         for words in [&["GET", ""][..], &["MSET", "", "v"], &["SET", "", "v"]] {
             let mut args: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
             args[1] = long.clone();
-            assert!(text(interpret(&args, 64)).starts_with("-ERR key is above the limit"));
+            assert!(text(interpret(&args, 64, Protocol::Two)).starts_with("-ERR key is above the limit"));
         }
     }
 
@@ -335,7 +399,7 @@ mod tests {
     fn results_make_up_the_reply() {
         let reply = |shape: Shape, outcomes: &[Outcome]| {
             let mut out = Vec::new();
-            shape.write(outcomes.iter(), &mut out);
+            shape.write(outcomes.iter(), Protocol::Two, &mut out);
             String::from_utf8(out).expect("replies here are text")
         };
         let value = |text: &'static str| Outcome::Answered(Answer::Value(Some(text.into())));

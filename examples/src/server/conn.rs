@@ -3,8 +3,9 @@
 //! Commands on the same key take effect in order. A command waits for an earlier in-flight one on its key, unless both
 //! are reads or both are writes in the same batch.
 
-use super::commands::{Outcome, Request, Shape, Task, interpret};
-use crate::resp;
+use super::commands::{Outcome, Request, Shape, Task, error, hello, interpret};
+use super::transaction::Transaction;
+use crate::resp::{self, Protocol};
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -45,12 +46,17 @@ pub(crate) struct Conn {
     readable: bool,
     /// The socket has received the end of the input, which a short read leaves unread.
     read_closed: bool,
+    protocol: Protocol,
+    /// Present between `MULTI` and `EXEC`.
+    transaction: Option<Transaction>,
 }
 
 /// A command that waits for its reply.
 #[derive(Debug)]
 struct Entry {
     reply: Reply,
+    /// The protocol when the command was received.
+    protocol: Protocol,
     /// Tasks that are not done.
     open: usize,
 }
@@ -84,6 +90,8 @@ pub(crate) trait Sink {
     fn round(&self) -> u64;
     /// The number of groups.
     fn shards(&self) -> usize;
+    /// Whether every host can decode the task's command.
+    fn may_propose(&self, task: &Task) -> bool;
     /// Takes a task for its group.
     fn task(&mut self, place: Place, task: Task);
     /// The report that `INFO` shows.
@@ -108,6 +116,8 @@ impl Conn {
             end_of_input: false,
             readable: false,
             read_closed: false,
+            protocol: Protocol::default(),
+            transaction: None,
         }
     }
 
@@ -177,7 +187,30 @@ impl Conn {
 
     fn command(&mut self, args: &[Bytes], sink: &mut impl Sink) {
         sink.command();
-        match interpret(args, sink.shards()) {
+        let ok = || Request::Reply(b"+OK\r\n".to_vec());
+        let request = match (interpret(args, sink.shards(), self.protocol), &mut self.transaction) {
+            (Request::Multi, None) => {
+                self.transaction = Some(Transaction::default());
+                ok()
+            }
+            (Request::Discard, Some(_)) => {
+                self.transaction = None;
+                ok()
+            }
+            (Request::Exec, Some(_)) => self.transaction.take().expect("matched").execute(),
+            (Request::Multi, Some(_)) => error("ERR MULTI calls can not be nested"),
+            (request @ Request::Quit(_), _) | (request, None) => request,
+            (request, Some(transaction)) => transaction.queue(request),
+        };
+        match request {
+            Request::Multi | Request::Exec | Request::Discard => self.reply(b"-ERR no MULTI is open\r\n".to_vec()),
+            Request::Hello(protocol) => {
+                self.protocol = protocol;
+                self.reply(hello(protocol));
+            }
+            Request::Work(_, tasks) if !tasks.iter().all(|task| sink.may_propose(task)) => {
+                self.reply(b"-ERR this command needs a finalized upgrade; see LONGBOAT FINALIZE\r\n".to_vec());
+            }
             Request::Reply(reply) => self.reply(reply),
             Request::Quit(reply) => {
                 self.reply(reply);
@@ -193,7 +226,7 @@ impl Conn {
     }
 
     fn reply(&mut self, reply: Vec<u8>) {
-        self.queue.push_back(Entry { reply: Reply::Ready(reply), open: 0 });
+        self.queue.push_back(Entry { reply: Reply::Ready(reply), protocol: self.protocol, open: 0 });
     }
 
     fn work(&mut self, shape: Shape, tasks: SmallVec<[Task; 1]>, sink: &mut impl Sink) {
@@ -208,17 +241,16 @@ impl Conn {
             parts.push(Part { key: task.key_hash(), write: task.is_write(), round, state: State::UnderWay });
             sink.task(Place { command, task: n as u32 }, task);
         }
-        self.queue.push_back(Entry { open: parts.len(), reply: Reply::Made(shape, parts) });
+        self.queue.push_back(Entry { open: parts.len(), protocol: self.protocol, reply: Reply::Made(shape, parts) });
     }
 
     /// Whether an earlier command about the same key has to be over first.
     fn must_wait(&self, task: &Task, round: u64) -> bool {
         let (key, write) = (task.key_hash(), task.is_write());
         let in_the_way = |part: &Part| {
-            let same_key = part.key.is_none() || key.is_none() || part.key == key;
             let same_batch = part.write && write && part.round == round;
             let both_read = !part.write && !write;
-            same_key && !same_batch && !both_read && !matches!(part.state, State::Done(_))
+            part.concerns(key) && !same_batch && !both_read && !matches!(part.state, State::Done(_))
         };
         self.queue.iter().filter(|entry| entry.open > 0).flat_map(Entry::parts).any(in_the_way)
     }
@@ -255,7 +287,7 @@ impl Conn {
             let skip = if n == from { place.task as usize + 1 } else { 0 };
             entry.parts().iter().skip(skip)
         });
-        later.filter(|part| part.write && part.key == key).all(|part| matches!(part.state, State::Retried))
+        later.filter(|part| part.write && part.concerns(key)).all(|part| matches!(part.state, State::Retried))
     }
 
     fn entry(&mut self, place: Place) -> Option<&mut Entry> {
@@ -298,12 +330,17 @@ impl Entry {
     fn write(&self, out: &mut Vec<u8>) {
         match &self.reply {
             Reply::Ready(reply) => out.extend_from_slice(reply),
-            Reply::Made(shape, parts) => shape.write(parts.iter().map(Part::outcome), out),
+            Reply::Made(shape, parts) => shape.write(parts.iter().map(Part::outcome), self.protocol, out),
         }
     }
 }
 
 impl Part {
+    /// `None` stands for any key.
+    fn concerns(&self, key: Option<u64>) -> bool {
+        self.key.is_none() || key.is_none() || self.key == key
+    }
+
     fn outcome(&self) -> &Outcome {
         match &self.state {
             State::Done(outcome) => outcome,

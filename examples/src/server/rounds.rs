@@ -160,10 +160,10 @@ impl<S: Shards> Rounds<S> {
         self.number += 1;
         for shard in mem::take(&mut self.touched) {
             let Open { writes, reads } = mem::take(&mut self.open[shard]);
-            for ops in split(writes) {
+            for ops in split(writes, Command::bytes) {
                 self.send_writes(shard, ops);
             }
-            for ops in split(reads) {
+            for ops in split(reads, |_| 0) {
                 self.send_reads(shard, ops);
             }
         }
@@ -237,37 +237,17 @@ fn poll_batch<W, T: Send + 'static>(batch: &mut Batch<W, T>, waker: &Waker) -> O
     }
 }
 
-/// A task's size for batch limits.
-trait Weight {
-    fn bytes(&self) -> usize;
-}
-
-impl Weight for Command {
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Set { key, value, .. } => key.len() + value.len(),
-            Self::Del { key } | Self::Incr { key } => key.len(),
-        }
-    }
-}
-
-impl Weight for Query {
-    fn bytes(&self) -> usize {
-        0
-    }
-}
-
 /// Cuts tasks into batches that keep to the limits, in order.
-fn split<W: Weight>(ops: Vec<Op<W>>) -> Vec<Vec<Op<W>>> {
+fn split<W>(ops: Vec<Op<W>>, size: impl Fn(&W) -> usize) -> Vec<Vec<Op<W>>> {
     let mut batches = Vec::with_capacity(1);
     let mut batch = Vec::with_capacity(ops.len().min(BATCH_TASKS_MAX));
     let mut bytes = 0;
     for op in ops {
-        if !batch.is_empty() && (batch.len() == BATCH_TASKS_MAX || bytes + op.work.bytes() > BATCH_BYTES_MAX) {
+        if !batch.is_empty() && (batch.len() == BATCH_TASKS_MAX || bytes + size(&op.work) > BATCH_BYTES_MAX) {
             batches.push(mem::take(&mut batch));
             bytes = 0;
         }
-        bytes += op.work.bytes();
+        bytes += size(&op.work);
         batch.push(op);
     }
     if !batch.is_empty() {

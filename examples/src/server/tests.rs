@@ -102,6 +102,10 @@ impl Shards for Unruly {
         self.run(shard, queries.collect(), |kv, query| kv.lookup(query).unwrap())
     }
 
+    fn is_upgraded(&self) -> bool {
+        true
+    }
+
     fn admin(&self, admin: Admin, _: Duration) -> Answering {
         let said = match admin {
             Admin::Members { group } => Ok(Said::List(vec![format!("group {group}"), "replica 1".to_owned()])),
@@ -159,6 +163,43 @@ fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
         ["SET a 1", "GET a", "PING", "INCR a", "MGET a b", "MSET a 5 b 6 a 7", "MGET a b", "DBSIZE", "DEL a b c"];
     let replies = ask(&mut client, &commands);
     assert_eq!(replies, ["+OK", "1", "+PONG", ":2", "[2 $-1]", "+OK", "[7 6]", ":2", ":2"]);
+}
+
+#[test]
+fn a_transaction_is_ordered_with_the_commands_around_it() {
+    let server = serve(Unruly::start(0, 1));
+    let commands = ["SET {a}x 1", "MULTI", "INCRBY {a}x 4", "SET {a}y z", "DECR {a}y", "GET {a}x", "EXEC", "GET {a}y"];
+    let replies = ask(&mut connect(&server), &commands);
+    assert_eq!(replies[6..], ["[:5 +OK -ERR value is not an integer or out of range 5]", "z"]);
+}
+
+#[test]
+fn a_refused_transaction_applies_nothing() {
+    let server = serve(Unruly::start(0, 1));
+    let mut client = connect(&server);
+    for (middle, end, expected) in [
+        (&["SET bar 1"][..], "EXEC", "-CROSSSLOT"),
+        (&["DBSIZE"], "EXEC", "-CROSSSLOT"),
+        (&["GET", "SET foo 2"], "EXEC", "-EXECABORT"),
+        (&["LONGBOAT FINALIZE"], "EXEC", "-EXECABORT"),
+        (&["PING"; 2048], "EXEC", "-EXECABORT"),
+        (&["MULTI"], "DISCARD", "+OK"),
+    ] {
+        let replies = ask(&mut client, &[&["MULTI", "SET foo 1"], middle, &[end, "DBSIZE", "EXEC"]].concat());
+        let [reply, size, exec] = &replies[replies.len() - 3..] else { unreachable!() };
+        assert!(reply.starts_with(expected), "{}: {reply}", middle[0]);
+        assert_eq!([size, exec], [":0", "-ERR no MULTI is open"]);
+    }
+}
+
+#[test]
+fn hello_changes_only_later_replies() {
+    let server = serve(Unruly::start(0, 1));
+    let mut client = connect(&server);
+    client.get_mut().write_all(b"GET a\r\nHELLO 3\r\nGET a\r\nHELLO 4\r\nQUIT\r\n").unwrap();
+    let mut all = String::new();
+    client.read_to_string(&mut all).unwrap();
+    assert!(all.starts_with("$-1\r\n%5\r\n") && all.contains("proto\r\n:3\r\n_\r\n-NOPROTO"), "{all}");
 }
 
 #[test]
