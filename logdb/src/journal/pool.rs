@@ -21,9 +21,11 @@ const FREE_FILES_READY: usize = 2;
 /// writing 256 KiB of zeros.
 const UNFILLED_RECORD_BYTES: u64 = 256 << 10;
 
-/// Polls for background work to skip after a file could not be created: about a second on a busy host. A full disk
-/// stays full for longer than that.
-const POLLS_UNTIL_PREPARE: u32 = 100;
+/// Polls for background work to skip after a file could not be created. A host that lacks a file refuses proposals, and
+/// so polls at its idle rate: this is a second then.
+const POLLS_UNTIL_PREPARE: u32 = 10;
+/// The same after a file could not be deleted.
+const POLLS_UNTIL_TRIM: u32 = 100;
 
 /// Descriptors set aside for new files: enough for a journal with the default settings to reach its limit.
 const RESERVED_DESCRIPTORS: usize = 24;
@@ -144,9 +146,10 @@ impl FilePool {
             }
             Err(error) => {
                 self.polls_until_prepare.set(POLLS_UNTIL_PREPARE);
-                self.starved.store(true, Ordering::Relaxed);
                 // Not fatal yet. If the disk is still full when the file is needed, the writer fails.
-                tracing::warn!(%error, "failed to preallocate a journal segment; check free disk space and the open file limit");
+                if !self.starved.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(%error, "failed to preallocate a journal segment; check free disk space and the open file limit");
+                }
             }
         }
     }
@@ -261,7 +264,7 @@ impl FilePool {
                 // The file is still usable.
                 tracing::warn!(%error, path = %file.path.display(), "failed to remove a surplus journal file; will retry");
                 self.files.lock().free.push(file);
-                self.polls_until_prepare.set(POLLS_UNTIL_PREPARE);
+                self.polls_until_prepare.set(POLLS_UNTIL_TRIM);
                 break;
             }
             self.forget(file.capacity);

@@ -98,6 +98,12 @@ fn writes_resume_once_a_long_journal_backlog_is_checkpointed() {
     judge(run(100_985, Trace::default()), "");
 }
 
+/// The host is idle meanwhile, because it refuses proposals until it has a spare segment.
+#[test]
+fn writes_resume_soon_after_a_failed_preallocation() {
+    judge(run(220_368, Trace::default()), "");
+}
+
 /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
 #[test]
 fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
