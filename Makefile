@@ -10,6 +10,7 @@ MINUTES = 10
 SECONDS = 60
 STATES = 3000000
 BIN := "$(or $(CARGO_TARGET_DIR),target)/release"
+VENV := "$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/longboat/venv"
 
 help: ## list the targets
 	@echo "Longboat: a multi-group Raft engine. The first build compiles RocksDB: 10 to 20 minutes on 2 cores, once."
@@ -32,6 +33,7 @@ test: lint ## what CI runs: lint, 200 simulator seeds, then every ordinary test
 	@scripts/cargo.sh test --no-run
 	$(BIN)/longboat-sim --seeds 0..200 --threads $$(nproc) --json
 	@scripts/cargo.sh test --no-fail-fast
+	@SHARDED_KV=$(BIN)/sharded_kv $(VENV)/bin/python3 -B -m unittest discover --start-directory examples/tests/redis_py
 
 verify: plants portable models compat chaos fuzz ## the long checks: the next six targets
 
@@ -48,9 +50,9 @@ models: setup ## model-check every configuration to STATES states (default 30000
 compat: ## compare with the release: public API, command lines, stored data, a rolling upgrade under load
 	@scripts/compat.sh
 
-chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability
-	@scripts/cargo.sh build --bin chaos --bin sharded_kv
-	@$(BIN)/chaos --minutes $(MINUTES)
+chaos: setup ## kill, pause and partition processes and fill disks for MINUTES (default 10); check linearizability; ARGS=--tls uses TLS
+	@scripts/cargo.sh build --bin chaos --bin sharded_kv --bin longboat
+	@$(BIN)/chaos --minutes $(MINUTES) $(ARGS)
 
 fuzz: setup ## run each fuzz target for SECONDS (default 60)
 	@scripts/fuzz.sh all $(SECONDS)

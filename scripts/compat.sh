@@ -75,6 +75,9 @@ check_release() {
     step "rolling upgrade"
     "$scratch/release/rolling_upgrade" "$old/out/release/sharded_kv" "$scratch/release/sharded_kv"
 
+    step "runbooks"
+    "$scratch/release/chaos" --runbooks "$old/out/release/sharded_kv"
+
     step "compatible with $release"
 }
 

@@ -116,8 +116,11 @@ impl KvHost {
             return Err(format!("groups is {groups}: must be from 1 to {SLOTS}").into());
         }
         if members.is_empty() {
-            members.extend(file.host.peers.keys().chain([&file.host.host_id]).map(|host| host.0));
-            members.extend(file.options.discovery.peers.keys().map(|host| host.0));
+            if file.options.discovery.gossip {
+                return Err("--members is required with gossip, which does not tell the initial members".into());
+            }
+            let peers = file.host.peers.keys().chain(file.options.discovery.peers.keys());
+            members.extend(peers.chain([&file.host.host_id]).map(|host| host.0));
         }
         let host = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners).open()?;
         let kv = Self {
@@ -246,7 +249,8 @@ impl Shards for KvHost {
     fn is_upgraded(&self) -> bool {
         if !self.upgraded.load(Ordering::Relaxed) {
             // Only clusters of several hosts finalize by themselves.
-            let is_alone = self.members.len() == 1 && self.file.host.peers.is_empty();
+            let is_alone =
+                self.host.hosts().iter().all(|known| known.host == self.file.host.host_id) && self.members.len() == 1;
             let upgraded = self.host.info().upgrade_finalized || (is_alone && self.host.finalize_upgrade().is_ok());
             self.upgraded.fetch_or(upgraded, Ordering::Relaxed);
         }

@@ -1,6 +1,7 @@
 //! The server processes, with a proxy for each ordered pair.
 
 use crate::network::Endpoint;
+use crate::programs::{longboat, sibling};
 use crate::proxy::{LinkFaults, Proxy};
 use longboat_examples::client::{Client, Reply};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
@@ -65,19 +66,23 @@ impl Host {
 #[derive(Debug)]
 pub(crate) struct Hosts {
     binary: PathBuf,
+    tls_dir: Option<PathBuf>,
     hosts: Vec<Host>,
     /// Keyed by (source, destination).
     proxies: BTreeMap<(usize, usize), Proxy>,
 }
 
 impl Hosts {
-    /// Starts all hosts, with their log files in `dir`.
-    pub(crate) fn start(dir: &Path, data: [PathBuf; HOSTS], endpoints: Vec<Endpoint>) -> Result<Self, Box<dyn Error>> {
-        let binary = std::env::current_exe()?.with_file_name("sharded_kv");
-        if !binary.try_exists()? {
-            return Err(
-                format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
-            );
+    /// Starts all hosts, with their log files and certificates in `dir`.
+    pub(crate) fn start(
+        dir: &Path,
+        data: [PathBuf; HOSTS],
+        endpoints: Vec<Endpoint>,
+        tls: bool,
+    ) -> Result<Self, Box<dyn Error>> {
+        let binary = sibling("sharded_kv")?;
+        if tls {
+            longboat(dir, "cert init --dir tls --hosts 1,2,3,4")?;
         }
         let host = |(n, (endpoint, data)): (usize, (Endpoint, PathBuf))| Host {
             endpoint,
@@ -95,7 +100,7 @@ impl Hosts {
         for (from, to) in pairs() {
             proxies.insert((from, to), Proxy::start(hosts[from].endpoint.proxies, hosts[to].endpoint.raft)?);
         }
-        let mut all = Self { binary, hosts, proxies };
+        let mut all = Self { binary, tls_dir: tls.then(|| dir.join("tls")), hosts, proxies };
         for n in 0..HOSTS {
             all.start_host(n)?;
         }
@@ -119,8 +124,8 @@ impl Hosts {
             .arg("--data")
             .arg(&host.data)
             .args(["--snapshot-entries", "500", "--compaction-overhead", "50", "--election-timeout", "300"])
+            .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]))
             .arg("--die-with-parent")
-            .env("NO_COLOR", "1")
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()?;
@@ -233,8 +238,7 @@ impl Hosts {
             let said = std::fs::read_to_string(&host.log)?;
             let mut at = 0;
             for line in said.split_inclusive('\n') {
-                let is_serious = line.contains(" ERROR ") || line.contains("panicked at");
-                if is_serious && !host.is_explained(at, line, &wiped) {
+                if is_serious(line) && !host.is_explained(at, line, &wiped) {
                     found.push(format!("{}: {}", host.log.display(), line.trim_end()));
                 }
                 at += line.len() as u64;
@@ -251,6 +255,11 @@ impl Hosts {
     pub(crate) fn admin(&self, n: usize, command: &str) -> bool {
         matches!(ask(self.hosts[n].endpoint.resp, command), Some(Reply::Simple(_)))
     }
+}
+
+/// Returns whether a log line reports an error or a panic.
+pub(crate) fn is_serious(line: &str) -> bool {
+    line.contains(" ERROR ") || line.contains("panicked at")
 }
 
 /// Starts a joining replica in place of a removed one. Returns whether the host replied.

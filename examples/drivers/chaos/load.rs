@@ -53,7 +53,7 @@ pub(crate) fn key(n: usize) -> String {
     format!("key{n}")
 }
 
-fn nanos(start: Instant) -> u64 {
+pub(crate) fn nanos(start: Instant) -> u64 {
     // Time 0 is reserved for the initial write of `ABSENT`.
     start.elapsed().as_nanos() as u64 + 1
 }
@@ -193,12 +193,28 @@ pub(crate) fn ask_everything(
     epoch: Instant,
     within: Duration,
 ) -> Result<History, String> {
+    ask_each(addresses, &[true, false], pass, epoch, within)
+}
+
+/// Reads every key through every host, retrying for up to `within`.
+pub(crate) fn read_everything(addresses: &[SocketAddr], epoch: Instant, within: Duration) -> Result<History, String> {
+    ask_each(addresses, &[false], 0, epoch, within)
+}
+
+/// Sends each host, for each key, one request per element of `writes`: a write for `true`, a read for `false`.
+fn ask_each(
+    addresses: &[SocketAddr],
+    writes: &[bool],
+    pass: u64,
+    epoch: Instant,
+    within: Duration,
+) -> Result<History, String> {
     let deadline = Instant::now() + within;
     let mut history = History::new();
     for (n, address) in addresses.iter().enumerate() {
         let mut asking = Asking { address: *address, client: None, epoch, deadline };
         for key in 0..KEYS {
-            for write in [true, false] {
+            for &write in writes {
                 // Above all values that the workers write.
                 let first = 1 << 60 | pass << 50 | (n as u64) << 40 | (key as u64) << 20;
                 asking

@@ -9,7 +9,9 @@ mod hosts;
 mod load;
 mod losses;
 mod network;
+mod programs;
 mod proxy;
+mod runbooks;
 
 use clap::Parser;
 use faults::{FAULT_MS_MAX, Faults, Only, SMALL};
@@ -42,6 +44,13 @@ struct Options {
     /// Inject only this kind of fault [default: all kinds]
     #[arg(long)]
     only: Option<Only>,
+    /// Use mutual TLS between the hosts.
+    #[arg(long)]
+    tls: bool,
+    /// Instead of injecting faults, start on this build of sharded_kv and follow the runbooks: upgrade, TLS, a new
+    /// address, backup and restore.
+    #[arg(long, value_name = "OLD_SHARDED_KV", conflicts_with_all = ["minutes", "only", "tls"])]
+    runbooks: Option<PathBuf>,
     /// The process is already in its own network and mount namespaces.
     #[arg(long, hide = true)]
     inside: bool,
@@ -87,19 +96,25 @@ fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
         Some(dir) => builder.tempdir_in(dir)?,
         None => builder.tempdir()?,
     };
-    println!("seed {seed}, {} minutes, {HOSTS} hosts in {}", options.minutes, dir.path().display());
-    let run = run(options, seed, dir.path());
+    let run = match &options.runbooks {
+        Some(old) => {
+            let old = old.canonicalize().map_err(|error| format!("cannot find {}: {error}", old.display()))?;
+            if options.inside {
+                network::raise_loopback()?;
+            }
+            runbooks::run(&old, dir.path(), options.clients, seed)
+        }
+        None => run(options, seed, dir.path()),
+    };
     if run.is_err() {
         dir.disable_cleanup(true);
-        eprintln!(
-            "host directories were kept, except any on tmpfs; to rerun: chaos --seed {seed} --minutes {}",
-            options.minutes
-        );
+        eprintln!("{} was kept, except any tmpfs in it; to rerun, add --seed {seed}", dir.path().display());
     }
     run
 }
 
 fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+    println!("seed {seed}, {} minutes, {HOSTS} hosts in {}", options.minutes, dir.display());
     let small = SmallDisk::mount(&dir.join("small"), SMALL_DISK_BYTES);
     let mut data: [PathBuf; HOSTS] = std::array::from_fn(|n| dir.join(format!("host-{}", n + 1)));
     match &small {
@@ -114,7 +129,7 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     };
     // `hosts` must be dropped before `faults`, which owns the small disk.
     let mut faults = Faults::new(seed, small, options.only);
-    let mut hosts = Hosts::start(dir, data, endpoints)?;
+    let mut hosts = Hosts::start(dir, data, endpoints, options.tls)?;
     let addresses = hosts.addresses();
     // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];

@@ -28,6 +28,11 @@ pub(crate) fn enter() {
     eprintln!("cannot re-execute under unshare: {error}");
 }
 
+/// Brings up the loopback interface of the namespace made by [`enter`].
+pub(crate) fn raise_loopback() -> io::Result<()> {
+    sh(&[], "ip link set lo up")
+}
+
 /// Runs a shell script behind a command prefix such as `nsenter`.
 fn sh(prefix: &[&str], script: &str) -> io::Result<()> {
     let words = [prefix, &["sh", "-c", script]].concat();
@@ -74,7 +79,7 @@ impl Endpoint {
 
     /// Creates one namespace per host. Requires [`enter`].
     pub(crate) fn apart(count: usize) -> io::Result<Vec<Self>> {
-        sh(&[], "ip link set lo up")?;
+        raise_loopback()?;
         (1..=count as u8).map(Self::behind_a_cable).collect()
     }
 

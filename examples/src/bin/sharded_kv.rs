@@ -9,20 +9,26 @@
 
 use clap::Parser;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use longboat::{ConfigFile, HostEvent, Listeners, SystemEventListener, TlsMode, TlsOptions};
+use longboat::{Address, ConfigFile, HostEvent, HostId, Listeners, SystemEventListener, TlsMode, TlsOptions};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io::IsTerminal;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The flags whose settings are in the configuration file, if there is one.
 const FILE_REPLACES: [&str; 8] =
     ["host_id", "peers", "data", "snapshot_entries", "compaction_overhead", "election_timeout", "tls_dir", "tls_mode"];
+
+/// The time that requests in progress get at shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Run one host of a replicated key-value server that speaks the Redis protocol (RESP).
 #[derive(Debug, Parser)]
@@ -33,10 +39,10 @@ struct Options {
     /// This host's ID, which must appear in --peers.
     #[arg(long, required_unless_present = "config")]
     host_id: Option<u64>,
-    /// Raft addresses of all hosts, including this one.
+    /// Raft addresses of all hosts, including this one: IP addresses or DNS names, with ports.
     #[arg(long, value_name = "ID=ADDRESS,..", value_delimiter = ',', value_parser = peer)]
     #[arg(required_unless_present = "config")]
-    peers: Vec<(u64, SocketAddr)>,
+    peers: Vec<(u64, Address)>,
     /// Hosts that bootstrap every group; others join with LONGBOAT JOIN. A host that lost its data directory must not
     /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
     #[arg(long, value_name = "ID,..", value_delimiter = ',', value_parser = host_id)]
@@ -65,6 +71,12 @@ struct Options {
     /// Step of a migration from plaintext [default: require]
     #[arg(long, value_name = "MODE", requires = "tls_dir", value_parser = tls_mode())]
     tls_mode: Option<TlsMode>,
+    /// Serve /metrics, /healthz and /readyz over HTTP at this address.
+    #[arg(long, value_name = "ADDRESS")]
+    metrics: Option<SocketAddr>,
+    /// Keep the number of leaders even among the hosts that have this flag.
+    #[arg(long)]
+    balance_leaders: bool,
     /// Number of threads that serve clients.
     #[arg(long, default_value_t = 1)]
     resp_threads: usize,
@@ -76,16 +88,27 @@ struct Options {
 impl Options {
     /// Reads the configuration file, or builds its equivalent from the flags.
     fn config_file(&self) -> Result<ConfigFile, Box<dyn Error>> {
-        if let Some(path) = &self.config {
-            return Ok(ConfigFile::load(path)?);
-        }
-        let peers: BTreeMap<_, _> = self.peers.iter().copied().collect();
+        let mut file = match &self.config {
+            Some(path) => ConfigFile::load(path)?,
+            None => self.config_from_flags()?,
+        };
+        file.options.admin.enabled = true;
+        file.options.leadership.balance |= self.balance_leaders;
+        file.options.metrics.listen_address = self.metrics.or(file.options.metrics.listen_address);
+        Ok(file)
+    }
+
+    fn config_from_flags(&self) -> Result<ConfigFile, Box<dyn Error>> {
+        let host_id = self.host_id.expect("required without --config");
+        let mut peers: BTreeMap<_, _> = self.peers.iter().cloned().collect();
         if peers.len() < self.peers.len() {
             return Err("--peers lists a host ID twice".into());
         }
+        let own = peers.remove(&host_id).map(|own| listen_address(&own)).transpose()?;
+        let by_ip = peers.iter().filter_map(|(id, address)| Some((*id, address.socket_addr()?)));
         let settings = Settings {
-            host_id: self.host_id.expect("required without --config"),
-            peers,
+            host_id,
+            peers: by_ip.chain(own.map(|own| (host_id, own))).collect(),
             members: self.members.iter().copied().collect(),
             groups: self.groups,
             data: self.data.clone().expect("required without --config"),
@@ -94,6 +117,8 @@ impl Options {
             election_timeout_ms: self.election_timeout,
         };
         let mut file = settings.config()?;
+        let by_name = peers.into_iter().filter(|(_, address)| address.socket_addr().is_none());
+        file.options.discovery.peers.extend(by_name.map(|(id, address)| (HostId(id), address)));
         let tls = self.tls_dir.as_ref().map(|dir| TlsOptions::in_dir(dir, file.host.host_id));
         file.options.tls = tls.map(|tls| tls.with_mode(self.tls_mode.unwrap_or_default()));
         Ok(file)
@@ -116,11 +141,16 @@ fn host_id(text: &str) -> Result<u64, String> {
     text.trim().parse().map_err(|error| format!("invalid host ID {text:?}: {error}"))
 }
 
-fn peer(text: &str) -> Result<(u64, SocketAddr), String> {
+fn peer(text: &str) -> Result<(u64, Address), String> {
     let (id, address) = text.split_once('=').ok_or("must be ID=ADDRESS")?;
     let id = host_id(id)?;
     let address = address.trim().parse().map_err(|error| format!("invalid address {address}: {error}"))?;
     Ok((id, address))
+}
+
+fn listen_address(own: &Address) -> Result<SocketAddr, String> {
+    let mut addresses = own.to_string().to_socket_addrs().map_err(|error| format!("cannot resolve {own}: {error}"))?;
+    addresses.next().ok_or_else(|| format!("{own} has no address"))
 }
 
 fn tls_mode() -> impl TypedValueParser<Value = TlsMode> {
@@ -165,6 +195,17 @@ fn die_with_parent() -> std::io::Result<()> {
     std::thread::Builder::new().spawn(watch).map(drop)
 }
 
+/// On SIGTERM or SIGINT, moves the host's leaders away, closes it and exits.
+fn close_on_signal(host: Arc<KvHost>) -> std::io::Result<()> {
+    let mut signals = Signals::new([SIGTERM, SIGINT])?;
+    let close = move || {
+        signals.forever().next();
+        let closed = host.close(CLOSE_TIMEOUT).inspect_err(|error| eprintln!("sharded_kv: {error}"));
+        std::process::exit(closed.is_err().into())
+    };
+    std::thread::Builder::new().name("signals".into()).spawn(close).map(drop)
+}
+
 fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     if options.die_with_parent {
         die_with_parent()?;
@@ -173,7 +214,9 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
     let (id, members) = (file.host.host_id, options.members.iter().copied().collect());
     let listeners = Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None };
     let host = KvHost::open_with(file, options.groups, members, listeners)?.reloading_from(options.config.clone());
-    let server = Server::start(options.resp, options.resp_threads, Arc::new(host))
+    let host = Arc::new(host);
+    close_on_signal(Arc::clone(&host))?;
+    let server = Server::start(options.resp, options.resp_threads, host)
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
     println!("host {id} serves {} groups at {}", options.groups, server.address());
     Ok(server.wait()?)

@@ -7,14 +7,26 @@ fn a_few_seconds_of_chaos_leave_every_key_linearizable() {
     chaos(&["--minutes", "0.15", "--seed", "11"]);
 }
 
-/// Under their clients, and with new ids, its replicas come back to a host that has lost its directory.
+#[test]
+fn chaos_with_tls_leaves_every_key_linearizable() {
+    chaos(&["--minutes", "0.15", "--seed", "12", "--tls"]);
+}
+
+/// `make compat` runs the same from the released build.
+#[test]
+fn the_runbooks_lose_no_write() {
+    let output = chaos(&["--runbooks", env!("CARGO_BIN_EXE_sharded_kv")]);
+    assert!(output.contains("restored on new hosts"), "{output}");
+}
+
+/// Its replicas are replaced under new IDs while the clients run.
 #[test]
 fn a_host_that_loses_its_directory_is_given_all_that_it_had() {
     let said = chaos(&["--minutes", "0.1", "--seed", "11", "--only", "losses"]);
     assert!(said.contains("host's replicas replaced"), "{said}");
 }
 
-/// What it says. All must end well.
+/// Runs the driver, checks that it succeeds, and returns its output.
 fn chaos(arguments: &[&str]) -> String {
     let dir = tempfile::TempDir::new().unwrap();
     let out = Command::new(env!("CARGO_BIN_EXE_chaos"))
