@@ -67,6 +67,22 @@ fn a_host_whose_directory_is_an_older_copy_serves_no_more() {
     assert_eq!(there[..40], (0..40).collect::<Vec<_>>());
 }
 
+/// As a voter it would cost this group its quorum for good.
+#[test]
+fn a_fenced_member_cannot_be_promoted() {
+    use crate::placement::{change, outcome, sole_member};
+    let mut cluster = Cluster::start(0, 0);
+    let (group, learner) = (sole_member(&cluster), ReplicaId(7));
+    await_store(&cluster, 0, 1);
+    change(&group, ConfigChange::new().add_non_voting(learner, HostId(2))).unwrap();
+    cluster.close(1);
+    cluster.dirs[1] = tempfile::TempDir::new().unwrap();
+    cluster.open_empty(1);
+    await_store(&cluster, 0, 1);
+    assert_eq!(outcome(|| group.promote(learner, PATIENCE)), Err(ChangeError::Fenced(learner)));
+    change(&group, ConfigChange::new().remove(learner)).unwrap();
+}
+
 #[test]
 fn a_wiped_host_elects_nobody_and_comes_back_under_new_replica_ids() {
     let mut cluster = Cluster::start(1, 0);

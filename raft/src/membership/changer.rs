@@ -151,6 +151,9 @@ pub enum ChangeError {
         /// The host.
         host: HostId,
     },
+    /// The replica to promote is fenced, so it could never vote.
+    #[error("replica {0} is fenced, since its host lost its data: remove it and add a replica with a new ID")]
+    Fenced(ReplicaId),
 }
 
 impl ChangeError {
@@ -171,9 +174,10 @@ impl ChangeError {
             Self::NotAVoter(r) => (12, r.0, 0),
             Self::Malformed => (13, 0, 0),
             Self::ManyWitnesses => (14, 0, 0),
-            // Release 0.1.0 discards a frame with an unknown code, but ignores the second argument of these two.
+            // Release 0.1.0 discards a frame with an unknown code, but ignores the second argument of these.
             Self::HostOccupied { replica, host } => (8, replica.0, host.0),
             Self::UnknownHost { replica, host } => (9, replica.0, host.0),
+            Self::Fenced(r) => (12, r.0, 1),
         }
     }
 
@@ -193,6 +197,7 @@ impl ChangeError {
             9 => Self::Unknown(ReplicaId(a)),
             10 => Self::ChangeId { asked: Index(a), current: Index(b) },
             11 => Self::Witness(ReplicaId(a)),
+            12 if b != 0 => Self::Fenced(ReplicaId(a)),
             12 => Self::NotAVoter(ReplicaId(a)),
             13 => Self::Malformed,
             14 => Self::ManyWitnesses,

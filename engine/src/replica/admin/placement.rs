@@ -1,4 +1,4 @@
-//! Refuses membership changes that would add a member that cannot run: on an unknown host, or beside another member.
+//! Refuses membership changes that would add a member that cannot run: on an unknown host, beside another member, or fenced.
 //!
 //! Invariant: only proposals are checked, and only the members that they add, move or promote. Committed changes and
 //! stored groups are accepted as they are, so a misplaced member can be removed.
@@ -30,14 +30,17 @@ impl Replica {
         if !self.leads() {
             return Ok(());
         }
-        // A fenced member has lost its data, so its host is free.
         let fenced = local.stores.fenced(self.config.group, self.shared.epoch(), before);
+        if let Some((&replica, _)) = placed().find(|(id, _)| will_vote(*id) && fenced.contains(id)) {
+            return Err(ChangeError::Fenced(replica));
+        }
         let mut remaining = before.voters.clone();
         for (new, member) in placed() {
             let host = member.host;
             for old in after.replicas().filter(|id| id != new && after.host_of(*id) == Some(host)) {
                 let stays =
                     after.voters.contains(&old) || after.learners.contains(&old) || after.learners_next.contains(&old);
+                // A fenced member has lost its data, so its host is free.
                 let makes_way = !stays || after.promotions.get(new) == Some(&Some(old)) || fenced.contains(&old);
                 // The old member must stop before the new one starts, so the others must be a quorum.
                 remaining.remove(&old);
