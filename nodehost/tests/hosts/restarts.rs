@@ -132,31 +132,37 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Sends two writes and a read to every group through each serving host in turn, without retries, until `stop`. Returns
-/// the number of writes to each group, whose values count up from 0.
-fn run_client(serving: &RwLock<Vec<NodeHost>>, groups: u64, stop: &AtomicBool, rounds: &AtomicU64) -> u64 {
+/// Sends two writes and a read to each group in turn through a serving host, without retries, until `stop`. Returns the
+/// number of writes to each group, whose values count up from 0.
+fn run_client(serving: &RwLock<Vec<NodeHost>>, groups: u64, stop: &AtomicBool, rounds: &AtomicU64) -> Vec<u64> {
+    const GROUPS_PER_ROUND: usize = 20;
+    let (mut writes, mut turns) = (vec![0; groups as usize], (1..=groups).cycle());
     while !stop.load(Ordering::Relaxed) {
         let (hosts, round) = (serving.read().unwrap(), rounds.load(Ordering::Relaxed));
-        let submit = |group: u64| {
-            let group = hosts[(group + round) as usize % hosts.len()].group::<Throttled>(GroupId(group)).unwrap();
-            let writes = [0, 1].map(|nth| group.propose(2 * round + nth, PATIENCE).unwrap());
-            (writes, group.read((), PATIENCE).unwrap())
+        let submit = |id: u64| {
+            let group = hosts[(id + round) as usize % hosts.len()].group::<Throttled>(GroupId(id)).unwrap();
+            let before = writes[id as usize - 1];
+            writes[id as usize - 1] += 2;
+            (
+                before,
+                [0, 1].map(|nth| group.propose(before + nth, PATIENCE).unwrap()),
+                group.read((), PATIENCE).unwrap(),
+            )
         };
-        for ([first, second], read) in (1..=groups).map(submit).collect::<Vec<_>>() {
-            assert_eq!((first.wait(), second.wait()), (Ok(2 * round + 1), Ok(2 * round + 2)));
-            assert!(read.wait().unwrap().len() as u64 >= 2 * round);
+        for (before, [first, second], read) in turns.by_ref().take(GROUPS_PER_ROUND).map(submit).collect::<Vec<_>>() {
+            assert_eq!((first.wait(), second.wait()), (Ok(before + 1), Ok(before + 2)));
+            assert!(read.wait().unwrap().len() as u64 >= before);
         }
         drop(hosts);
         rounds.fetch_add(1, Ordering::Relaxed);
     }
-    2 * rounds.load(Ordering::Relaxed)
+    writes
 }
 
-#[test]
-fn a_rolling_restart_fails_no_request_and_ends_with_even_leaders() {
-    let mut hosts = Hosts::start(1000, |leadership, _| leadership.balance = true);
+fn restart_in_turn(groups: u64) {
+    let mut hosts = Hosts::start(groups, |leadership, _| leadership.balance = true);
     let serving = RwLock::new((0..3).map(|i| hosts.host(i).clone()).collect::<Vec<_>>());
-    let (stop, rounds, groups) = (AtomicBool::new(false), AtomicU64::new(0), hosts.groups);
+    let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let writes = std::thread::scope(|scope| {
         let client = scope.spawn(|| run_client(&serving, groups, &stop, &rounds));
         let stopping = SetOnDrop(&stop);
@@ -166,7 +172,7 @@ fn a_rolling_restart_fails_no_request_and_ends_with_even_leaders() {
             serving.write().unwrap().remove(0);
             hosts.close(i);
             let before = rounds.load(Ordering::Relaxed);
-            until("writes", || (rounds.load(Ordering::Relaxed) > before + 1 || client.is_finished()).then_some(()));
+            until("writes", || (rounds.load(Ordering::Relaxed) > before + 2 || client.is_finished()).then_some(()));
             hosts.open(i);
             hosts.start_replicas(i);
             hosts.host(i).wait_caught_up(PATIENCE).unwrap();
@@ -176,9 +182,20 @@ fn a_rolling_restart_fails_no_request_and_ends_with_even_leaders() {
         drop(stopping);
         client.join().unwrap()
     });
-    let expected: Vec<u64> = (0..writes).collect();
     let reads: Vec<_> = (1..=groups).map(|group| hosts.group(2, group).read((), PATIENCE).unwrap()).collect();
-    reads.into_iter().for_each(|read| assert_eq!(read.wait().unwrap(), expected));
+    for (read, writes) in reads.into_iter().zip(writes) {
+        assert_eq!(read.wait().unwrap(), Vec::from_iter(0..writes));
+    }
+}
+
+#[test]
+fn a_rolling_restart_fails_no_request_and_ends_with_even_leaders() {
+    restart_in_turn(60);
+}
+
+#[test]
+fn a_thousand_groups_restart_without_a_failed_request() {
+    restart_in_turn(1000);
 }
 
 #[test]

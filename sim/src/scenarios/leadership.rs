@@ -1,67 +1,113 @@
 //! Scenarios for draining and leader balancing.
 
 use super::cluster::{Cluster, LEADER, MILLI, SECOND};
+use crate::workload::client::applied_here;
 use crate::workload::leadership::FIRST_SEED;
 use crate::{Trace, World, run};
 use longboat_engine::{AdminRequest, Balancing, DrainProgress, HostShared};
-use longboat_raft::{HostId, Time};
-use std::sync::Arc;
+use longboat_raft::{GroupId, HostId, Time};
+use std::sync::atomic::Ordering;
 
 const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
-const GROUPS: u64 = 60;
+const GROUPS: u64 = 30;
+/// The groups that get a write and a read at a time, and the pause that follows. Each group gets its turn every 50 ms.
+const GROUPS_PER_TURN: u64 = 10;
+const TURN_NANOS: u64 = 15 * MILLI;
 
-fn shared(world: &World, host: HostId) -> Arc<HostShared> {
-    Arc::clone(&world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared)
+fn shared(world: &World, host: HostId) -> &HostShared {
+    &world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared
 }
 
 fn leaders(world: &World) -> [u32; 3] {
     HOSTS.map(|host| shared(world, host).leadership.leaders())
 }
 
-/// Writes and reads every group through every host until `is_done`. Returns the worst latency, in milliseconds.
-fn serve_until(cluster: &mut Cluster, is_done: impl Fn(&World) -> bool) -> u64 {
-    let (mut longest, limit) = (0, cluster.deadline());
+fn has_drained(world: &World, host: HostId) -> bool {
+    shared(world, host).leadership.drain_progress() == DrainProgress::Done
+}
+
+fn has_caught_up(world: &World, host: HostId) -> bool {
+    shared(world, host).registry.running().iter().all(|replica| {
+        let target = replica.published.catch_up_to.load(Ordering::Acquire);
+        target != 0 && applied_here(replica).0 >= target
+    })
+}
+
+/// Writes and reads the groups in turn through `hosts` until `is_done`. Returns the worst latency, in milliseconds.
+fn serve_until(cluster: &mut Cluster, hosts: &[HostId], is_done: impl Fn(&World) -> bool) -> u64 {
+    let (mut longest, mut turn, limit) = (0, 0, cluster.world.now().plus_nanos(10 * SECOND));
     while !is_done(&cluster.world) {
-        assert!(cluster.world.now() < limit, "the leaders are still {:?}", leaders(&cluster.world));
-        for (group, host) in cluster.groups().into_iter().flat_map(|group| HOSTS.map(|host| (group, host))) {
-            let (replica, deadline) = (cluster.replica(host, group), cluster.deadline());
+        assert!(cluster.world.now() < limit, "the cluster does not reach its next state");
+        for nth in turn..turn + GROUPS_PER_TURN {
+            let host = hosts[(nth + nth / GROUPS) as usize % hosts.len()];
+            let (replica, deadline) = (cluster.replica(host, GroupId(1 + nth % GROUPS)), cluster.deadline());
             cluster.world.clients.write(host, &replica, 0, deadline);
             cluster.world.clients.read(host, &replica, deadline);
         }
+        turn += GROUPS_PER_TURN;
         longest = longest.max(cluster.wait("the requests complete", |world| world.clients.open() == 0));
+        cluster.pass(TURN_NANOS);
     }
     longest
 }
 
-/// Draining and balancing under load fail no request, pause none for long, and cost one election per leader. The
-/// balanced cluster then quiesces.
-pub fn leaders_move_without_failing_or_pausing_requests() {
-    for seed in 1..=3 {
-        let mut cluster = Cluster::start(seed, GROUPS, |_| {});
-        let (errors, terms) = (cluster.world.clients.outcomes.errors, cluster.terms());
-        let drained = shared(&cluster.world, LEADER);
-        drained.set_draining(true);
-        let drain_ms = serve_until(&mut cluster, |_| drained.leadership.drain_progress() == DrainProgress::Done);
-        cluster.pass(5 * SECOND);
-        assert_eq!(leaders(&cluster.world), [0, 30, 30], "seed {seed}: the drain overrides the preferred leader");
-        assert_eq!(cluster.terms() - terms, 3 * GROUPS, "seed {seed}");
-
-        for (group, host) in cluster.groups().into_iter().flat_map(|group| HOSTS.map(|host| (group, host))) {
-            let request = cluster.replica(host, group).request(Time(u64::MAX), |r| AdminRequest::Prefer(None, r));
-            assert_eq!(cluster.outcome(request), Ok(()));
-        }
-        drained.set_draining(false);
-        drop(drained);
-        let balancing = Balancing { interval_nanos: 100 * MILLI, tolerance_percent: 5 };
-        HOSTS.iter().for_each(|host| shared(&cluster.world, *host).leadership.balance(balancing));
-        let balance_ms = serve_until(&mut cluster, |world| leaders(world) == [20; 3]);
-        cluster.wait("all groups quiesce", |world| world.awake().is_none());
-        let terms = cluster.terms();
-        cluster.pass(10 * SECOND);
-        assert_eq!((cluster.terms(), cluster.world.awake()), (terms, None), "seed {seed}");
-        let failed = cluster.world.clients.outcomes.errors - errors;
-        cluster.finish(&[("drain pause", drain_ms, 100), ("balance pause", balance_ms, 100), ("failed", failed, 0)]);
+/// Enables balancing on a host, whose replicas then prefer no leader.
+fn balance(cluster: &Cluster, host: HostId) {
+    for group in cluster.groups() {
+        let replica = cluster.replica(host, group);
+        drop(replica.request(Time(u64::MAX), |reply| AdminRequest::Prefer(None, reply)).expect("the replica runs"));
     }
+    shared(&cluster.world, host).leadership.balance(Balancing { interval_nanos: 200 * MILLI, tolerance_percent: 5 });
+}
+
+/// A drain costs one election per leader, and the groups do not return to their preferred leader until it ends.
+pub fn a_drain_overrides_preferred_leaders() {
+    let mut cluster = Cluster::start(1, GROUPS, |_| {});
+    let (errors, terms) = (cluster.world.clients.outcomes.errors, cluster.terms());
+    shared(&cluster.world, LEADER).set_draining(true);
+    let pause_ms = serve_until(&mut cluster, &HOSTS, |world| has_drained(world, LEADER));
+    cluster.pass(4 * SECOND);
+    assert_eq!((leaders(&cluster.world), cluster.terms() - terms), ([0, 15, 15], 3 * GROUPS));
+    shared(&cluster.world, LEADER).set_draining(false);
+    let return_ms = cluster.wait("the leaders return", |world| leaders(world) == [30, 0, 0]);
+    let failed = cluster.world.clients.outcomes.errors - errors;
+    cluster.finish(&[("pause", pause_ms, 100), ("return", return_ms, 2_000), ("failed", failed, 0)]);
+}
+
+/// A rolling restart under load fails no request and pauses none for long. The leaders end even, and then quiesce.
+pub fn a_rolling_restart_neither_fails_nor_pauses_requests() {
+    let mut cluster = Cluster::start(2, GROUPS, |_| {});
+    HOSTS.iter().for_each(|host| balance(&cluster, *host));
+    let errors = cluster.world.clients.outcomes.errors;
+    let [mut drain_ms, mut down_ms, mut start_ms] = [0; 3];
+    // The first host returns before it is suspected, and the second afterwards.
+    for (host, downtime) in HOSTS.into_iter().zip([200 * MILLI, 1300 * MILLI, 200 * MILLI]) {
+        let (at, others) = (host.0 as usize - 1, Vec::from_iter(HOSTS.into_iter().filter(|other| *other != host)));
+        shared(&cluster.world, host).set_draining(true);
+        drain_ms = drain_ms.max(serve_until(&mut cluster, &HOSTS, |world| has_drained(world, host)));
+        assert_eq!(leaders(&cluster.world)[at], 0);
+        cluster.world.close(host);
+        cluster.wait("the host has closed", |world| world.hosts[at].life.is_none());
+        cluster.world.hosts[at].restart_at = None;
+        let restart_at = cluster.world.now().plus_nanos(downtime);
+        down_ms = down_ms.max(serve_until(&mut cluster, &others, |world| world.now() >= restart_at));
+        cluster.restart(host);
+        balance(&cluster, host);
+        start_ms = start_ms.max(serve_until(&mut cluster, &others, |world| has_caught_up(world, host)));
+    }
+    let balance_ms = serve_until(&mut cluster, &HOSTS, |world| leaders(world) == [10; 3]);
+    cluster.wait("all groups quiesce", |world| world.awake().is_none());
+    let terms = cluster.terms();
+    cluster.pass(5 * SECOND);
+    assert_eq!((cluster.terms(), cluster.world.awake()), (terms, None));
+    let failed = cluster.world.clients.outcomes.errors - errors;
+    cluster.finish(&[
+        ("pause while draining", drain_ms, 100),
+        ("pause while down", down_ms, 100),
+        ("pause while starting", start_ms, 100),
+        ("pause while balancing", balance_ms, 100),
+        ("failed", failed, 0),
+    ]);
 }
 
 /// Random worlds whose operator drains, undrains and balances amid faults.
