@@ -109,6 +109,19 @@ fn a_custom_back_end_replaces_rocksdb_on_the_real_disk() {
     assert!(host.info().log.settled_entries > 0);
     host.close(PATIENCE).unwrap();
 
+    // The stored keys are those of docs/log-format.md.
+    let (rows, mut keys) = (backend(OsFileSystem::default(), dir.path()), Vec::new());
+    rows.scan(&[], &mut |key, _| {
+        keys.push(key.to_vec());
+        true
+    })
+    .unwrap();
+    let (group, first) = (1_u64.to_be_bytes(), 1_u64.to_be_bytes());
+    let (group_row, log_row) = ([&[0, 1][..], &group].concat(), [&[1][..], &group, &first].concat());
+    for key in [&b"\0\0created"[..], b"\0\0identity", b"\0\0settled", &group_row, &log_row] {
+        assert!(keys.iter().any(|stored| stored == key), "{key:?} is not in {keys:?}");
+    }
+
     assert_mismatch(builder(dir.path(), 1), "none is set");
     assert_mismatch(builder(dir.path(), 1).log_backend(backend(MemoryFs::new(), dir.path())), "is empty");
     values.push(7);
