@@ -9,7 +9,8 @@ use std::sync::Arc;
 impl NodeHost {
     /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/metrics.md` lists them.
     ///
-    /// The number of series does not depend on the number of groups, and no group is woken.
+    /// The number of series does not depend on the number of groups, and no group is woken. Blocks like
+    /// [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.
     pub fn metrics(&self) -> String {
         let sample = Sample {
             shared: &self.inner.shared,
@@ -17,6 +18,7 @@ impl NodeHost {
             groups: self.group_summaries(),
             peers: self.inner.transport.tcp().map(|tcp| tcp.peer_stats()).unwrap_or_default(),
             tls: self.tls_status(),
+            is_draining: self.is_draining(),
         };
         sample.encode()
     }
@@ -64,7 +66,9 @@ impl Source for NodeHost {
         self.health()?;
         if self.inner.shared.health.is_closing() {
             Err("closing")
-        } else if self.wait_ready(std::time::Duration::ZERO).is_err() {
+        } else if self.is_draining() {
+            Err("draining")
+        } else if !self.is_caught_up() {
             Err("catching up")
         } else {
             Ok(())

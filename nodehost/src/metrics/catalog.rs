@@ -17,6 +17,7 @@ pub(crate) struct Sample<'a> {
     pub(crate) groups: Vec<GroupSummary>,
     pub(crate) peers: Vec<PeerStats>,
     pub(crate) tls: Option<TlsStatus>,
+    pub(crate) is_draining: bool,
 }
 
 impl Sample<'_> {
@@ -41,6 +42,7 @@ impl Sample<'_> {
         out.gauge("host_info", "The host's ID and Longboat version.")
             .series(&[("host", &info.host.to_string()), ("version", env!("CARGO_PKG_VERSION"))], 1.0);
         out.gauge("host_failed", "Whether the host has stopped serving.").value(info.failed.is_some().into());
+        out.gauge("host_draining", "Whether the host is draining.").value(self.is_draining.into());
         out.gauge("upgrade_finalized", "Whether the host refuses older builds.").value(info.upgrade_finalized.into());
         out.counter("events_dropped_total", "Events that a slow listener missed.").value(info.events_dropped);
     }

@@ -180,7 +180,7 @@ impl Connection {
         let mut buffer = [0; REQUEST_BYTES_MAX];
         match &mut self.state {
             State::Reading(received) => {
-                let count = self.socket.read(&mut buffer[received.len()..])?;
+                let count = self.socket.read(&mut buffer[..REQUEST_BYTES_MAX - received.len()])?;
                 received.extend_from_slice(&buffer[..count]);
                 let Some(request) = Request::parse(received) else { return Ok(count > 0) };
                 let response = match request.route {

@@ -24,6 +24,7 @@ mod machine;
 mod machine_stops;
 mod members;
 mod membership_reads;
+mod metrics;
 mod neighbours;
 mod origins;
 mod own_network;

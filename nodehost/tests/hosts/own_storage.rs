@@ -5,6 +5,7 @@ mod memory_fs;
 
 use crate::cluster::{Cluster, PATIENCE, members, until};
 use crate::machine::List;
+use crate::metrics::{get, listening};
 use crate::stopping::sole;
 use image_backend::ImageBackend;
 use longboat::*;
@@ -202,13 +203,17 @@ impl LogBackend for Breaking {
 fn a_failing_back_end_stops_the_host_and_loses_nothing() {
     let (dir, fs) = (Path::new("/longboat-in-memory"), MemoryFs::new());
     let breaking = Arc::new(Breaking(backend(fs.clone(), dir), AtomicBool::new(false)));
-    let host = builder(dir, 1).file_system(Arc::new(fs.clone())).log_backend(breaking.clone()).open().unwrap();
+    let host = builder(dir, 1).file_system(Arc::new(fs.clone())).log_backend(breaking.clone());
+    let host = host.options(listening()).open().unwrap();
     let group = start(&host);
     breaking.1.store(true, Ordering::SeqCst);
     let acknowledged: Vec<u64> =
         (0..20_000).take_while(|&value| group.propose(value, PATIENCE).and_then(Pending::wait).is_ok()).collect();
     let failure = host.info().failed.expect("the checkpoint failed");
     assert!(failure.contains("cannot flush the log back end") && failure.contains("out of order"), "{failure}");
+    let ask = |path| get(host.metrics_address().unwrap(), path);
+    assert!(["/healthz", "/readyz"].into_iter().all(|path| ask(path) == (503, "failed\n".to_owned())));
+    assert!(ask("/metrics").1.contains("\nlongboat_host_failed 1\n"));
     assert!(matches!(host.close(PATIENCE), Err(CloseError::Log(_))));
     assert!(append(in_memory(&fs.after_power_loss(), dir, 1), 0).starts_with(&acknowledged));
 }

@@ -16,6 +16,11 @@ use tempfile::TempDir;
 
 pub(crate) static LOG: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
+/// A directory with valid files for hosts 1 to 3.
+pub(crate) fn certificates() -> TempDir {
+    pki::Authority::new().directory()
+}
+
 struct LogWriter;
 
 impl Write for LogWriter {

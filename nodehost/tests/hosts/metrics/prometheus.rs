@@ -1,0 +1,188 @@
+//! The metrics, alert rules and dashboard, checked by `promtool` and a Prometheus server on loopback.
+
+use super::{get, listening, open};
+use crate::cluster::{PATIENCE, members, until};
+use crate::machine::List;
+use longboat::*;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tempfile::TempDir;
+
+const ALERTS: &str = include_str!("../../../../monitoring/alerts.yml");
+const ALERT_TESTS: &str = include_str!("../../../../monitoring/alerts.test.yml");
+const DASHBOARD: &str = include_str!("../../../../monitoring/dashboard.json");
+const MANUAL: &str = include_str!("../../../../docs/metrics.md");
+const MISSING: &str = "Prometheus is missing; run scripts/setup.sh prometheus";
+
+/// The program that `scripts/setup.sh` unpacked, or else the one on the path.
+fn program(name: &str) -> Command {
+    let var = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let cache = var("XDG_CACHE_HOME").or_else(|| Some(var("HOME")?.join(".cache")));
+    let unpacked = cache.map(|cache| cache.join("longboat/prometheus/usr/bin").join(name));
+    Command::new(unpacked.filter(|path| path.exists()).unwrap_or_else(|| name.into()))
+}
+
+/// Runs `promtool` in `monitoring/`, and returns its output if it succeeds.
+fn promtool(args: &[&str], input: impl Into<Stdio>) -> String {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitoring");
+    let output = program("promtool").args(args).current_dir(dir).stdin(input).output().expect(MISSING);
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "promtool {args:?}: {text}");
+    text
+}
+
+/// The metric names that a text mentions, without the suffixes of a histogram's series.
+fn names(text: &str) -> BTreeSet<&str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|w| w.starts_with("longboat_"));
+    words
+        .map(|word| ["_bucket", "_count", "_sum"].iter().find_map(|end| word.strip_suffix(end)).unwrap_or(word))
+        .collect()
+}
+
+/// Three hosts with TLS and listeners, which share one group.
+struct Hosts {
+    hosts: Vec<NodeHost>,
+    groups: Vec<Group<List>>,
+    _dirs: Vec<TempDir>,
+}
+
+impl Hosts {
+    fn start() -> Self {
+        let (certificates, dirs) = (crate::tls::certificates(), (0..3).map(|_| TempDir::new().unwrap()));
+        let (dirs, mut hosts, mut groups) = (Vec::from_iter(dirs), Vec::new(), Vec::new());
+        for (dir, id) in dirs.iter().zip(1..) {
+            let mut options = listening();
+            options.tls = Some(TlsOptions::in_dir(&certificates, HostId(id)));
+            hosts.push(open(dir, id, options));
+        }
+        for (host, id) in hosts.iter().zip(1..) {
+            hosts.iter().for_each(|peer| host.set_peer_address(peer.info().host, peer.local_address()));
+            let config = GroupConfig { group: GroupId(1), replica: ReplicaId(id), ..Default::default() };
+            groups.push(host.start_replica(ReplicaStart::bootstrap(members()), config, List::default).unwrap());
+        }
+        let started = Self { hosts, groups, _dirs: dirs };
+        started.work();
+        started
+    }
+
+    /// Proposes and reads on each host.
+    fn work(&self) {
+        for group in &self.groups {
+            until("proposal", || group.propose(1, PATIENCE).unwrap().wait().ok());
+            group.read((), PATIENCE).unwrap().wait().unwrap();
+        }
+    }
+}
+
+struct Prometheus {
+    process: Child,
+    dir: TempDir,
+}
+
+impl Prometheus {
+    /// Scrapes `targets` every second. Alerts fire without their delay, which `promtool test rules` covers.
+    fn start(targets: &[String]) -> Self {
+        let dir = TempDir::new().unwrap();
+        let rules: Vec<_> = ALERTS.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
+        fs::write(dir.path().join("alerts.yml"), rules.join("\n")).unwrap();
+        let config = format!(
+            "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [alerts.yml]\n\
+             scrape_configs: [{{job_name: longboat, static_configs: [{{targets: {targets:?}}}]}}]"
+        );
+        fs::write(dir.path().join("prometheus.yml"), config).unwrap();
+        let process = program("prometheus")
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"])
+            .current_dir(&dir)
+            .stdin(Stdio::null())
+            .stderr(File::create(dir.path().join("log")).unwrap())
+            .spawn()
+            .expect(MISSING);
+        Self { process, dir }
+    }
+
+    /// Waits until the server is ready, and returns the address from its log.
+    fn address(&mut self) -> SocketAddr {
+        until("Prometheus", || {
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap();
+            assert!(self.process.try_wait().unwrap().is_none(), "{log}");
+            let line = log.lines().find(|line| line.contains("\"Listening on\"") && log.contains("Server is ready"))?;
+            line.split(' ').find_map(|field| field.strip_prefix("address=")?.parse().ok())
+        })
+    }
+}
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        let _ = (self.process.kill(), self.process.wait());
+    }
+}
+
+/// Whether the query returns a series whose value is a number.
+fn has_data(server: SocketAddr, query: &str) -> bool {
+    let encoded: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let (status, body) = get(server, &format!("/api/v1/query?query={encoded}"));
+    assert_eq!(status, 200, "{query}: {body}");
+    let body: Value = serde_json::from_str(&body).unwrap();
+    let values = body["data"]["result"].as_array().unwrap().iter().map(|series| series["value"][1].as_str().unwrap());
+    values.map(|value| value.parse::<f64>().unwrap()).any(f64::is_finite)
+}
+
+fn await_data(server: SocketAddr, query: &str, meanwhile: impl Fn()) {
+    until(query, || {
+        has_data(server, query).then_some(()).or_else(|| {
+            meanwhile();
+            std::thread::sleep(Duration::from_millis(200));
+            None
+        })
+    });
+}
+
+#[test]
+fn the_text_passes_promtool_and_has_the_documented_metrics() {
+    let (hosts, file) = (Hosts::start(), tempfile::NamedTempFile::new().unwrap());
+    let (_, text) = get(hosts.hosts[0].metrics_address().unwrap(), "/metrics");
+    fs::write(&file, &text).unwrap();
+    assert_eq!(promtool(&["check", "metrics"], file.reopen().unwrap()).trim(), "");
+    assert_eq!(names(MANUAL), names(&text));
+    assert_eq!(names(ALERTS).difference(&names(&text)).next(), None);
+}
+
+#[test]
+fn every_alert_fires_for_a_sick_host_and_none_for_a_healthy_one() {
+    assert!(promtool(&["check", "rules", "--lint-fatal", "alerts.yml"], Stdio::null()).contains("SUCCESS"));
+    assert!(promtool(&["test", "rules", "alerts.test.yml"], Stdio::null()).contains("SUCCESS"));
+    let alerts = ALERTS.matches("- alert: ").count();
+    assert_eq!(ALERT_TESTS.matches("alertname=\"").count(), alerts, "each alert needs a case in alerts.test.yml");
+}
+
+#[test]
+fn dashboard_queries_return_data_and_a_lost_host_fires_its_alerts() {
+    let mut hosts = Hosts::start();
+    let targets: Vec<_> = hosts.hosts.iter().map(|host| host.metrics_address().unwrap().to_string()).collect();
+    let mut prometheus = Prometheus::start(&targets);
+    let server = prometheus.address();
+
+    let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap().iter().filter(|panel| panel["type"] != "row");
+    let queries: Vec<_> = panels.flat_map(|panel| panel["targets"].as_array().unwrap()).collect();
+    assert_eq!(queries.len(), DASHBOARD.matches("\"expr\"").count());
+    for query in queries.iter().map(|target| target["expr"].as_str().unwrap()) {
+        let query = query.replace("$instance", &targets.join("|")).replace("$__rate_interval", "1m");
+        await_data(server, &query, || hosts.work());
+    }
+
+    let firing = |alert: &str, labels: &str| format!(r#"ALERTS{{alertstate="firing",alertname=~"{alert}",{labels}}}"#);
+    let outages = "Longboat(HostDown|PeerUnreachable|UnderReplicatedGroups|LeaderlessGroups)";
+    await_data(server, &format!("absent({})", firing(outages, "")), || ());
+    hosts.hosts.pop().unwrap().abort().unwrap();
+    await_data(server, &firing("LongboatHostDown", &format!("instance={:?}", targets[2])), || ());
+    await_data(server, &firing("LongboatPeerUnreachable", r#"peer="3""#), || ());
+    await_data(server, &firing("LongboatUnderReplicatedGroups", ""), || ());
+    hosts.hosts.pop().unwrap().abort().unwrap();
+    await_data(server, &firing("LongboatLeaderlessGroups", &format!("instance={:?}", targets[0])), || ());
+}
