@@ -5,7 +5,7 @@ mod builder;
 mod catch_up;
 mod close;
 mod close_replica;
-mod discovery;
+pub(crate) mod discovery;
 mod drain;
 mod metrics;
 mod network;

@@ -137,6 +137,28 @@ fn a_corrupt_journal_snapshot_and_host_file_are_reported_and_not_repaired() {
 }
 
 #[test]
+fn a_torn_tail_is_not_a_problem_and_is_not_erased() {
+    let dir = stopped(|config| config);
+    let path = dir.path().join("journal/00000001.seg");
+    let mut bytes = fs::read(&path).unwrap();
+    let at = bytes.windows(11).position(|window| window == b"early entry").unwrap();
+    bytes[at..].fill(0);
+    fs::write(path, bytes).unwrap();
+    assert_eq!(problems(dir.path()), [""; 0]);
+    assert_has(&text(dir.path(), "store verify"), "incomplete write");
+}
+
+#[test]
+fn each_host_file_is_verified() {
+    let dir = stopped(|config| config);
+    // The first corrupt one is reported, and they are checked in the opposite order.
+    for name in ["hosts", "openings", "peers"] {
+        fs::write(dir.path().join(name), "garbage").unwrap();
+        assert_has(problems(dir.path())[0]["error"].as_str().unwrap(), &format!("/{name}"));
+    }
+}
+
+#[test]
 fn checkpointed_entries_are_read_and_their_corruption_starts_no_rebuild() {
     let dir = TempDir::new().unwrap();
     let dir = dir.path();

@@ -90,18 +90,7 @@ impl Discovery {
 
     /// Reads the stored table, if gossip is on.
     pub(super) fn load(&self, file: &PeerFile) -> Result<Option<Table>, StoreError> {
-        if !self.options.gossip {
-            return Ok(None);
-        }
-        let table = match file.read_bytes(FILE, ENCODED_BYTES_MAX as u64) {
-            Ok(bytes) => bytes.map_or_else(|| Some(Table::default()), |bytes| Table::from_file(&bytes)),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
-            Err(error) => {
-                return Err(io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display())).into());
-            }
-        };
-        let remedy = "is corrupt or has an unknown version; delete it, and the host learns the table from its seeds";
-        table.map(Some).ok_or_else(|| StoreError::Corrupt(format!("{} {remedy}", file.path(FILE).display())))
+        self.options.gossip.then(|| read_table(file)).transpose()
     }
 
     /// Starts gossip from the table that [`Self::load`] returned.
@@ -141,6 +130,19 @@ impl GossipStore for Store {
     fn last_store(&self, host: HostId) -> Option<StoreId> {
         self.host.upgrade()?.stores.standing(host).map(|standing| standing.store)
     }
+}
+
+/// Reads the stored table, which is empty if there is no file.
+pub(crate) fn read_table(file: &PeerFile) -> Result<Table, StoreError> {
+    let table = match file.read_bytes(FILE, ENCODED_BYTES_MAX as u64) {
+        Ok(bytes) => bytes.map_or_else(|| Some(Table::default()), |bytes| Table::from_file(&bytes)),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+        Err(error) => {
+            return Err(io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display())).into());
+        }
+    };
+    let remedy = "is corrupt or has an unknown version; delete it, and the host learns the table from its seeds";
+    table.ok_or_else(|| StoreError::Corrupt(format!("{} {remedy}", file.path(FILE).display())))
 }
 
 impl NodeHost {
