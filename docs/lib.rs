@@ -24,6 +24,8 @@ mod pages {
     struct Snapshots;
     #[doc = include_str!("restarts.md")]
     struct Restarts;
+    #[doc = include_str!("backup.md")]
+    struct Backup;
     #[doc = include_str!("security.md")]
     struct Security;
     #[doc = include_str!("troubleshooting.md")]

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
 mod cert;
 mod checkdisk;
 mod config;
@@ -47,6 +48,16 @@ enum Tool {
     Log(store::Log),
     /// Measure a directory's sync latency and throughput; fail if its disk does not suit a journal.
     Checkdisk(checkdisk::CheckDisk),
+    /// Back up every group of a running host, or check a backup.
+    ///
+    /// The backup holds every write that was acknowledged before it began. Groups that cannot be backed up are listed,
+    /// and make the command fail. Repeat the command to resume an interrupted or incomplete backup.
+    Backup(backup::Backup),
+    /// Restore a backup into the data directory of a new or stopped host.
+    ///
+    /// Run this with the same backup and members on every host, then start the hosts. Writes made after the backup are
+    /// lost. If the command is interrupted, run it again.
+    Restore(backup::restore::Restore),
     /// Export, inspect, verify and import snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
@@ -155,6 +166,8 @@ fn main() -> ExitCode {
         Tool::Store(command) => store::run(command),
         Tool::Log(command) => store::dump(command).map(|()| true),
         Tool::Checkdisk(check) => checkdisk::run(&check),
+        Tool::Backup(command) => backup::run(&command),
+        Tool::Restore(command) => backup::restore::run(command).map(|()| true),
         Tool::Snapshot(snapshot) => run(snapshot),
         Tool::Config(config) => config::run(config).map(|()| true),
         Tool::Cert(cert) => cert::run(cert).map(|()| true),
@@ -183,8 +196,8 @@ fn time_within(min_ms: u64, max_ms: u64) -> impl Fn(&str) -> Result<Duration, St
 fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
     match snapshot {
         Snapshot::Export { host, group, to, json } => {
-            let dir = longboat::export_snapshot(&host.config(), GroupId(group), &to)?;
-            show::inspected(&dir, &longboat::inspect_snapshot(&dir)?, json);
+            let exported = longboat::export_latest_snapshot(&host.config(), GroupId(group), &to)?;
+            show::exported(&exported, &longboat::inspect_snapshot(&exported.dir)?, json);
             Ok(true)
         }
         Snapshot::Inspect { dirs, json } => Ok(each(&dirs, |dir| {

@@ -1,6 +1,6 @@
 //! Text and JSON output.
 
-use longboat::{Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo};
+use longboat::{Exported, Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -65,6 +65,24 @@ pub(crate) fn inspected(dir: &Path, info: &SnapshotInfo, json: bool) {
     }
 }
 
+/// Prints a new export's metadata, and warns if it lacks entries of the log.
+pub(crate) fn exported(exported: &Exported, info: &SnapshotInfo, json: bool) {
+    let Exported { dir, index, last_index, .. } = exported;
+    if json {
+        let mut fields = fields(dir, info);
+        fields["last_index"] = last_index.0.into();
+        println!("{fields}");
+    } else {
+        inspected(dir, info, false);
+    }
+    if last_index > index {
+        eprintln!(
+            "warning: the export ends at index {index}, but the log goes to {last_index}, so acknowledged writes may be \
+             missing; to include them, start the host and run `longboat backup`"
+        );
+    }
+}
+
 /// Reports a valid export.
 pub(crate) fn verified(dir: &Path, info: &SnapshotInfo, json: bool) {
     if json {
@@ -83,13 +101,16 @@ pub(crate) fn damaged(dir: &Path, error: &SnapshotError, json: bool) {
     }
 }
 
+pub(crate) fn imported_fields(imported: &Imported) -> Value {
+    let Imported { group, replica, index, epoch, was_done, .. } = imported;
+    json!({ "group": group.0, "replica": replica.0, "index": index.0, "epoch": epoch.0, "was_done": was_done })
+}
+
 /// Reports an imported replica.
 pub(crate) fn imported(imported: &Imported, json: bool) {
     let Imported { group, replica, index, epoch, was_done, .. } = imported;
     if json {
-        let line =
-            json!({ "group": group.0, "replica": replica.0, "index": index.0, "epoch": epoch.0, "was_done": was_done });
-        return println!("{line}");
+        return println!("{}", imported_fields(imported));
     }
     let done = if *was_done { "already imported" } else { "imported" };
     println!("group {group}: replica {replica} {done} at index {index} in epoch {epoch}");

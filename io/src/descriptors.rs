@@ -1,6 +1,6 @@
 //! File descriptors set aside for the time when the rest of the process has used them all.
 
-use crate::disk::Disk;
+use crate::disk::{Disk, os_error};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::io;
@@ -49,5 +49,5 @@ pub fn are_available(disk: &dyn Disk, count: usize) -> bool {
 }
 
 fn is_shortage(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+    matches!(os_error(error), Some(Errno::MFILE | Errno::NFILE))
 }

@@ -11,8 +11,11 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+mod named;
 mod read_only;
 mod real;
+pub use named::NamedDisk;
+pub(crate) use named::os_error;
 pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 
@@ -79,7 +82,7 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
 /// Returns false for transient errors (too many open files, out of memory, interruption, permission denied). A later
 /// read may succeed, so the file must not be discarded.
 pub fn is_lost_on_disk(error: &io::Error) -> bool {
-    let errno = error.raw_os_error().map(Errno::from_raw_os_error);
+    let errno = os_error(error);
     error.kind() == io::ErrorKind::UnexpectedEof || errno.is_some_and(|errno| DATA_LOSS.contains(&errno))
 }
 

@@ -23,7 +23,7 @@ pub mod throttle;
 
 pub use clock::{Clock, MonotonicClock};
 pub use disk::{
-    Disk, DiskFile, DiskLock, ReadOnlyDisk, RealDisk, SharedDisk, allow_open_files, is_lost_on_disk, random,
+    Disk, DiskFile, DiskLock, NamedDisk, ReadOnlyDisk, RealDisk, SharedDisk, allow_open_files, is_lost_on_disk, random,
     says_lost_on_disk,
 };
 pub use job::{Job, JobState, Progress, Replaced, Spawner};

@@ -4,6 +4,7 @@
 //! error. To add a command, add a variant in `request` and an arm in `commands`.
 
 mod address;
+mod backup;
 mod client;
 mod commands;
 mod request;

@@ -60,6 +60,9 @@ pub enum OpenError {
     /// The listen address could not be bound.
     #[error(transparent)]
     Bind(#[from] longboat_transport::BindError),
+    /// A [restore](crate::restore_backup) into the data directory was interrupted. The path is its marker file.
+    #[error("{0} marks an interrupted restore; repeat the restore before opening the host")]
+    RestoreInterrupted(std::path::PathBuf),
     /// A thread could not be spawned.
     #[error("cannot spawn the host's threads: {0}")]
     Threads(#[from] std::io::Error),
@@ -239,6 +242,10 @@ impl NodeHost {
         let disk = storage.disk(&config);
         let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..storage.log_config(&config) };
         let log = SharedLog::open(disk.clone(), log_config)?;
+        let marker = crate::backup::find_restore_marker(&disk, &config.data_dir);
+        if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
+            return Err(OpenError::RestoreInterrupted(marker));
+        }
         let store = log.store;
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
@@ -541,6 +548,16 @@ impl NodeHost {
     /// lost store ID and is permanently fenced.
     pub fn peer_store(&self, host: HostId) -> Option<StoreId> {
         self.inner.shared.stores.standing(host).map(|standing| standing.store)
+    }
+
+    /// Returns the file system that exports are written to.
+    pub(crate) fn snapshot_disk(&self) -> SharedDisk {
+        Arc::clone(self.inner.snapshots.export_disk())
+    }
+
+    /// Returns whether the host is closing, closed or has failed.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.inner.shared.health.is_closing() || self.inner.shared.health.has_failed()
     }
 
     /// Returns the maximum number of concurrent snapshot saves.

@@ -12,12 +12,13 @@
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::members::{self, InitialMembers, MemberInfo};
 use longboat_engine::STORE_NOT_KNOWN;
-use longboat_io::{RealDisk, SharedDisk};
+use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
 };
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta,
+    stable_hash,
 };
 use longboat_rsm::snapshot::{
     SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_digest, inspect_export,
@@ -27,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The number of groups per journal batch.
-const BATCH_GROUPS: usize = 256;
+pub(crate) const BATCH_GROUPS: usize = 256;
 /// The last file written when a log store is created (docs/log-format.md). Without it, there is no store.
 const STORE_FILE: &str = "store";
 
@@ -38,6 +39,8 @@ pub struct Import {
     replica: ReplicaId,
     members: InitialMembers,
     epoch: Option<GroupEpoch>,
+    /// Stands for the export in the group's fingerprint, in place of its digest.
+    origin: Option<u64>,
 }
 
 impl Import {
@@ -46,7 +49,7 @@ impl Import {
 
     /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
     pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: InitialMembers) -> Self {
-        Self { dir: dir.into(), replica, members, epoch: None }
+        Self { dir: dir.into(), replica, members, epoch: None, origin: None }
     }
 
     /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
@@ -55,6 +58,17 @@ impl Import {
     #[must_use]
     pub fn in_epoch(self, epoch: GroupEpoch) -> Self {
         Self { epoch: Some(epoch), ..self }
+    }
+
+    /// Identifies the export by `origin`. The caller must verify the export, since that of a witness is then not read.
+    pub(crate) fn with_origin(self, origin: u64) -> Self {
+        Self { origin: Some(origin), ..self }
+    }
+
+    /// A hash of everything but the export's location.
+    pub(crate) fn digest(&self) -> u64 {
+        let fingerprint = Fingerprint::of(&self.members.membership, self.origin);
+        stable_hash([fingerprint.bits(), self.replica.0, self.epoch.map_or(0, |epoch| epoch.0)])
     }
 }
 
@@ -166,7 +180,7 @@ fn also(others: &[GroupId]) -> String {
 }
 
 /// A validated import.
-struct Planned {
+pub(crate) struct Planned {
     dir: PathBuf,
     record: SnapshotRecord,
     bootstrap: Bootstrap,
@@ -205,6 +219,7 @@ fn import_on(
     imports: impl IntoIterator<Item = Import>,
 ) -> Result<Vec<Imported>, ImportError> {
     config.validate()?;
+    let disk = NamedDisk::wrap(&disk);
     let imports: Vec<Import> = imports.into_iter().collect();
     if !has_store(&disk, config)? {
         // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
@@ -245,7 +260,7 @@ pub fn import_into(
 }
 
 /// Validates the imports against their headers and the stored state.
-fn plan_all(
+pub(crate) fn plan_all(
     disk: &SharedDisk,
     host: HostId,
     found: &BTreeMap<GroupId, GroupState>,
@@ -270,7 +285,7 @@ fn plan_all(
 }
 
 /// Returns whether the data directory has a log store. Opening it to find out would create one.
-fn has_store(disk: &SharedDisk, config: &NodeHostConfig) -> Result<bool, longboat_logdb::OpenError> {
+pub(crate) fn has_store(disk: &SharedDisk, config: &NodeHostConfig) -> Result<bool, longboat_logdb::OpenError> {
     Ok(disk.exists(&config.data_dir.join(STORE_FILE))?)
 }
 
@@ -295,7 +310,7 @@ fn plan(
     host: HostId,
     found: Option<&GroupState>,
 ) -> Result<Planned, ImportError> {
-    let Import { dir, replica, members, epoch } = import;
+    let Import { dir, replica, members, epoch, origin } = import;
     let group = header.group;
     let membership = new_membership(group, &members.membership, &header.meta.membership)?;
     if membership.host_of(replica) != Some(host) {
@@ -314,10 +329,13 @@ fn plan(
         return Err(ImportError::EpochTooHigh { group, asked: epoch });
     }
     let witness = membership.kind(replica) == Some(ReplicaKind::Witness);
+    // Without an origin, staging computes the fingerprint.
+    let fingerprint = origin.map(|origin| Fingerprint::of(&membership, Some(origin)));
     let meta = SnapshotMeta { pos: header.meta.pos, membership };
     let was_done = found.is_some_and(|s| {
         s.bootstrap.replica == replica
             && s.bootstrap.epoch == epoch
+            && fingerprint.is_none_or(|fingerprint| fingerprint == s.bootstrap.fingerprint)
             && s.snapshot.as_ref().map(|s| &s.meta) == Some(&meta)
     });
     if let Some(state) = found.filter(|s| !s.removed && !was_done) {
@@ -344,7 +362,13 @@ fn plan(
         return Err(ImportError::EpochTaken { group, found: header.epoch, asked: epoch, others: Vec::new() });
     }
     // With no members, the replica cannot elect a leader or commit before its snapshot record is written.
-    let bootstrap = Bootstrap { replica, epoch, gone, ..Bootstrap::default() };
+    let bootstrap = Bootstrap {
+        replica,
+        epoch,
+        fingerprint: fingerprint.unwrap_or(Fingerprint::UNKNOWN),
+        gone,
+        ..Bootstrap::default()
+    };
     let record = SnapshotRecord { meta, bytes: 0, resets_log: true };
     Ok(Planned { dir, record, bootstrap, promised, staged: None, group, witness, was_done, former })
 }
@@ -387,11 +411,13 @@ fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<
 }
 
 /// Verifies and copies the snapshot file without publishing it.
-fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result<(), ImportError> {
+pub(crate) fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result<(), ImportError> {
     let failed = |source| ImportError::Snapshot { dir: plan.dir.clone(), source };
-    // This also verifies the export for a witness, which stores only the log position.
-    let digest = export_digest(disk, &plan.dir).map_err(failed)?;
-    plan.bootstrap.fingerprint = Fingerprint::of(&plan.record.meta.membership, Some(digest));
+    if plan.bootstrap.fingerprint == Fingerprint::UNKNOWN {
+        // This also verifies the export for a witness, which stores only the log position.
+        let digest = export_digest(disk, &plan.dir).map_err(failed)?;
+        plan.bootstrap.fingerprint = Fingerprint::of(&plan.record.meta.membership, Some(digest));
+    }
     if plan.witness {
         return Ok(());
     }
@@ -406,7 +432,7 @@ fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result
 
 /// Marks on-disk state as stale, resets each replica, then publishes and records its snapshot. In this order, a file
 /// replaces an older one of the same name only after no record references the older one.
-fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError> {
+pub(crate) fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError> {
     for plan in planned.iter() {
         let marked = plan.staged.as_ref().map_or(Ok(()), StagedImport::distrust_storage);
         marked.map_err(|source| ImportError::Snapshot { dir: plan.dir.clone(), source })?;
@@ -460,7 +486,7 @@ fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
 }
 
 impl Planned {
-    fn done(&self) -> Imported {
+    pub(crate) fn done(&self) -> Imported {
         Imported {
             group: self.group,
             replica: self.bootstrap.replica,
@@ -564,30 +590,54 @@ pub enum ExportError {
     Snapshot(#[from] SnapshotError),
 }
 
+/// An export from a stopped host, returned by [`export_latest_snapshot`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The export's directory.
+    pub dir: PathBuf,
+    /// The log index of the snapshot.
+    pub index: Index,
+    /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
+    pub last_index: Index,
+}
+
 /// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
 ///
-/// The call blocks. Log entries after the snapshot are not included; to export all applied entries, call
-/// [`request_snapshot`](crate::Replica::request_snapshot) on a running replica.
+/// The call blocks. Log entries after the snapshot are not included: if there are any, a warning is logged, and
+/// [`export_latest_snapshot`] reports them. To include them, call [`NodeHost::backup`](crate::NodeHost::backup) or
+/// [`request_snapshot`](crate::Replica::request_snapshot) on the running host.
 ///
 /// # Errors
 /// Fails if the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
 pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
+    export_latest_snapshot(config, group, to).map(|exported| exported.dir)
+}
+
+/// Exports like [`export_snapshot`], and also returns how far the log goes past the snapshot.
+///
+/// # Errors
+/// See [`export_snapshot`].
+pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<Exported, ExportError> {
     config.validate()?;
-    let disk: SharedDisk = Arc::new(RealDisk);
+    let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
     if !has_store(&disk, config)? {
         return Err(ExportError::NoStore { dir: config.data_dir.clone() });
     }
     let Opened { mut log, groups, .. } = open_store(config, &disk)?;
     let store = SnapshotStore::new(disk, config.data_dir.join("snapshots"));
     let state = groups.into_iter().find(|s| s.group == group && !s.removed);
-    let newest = state.and_then(|s| Some((s.bootstrap.replica, s.snapshot?.meta.pos.index)));
-    let (replica, index) = newest.ok_or(ExportError::NoSnapshot(group))?;
-    let exported = store.export((group, replica), index, to)?;
+    let newest = state.and_then(|s| Some((s.bootstrap.replica, s.snapshot?.meta.pos.index, s.last.index)));
+    let (replica, index, last_index) = newest.ok_or(ExportError::NoSnapshot(group))?;
+    let dir = store.export((group, replica), index, to)?;
+    if last_index > index {
+        tracing::warn!(%group, %index, %last_index, "the log goes past the snapshot; the export lacks the later entries");
+    }
     // The export wrote nothing to the store, so a failure to seal it does not fail the export.
     if let Err(error) = log.close() {
         tracing::warn!(%error, "failed to seal the log store after the export");
     }
-    Ok(exported)
+    Ok(Exported { dir, index, last_index: last_index.max(index) })
 }
 
 #[cfg(test)]

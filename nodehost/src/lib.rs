@@ -70,7 +70,7 @@
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
-//! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`import_snapshots`] |
+//! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
 //! | Your own registry or transport | [`Registry`], [`CustomTransport`] |
 //! | Restarting a host | [`NodeHost::drain`], [`NodeHost::resume_all`], [`NodeHost::wait_caught_up`], [`LeadershipOptions`] |
@@ -82,6 +82,7 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod backup;
 mod commit_notice;
 mod config;
 mod config_file;
@@ -104,6 +105,11 @@ mod session;
 mod store_reader;
 
 pub use admin::{AdminClient, AdminError};
+pub use backup::{
+    BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport,
+    BackupVerification, RestoreOptions, RestorePlacement, RestoreReport, SkipCause, SkippedGroup, inspect_backup,
+    restore_backup, verify_backup,
+};
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
 pub use commit_notice::Proposal;
@@ -117,11 +123,13 @@ pub use host::{DrainReport, LeadershipOptions};
 pub use host::{HostConflict, KnownHost};
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
-    ExportError, Import, ImportError, Imported, SnapshotInfo, export_snapshot, import_snapshots, inspect_snapshot,
+    ExportError, Exported, Import, ImportError, Imported, SnapshotInfo, export_latest_snapshot, export_snapshot,
+    import_snapshots, inspect_snapshot,
 };
 /// Internals for the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
+    pub use crate::backup::{backup_on, restore_on};
     pub use crate::import::import_into;
     pub use longboat_raft::Rng;
 }

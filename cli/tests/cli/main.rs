@@ -1,6 +1,7 @@
 //! Runs the `longboat` binary against real data directories.
 #![allow(clippy::unwrap_used)]
 
+mod backup;
 mod cert;
 mod cluster;
 mod config;

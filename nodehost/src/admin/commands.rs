@@ -35,6 +35,11 @@ pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> O
             Ok(json!({ "draining": host.is_draining() }))
         }
         Request::Transfer { group, to, timeout_ms } => transfer(host, GroupId(group), to, timeout_ms.millis()),
+        Request::Backup { dir, timeout_ms, export_timeout_ms, allow_stale } => {
+            let (barrier_timeout, export_timeout) = (timeout_ms.millis(), export_timeout_ms.millis());
+            let options = crate::BackupOptions { barrier_timeout, export_timeout, allow_stale };
+            super::backup::run(host, dir.as_ref(), options, reply)
+        }
         Request::FinalizeUpgrade {} => {
             tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
             host.finalize_upgrade()?;

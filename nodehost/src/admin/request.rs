@@ -10,6 +10,9 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// How long a command may wait for the cluster, in milliseconds: at most an hour.
 pub(crate) type Timeout = Within<1, 3_600_000>;
 
+/// How long one group's export may take, in milliseconds: at most a week.
+pub(crate) type ExportTimeout = Within<1, 604_800_000>;
+
 /// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
@@ -38,6 +41,12 @@ pub(crate) enum Request {
         timeout_ms: Timeout,
     },
     FinalizeUpgrade {},
+    Backup {
+        dir: String,
+        timeout_ms: Timeout,
+        export_timeout_ms: ExportTimeout,
+        allow_stale: bool,
+    },
 }
 
 /// The member that is to lead.

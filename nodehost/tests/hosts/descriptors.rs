@@ -9,21 +9,26 @@ use tempfile::TempDir;
 
 const LIMIT: u64 = 160;
 
-/// Runs the current test again in a child process, which calls `test`.
 fn with_few_descriptors(test: fn(&TempDir)) {
+    with_descriptors(LIMIT, test);
+}
+
+/// Runs the current test again in a child process with `limit` descriptors, which calls `test`.
+pub(crate) fn with_descriptors(limit: u64, test: fn(&TempDir)) {
     const CHILD: &str = "LONGBOAT_TEST_FEW_DESCRIPTORS";
     if std::env::var_os(CHILD).is_some() {
         return test(&TempDir::new().unwrap());
     }
     let output = Command::new("sh")
-        .args(["-c", &format!("ulimit -n {LIMIT} && exec \"$@\""), "sh"])
+        .args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", std::thread::current().name().unwrap()])
+        .args(["--include-ignored", "--show-output", "--exact", std::thread::current().name().unwrap()])
         .env(CHILD, "1")
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && text.contains("1 passed"), "{text}");
+    print!("{text}");
 }
 
 fn start(host: &NodeHost, groups: u64) -> Vec<Group<List>> {

@@ -421,3 +421,19 @@ fn a_closed_host_has_let_go_of_all_storage() {
         );
     }
 }
+
+#[test]
+fn a_restored_backup_replaces_storage_that_is_ahead_of_it_or_empty() {
+    let mut disks = Disks::start(1, 0);
+    disks.put(0, 1, 0..10);
+    let backup = crate::backup::back_up(disks.hosts[1].as_ref().unwrap());
+    disks.put(0, 1, 10..20);
+    (0..3).for_each(|i| disks.close(i));
+    disks.storages.remove(&(2, 1));
+    for i in 0..3 {
+        let config = crate::cluster::config(&disks.dirs[i], i as u64 + 1);
+        restore_backup(&config, &backup, RestoreOptions::default(), crate::backup::proceed).unwrap();
+        disks.open(i);
+    }
+    (0..3).for_each(|i| assert_eq!(disks.read(i, 1), Vec::from_iter(0..10)));
+}

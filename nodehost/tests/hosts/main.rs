@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod aliases;
+mod backup;
 mod closing;
 mod cluster;
 mod codecs;

@@ -2,7 +2,7 @@
 
 use longboat_raft::{GroupId, Index, sometimes};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// An error while saving, reading, transferring or importing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -86,6 +86,14 @@ impl SnapshotError {
         let lost = longboat_io::is_lost_on_disk(&error);
         sometimes!(lost, "snapshot-lost-on-the-disk");
         if lost { Self::Unreadable(error) } else { Self::Io(error) }
+    }
+
+    /// Adds the file's path to a report of corruption.
+    pub(crate) fn in_file(self, path: &Path) -> Self {
+        match self {
+            Self::Corrupt(what) => Self::Corrupt(format!("{}: {what}", path.display())),
+            other => other,
+        }
     }
 
     pub(crate) fn corrupt(what: impl Into<String>) -> Self {

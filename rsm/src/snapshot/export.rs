@@ -9,7 +9,7 @@ use super::reader::{FileEntry, SnapshotReader};
 use super::store::FILE_NAME;
 use crate::session::SessionTable;
 use crc32c::crc32c;
-use longboat_io::disk::SharedDisk;
+use longboat_io::disk::{NamedDisk, SharedDisk};
 use longboat_raft::{GroupId, Index};
 use std::path::{Path, PathBuf};
 
@@ -59,6 +59,7 @@ pub fn verify_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, Sn
 /// # Errors
 /// Fails if a file is missing or corrupt, or the two do not match.
 pub fn open_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotReader, SnapshotError> {
+    let disk = NamedDisk::wrap(disk);
     let reader = SnapshotReader::new(disk.open_read(&dir.join(FILE_NAME))?)?;
     let file = disk.open_read(&dir.join(METADATA_NAME))?;
     let expected = encode_metadata(&reader)?;

@@ -11,9 +11,10 @@ use super::format::{Content, SnapshotHeader};
 use super::publish::Publication;
 use super::reader::SnapshotReader;
 use super::save::SavedSnapshot;
-use super::store::SnapshotStore;
+use super::store::{FILE_NAME, SnapshotStore};
 use super::writer::SnapshotWriter;
 use crate::machine::MachineKind;
+use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, ReplicaId};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -49,6 +50,11 @@ impl StagedImport {
 }
 
 impl SnapshotStore {
+    /// The file system that exports are written to.
+    pub fn export_disk(&self) -> &SharedDisk {
+        &self.disk
+    }
+
     /// Stages a copy of the export in `dir` for `replica`, with its header modified by `change`.
     ///
     /// # Errors
@@ -82,13 +88,14 @@ impl SnapshotStore {
         index: Index,
         to: &Path,
     ) -> Result<PathBuf, SnapshotError> {
-        let mut reader = self.open(group, replica, index)?;
+        let source = self.snapshot_dir(group, replica, index).join(FILE_NAME);
+        let mut reader = self.open(group, replica, index).map_err(|error| error.in_file(&source))?;
         let header = reader.header().clone();
         if header.content != Content::Full {
             return Err(SnapshotError::Stateless);
         }
         let mut writer = self.begin_export(to, header, replica, Arc::default())?;
-        copy(&mut reader, &mut writer)?;
+        copy(&mut reader, &mut writer).map_err(|error| error.in_file(&source))?;
         writer.finish()?.complete()?;
         Ok(to.join(dir_name(group, index)))
     }

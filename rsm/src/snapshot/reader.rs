@@ -106,7 +106,7 @@ impl SnapshotReader {
     }
 
     /// The checksum of the whole file.
-    pub(crate) fn whole_crc(&self) -> u32 {
+    pub fn whole_crc(&self) -> u32 {
         self.footer.whole_crc
     }
 

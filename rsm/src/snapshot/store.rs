@@ -8,7 +8,7 @@ use super::publish::{Destination, TempDir};
 use super::reader::SnapshotReader;
 use super::writer::SnapshotWriter;
 use longboat_io::disk::SharedDisk;
-use longboat_io::{DiskFile, Throttle};
+use longboat_io::{DiskFile, NamedDisk, Throttle};
 use longboat_raft::{GroupId, Index, ReplicaId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,8 +131,9 @@ impl SnapshotStore {
         self.remove_left_exports(dir, group, replica);
         // The directory may be one that several hosts export to.
         let name = format!("{}-{replica}-{}{TEMP_END}", super::export::dir_name(group, index), self.next_attempt());
-        let (temp, file) = TempDir::make(self, dir.join(name))?;
-        let place = Destination { store: self.clone(), group, replica, index, export: Some(dir.to_owned()) };
+        let store = Self { disk: NamedDisk::wrap(&self.disk), ..self.clone() };
+        let (temp, file) = TempDir::make(&store, dir.join(name))?;
+        let place = Destination { store, group, replica, index, export: Some(dir.to_owned()) };
         SnapshotWriter::new(place, temp, file, header, stop)
     }
 

@@ -7,7 +7,7 @@ use super::publish::{Destination, Publication, TempDir};
 use super::store::SnapshotStore;
 use super::writeback::Writeback;
 use longboat_io::disk::SharedDisk;
-use longboat_io::{DiskFile, Throttle};
+use longboat_io::{DiskFile, NamedDisk, Throttle};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -96,7 +96,7 @@ impl SnapshotWriter {
         disk: &SharedDisk,
         named: &crate::files::NamedFile,
     ) -> Result<(), SnapshotError> {
-        let file = disk.open_read(&named.path)?;
+        let file = NamedDisk::wrap(disk).open_read(&named.path)?;
         let bytes = file.len()?;
         self.begin_file(named.id, bytes, &named.metadata)?;
         let mut buffer = vec![0; COPY_BYTES.min(bytes as usize)];

@@ -1,0 +1,193 @@
+//! `longboat backup`: backs up a running host through its admin socket, and checks backups.
+
+mod bar;
+pub(crate) mod restore;
+
+use crate::text::{self, Out, printable};
+use crate::{Outcome, time_within};
+use bar::Bar;
+use clap::{Args, Subcommand};
+use longboat::{AdminClient, BackupGroup, BackupManifest, BackupVerification, SkipCause};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// How long the host may send nothing. It reports several times per second, except while it checks one large export.
+const SILENCE_MAX: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct Backup {
+    #[command(subcommand)]
+    check: Option<Check>,
+    /// The running host's data directory.
+    #[arg(long, value_name = "DIR", required = true)]
+    data_dir: Option<PathBuf>,
+    /// A new or empty directory, or an interrupted or incomplete backup to resume. The host's process writes it.
+    #[arg(long, value_name = "DIR", required = true)]
+    to: Option<PathBuf>,
+    /// How long each group may take to pass its read barrier, at most 1h.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = time_within(1, 3_600_000))]
+    timeout: Duration,
+    /// How long each group's export may take, at most 7d.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = time_within(1, 604_800_000))]
+    export_timeout: Duration,
+    /// Export groups whose read barrier times out, such as those without a quorum. They may lack acknowledged writes.
+    #[arg(long)]
+    allow_stale: bool,
+    /// Succeed even if groups are skipped because this host has only their witness.
+    #[arg(long)]
+    allow_witnesses: bool,
+    /// Print one line of JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Check {
+    /// Check every byte of a backup; fail if it is unfinished or corrupt.
+    Verify(Target),
+    /// List the groups of a backup from its manifest.
+    Inspect(Target),
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// The backup directory.
+    dir: PathBuf,
+    /// Print one line of JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command and returns whether it fully succeeded.
+pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
+    match &backup.check {
+        None => create(backup),
+        Some(Check::Verify(target)) => verify(target),
+        Some(Check::Inspect(target)) => inspect(target),
+    }
+}
+
+fn create(backup: &Backup) -> Outcome<bool> {
+    let (data_dir, to) = backup.data_dir.as_ref().zip(backup.to.as_ref()).expect("required without a subcommand");
+    // The host has another working directory.
+    let dir = std::path::absolute(to).map_err(|error| format!("invalid path {to:?}: {error}"))?;
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let request = json!({
+        "command": "backup",
+        "dir": dir.to_str().ok_or_else(|| format!("the path {dir:?} is not UTF-8; use another directory"))?,
+        "timeout_ms": millis(backup.timeout),
+        "export_timeout_ms": millis(backup.export_timeout),
+        "allow_stale": backup.allow_stale,
+    });
+    let mut bar = Bar::default();
+    let mut result = AdminClient::new(data_dir).request(&request, SILENCE_MAX, |progress| {
+        // A newer host may report a phase that this build does not know.
+        if let Ok(progress) = serde_json::from_value(progress) {
+            bar.show(progress);
+        }
+    })?;
+    drop(bar);
+    let manifest: BackupManifest = serde_json::from_value(result["manifest"].take())?;
+    let reused = result["groups_reused"].as_u64().unwrap_or(0);
+    let is_fixable = manifest.skipped.iter().any(|group| group.cause != SkipCause::Witness)
+        || (!backup.allow_stale && manifest.groups.iter().any(|group| group.stale));
+    let ok = !is_fixable && (backup.allow_witnesses || manifest.skipped.is_empty());
+    warn_of_gaps(&manifest);
+    Out::with(|out| {
+        if backup.json {
+            let mut fields = fields(&dir, &manifest, ok);
+            fields["groups_reused"] = reused.into();
+            return out.json(&fields);
+        }
+        out.line(summary(&dir, &manifest))?;
+        if reused > 0 {
+            out.line(format_args!("resumed: {reused} groups were kept from an earlier attempt"))?;
+        }
+        Ok(())
+    })?;
+    if is_fixable {
+        eprintln!("longboat: the backup is incomplete; fix the groups above and repeat the command to add them");
+    } else if !ok {
+        eprintln!("longboat: back up the skipped groups on other hosts; --allow-witnesses accepts such a backup");
+    }
+    Ok(ok)
+}
+
+fn verify(Target { dir, json }: &Target) -> Outcome<bool> {
+    let BackupVerification { manifest, corrupt, .. } = longboat::verify_backup(dir, Bar::callback())?;
+    warn_of_gaps(&manifest);
+    corrupt.iter().for_each(|(_, error)| eprintln!("longboat: {}", printable(&error.to_string())));
+    Out::with(|out| {
+        if *json {
+            let mut fields = fields(dir, &manifest, corrupt.is_empty());
+            let rows = corrupt.iter().map(|(group, error)| json!({ "group": group.0, "error": error.to_string() }));
+            fields["corrupt"] = rows.collect();
+            return out.json(&fields);
+        }
+        out.line(summary(dir, &manifest))?;
+        out.line(format_args!("verified: {} intact, {} corrupt", manifest.groups.len() - corrupt.len(), corrupt.len()))
+    })?;
+    Ok(corrupt.is_empty())
+}
+
+fn inspect(Target { dir, json }: &Target) -> Outcome<bool> {
+    let manifest = longboat::inspect_backup(dir)?;
+    Out::with(|out| {
+        if *json {
+            return out.json(&serde_json::to_value(&manifest)?);
+        }
+        out.line(summary(dir, &manifest))?;
+        for BackupGroup { group, epoch, index, stale, bytes, .. } in &manifest.groups {
+            let stale = if *stale { ", stale" } else { "" };
+            out.line(format_args!("  group {group}: index {index}, epoch {epoch}, {bytes} bytes{stale}"))?;
+        }
+        manifest.skipped.iter().try_for_each(|g| out.line(format_args!("  group {}: skipped: {}", g.group, g.reason)))
+    })?;
+    Ok(true)
+}
+
+/// Names each group that the backup lacks, or holds without a read barrier.
+fn warn_of_gaps(manifest: &BackupManifest) {
+    for skipped in &manifest.skipped {
+        eprintln!("warning: group {} is not in the backup: {}", skipped.group, printable(&skipped.reason));
+    }
+    for export in manifest.groups.iter().filter(|export| export.stale) {
+        eprintln!(
+            "warning: group {} was exported without a read barrier and may lack acknowledged writes",
+            export.group
+        );
+    }
+}
+
+fn started(manifest: &BackupManifest) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(manifest.started_unix_s)).to_string()
+}
+
+fn summary(dir: &Path, manifest: &BackupManifest) -> String {
+    let title =
+        format!("{}: backup {:016x} of host {} as of {}", dir.display(), manifest.id, manifest.host, started(manifest));
+    if manifest.finished_unix_s.is_none() {
+        return format!("{title}: unfinished");
+    }
+    let (groups, skipped) = (manifest.groups.len(), manifest.skipped.len());
+    format!("{title}: {groups} groups, {}, {skipped} skipped", text::size(manifest.bytes() as f64))
+}
+
+/// The JSON fields that all commands share.
+fn fields(dir: &Path, manifest: &BackupManifest, ok: bool) -> Value {
+    let stale = manifest.groups.iter().filter(|export| export.stale).map(|export| export.group.0);
+    json!({
+        "dir": dir.to_string_lossy(),
+        "ok": ok,
+        "id": format!("{:016x}", manifest.id),
+        "host": manifest.host.0,
+        "started": started(manifest),
+        "complete": manifest.is_complete(),
+        "groups": manifest.groups.len(),
+        "bytes": manifest.bytes(),
+        "skipped": manifest.skipped,
+        "stale": stale.collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,45 @@
+//! The progress bar of backup, verification and restore. It is drawn on stderr, and only if that is a terminal.
+
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use longboat::{BackupPhase, BackupProgress};
+use std::ops::ControlFlow;
+
+const TEMPLATE: &str = "{prefix:>9} [{wide_bar}] {pos}/{len} groups{msg}, {eta} left";
+
+/// Shows one phase at a time, and clears itself when dropped.
+#[derive(Default)]
+pub(super) struct Bar(Option<(BackupPhase, ProgressBar)>);
+
+impl Bar {
+    /// Returns a progress callback that owns a bar.
+    pub(super) fn callback() -> impl FnMut(BackupProgress) -> ControlFlow<()> {
+        let mut bar = Self::default();
+        move |progress| {
+            bar.show(progress);
+            ControlFlow::Continue(())
+        }
+    }
+
+    pub(super) fn show(&mut self, progress: BackupProgress) {
+        self.0.take_if(|(phase, _)| *phase != progress.phase);
+        let (_, bar) = self.0.get_or_insert_with(|| (progress.phase, new_bar(progress)));
+        bar.set_position(progress.groups_done as u64);
+        bar.set_message(match progress.bytes_done {
+            0 => String::new(),
+            bytes => format!(", {}", HumanBytes(bytes)),
+        });
+    }
+}
+
+fn new_bar(progress: BackupProgress) -> ProgressBar {
+    let label = match progress.phase {
+        BackupPhase::Verify => "verifying",
+        BackupPhase::Barrier => "barrier",
+        BackupPhase::Export => "exporting",
+        BackupPhase::Import => "importing",
+        _ => "working",
+    };
+    let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid").progress_chars("=> ");
+    let bar = ProgressBar::new(progress.groups_total as u64);
+    bar.with_style(style).with_prefix(label).with_finish(ProgressFinish::AndClear)
+}

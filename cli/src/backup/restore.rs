@@ -1,0 +1,102 @@
+//! `longboat restore`: restores a backup into the data directory of a new or stopped host.
+
+use super::bar::Bar;
+use crate::text::Out;
+use crate::{Host, Outcome, members};
+use clap::Args;
+use longboat::{BackupError, GroupEpoch, GroupId, HostId, InitialMembers, RestoreOptions, RestorePlacement};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+type HostMap = BTreeMap<HostId, Option<HostId>>;
+
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    host: Host,
+    /// The backup directory.
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+    /// The new ID of every old host, or `none` to drop its members [default: the same IDs]
+    #[arg(long, value_name = "OLD=NEW,..", value_parser = parse_hosts, conflicts_with = "members")]
+    hosts: Option<HostMap>,
+    /// Give every group these members instead. A replica that moves to another host needs a new ID.
+    #[arg(long, value_name = "ID=HOST[:witness|:non-voting],..", value_parser = members::parse)]
+    members: Option<InitialMembers>,
+    /// New epoch, the same on every host. Increase it to restore over an earlier restore [default: each group's epoch + 1]
+    #[arg(long)]
+    epoch: Option<u64>,
+    /// Restore only these groups.
+    #[arg(long, value_name = "ID,..", value_delimiter = ',')]
+    groups: Option<Vec<u64>>,
+    /// Restore a backup that lacks some groups of its host.
+    #[arg(long)]
+    allow_partial: bool,
+    /// Print one line of JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(restore: Restore) -> Outcome<()> {
+    let Restore { host, from, hosts, members, epoch, groups, allow_partial, json } = restore;
+    let mut options = RestoreOptions::default();
+    options.placement =
+        hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).unwrap_or_default();
+    options.epoch = epoch.map(GroupEpoch);
+    options.groups = groups.map(|groups| groups.into_iter().map(GroupId).collect());
+    options.allow_partial = allow_partial;
+    let report =
+        longboat::restore_backup(&host.config(), &from, options, Bar::callback()).map_err(|error| match error {
+            BackupError::Partial(_) => format!("{error} (--allow-partial)"),
+            BackupError::NothingToRestore(_) | BackupError::HostMap(_) => format!("{error} (--hosts OLD=NEW,..)"),
+            _ => error.to_string(),
+        })?;
+    super::warn_of_gaps(&report.manifest);
+    let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());
+    Out::with(|out| {
+        if json {
+            let mut fields = super::fields(&from, &report.manifest, true);
+            fields["restored"] = report.restored.iter().map(crate::show::imported_fields).collect();
+            fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
+            return out.json(&fields);
+        }
+        out.line(super::summary(&from, &report.manifest))?;
+        out.line(format_args!("restored {restored} groups to {} as host {}", host.data_dir.display(), host.host_id))?;
+        if earlier > 0 {
+            out.line(format_args!("{earlier} of them had already been restored and were left as they are"))?;
+        }
+        if !report.elsewhere.is_empty() {
+            out.line(format_args!("{} other groups have no member on this host", report.elsewhere.len()))?;
+        }
+        Ok(())
+    })
+}
+
+/// Reads `OLD=NEW,..`, where `NEW` may be `none`.
+fn parse_hosts(text: &str) -> Result<HostMap, String> {
+    let mut map = HostMap::new();
+    for pair in text.split(',') {
+        let invalid = || format!("'{pair}' is not OLD=NEW or OLD=none with nonzero host IDs");
+        let id = |text: &str| text.trim().parse().ok().filter(|id| *id > 0).map(HostId).ok_or_else(invalid);
+        let (old, new) = pair.split_once('=').ok_or_else(invalid)?;
+        let (old, new) = (id(old)?, if new.trim() == "none" { None } else { Some(id(new)?) });
+        if map.insert(old, new).is_some() {
+            return Err(format!("host {old} is listed twice"));
+        }
+    }
+    Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_maps_are_parsed_and_mistakes_are_named() {
+        assert_eq!(parse_hosts("1=4, 2=none"), Ok([(HostId(1), Some(HostId(4))), (HostId(2), None)].into()));
+        for invalid in ["", "1", "1=", "0=1", "1=0", "none=1", "1=2,,3=4"] {
+            assert!(parse_hosts(invalid).is_err_and(|error| error.contains("is not OLD=NEW")), "{invalid}");
+        }
+        assert_eq!(parse_hosts("1=4,1=5"), Err("host 1 is listed twice".to_owned()));
+    }
+}

@@ -1,0 +1,96 @@
+//! `longboat backup` against a running host, `backup verify` and `restore`.
+
+use crate::{PATIENCE, Sum, host, longboat, made, names, said, start};
+use longboat::*;
+use serde_json::{Value, json};
+use std::process::{Command, Output};
+use tempfile::TempDir;
+
+/// Runs a command line in `dir`.
+fn run_in(dir: &TempDir, line: &str) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_longboat")).current_dir(dir).args(line.split(' ')).output().unwrap()
+}
+
+#[track_caller]
+fn expect(output: &Output, success: bool, text: &str) {
+    assert!(output.status.success() == success && said(output).contains(text), "{}", said(output));
+}
+
+fn json_of(output: &Output) -> Value {
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(output)))
+}
+
+/// Host 1 in `dir/data`, with its admin socket and a sum of 42 in group 3.
+fn serving(dir: &TempDir) -> NodeHost {
+    let mut options = HostOptions::default();
+    options.admin.enabled = true;
+    let config = NodeHostConfig { data_dir: dir.path().join("data"), host_id: HostId(1), ..Default::default() };
+    let host = NodeHost::builder(config).options(options).open().unwrap();
+    let group = start(&host, ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]), 1);
+    assert_eq!(group.propose(42, PATIENCE).unwrap().wait(), Ok(42));
+    host
+}
+
+#[test]
+fn a_running_host_is_backed_up_verified_and_restored_under_another_id() {
+    let dir = TempDir::new().unwrap();
+    expect(&run_in(&dir, "backup --data-dir data --to copy"), false, "no host listens");
+    let _source = serving(&dir);
+    expect(&run_in(&dir, "backup --data-dir data --to copy --timeout 2h"), false, "from 1ms to 1h");
+    let created = json_of(&run_in(&dir, "backup --data-dir data --to copy --json"));
+    assert_eq!((&created["ok"], &created["complete"], &created["groups"]), (&json!(true), &json!(true), &json!(1)));
+    expect(&run_in(&dir, "backup --data-dir data --to copy"), false, "already holds a finished backup");
+    expect(&run_in(&dir, "backup verify copy"), true, "1 intact, 0 corrupt");
+    expect(&run_in(&dir, "backup inspect copy"), true, "group 3: index");
+
+    expect(&run_in(&dir, "restore --from copy --data-dir new --host-id 5"), false, "--hosts");
+    assert_eq!(names(dir.path()), 2);
+    let restore = "restore --from copy --data-dir new --host-id 5 --hosts 1=5";
+    let restored = json_of(&run_in(&dir, &format!("{restore} --json")));
+    assert_eq!((&restored["id"], &restored["restored"][0]["replica"]), (&created["id"], &json!(5)));
+    expect(&run_in(&dir, restore), true, "already been restored");
+    let new = host(&dir.path().join("new"), 5);
+    assert_eq!(start(&new, ReplicaStart::Restart, 5).read((), PATIENCE).unwrap().wait(), Ok(42));
+
+    let copy = dir.path().join("copy");
+    std::fs::remove_file(inspect_backup(&copy).unwrap().groups[0].export_dir(&copy).join("snapshot.meta")).unwrap();
+    expect(&run_in(&dir, "backup verify copy"), false, "snapshot.meta");
+    assert_eq!(json_of(&run_in(&dir, "backup verify copy --json"))["corrupt"][0]["group"], 3);
+}
+
+#[test]
+fn skipped_groups_fail_the_backup_and_the_restore_unless_they_are_allowed() {
+    let dir = TempDir::new().unwrap();
+    let source = serving(&dir);
+    let config = |group| GroupConfig { group: GroupId(group), replica: ReplicaId(1), ..Default::default() };
+    let others = ReplicaStart::bootstrap([(ReplicaId(2), HostId(2))]);
+    source.start_witness(others.clone().and_witness(ReplicaId(1), HostId(1)), config(4)).unwrap();
+    expect(&run_in(&dir, "backup --data-dir data --to a"), false, "group 4 is not in the backup");
+    expect(&run_in(&dir, "backup --data-dir data --to b --allow-witnesses"), true, "group 4 is not in the backup");
+    expect(&run_in(&dir, "restore --from b --data-dir new --host-id 1"), false, "--allow-partial");
+    expect(&run_in(&dir, "restore --from b --data-dir new --host-id 1 --allow-partial"), true, "restored 1 groups");
+
+    source.start_replica(others.and_voter(ReplicaId(1), HostId(1)), config(5), || Sum(0)).unwrap();
+    let output = run_in(&dir, "backup --data-dir data --to c --allow-witnesses --timeout 1s --json");
+    expect(&output, false, "the backup is incomplete");
+    assert_eq!(json_of(&output)["skipped"].as_array().unwrap().last().unwrap()["group"], 5);
+}
+
+#[test]
+fn an_offline_export_warns_when_the_log_goes_past_the_snapshot() {
+    let (data, to) = (made(), TempDir::new().unwrap());
+    let (data_dir, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());
+    let export =
+        || longboat(&["export", "--data-dir", data_dir, "--host-id", "1", "--group", "3", "--to", to, "--json"]);
+    let output = export();
+    expect(&output, true, "warning: the export ends at index");
+    assert_eq!(json_of(&output)["last_index"], json_of(&output)["index"].as_u64().unwrap() + 1);
+
+    let host = host(data.path(), 1);
+    let group = start(&host, ReplicaStart::Restart, 1);
+    group.propose(1, PATIENCE).unwrap().wait().unwrap();
+    group.request_snapshot(SnapshotOptions::default(), PATIENCE).unwrap().wait().unwrap();
+    host.close(PATIENCE).unwrap();
+    let output = export();
+    assert!(output.status.success() && output.stderr.is_empty(), "{}", said(&output));
+}

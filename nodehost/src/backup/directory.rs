@@ -1,0 +1,203 @@
+//! The files of a backup: `manifest`, and exports in `groups/` or, if they had no read barrier, in `stale/`.
+//!
+//! Invariant: an export gets its final name only when it is whole, and its parent says whether it had a barrier. So the
+//! directory listing is the progress record of an interrupted backup.
+
+use super::manifest::check_size;
+use super::{BackupError, BackupGroup, BackupManifest};
+use longboat_io::{DiskLock, NamedDisk, SharedDisk};
+use longboat_raft::{GroupId, Index};
+use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_path, open_export};
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+const MANIFEST: &str = "manifest";
+const MANIFEST_NEXT: &str = "manifest.tmp";
+/// Names that a directory without a manifest may hold, besides hidden ones.
+const LEFTOVERS: [&str; 3] = ["LOCK", MANIFEST_NEXT, "lost+found"];
+
+/// The name of an export within a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ExportName {
+    pub(super) group: GroupId,
+    pub(super) index: Index,
+    pub(super) stale: bool,
+}
+
+impl BackupGroup {
+    pub(super) fn name(&self) -> ExportName {
+        ExportName { group: self.group, index: self.index, stale: self.stale }
+    }
+
+    /// Returns the directory of this group's export, within the backup in `backup_dir`.
+    pub fn export_dir(&self, backup_dir: &Path) -> PathBuf {
+        export_path(&parent_of_exports(backup_dir, self.stale), self.group, self.index)
+    }
+}
+
+fn parent_of_exports(backup_dir: &Path, stale: bool) -> PathBuf {
+    backup_dir.join(if stale { "stale" } else { "groups" })
+}
+
+/// A backup directory.
+pub(super) struct BackupDir {
+    disk: SharedDisk,
+    path: PathBuf,
+}
+
+impl BackupDir {
+    pub(super) fn new(disk: &SharedDisk, path: &Path) -> Self {
+        Self { disk: NamedDisk::wrap(disk), path: path.to_owned() }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn exports(&self, stale: bool) -> PathBuf {
+        parent_of_exports(&self.path, stale)
+    }
+
+    pub(super) fn export(&self, name: ExportName) -> PathBuf {
+        export_path(&self.exports(name.stale), name.group, name.index)
+    }
+
+    /// Creates the directory if necessary, and locks it for writing. Leaves a foreign directory untouched.
+    pub(super) fn lock(&self) -> Result<Box<dyn DiskLock>, BackupError> {
+        let parent = self.path.parent().unwrap_or(&self.path);
+        if !self.disk.exists(parent)? {
+            return Err(BackupError::NoParent(parent.to_owned()));
+        }
+        self.disk.create_dir_all(&self.path)?;
+        if !self.has_manifest()? {
+            let is_foreign = |name: &str| !name.starts_with('.') && !LEFTOVERS.contains(&name);
+            if self.disk.list(&self.path)?.iter().any(|name| is_foreign(&name.to_string_lossy())) {
+                return Err(BackupError::NotEmpty(self.path.clone()));
+            }
+            self.disk.sync_dir(parent)?;
+        }
+        self.disk.lock_dir(&self.path).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => BackupError::InUse(self.path.clone()),
+            _ => error.into(),
+        })
+    }
+
+    pub(super) fn has_manifest(&self) -> io::Result<bool> {
+        self.disk.exists(&self.path.join(MANIFEST))
+    }
+
+    pub(super) fn read_manifest(&self) -> Result<BackupManifest, BackupError> {
+        let file = self.disk.open_read(&self.path.join(MANIFEST))?;
+        let length = file.len()?;
+        check_size(length).map_err(|reason| self.invalid(reason))?;
+        let mut bytes = vec![0; length as usize];
+        file.read_exact_at(&mut bytes, 0)?;
+        BackupManifest::decode(&bytes).map_err(|reason| self.invalid(reason))
+    }
+
+    pub(super) fn read_finished_manifest(&self) -> Result<BackupManifest, BackupError> {
+        let manifest = self.read_manifest()?;
+        manifest.finished_unix_s.map(|_| manifest).ok_or_else(|| BackupError::Unfinished(self.path.clone()))
+    }
+
+    /// Replaces the manifest atomically and durably.
+    pub(super) fn write_manifest(&self, manifest: &BackupManifest) -> Result<(), BackupError> {
+        let bytes = manifest.encode().map_err(|reason| self.invalid(reason))?;
+        let next = self.path.join(MANIFEST_NEXT);
+        if self.disk.exists(&next)? {
+            self.disk.remove_file(&next)?;
+        }
+        let mut file = self.disk.create(&next)?;
+        file.write_all_at(&bytes, 0)?;
+        file.sync_data()?;
+        self.disk.rename(&next, &self.path.join(MANIFEST))?;
+        Ok(self.disk.sync_dir(&self.path)?)
+    }
+
+    fn invalid(&self, reason: String) -> BackupError {
+        BackupError::Manifest { path: self.path.join(MANIFEST), reason }
+    }
+
+    /// Creates the parents of the exports, and makes the names in them durable: a crashed process may not have.
+    pub(super) fn sync_exports(&self) -> io::Result<()> {
+        // First, so that a power loss cannot keep these directories and lose the manifest that claims them.
+        self.disk.sync_dir(&self.path)?;
+        for dir in [self.exports(false), self.exports(true)] {
+            self.disk.create_dir_all(&dir)?;
+            self.disk.sync_dir(&dir)?;
+        }
+        self.disk.sync_dir(&self.path)
+    }
+
+    /// Lists the exports that have their final names.
+    pub(super) fn list_exports(&self) -> io::Result<Vec<ExportName>> {
+        let mut found = Vec::new();
+        for stale in [false, true] {
+            found.extend(self.disk.list(&self.exports(stale))?.iter().filter_map(|name| {
+                let (group, index) = name.to_str()?.strip_prefix("snapshot-")?.split_once('-')?;
+                Some(ExportName { group: GroupId(group.parse().ok()?), index: Index(index.parse().ok()?), stale })
+            }));
+        }
+        Ok(found)
+    }
+
+    pub(super) fn remove_export(&self, name: ExportName) -> io::Result<()> {
+        self.disk.remove_dir_all(&self.export(name))
+    }
+
+    /// Removes partial exports, and those that `manifest` does not list.
+    pub(super) fn remove_unlisted(&self, manifest: &BackupManifest) -> io::Result<()> {
+        let listed: BTreeSet<_> = manifest.groups.iter().map(|group| self.export(group.name())).collect();
+        for dir in [self.exports(false), self.exports(true)] {
+            for name in self.disk.list(&dir)? {
+                if name.to_string_lossy().starts_with("snapshot-") && !listed.contains(&dir.join(&name)) {
+                    self.disk.remove_dir_all(&dir.join(name))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies every byte of an export, and returns its manifest entry.
+    pub(super) fn describe(&self, name: ExportName) -> Result<BackupGroup, SnapshotError> {
+        let (mut reader, entry) = self.open_named(name)?;
+        reader.drain()?;
+        Ok(entry)
+    }
+
+    /// Opens an export, and checks by its header and footer that it is the one in the manifest.
+    pub(super) fn open(&self, listed: &BackupGroup) -> Result<SnapshotReader, BackupError> {
+        match self.open_named(listed.name()) {
+            Ok((reader, found)) if found == *listed => Ok(reader),
+            Ok(_) => Err(SnapshotError::Corrupt("it is not the export that the manifest lists".to_owned())),
+            Err(error) => Err(error),
+        }
+        .map_err(|source| self.unusable(listed.name(), source))
+    }
+
+    /// Verifies every byte of an export against the manifest.
+    pub(super) fn verify(&self, listed: &BackupGroup) -> Result<(), BackupError> {
+        self.open(listed)?.drain().map_err(|source| self.unusable(listed.name(), source))
+    }
+
+    pub(super) fn unusable(&self, name: ExportName, source: SnapshotError) -> BackupError {
+        BackupError::Export { group: name.group, dir: self.export(name), source }
+    }
+
+    fn open_named(&self, name: ExportName) -> Result<(SnapshotReader, BackupGroup), SnapshotError> {
+        let ExportName { group, index, stale } = name;
+        let reader = open_export(&self.disk, &self.export(name))?;
+        let header = reader.header();
+        let (found_group, found_index, epoch) = (header.group, header.meta.pos.index, header.epoch);
+        if (found_group, found_index) != (group, index) {
+            return Err(SnapshotError::Mismatch { group, index, found_group, found_index });
+        }
+        if header.content != Content::Full {
+            return Err(SnapshotError::Stateless);
+        }
+        let entry =
+            BackupGroup { group, epoch, index, stale, bytes: reader.file_bytes(), checksum: reader.whole_crc() };
+        Ok((reader, entry))
+    }
+}

@@ -1,0 +1,211 @@
+//! The manifest and its encoding: a line with the version and checksum, then JSON. See `docs/backup.md`.
+//!
+//! The fuzz target includes this file, so it depends on no other module of the crate.
+
+use longboat_raft::crc::crc32c;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, StoreId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+const MAGIC: &str = "longboat-backup";
+const VERSION: u32 = 1;
+/// The maximum size of the file: about two million groups.
+pub(crate) const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+/// The maximum length of the reason for a skipped group, and of a quoted parser message.
+const REASON_CHARS_MAX: usize = 1024;
+/// The end of the year 9999, the last time that RFC 3339 can express.
+const UNIX_S_MAX: u64 = 253_402_300_799;
+
+/// The contents of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupManifest {
+    /// The backup's random ID. Only hosts restored from the same backup form a group together.
+    #[serde(with = "hex")]
+    pub id: u64,
+    /// The host that was backed up.
+    #[serde(with = "host")]
+    pub host: HostId,
+    /// That host's store ID.
+    #[serde(with = "store")]
+    pub store: StoreId,
+    /// When the first attempt began, in seconds since 1970. Every group that is not stale holds all writes that were
+    /// acknowledged before then.
+    pub started_unix_s: u64,
+    /// When the last attempt finished, or `None` if none has. An unfinished backup cannot be restored.
+    pub finished_unix_s: Option<u64>,
+    /// The groups in the backup, sorted by ID.
+    pub groups: Vec<BackupGroup>,
+    /// The host's other groups, sorted by ID.
+    pub skipped: Vec<SkippedGroup>,
+}
+
+/// A group in a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupGroup {
+    /// The group's ID.
+    #[serde(with = "group")]
+    pub group: GroupId,
+    /// The group's epoch when it was exported.
+    #[serde(with = "epoch")]
+    pub epoch: GroupEpoch,
+    /// The last log index that the export covers.
+    #[serde(with = "index")]
+    pub index: Index,
+    /// Whether the group was exported without a read barrier, and so may lack acknowledged writes.
+    pub stale: bool,
+    /// The size of the snapshot file.
+    pub bytes: u64,
+    /// The checksum in the snapshot file's footer, which covers the whole file.
+    pub checksum: u32,
+}
+
+/// A group that is on the host but not in the backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SkippedGroup {
+    /// The group's ID.
+    #[serde(with = "group")]
+    pub group: GroupId,
+    /// The kind of problem.
+    pub cause: SkipCause,
+    /// A description of the problem, without control characters.
+    pub reason: String,
+}
+
+/// Why a group is not in a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SkipCause {
+    /// The local replica is a witness, which has no state.
+    Witness,
+    /// No quorum confirmed the read barrier in time.
+    NoQuorum,
+    /// The local replica did not catch up with the read barrier in time.
+    Lagging,
+    /// The local replica is not running.
+    Stopped,
+    /// The local replica has failed or is quarantined.
+    Failed,
+    /// The export could not be written or read back.
+    ExportFailed,
+}
+
+impl SkippedGroup {
+    pub(crate) fn new(group: GroupId, cause: SkipCause, reason: impl std::fmt::Display) -> Self {
+        Self { group, cause, reason: printable(&reason.to_string()) }
+    }
+}
+
+impl BackupManifest {
+    /// Returns whether the backup is finished and holds every group of the host, each with a read barrier.
+    pub fn is_complete(&self) -> bool {
+        self.is_final() && self.skipped.is_empty()
+    }
+
+    /// Returns the total size of the snapshot files.
+    pub fn bytes(&self) -> u64 {
+        self.groups.iter().fold(0, |sum, group| sum.saturating_add(group.bytes))
+    }
+
+    /// Whether another attempt could add nothing.
+    pub(crate) fn is_final(&self) -> bool {
+        self.finished_unix_s.is_some()
+            && self.groups.iter().all(|group| !group.stale)
+            && self.skipped.iter().all(|group| group.cause == SkipCause::Witness)
+    }
+
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
+        self.validate()?;
+        let body = serde_json::to_string(self).expect("plain data with string keys") + "\n";
+        let bytes = format!("{MAGIC} {VERSION} {:08x}\n{body}", crc32c(0, body.as_bytes())).into_bytes();
+        check_size(bytes.len() as u64)?;
+        Ok(bytes)
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        check_size(bytes.len() as u64)?;
+        let foreign = || "not a Longboat backup manifest".to_owned();
+        let end = bytes.iter().take(64).position(|byte| *byte == b'\n').ok_or_else(foreign)?;
+        let (line, body) = (str::from_utf8(&bytes[..end]).map_err(|_| foreign())?, &bytes[end + 1..]);
+        let mut words = line.splitn(3, ' ');
+        let (Some(MAGIC), Some(Ok(version))) = (words.next(), words.next().map(str::parse::<u32>)) else {
+            return Err(foreign());
+        };
+        if version != VERSION {
+            return Err(format!(
+                "unsupported version {version} (this build reads {VERSION}); use a compatible release"
+            ));
+        }
+        if words.next() != Some(format!("{:08x}", crc32c(0, body)).as_str()) {
+            return Err("checksum mismatch; the file is corrupt or truncated".to_owned());
+        }
+        let manifest: Self = serde_json::from_slice(body).map_err(|error| printable(&error.to_string()))?;
+        manifest.validate()?;
+        Ok(manifest)
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        if self.started_unix_s.max(self.finished_unix_s.unwrap_or(0)) > UNIX_S_MAX {
+            return Err("a time is after the year 9999".to_owned());
+        }
+        if !self.groups.is_sorted_by_key(|g| g.group) || !self.skipped.is_sorted_by_key(|g| g.group) {
+            return Err("the groups are not sorted".to_owned());
+        }
+        let mut seen = BTreeSet::new();
+        let mut all = self.groups.iter().map(|g| g.group).chain(self.skipped.iter().map(|g| g.group));
+        if let Some(group) = all.find(|group| !seen.insert(*group)) {
+            return Err(format!("group {group} is listed twice"));
+        }
+        match self.skipped.iter().find(|g| g.reason != printable(&g.reason)) {
+            Some(g) => Err(format!("the reason of group {} is too long or has control characters", g.group)),
+            None => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn check_size(bytes: u64) -> Result<(), String> {
+    if bytes > MANIFEST_BYTES_MAX {
+        return Err(format!("its size of {bytes} bytes exceeds the limit of {MANIFEST_BYTES_MAX}"));
+    }
+    Ok(())
+}
+
+fn printable(text: &str) -> String {
+    text.chars().take(REASON_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// Defines a `#[serde(with)]` module that stores a `$type` as a `$stored`.
+macro_rules! stored_as {
+    ($module:ident, $type:ident) => {
+        stored_as!($module, $type, u64, |id: &$type| id.0, |number| Ok::<_, &str>($type(number)));
+    };
+    ($module:ident, $type:ty, $stored:ty, $encode:expr, $decode:expr) => {
+        mod $module {
+            use super::*;
+
+            pub(super) fn serialize<S: serde::Serializer>(value: &$type, s: S) -> Result<S::Ok, S::Error> {
+                $encode(value).serialize(s)
+            }
+
+            pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(d: D) -> Result<$type, D::Error> {
+                $decode(<$stored>::deserialize(d)?).map_err(serde::de::Error::custom)
+            }
+        }
+    };
+}
+
+stored_as!(host, HostId);
+stored_as!(group, GroupId);
+stored_as!(epoch, GroupEpoch);
+stored_as!(index, Index);
+// Strings, because many JSON tools round large numbers.
+stored_as!(hex, u64, String, |id: &u64| format!("{id:016x}"), |text: String| u64::from_str_radix(&text, 16));
+stored_as!(store, StoreId, String, |id: &StoreId| format!("{:032x}", id.0), |text: String| {
+    u128::from_str_radix(&text, 16).map(StoreId)
+});

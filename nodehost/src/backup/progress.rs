@@ -1,0 +1,66 @@
+//! Progress reports, and cancellation through their callback.
+
+use super::BackupError;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+/// The longest wait for a replica between two reports, and so the delay of a cancellation.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
+/// A phase of a backup, verification or restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum BackupPhase {
+    /// Checking existing exports.
+    Verify,
+    /// Waiting until the local replicas have applied every acknowledged write.
+    Barrier,
+    /// Writing exports and reading them back.
+    Export,
+    /// Importing exports into the data directory.
+    Import,
+}
+
+/// The progress of the current phase of a backup, verification or restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BackupProgress {
+    /// The phase. A phase without groups is not reported.
+    pub phase: BackupPhase,
+    /// The number of groups that have passed through this phase, successfully or not.
+    pub groups_done: usize,
+    /// The number of groups in this phase.
+    pub groups_total: usize,
+    /// The size of the finished groups' snapshot files.
+    pub bytes_done: u64,
+}
+
+/// Counts progress and calls the user's callback. Every method fails if the callback cancels.
+pub(super) struct Reporter<'a> {
+    callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
+    progress: BackupProgress,
+}
+
+impl<'a> Reporter<'a> {
+    pub(super) fn new(callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>) -> Self {
+        let progress = BackupProgress { phase: BackupPhase::Verify, groups_done: 0, groups_total: 0, bytes_done: 0 };
+        Self { callback, progress }
+    }
+
+    pub(super) fn begin(&mut self, phase: BackupPhase, groups_total: usize) -> Result<(), BackupError> {
+        self.progress = BackupProgress { phase, groups_done: 0, groups_total, bytes_done: 0 };
+        if groups_total == 0 { Ok(()) } else { self.tick() }
+    }
+
+    pub(super) fn group_done(&mut self, bytes: u64) -> Result<(), BackupError> {
+        self.progress.groups_done += 1;
+        self.progress.bytes_done = self.progress.bytes_done.saturating_add(bytes);
+        self.tick()
+    }
+
+    pub(super) fn tick(&mut self) -> Result<(), BackupError> {
+        if (self.callback)(self.progress).is_break() { Err(BackupError::Cancelled) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,55 @@
+//! The manifest's format.
+
+use longboat::*;
+use tempfile::TempDir;
+
+const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-1");
+
+fn decode(bytes: &[u8]) -> Result<BackupManifest, String> {
+    let dir = TempDir::new().unwrap();
+    std::fs::write(dir.path().join("manifest"), bytes).unwrap();
+    inspect_backup(&dir).map_err(|error| error.to_string()).inspect_err(|error| super::assert_names(error, &dir))
+}
+
+#[test]
+fn the_version_1_manifest_is_read() {
+    let manifest = decode(FIXTURE).expect("valid");
+    assert_eq!((manifest.id, manifest.host, manifest.bytes()), (0x5f0c_9d2e_41b7_a386, HostId(1), 4308));
+    let groups: Vec<_> = manifest.groups.iter().map(|g| (g.group.0, g.epoch.0, g.index.0, g.stale)).collect();
+    assert_eq!(groups, [(1, 1, 416, false), (2, 3, 17, true)]);
+    assert_eq!((manifest.skipped[0].group, manifest.skipped[0].cause), (GroupId(3), SkipCause::Witness));
+}
+
+#[test]
+fn a_changed_or_truncated_manifest_is_rejected() {
+    for at in 0..FIXTURE.len() {
+        let mut flipped = FIXTURE.to_vec();
+        flipped[at] ^= 1 << (at % 8);
+        assert!(decode(&flipped).is_err() && decode(&FIXTURE[..at]).is_err(), "{at}");
+    }
+}
+
+#[test]
+fn an_invalid_manifest_with_a_valid_checksum_is_rejected() {
+    let (_, body) = str::from_utf8(FIXTURE).expect("UTF-8").split_once('\n').expect("two lines");
+    for (version, from, to, expected) in [
+        (2, "", "", "unsupported version 2"),
+        (1, "\"group\":3", "\"group\":2", "group 2 is listed twice"),
+        (1, "\"group\":1", "\"group\":9", "not sorted"),
+        (1, "a witness", "\\u001b[2J", "control characters"),
+        (1, "\"host\"", "\"\\u001b\"", "unknown field"),
+        (1, "\"started_unix_s\":", "\"started_unix_s\":999", "after the year 9999"),
+    ] {
+        let body = body.replacen(from, to, 1);
+        let file = format!("longboat-backup {version} {:08x}\n{body}", longboat_raft::crc::crc32c(0, body.as_bytes()));
+        let error = decode(file.as_bytes()).expect_err(expected);
+        assert!(error.contains(expected) && !error.contains(char::is_control), "{error:?}");
+    }
+}
+
+#[test]
+fn an_oversized_manifest_is_rejected() {
+    let dir = TempDir::new().unwrap();
+    std::fs::File::create(dir.path().join("manifest")).unwrap().set_len((256 << 20) + 1).unwrap();
+    assert!(inspect_backup(&dir).unwrap_err().to_string().contains("exceeds the limit"));
+}
