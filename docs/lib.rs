@@ -18,6 +18,8 @@ mod pages {
     struct Codecs;
     #[doc = include_str!("own-transport.md")]
     struct OwnTransport;
+    #[doc = include_str!("testing-your-machine.md")]
+    struct TestingYourMachine;
     #[doc = include_str!("sessions.md")]
     struct Sessions;
     #[doc = include_str!("snapshots.md")]

@@ -69,6 +69,7 @@
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
+//! | Testing your state machine | the `testing` module (feature `testing`) |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
@@ -103,6 +104,8 @@ mod replica;
 mod retrying;
 mod session;
 mod store_reader;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use admin::{AdminClient, AdminError};
 pub use backup::{

@@ -45,6 +45,7 @@ mod stalls;
 mod status;
 mod stopping;
 mod stores;
+mod testing;
 mod tls;
 mod trap;
 mod upgrades;

@@ -18,7 +18,8 @@ use std::cell::Cell;
 /// An iterator over a batch of committed commands and their log indexes, in log order.
 ///
 /// Passed to `apply_batch`. It yields at least one command and must be consumed completely. It ends early when the
-/// group has used its time slice; the remaining commands come in later batches.
+/// group has used its time slice; the remaining commands come in later batches. To build one in a test, use
+/// `longboat::testing::CommandBatch`.
 #[derive(Debug)]
 pub struct Commands<'a, C> {
     run: &'a Run,
@@ -37,6 +38,12 @@ pub struct Commands<'a, C> {
 impl<'a, C: Codec> Commands<'a, C> {
     fn new(run: &'a Run, entries: Option<Entries<'a>>, slice: TimeSlice<'a>) -> Self {
         Self { run, entries, ahead: None, session: None, error: None, slice, given: 0, last: run.first().prev() }
+    }
+
+    /// Returns all commands of a run without sessions. Used by `longboat::testing::CommandBatch`.
+    #[doc(hidden)]
+    pub fn of_run(run: &'a Run) -> Self {
+        Self::new(run, Some(run.entries()), TimeSlice::UNLIMITED)
     }
 
     /// Creates a single-entry batch.

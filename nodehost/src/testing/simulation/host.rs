@@ -1,0 +1,155 @@
+//! One process of a simulated host: the production engine on a simulated disk, run in rounds by the caller.
+
+use crate::testing::Storage;
+use crate::{GroupConfig, NodeHostConfig};
+use longboat_engine::{
+    GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, Start, StartSpec, Worker,
+};
+use longboat_io::{Clock, Job, JobState, RealDisk, Spawner};
+use longboat_logdb::{KeyValue, SharedLog, SharedLogConfig};
+use longboat_raft::{Membership, Rng, Time};
+use longboat_rsm::DynMachine;
+use longboat_rsm::snapshot::SnapshotStore;
+use longboat_transport::{InProcessHub, InProcessTransport, Transport};
+use parking_lot::Mutex;
+use std::any::TypeId;
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The work of one step of a background job, in bytes.
+const JOB_STEP_BYTES: usize = 256 << 10;
+/// The chance that a worker runs in a round, in thousandths. Skipped rounds vary the batches.
+const WORKER_PERMILLE: u32 = 800;
+
+/// The time of all hosts, which only the simulation advances.
+#[derive(Debug)]
+pub(super) struct SimClock(AtomicU64);
+
+impl SimClock {
+    /// Starts one second above zero, as the real clock does.
+    pub(super) fn new() -> Self {
+        Self(AtomicU64::new(1_000_000_000))
+    }
+
+    pub(super) fn advance(&self, millis: u64) {
+        self.0.fetch_add(millis * 1_000_000, Ordering::Relaxed);
+    }
+}
+
+impl Clock for SimClock {
+    fn now(&self) -> Time {
+        Time(self.0.load(Ordering::Relaxed))
+    }
+}
+
+#[derive(Default)]
+struct Jobs(Mutex<Vec<Box<dyn Job>>>);
+
+impl Jobs {
+    fn take(&self) -> Vec<Box<dyn Job>> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
+
+impl Spawner for Jobs {
+    fn spawn(&self, job: Box<dyn Job>) {
+        self.0.lock().push(job);
+    }
+}
+
+pub(super) struct SimHost {
+    host: Host<SharedLog>,
+    jobs: Arc<Jobs>,
+    transport: Arc<InProcessTransport>,
+}
+
+impl SimHost {
+    pub(super) fn open(
+        storage: &Storage,
+        hub: &InProcessHub,
+        clock: &Arc<SimClock>,
+        seed: u64,
+    ) -> Result<Self, Box<dyn Error>> {
+        let config = NodeHostConfig {
+            data_dir: "/data".into(),
+            host_id: storage.host(),
+            step_workers: 1,
+            apply_workers: 1,
+            journal_segment_bytes: 1 << 20,
+            payload_bytes_max: 256 << 10,
+            disk_reserve_bytes: 0,
+            ..NodeHostConfig::default()
+        };
+        let disk = storage.disk().process();
+        let log_config = SharedLogConfig { key_value: KeyValue::Memory, seed: Some(seed), ..config.log() };
+        let log = SharedLog::open(Arc::clone(&disk), log_config)?;
+        let file = PeerFile::new(Arc::clone(&disk), &config.data_dir);
+        let openings = Incarnations::begin(file.clone(), log.store, clock.now().0, log.place)?;
+        let stores = PeerStores::open(file)?;
+        // A snapshot's external files must be on the file system that the state machine uses.
+        let snapshots = match storage.real_root() {
+            Some(root) => SnapshotStore::new(Arc::new(RealDisk), root.join("snapshots")),
+            None => SnapshotStore::new(disk, config.data_dir.join("snapshots")),
+        };
+        let engine = config.engine(seed, openings.incarnation());
+        let notifiers = Notifiers::separate(&engine);
+        let (jobs, transport) =
+            (Arc::new(Jobs::default()), hub.join(config.host_id, log.store, openings.incarnation()));
+        let parts = HostParts {
+            config: engine,
+            clock: clock.clone(),
+            log,
+            stores,
+            openings,
+            snapshots,
+            spawner: jobs.clone(),
+            housekeeping: jobs.clone(),
+            transport: transport.clone(),
+        };
+        Ok(Self { host: Host::new(parts, &notifiers), jobs, transport })
+    }
+
+    pub(super) fn start_replica(
+        &self,
+        members: Membership,
+        config: &GroupConfig,
+        (machine, machine_type): (Box<dyn DynMachine>, TypeId),
+    ) -> Result<Arc<GroupShared>, Box<dyn Error>> {
+        let spec =
+            StartSpec { start: Start::Bootstrap(Arc::new(members)), config: config.checked()?, machine, machine_type };
+        Ok(self.host.starter.start(vec![spec])?.pop().expect("one was started"))
+    }
+
+    /// Gives each worker and job a chance to run, until the host crashes.
+    pub(super) fn run_round(&mut self, now: Time, rng: &mut Rng, job_permille: u32, has_crashed: impl Fn() -> bool) {
+        let Host { poller, steps, applies, writer, .. } = &mut self.host;
+        let workers: [&mut dyn Worker; 4] = [poller, &mut steps[0], &mut applies[0], writer];
+        for worker in workers {
+            if rng.chance(WORKER_PERMILLE) && !has_crashed() {
+                worker.run_round(now);
+            }
+        }
+        for mut job in self.jobs.take() {
+            if !rng.chance(job_permille) || has_crashed() || job.step(JOB_STEP_BYTES) != JobState::Done {
+                self.jobs.spawn(job);
+            }
+        }
+    }
+
+    /// Why the host has stopped serving, if it has.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.host.shared.health.failure()
+    }
+}
+
+impl Drop for SimHost {
+    /// Breaks the reference cycles between jobs, replicas and the host, which drops the state machine.
+    fn drop(&mut self) {
+        self.transport.close();
+        while !self.jobs.take().is_empty() {}
+        self.host.shared.close_mailboxes();
+        self.host.shared.release_replicas();
+        while !self.jobs.take().is_empty() {}
+    }
+}

@@ -1,0 +1,348 @@
+//! Wraps a replica's state machine: compares it with the reference after each change, and crashes its host during calls.
+//!
+//! Invariant: nothing that a state machine does after its host has crashed counts as a failure.
+
+use super::oracle::{Oracle, QUERIES};
+use super::{Checkable, FailureKind, Report};
+use longboat_io::SharedDisk;
+use longboat_io::sim::SimDisk;
+use longboat_raft::{EntryKind, HostId, Index, Rng, Run};
+use longboat_rsm::{
+    AnyCompletion, AnyReads, Completion, DynMachine, Lookups, MachineError, MachineKind, Pending, RecoveredFiles,
+    RequestError, SavePart, SaveView, SnapshotFiles, StopSignal, StorageState, TimeSlice, panic_text,
+};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+
+/// The queries after a batch. Recoveries and opens are rare and can change any part of the state, so they get all.
+const BATCH_QUERIES: usize = 4;
+/// The events kept for a failure's report.
+const EVENTS_MAX: usize = 12;
+/// The chance that a host crashes during a batch, in thousandths.
+const APPLY_CRASH_PERMILLE: u32 = 15;
+/// The same for `open`, `sync` and `recover`, which are much rarer.
+const OTHER_CRASH_PERMILLE: u32 = 100;
+
+/// What one seed has done and found.
+#[derive(Default)]
+pub(super) struct Record {
+    pub(super) report: Report,
+    pub(super) failure: Option<(FailureKind, String)>,
+    pub(super) events: VecDeque<String>,
+    pub(super) now_ms: u64,
+    /// Decides when to crash during a call. `None` once the faults have ended.
+    pub(super) crashes: Option<Rng>,
+    /// The last command that each host's storage has claimed to be durable.
+    durable: BTreeMap<HostId, Index>,
+}
+
+impl Record {
+    pub(super) fn note(&mut self, host: HostId, event: impl std::fmt::Display) {
+        if self.failure.is_none() {
+            if self.events.len() == EVENTS_MAX {
+                self.events.pop_front();
+            }
+            self.events.push_back(format!("{:>6} ms: host {host} {event}", self.now_ms));
+        }
+    }
+
+    /// Keeps the first failure, of which later ones are consequences.
+    pub(super) fn fail(&mut self, kind: FailureKind, message: String) {
+        self.failure.get_or_insert((kind, message));
+    }
+}
+
+/// One process of a host, as its state machine and views see it.
+#[derive(Clone)]
+pub(super) struct Process {
+    host: HostId,
+    disk: SimDisk,
+    files: SharedDisk,
+    record: Arc<Mutex<Record>>,
+}
+
+impl Process {
+    pub(super) fn new(host: HostId, disk: &SimDisk, record: &Arc<Mutex<Record>>) -> Self {
+        Self { host, disk: disk.clone(), files: disk.process(), record: Arc::clone(record) }
+    }
+
+    fn is_alive(&self) -> bool {
+        self.files.exists(Path::new("/")).is_ok()
+    }
+
+    fn fail(&self, kind: FailureKind, problem: impl std::fmt::Display) {
+        if self.is_alive() {
+            self.record.lock().fail(kind, format!("host {}: {problem}", self.host));
+        }
+    }
+
+    /// Sometimes stops the disk at one of its next writes, which are the state machine's if it makes enough of them.
+    fn maybe_crash(&self, permille: u32) {
+        if let Some(rng) = &mut self.record.lock().crashes
+            && self.is_alive()
+            && rng.chance(permille)
+        {
+            let bound = 2 << rng.below(5);
+            self.disk.stop_after(rng.below(bound));
+        }
+    }
+
+    /// Calls the state machine, and reports an error or panic.
+    fn call<T>(&self, name: &str, call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, MachineError> {
+        catching(call).inspect_err(|error| self.fail(FailureKind::Error, format_args!("{name} failed: {error}")))
+    }
+
+    /// Like [`Process::call`], but an error is expected if the stream fails or the call is stopped.
+    fn stream<S, T>(
+        &self,
+        name: &str,
+        (stream, stop): (S, &StopSignal),
+        call: impl FnOnce(&mut Stream<S>) -> Result<T, MachineError>,
+    ) -> Result<T, MachineError> {
+        let mut stream = Stream { inner: stream, failed: false };
+        let result = catching(|| call(&mut stream));
+        if stream.failed || stop.is_set() { result } else { self.call(name, || result) }
+    }
+}
+
+pub(super) fn catching<T>(call: impl FnOnce() -> Result<T, MachineError>) -> Result<T, MachineError> {
+    catch_unwind(AssertUnwindSafe(call))
+        .unwrap_or_else(|panic| Err(MachineError::user(format!("panic: {}", panic_text(&*panic)))))
+}
+
+/// A snapshot's input or output that remembers whether it has failed.
+struct Stream<S> {
+    inner: S,
+    failed: bool,
+}
+
+impl<S: io::Read> io::Read for Stream<S> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.inner.read(buf).inspect_err(|_| self.failed = true)
+    }
+}
+
+impl<S: io::Write> io::Write for Stream<S> {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        self.inner.write(buf).inspect_err(|_| self.failed = true)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush().inspect_err(|_| self.failed = true)
+    }
+}
+
+pub(super) struct Observed<S: Checkable> {
+    machine: Box<dyn DynMachine>,
+    process: Process,
+    oracle: Arc<Mutex<Oracle<S>>>,
+    /// The results of the last batch, until they are delivered.
+    results: Vec<Result<S::Output, RequestError>>,
+    /// Another suspect than `apply`, if the state did not come from `apply` alone.
+    origin: String,
+}
+
+impl<S: Checkable> Observed<S> {
+    pub(super) fn new(machine: S, process: Process, oracle: Arc<Mutex<Oracle<S>>>) -> Self {
+        Self { machine: machine.into_dyn(), process, oracle, results: Vec::new(), origin: String::new() }
+    }
+
+    fn check_state(&self, index: Index, kind: FailureKind) {
+        let queries = if kind == FailureKind::Apply { BATCH_QUERIES } else { QUERIES };
+        match self.oracle.lock().check_state(&*self.machine, index, queries) {
+            Ok(answers) => self.process.record.lock().report.answers += answers,
+            Err(difference) => self.differs(kind, &difference),
+        }
+    }
+
+    fn differs(&self, kind: FailureKind, difference: &str) {
+        let advice = match kind {
+            FailureKind::Recover => "after a recovery; save must write, and recover must replace, the whole state",
+            FailureKind::Open => "after open; store the index in the same atomic write as the data",
+            _ => "after a batch; apply must not depend on clocks, randomness, hash order or batch boundaries",
+        };
+        let origin = if kind == FailureKind::Apply { &self.origin[..] } else { "" };
+        self.process.fail(kind, format_args!("{difference}\nthe replica diverged {advice}{origin}"));
+    }
+
+    /// Takes and checks the results of the entries after `after`. Those through `skipped` were already in the storage.
+    fn check_outputs(&mut self, run: &Run, after: Index, skipped: Index, last: Index) {
+        let completion = Completion::<S::Output>::new();
+        self.machine.deliver(Some((&*completion, 0)));
+        let has_result =
+            |index, kind| index > after && index <= last && (index <= skipped || kind == EntryKind::Command);
+        for (slot, entry) in (0..).zip(run.entries().filter(|entry| has_result(entry.index, entry.kind))) {
+            let result = Pending::new(Arc::clone(&completion), slot).wait();
+            if let Ok(output) = &result
+                && let Err(difference) = self.oracle.lock().check_output(entry.index, output)
+            {
+                self.differs(FailureKind::Apply, &difference);
+            }
+            self.results.push(result);
+        }
+    }
+
+    fn note_durable(&self) {
+        if let Some(storage) = self.machine.storage().filter(|_| self.process.is_alive()) {
+            let command = self.oracle.lock().last_command(storage.durable);
+            let mut record = self.process.record.lock();
+            let durable = record.durable.entry(self.process.host).or_default();
+            *durable = command.max(*durable);
+        }
+    }
+}
+
+impl<S: Checkable> DynMachine for Observed<S> {
+    fn kind(&self) -> MachineKind {
+        self.machine.kind()
+    }
+
+    fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
+        if let Err(error) = catching(|| self.oracle.lock().advance(run).map_err(MachineError::user)) {
+            self.process.record.lock().fail(FailureKind::Error, format!("apply failed on the reference: {error}"));
+            return Err(error);
+        }
+        let stored = self.machine.storage().map_or(Index::ZERO, |storage| storage.applied);
+        self.process.maybe_crash(APPLY_CRASH_PERMILLE);
+        let last = self.process.call("apply", || self.machine.apply_slice(run, after, slice))?;
+        self.check_outputs(run, after, stored, last);
+        self.check_state(last.max(stored), FailureKind::Apply);
+        self.note_durable();
+        Ok(last)
+    }
+
+    fn deliver(&mut self, results: Option<(&dyn AnyCompletion, u32)>) {
+        let checked = std::mem::take(&mut self.results);
+        if let Some((completion, first)) = results
+            && let Some(completion) = completion.as_any().downcast_ref::<Completion<S::Output>>()
+        {
+            completion.complete(first, checked.into_iter());
+        }
+        // Holds results only after a failed batch.
+        self.machine.deliver(results);
+    }
+
+    fn lookup(&self, reads: Box<dyn AnyReads>) {
+        self.machine.lookup(reads);
+    }
+
+    fn lookups(&self) -> Option<Arc<dyn Lookups>> {
+        self.machine.lookups()
+    }
+
+    fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {
+        let view = self.process.call("prepare", || self.machine.prepare())?;
+        Ok(view.map(|view| Box::new(ObservedView { view, process: self.process.clone() }) as _))
+    }
+
+    fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        self.save_until(out, &StopSignal::default())
+    }
+
+    fn save_until(&self, out: &mut dyn io::Write, stop: &StopSignal) -> Result<(), MachineError> {
+        self.process.stream("save", (out, stop), |out| self.machine.save_until(out, stop))?;
+        self.process.record.lock().report.saves += 1;
+        Ok(())
+    }
+
+    fn save_files(&self, files: &mut SnapshotFiles) -> Result<(), MachineError> {
+        self.process.call("save_files", || self.machine.save_files(files))
+    }
+
+    fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        self.recover_until(input, &StopSignal::default())
+    }
+
+    fn recover_until(&mut self, input: &mut dyn io::Read, stop: &StopSignal) -> Result<(), MachineError> {
+        // An interrupted recovery may leave the storage empty.
+        self.process.record.lock().durable.remove(&self.process.host);
+        self.process.maybe_crash(OTHER_CRASH_PERMILLE);
+        self.process.stream("recover", (input, stop), |input| self.machine.recover_until(input, stop))
+    }
+
+    fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
+        self.process.call("recover_files", || self.machine.recover_files(files))
+    }
+
+    fn recovered_at(&mut self, index: Index, last_command: Index) {
+        self.machine.recovered_at(index, last_command);
+        let mut record = self.process.record.lock();
+        record.report.recoveries += 1;
+        record.note(self.process.host, format_args!("recovers from a snapshot at index {index}"));
+        drop(record);
+        self.origin =
+            format!("\nit recovered from a snapshot at index {index}, so save or recover may also have lost state");
+        self.check_state(index, FailureKind::Recover);
+        self.note_durable();
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.machine.state_hash()
+    }
+
+    fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError> {
+        self.process.maybe_crash(OTHER_CRASH_PERMILLE);
+        let index = self.process.call("open", || self.machine.open(stop))?;
+        let mut record = self.process.record.lock();
+        let durable = record.durable.get(&self.process.host).copied().unwrap_or_default();
+        record.report.reopens += u64::from(!index.is_zero());
+        record.note(self.process.host, format_args!("opens its storage at index {index}"));
+        drop(record);
+        if !index.is_zero() {
+            self.origin = format!("\nit opened its storage at index {index}, so the storage may also have lost state");
+        }
+        if index < durable {
+            let claim = "was reported durable by sync, recover or durable_applied";
+            self.process
+                .fail(FailureKind::Open, format_args!("open returned index {index}, but index {durable} {claim}"));
+        } else if index > self.oracle.lock().applied() {
+            self.process.fail(FailureKind::Open, format_args!("open returned index {index}, which was never applied"));
+        }
+        self.check_state(index, FailureKind::Open);
+        Ok(index)
+    }
+
+    fn sync(&mut self) -> Result<(), MachineError> {
+        self.process.maybe_crash(OTHER_CRASH_PERMILLE);
+        self.process.call("sync", || self.machine.sync())?;
+        self.note_durable();
+        Ok(())
+    }
+
+    fn storage(&self) -> Option<StorageState> {
+        self.machine.storage()
+    }
+
+    fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
+        self.machine.resume_at(index, last_command)
+    }
+
+    fn close_state_machine(&mut self) -> Result<(), MachineError> {
+        self.process.call("close_state_machine", || self.machine.close_state_machine())
+    }
+}
+
+struct ObservedView {
+    view: Box<dyn SaveView>,
+    process: Process,
+}
+
+impl SaveView for ObservedView {
+    fn write_part(&mut self, out: &mut dyn io::Write) -> Result<SavePart, MachineError> {
+        self.write_part_until(out, &StopSignal::default())
+    }
+
+    fn write_part_until(&mut self, out: &mut dyn io::Write, stop: &StopSignal) -> Result<SavePart, MachineError> {
+        let part = self.process.stream("save", (out, stop), |out| self.view.write_part_until(out, stop))?;
+        self.process.record.lock().report.saves += u64::from(part == SavePart::Done);
+        Ok(part)
+    }
+
+    fn files(&mut self, files: &mut SnapshotFiles) -> Result<(), MachineError> {
+        self.process.call("save_files", || self.view.files(files))
+    }
+}

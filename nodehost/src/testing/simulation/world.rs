@@ -1,0 +1,327 @@
+//! Runs one seed: the workload, the faults and the passage of time.
+
+use super::host::{SimClock, SimHost};
+use super::observed::{Observed, Process, Record, catching};
+use super::oracle::Oracle;
+use super::{Checkable, Failure, FailureKind, Report, Simulation};
+use crate::GroupConfig;
+use crate::members::member;
+use crate::testing::{Random, Storage};
+use longboat_engine::{GroupShared, SnapshotOptions};
+use longboat_io::Clock;
+use longboat_io::sim::{SimDisk, SimDiskConfig};
+use longboat_raft::{GroupId, HostId, Membership, ProposeOptions, ReplicaId, Rng};
+use longboat_rsm::{MachineError, RequestError};
+use longboat_transport::InProcessHub;
+use parking_lot::Mutex;
+use std::any::TypeId;
+use std::error::Error;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const GROUP: GroupId = GroupId(1);
+const HOSTS: [HostId; 3] = [HostId(1), HostId(2), HostId(3)];
+/// The simulated time between two rounds of a host.
+const TICK_MS: u64 = 2;
+/// The simulated time without progress after which a run fails.
+const STALL_MS: u64 = 60_000;
+/// The chance of a proposal in a tick, in thousandths.
+const PROPOSAL_PERMILLE: u32 = 150;
+/// The chance of a crash or partition in a tick, in thousandths.
+const FAULT_PERMILLE: u32 = 8;
+/// The commands applied after the last restart, to expose lost state that queries do not show.
+const FINAL_COMMANDS: u64 = 20;
+
+/// Runs `seed`, and adds what it did to `report`.
+pub(super) fn run<S: Checkable>(simulation: &Simulation<S>, seed: u64, report: Report) -> Result<Report, Failure> {
+    let record = Arc::new(Mutex::new(Record::default()));
+    record.lock().report = report;
+    let outcome = catching(|| {
+        let mut world = World::new(simulation, seed, Arc::clone(&record))?;
+        let outcome = catching(|| Ok(world.run()));
+        world.end();
+        outcome
+    });
+    let mut record = record.lock();
+    if let Err(error) = outcome {
+        record.fail(FailureKind::Error, error.to_string());
+    }
+    match record.failure.take() {
+        Some((kind, message)) => Err(Failure { seed, kind, message, events: record.events.drain(..).collect() }),
+        None => Ok(record.report),
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Crash {
+    /// Unsynced writes are lost or torn.
+    PowerLoss,
+    /// All completed writes survive.
+    Kill,
+    /// The state machine is closed first.
+    Shutdown,
+}
+
+struct Node {
+    running: Option<(SimHost, Arc<GroupShared>)>,
+    restart_at_ms: u64,
+    storage: Storage,
+}
+
+struct World<'a, S: Checkable> {
+    simulation: &'a Simulation<S>,
+    rng: Rng,
+    commands: Random,
+    clock: Arc<SimClock>,
+    now_ms: u64,
+    hub: InProcessHub,
+    /// The isolated host, and when the partition heals.
+    partition: Option<(HostId, u64)>,
+    nodes: Vec<Node>,
+    config: GroupConfig,
+    /// The chance that a background job runs in a tick, in thousandths. Slow saves overlap with many batches.
+    job_permille: u32,
+    record: Arc<Mutex<Record>>,
+    oracle: Arc<Mutex<Oracle<S>>>,
+    /// Dropped after the reference, which uses it.
+    _reference_storage: Storage,
+}
+
+impl<'a, S: Checkable> World<'a, S> {
+    fn new(simulation: &'a Simulation<S>, seed: u64, record: Arc<Mutex<Record>>) -> Result<Self, MachineError> {
+        let mut rng = Rng::new(seed);
+        let mut storage = |host| Storage::new(host, GROUP, SimDisk::new(rng.next(), SimDiskConfig::default()));
+        let nodes = HOSTS.map(|host| Node { running: None, restart_at_ms: 0, storage: storage(host) }).into();
+        let reference_storage = storage(HostId::ZERO);
+        let oracle = Oracle::new((simulation.machine)(&reference_storage), Arc::clone(&simulation.query), rng.next())
+            .map_err(|error| MachineError::user(format!("open failed on the reference: {error}")))?;
+        let config = GroupConfig {
+            group: GROUP,
+            election_timeout_ms: 50,
+            heartbeat_interval_ms: 10,
+            snapshot_entries: rng.between(5, 40),
+            compaction_overhead: rng.below(5),
+            ..GroupConfig::default()
+        };
+        record.lock().crashes = Some(rng.fork());
+        Ok(Self {
+            simulation,
+            commands: Random::new(rng.next()),
+            job_permille: rng.between(100, 1000) as u32,
+            rng,
+            clock: Arc::new(SimClock::new()),
+            now_ms: 0,
+            hub: InProcessHub::new(),
+            partition: None,
+            nodes,
+            config,
+            record,
+            oracle: Arc::new(Mutex::new(oracle)),
+            _reference_storage: reference_storage,
+        })
+    }
+
+    /// Returns `None` at the first failure, which is in the record.
+    fn run(&mut self) -> Option<()> {
+        self.commit(self.simulation.commands, FAULT_PERMILLE)?;
+        self.record.lock().crashes = None;
+        self.nodes.iter().for_each(|node| node.storage.disk().clear_faults());
+        self.converge()?;
+        // However short the run, every replica saves or syncs its final state, and starts again from it.
+        self.snapshot_all()?;
+        (0..HOSTS.len()).for_each(|node| self.crash(node, Crash::PowerLoss));
+        self.commit(FINAL_COMMANDS, 0)?;
+        self.converge()?;
+        let commands = self.oracle.lock().command_count();
+        let report = &mut self.record.lock().report;
+        report.seeds += 1;
+        report.commands += commands;
+        report.elapsed += Duration::from_millis(self.now_ms);
+        Some(())
+    }
+
+    /// Releases the hosts. Errors of state machines that find their disk gone are not failures.
+    fn end(&mut self) {
+        for node in &mut self.nodes {
+            node.storage.disk().discard();
+            release(node.running.take());
+        }
+    }
+
+    /// Proposes until `count` more commands are committed.
+    fn commit(&mut self, count: u64, fault_permille: u32) -> Option<()> {
+        let committed = |world: &Self| world.oracle.lock().command_count();
+        let target = committed(self) + count;
+        while committed(self) < target {
+            let before = committed(self);
+            self.until("no command was committed", |world| {
+                if world.rng.chance(fault_permille) {
+                    world.inject_fault();
+                }
+                if world.rng.chance(PROPOSAL_PERMILLE) {
+                    world.propose();
+                }
+                committed(world) > before
+            })?;
+        }
+        Some(())
+    }
+
+    fn converge(&mut self) -> Option<()> {
+        self.until("the replicas did not catch up", |world| {
+            let applied = world.oracle.lock().applied().0;
+            let is_current = |replica: &&Arc<GroupShared>| replica.published.applied.load(Ordering::Acquire) >= applied;
+            world.partition.is_none() && world.replicas().filter(is_current).count() == HOSTS.len()
+        })
+    }
+
+    fn snapshot_all(&mut self) -> Option<()> {
+        let applied = self.oracle.lock().applied().0;
+        self.until("the replicas did not save snapshots", |world| {
+            let is_due = |replica: &&Arc<GroupShared>| replica.published.snapshot.load(Ordering::Acquire) < applied;
+            for replica in world.replicas().filter(is_due) {
+                // Refused or ignored while another save is in progress.
+                let deadline = replica.deadline_after(Duration::from_millis(STALL_MS));
+                drop(replica.enqueue_snapshot(SnapshotOptions::default(), deadline));
+            }
+            !world.replicas().any(|replica| is_due(&replica))
+        })
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = &Arc<GroupShared>> {
+        self.nodes.iter().filter_map(|node| Some(&node.running.as_ref()?.1))
+    }
+
+    /// Lets time pass until `step` returns `true`.
+    fn until(&mut self, stall: &str, mut step: impl FnMut(&mut Self) -> bool) -> Option<()> {
+        for _ in 0..STALL_MS / TICK_MS {
+            self.tick();
+            if self.record.lock().failure.is_some() {
+                return None;
+            }
+            if step(self) {
+                return Some(());
+            }
+        }
+        self.record.lock().fail(FailureKind::Stalled, format!("{stall} in {STALL_MS} ms of simulated time"));
+        None
+    }
+
+    fn tick(&mut self) {
+        self.clock.advance(TICK_MS);
+        self.now_ms += TICK_MS;
+        self.record.lock().now_ms = self.now_ms;
+        if let Some((host, _)) = self.partition.take_if(|(_, heals_at_ms)| *heals_at_ms <= self.now_ms) {
+            self.isolate(host, false);
+        }
+        for node in 0..HOSTS.len() {
+            let disk = self.nodes[node].storage.disk().clone();
+            disk.set_now(self.clock.now());
+            let problem = match &mut self.nodes[node] {
+                Node { running: Some((host, replica)), .. } => {
+                    host.run_round(self.clock.now(), &mut self.rng, self.job_permille, || disk.is_stopped());
+                    host.failure().or_else(|| replica.refusal().map(|error| error.to_string()))
+                }
+                Node { restart_at_ms, .. } if *restart_at_ms > self.now_ms => None,
+                _ => self.start(node).err().map(|error| format!("cannot start: {error}")),
+            };
+            if disk.is_stopped() {
+                self.record.lock().note(HOSTS[node], "is interrupted during a write");
+                let crash = *self.rng.pick(&[Crash::PowerLoss, Crash::Kill]);
+                self.crash(node, crash);
+            } else if let Some(problem) = problem {
+                self.record.lock().fail(FailureKind::Error, format!("host {}: {problem}", HOSTS[node]));
+            }
+        }
+    }
+
+    fn start(&mut self, node: usize) -> Result<(), Box<dyn Error>> {
+        let (id, storage) = (HOSTS[node], &self.nodes[node].storage);
+        self.record.lock().note(id, "starts");
+        let process = Process::new(id, storage.disk(), &self.record);
+        let machine = Observed::new((self.simulation.machine)(storage), process, Arc::clone(&self.oracle));
+        let host = SimHost::open(storage, &self.hub, &self.clock, self.rng.next())?;
+        let members = Membership::from_voters(HOSTS.map(|host| (ReplicaId(host.0), member(host))));
+        let config = GroupConfig { replica: ReplicaId(id.0), ..self.config.clone() };
+        let replica = host.start_replica(members, &config, (Box::new(machine), TypeId::of::<S>()))?;
+        self.nodes[node].running = Some((host, replica));
+        Ok(())
+    }
+
+    /// Proposes a batch at any replica. Its results are checked where they are computed.
+    fn propose(&mut self) {
+        let node = self.rng.below(HOSTS.len() as u64) as usize;
+        let Some((_, replica)) = self.nodes[node].running.as_ref().filter(|(_, r)| r.leader().is_some()) else {
+            return;
+        };
+        let count = *self.rng.pick(&[1, 1, 1, 2, 4, 8]);
+        let commands: Vec<_> = (0..count).map(|_| (self.simulation.command)(&mut self.commands)).collect();
+        let deadline = replica.deadline_after(Duration::from_millis(200));
+        let proposed = replica.enqueue::<S>(commands.into_iter(), ProposeOptions::default(), deadline);
+        if let Err(error @ RequestError::PayloadTooLarge { .. }) = proposed {
+            self.record.lock().fail(FailureKind::Error, format!("cannot propose a generated command: {error}"));
+        }
+    }
+
+    fn inject_fault(&mut self) {
+        let node = self.rng.below(HOSTS.len() as u64) as usize;
+        match self.rng.below(10) {
+            0 => (0..HOSTS.len()).for_each(|node| self.crash(node, Crash::PowerLoss)),
+            1 | 2 => self.crash(node, Crash::PowerLoss),
+            3 => self.crash(node, Crash::Kill),
+            4 => self.crash(node, Crash::Shutdown),
+            _ if self.partition.is_none() => {
+                // Usually long enough for the others to compact their logs, so that the host needs a snapshot.
+                self.partition = Some((HOSTS[node], self.now_ms + self.rng.between(50, 600)));
+                self.record.lock().report.partitions += 1;
+                self.isolate(HOSTS[node], true);
+            }
+            _ => {}
+        }
+    }
+
+    fn isolate(&self, host: HostId, cut: bool) {
+        self.record.lock().note(host, if cut { "is partitioned" } else { "is reconnected" });
+        for other in HOSTS.into_iter().filter(|other| *other != host) {
+            self.hub.set_cut(host, other, cut);
+            self.hub.set_cut(other, host, cut);
+        }
+    }
+
+    fn crash(&mut self, node: usize, crash: Crash) {
+        let Node { running, restart_at_ms, storage } = &mut self.nodes[node];
+        if running.is_none() && !storage.disk().is_stopped() {
+            return;
+        }
+        *restart_at_ms = self.now_ms + self.rng.between(TICK_MS, 150);
+        let mut record = self.record.lock();
+        record.report.crashes += 1;
+        record.note(
+            HOSTS[node],
+            match crash {
+                Crash::PowerLoss => "loses power",
+                Crash::Kill => "is killed",
+                Crash::Shutdown => "shuts down",
+            },
+        );
+        drop(record);
+        match crash {
+            Crash::PowerLoss => storage.disk().power_loss(),
+            Crash::Kill => storage.disk().kill(),
+            Crash::Shutdown => {
+                release(running.take());
+                return storage.disk().kill();
+            }
+        }
+        if let Err(error) = storage.discarding_writes(|| release(running.take())) {
+            self.record.lock().fail(FailureKind::Error, format!("cannot copy the real directory at a crash: {error}"));
+        }
+    }
+}
+
+/// Drops a host. A destructor may panic because its disk is gone; in a real crash it would not have run.
+fn release<T>(host: T) {
+    drop(catch_unwind(AssertUnwindSafe(|| drop(host))));
+}
