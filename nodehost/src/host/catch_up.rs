@@ -16,9 +16,12 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The polling interval of `wait_caught_up`.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The most replicas that are found behind in one poll. This also bounds the read index requests in flight.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The most replicas that are found behind in one poll.
 const BEHIND_PER_POLL: usize = 1024;
+/// The read index requests that may be in flight. Each one that succeeds lets its poll send two, so that the load
+/// follows what the leaders answer: a host that is busy catching up is not flooded with repeats.
+const READS_MIN: usize = 32;
 /// The timeout of a read index request, after which it is repeated. Short, because closing the host waits for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -78,11 +81,13 @@ impl NodeHost {
             state.behind = behind.map(|replica| Behind { replica: Arc::downgrade(&replica), read: None }).collect();
         }
         let (was_behind, mut found) = (!state.behind.is_empty(), 0);
+        let in_flight = state.behind.iter().rev().take(BEHIND_PER_POLL).filter(|behind| behind.read.is_some()).count();
+        let mut reads_left = READS_MIN.saturating_sub(in_flight);
         // From the end, so that removals are cheap.
         for at in (0..state.behind.len()).rev() {
             if found == BEHIND_PER_POLL {
                 break;
-            } else if state.behind[at].poll() {
+            } else if state.behind[at].poll(&mut reads_left) {
                 found += 1;
             } else {
                 state.behind.swap_remove(at);
@@ -125,8 +130,8 @@ impl NodeHost {
 }
 
 impl Behind {
-    /// Returns whether the replica runs and is still behind. Requests a read index if it needs one.
-    fn poll(&mut self) -> bool {
+    /// Returns whether the replica runs and is still behind. Requests a read index if it needs one and may.
+    fn poll(&mut self, reads_left: &mut usize) -> bool {
         let Some(replica) = self.replica.upgrade().filter(|replica| !replica.is_closed()) else { return false };
         let published = &replica.published;
         let learn = |index| {
@@ -135,11 +140,18 @@ impl Behind {
         };
         match self.read.take().map(|read| read.wait_timeout(Duration::ZERO)) {
             Some(Err(pending)) => self.read = Some(pending),
-            Some(Ok(Ok(index))) => learn(index.0),
+            Some(Ok(Ok(index))) => {
+                *reads_left += 2;
+                learn(index.0);
+            }
             _ if published.catch_up_to.load(Ordering::Acquire) != 0 || replica.leader().is_none() => {}
             // A witness cannot read, and serves no client that could notice its lag.
             _ if replica.witness => learn(published.commit.load(Ordering::Acquire)),
-            _ => self.read = replica.enqueue_read_index(replica.deadline_after(READ_TIMEOUT)).ok(),
+            _ if *reads_left == 0 => {}
+            _ => {
+                *reads_left -= 1;
+                self.read = replica.enqueue_read_index(replica.deadline_after(READ_TIMEOUT)).ok();
+            }
         }
         !has_caught_up(&replica)
     }
