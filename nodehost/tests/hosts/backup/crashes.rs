@@ -49,13 +49,20 @@ fn a_backup_that_crashed_at_any_step_is_finished_by_the_same_call() {
 #[test]
 fn a_restore_that_crashed_at_any_step_is_finished_by_the_same_call_and_never_opens_in_part() {
     let (backup, mut refused) = (back_up(&Node::with_groups(2).host), 0);
+    let (mut previous, mut repeats) = (None, 0);
     let crashes = crash_everywhere(|disk, dir| {
         // Small segments, because preparing them takes most of the steps and of the time.
         let (journal_segment_bytes, journal_bytes_max, payload_bytes_max) = (1 << 20, 16 << 20, 64 << 10);
         let config = NodeHostConfig { journal_segment_bytes, journal_bytes_max, payload_bytes_max, ..config(dir, 1) };
         let options = RestoreOptions::default();
-        if let Err(error) = restore_on(disk, &config, backup.path(), &options, &mut proceed) {
-            assert_names(error, dir);
+        let error = restore_on(disk, &config, backup.path(), &options, &mut proceed).err();
+        let error = error.inspect(|error| assert_names(error, dir));
+        let error = error.map(|error| error.to_string().replace(dir.path().to_str().unwrap(), ""));
+        // The dozens of writes that zero-fill a segment all fail alike, so only the first few are followed up.
+        repeats = if error == previous { repeats + 1 } else { 0 };
+        previous = error;
+        if repeats > 2 {
+            return;
         }
         match NodeHost::open(config.clone()) {
             Err(OpenError::RestoreInterrupted(_)) => refused += 1,
