@@ -484,7 +484,7 @@ mod tests {
     #[test]
     fn a_leadership_status_is_not_sent_to_an_old_build() {
         let frame = HostMessage::Leadership(LeadershipStatus::default()).encode();
-        assert!(crate::wire::downgrade::to_level_zero(&[frame]).is_none());
+        assert!(to_level_zero(&[frame]).is_none());
     }
 
     #[test]
