@@ -474,7 +474,7 @@ fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
     // Run checkpoints inline: no host is driving this store.
     while let Some(mut job) = log.background_job() {
         loop {
-            match job.step(usize::MAX) {
+            match job.step(longboat_io::STEP_BYTES) {
                 longboat_io::JobState::Again => {}
                 longboat_io::JobState::Done => break,
                 // The batch is durable, and the next host repeats the checkpoint.
