@@ -138,24 +138,7 @@ pub struct Kv {
 }
 
 impl Kv {
-    fn incr(&mut self, key: Bytes, by: i64) -> Output {
-        let now = match self.map.get(&key) {
-            Some(value) => std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok()),
-            None => Some(0),
-        };
-        let Some(next) = now.and_then(|n| n.checked_add(by)) else { return Output::NoNumber };
-        self.map.insert(key, Bytes::from(next.to_string()));
-        Output::Number(next)
-    }
-}
-
-impl StateMachine for Kv {
-    type Command = Command;
-    type Output = Output;
-    type Query = Query;
-    type Answer = Answer;
-
-    fn apply(&mut self, index: Index, command: Command) -> Result<Output, MachineError> {
+    fn execute(&mut self, command: Command) -> Result<Output, MachineError> {
         Ok(match command {
             Command::Set { key, value, when } => {
                 let wanted = match when {
@@ -174,12 +157,33 @@ impl StateMachine for Kv {
             Command::Incr { key, by } => self.incr(key, by),
             Command::Transaction(steps) => {
                 let run = |step| match step {
-                    Step::Write(command) => self.apply(index, command),
+                    Step::Write(command) => self.execute(command),
                     Step::Read(query) => self.lookup(query).map(Output::Read),
                 };
                 Output::Steps(steps.into_iter().map(run).collect::<Result<_, _>>()?)
             }
         })
+    }
+
+    fn incr(&mut self, key: Bytes, by: i64) -> Output {
+        let now = match self.map.get(&key) {
+            Some(value) => std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok()),
+            None => Some(0),
+        };
+        let Some(next) = now.and_then(|n| n.checked_add(by)) else { return Output::NoNumber };
+        self.map.insert(key, Bytes::from(next.to_string()));
+        Output::Number(next)
+    }
+}
+
+impl StateMachine for Kv {
+    type Command = Command;
+    type Output = Output;
+    type Query = Query;
+    type Answer = Answer;
+
+    fn apply(&mut self, _: Index, command: Command) -> Result<Output, MachineError> {
+        self.execute(command)
     }
 
     fn lookup(&self, query: Query) -> Result<Answer, MachineError> {

@@ -53,6 +53,8 @@ pub struct ClusterConfig {
     pub quiesce_after_ms: Option<u64>,
     /// The directory of the hosts' certificates; `None` for plaintext.
     pub tls_dir: Option<PathBuf>,
+    /// Turns off the recording of request metrics.
+    pub no_request_metrics: bool,
 }
 
 /// A running cluster.
@@ -271,6 +273,9 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
         threads: config.threads,
         ..Default::default()
     });
+    let mut options = longboat::HostOptions::default();
+    options.metrics.record_requests = !config.no_request_metrics;
+    builder = builder.options(options);
     if let Some(certificates) = &config.tls_dir {
         builder = builder.tls(longboat::TlsOptions::in_dir(certificates, HostId(id)));
     }

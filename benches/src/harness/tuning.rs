@@ -28,6 +28,9 @@ pub struct Tuning {
     /// Use mutual TLS, with the files of `longboat cert init --dir DIR --hosts 1,2,3 --deployment-id 1`.
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
+    /// Do not record request metrics, to measure their cost.
+    #[arg(long)]
+    pub no_request_metrics: bool,
 }
 
 /// How a host's workers share threads.
@@ -58,6 +61,7 @@ impl Tuning {
             election_timeout_ms: self.election_ms,
             heartbeat_interval_ms: self.heartbeat_ms,
             tls_dir: self.tls_dir.clone(),
+            no_request_metrics: self.no_request_metrics,
             ..ClusterConfig::default()
         }
     }

@@ -37,11 +37,13 @@ type QueryGenerator<S> = Arc<dyn Fn(&mut Random) -> <S as Machine>::Query + Send
 #[must_use = "call `run` to run the simulation"]
 pub struct Simulation<S: Machine> {
     machine: Box<dyn Fn(&Storage) -> S>,
-    command: Box<dyn Fn(&mut Random) -> S::Command>,
+    command: Generator<S::Command>,
     query: QueryGenerator<S>,
     seeds: Range<u64>,
     commands: u64,
 }
+
+type Generator<T> = Box<dyn Fn(&mut Random) -> T>;
 
 /// A state machine whose results can be compared and shown.
 trait Checkable: Machine<Command: Debug, Output: Debug + PartialEq, Query: Debug, Answer: Debug + PartialEq> {}

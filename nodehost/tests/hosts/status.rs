@@ -96,7 +96,10 @@ impl Node {
         let mut seen = 0;
         let line = until(problem.name(), || {
             // Shown if the test fails.
-            self.lines("").iter().skip(seen).inspect(|line| print!("{line}")).for_each(|_| seen += 1);
+            for line in self.lines("").iter().skip(seen) {
+                print!("{line}");
+                seen += 1;
+            }
             self.lines(&format!("problem=\"{problem}\" groups=")).pop()
         });
         assert!(line.contains("WARN") && line.contains(problem.description()) && line.contains("remedy="), "{line}");

@@ -216,7 +216,7 @@ impl<'a, S: Checkable> World<'a, S> {
         if let Some((host, _)) = self.partition.take_if(|(_, heals_at_ms)| *heals_at_ms <= self.now_ms) {
             self.isolate(host, false);
         }
-        for node in 0..HOSTS.len() {
+        for node in 0..self.nodes.len() {
             let disk = self.nodes[node].storage.disk().clone();
             disk.set_now(self.clock.now());
             let problem = match &mut self.nodes[node] {
