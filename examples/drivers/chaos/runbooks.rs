@@ -6,7 +6,7 @@ use crate::history::Operation;
 use crate::load::{self, Load};
 use crate::programs::longboat;
 use crate::{HEALED_WITHIN, check_histories, note};
-use cluster::{Cluster, retry};
+use cluster::{Addressing, Cluster, retry};
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -134,8 +134,10 @@ fn rotate_ca(cluster: &mut Cluster) -> Result {
 
 fn move_host(cluster: &mut Cluster) -> Result {
     // Static addresses win over discovered ones, so the hosts first replace their peers by seeds.
-    cluster.use_seeds();
-    restart_each(cluster)?;
+    for addressing in [Addressing::PeersAndSeed, Addressing::Seed] {
+        cluster.set_addressing(addressing);
+        restart_each(cluster)?;
+    }
     cluster.change_raft_address(3)?;
     cluster.restart(3)?;
     // A leader must reach a quorum from its new address.

@@ -14,7 +14,7 @@ use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::IsTerminal;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -42,7 +42,7 @@ struct Options {
     /// Raft addresses of all hosts, including this one: IP addresses or DNS names, with ports.
     #[arg(long, value_name = "ID=ADDRESS,..", value_delimiter = ',', value_parser = peer)]
     #[arg(required_unless_present = "config")]
-    peers: Vec<(u64, Address)>,
+    peers: Vec<(u64, PeerAddress)>,
     /// Hosts that bootstrap every group; others join with LONGBOAT JOIN. A host that lost its data directory must not
     /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
     #[arg(long, value_name = "ID,..", value_delimiter = ',', value_parser = host_id)]
@@ -85,6 +85,13 @@ struct Options {
     die_with_parent: bool,
 }
 
+/// An address in `--peers`. Unlike an `Address`, a host's own IP address may have port 0.
+#[derive(Clone, Debug)]
+enum PeerAddress {
+    Ip(SocketAddr),
+    Name(Address),
+}
+
 impl Options {
     /// Reads the configuration file, or builds its equivalent from the flags.
     fn config_file(&self) -> Result<ConfigFile, Box<dyn Error>> {
@@ -100,15 +107,20 @@ impl Options {
 
     fn config_from_flags(&self) -> Result<ConfigFile, Box<dyn Error>> {
         let host_id = self.host_id.expect("required without --config");
-        let mut peers: BTreeMap<_, _> = self.peers.iter().cloned().collect();
-        if peers.len() < self.peers.len() {
+        if self.peers.iter().map(|(id, _)| id).collect::<BTreeSet<_>>().len() < self.peers.len() {
             return Err("--peers lists a host ID twice".into());
         }
-        let own = peers.remove(&host_id).map(|own| listen_address(&own)).transpose()?;
-        let by_ip = peers.iter().filter_map(|(id, address)| Some((*id, address.socket_addr()?)));
+        let (mut peers, mut names) = (BTreeMap::new(), Vec::new());
+        for (id, address) in &self.peers {
+            match address {
+                PeerAddress::Ip(address) => _ = peers.insert(*id, *address),
+                PeerAddress::Name(name) if *id == host_id => _ = peers.insert(*id, listen_address(name)?),
+                PeerAddress::Name(name) => names.push((HostId(*id), name.clone())),
+            }
+        }
         let settings = Settings {
             host_id,
-            peers: by_ip.chain(own.map(|own| (host_id, own))).collect(),
+            peers,
             members: self.members.iter().copied().collect(),
             groups: self.groups,
             data: self.data.clone().expect("required without --config"),
@@ -117,8 +129,7 @@ impl Options {
             election_timeout_ms: self.election_timeout,
         };
         let mut file = settings.config()?;
-        let by_name = peers.into_iter().filter(|(_, address)| address.socket_addr().is_none());
-        file.options.discovery.peers.extend(by_name.map(|(id, address)| (HostId(id), address)));
+        file.options.discovery.peers.extend(names);
         let tls = self.tls_dir.as_ref().map(|dir| TlsOptions::in_dir(dir, file.host.host_id));
         file.options.tls = tls.map(|tls| tls.with_mode(self.tls_mode.unwrap_or_default()));
         Ok(file)
@@ -141,10 +152,15 @@ fn host_id(text: &str) -> Result<u64, String> {
     text.trim().parse().map_err(|error| format!("invalid host ID {text:?}: {error}"))
 }
 
-fn peer(text: &str) -> Result<(u64, Address), String> {
+fn peer(text: &str) -> Result<(u64, PeerAddress), String> {
     let (id, address) = text.split_once('=').ok_or("must be ID=ADDRESS")?;
     let id = host_id(id)?;
-    let address = address.trim().parse().map_err(|error| format!("invalid address {address}: {error}"))?;
+    let address = address.trim();
+    let address = address
+        .parse()
+        .map(PeerAddress::Ip)
+        .or_else(|_| address.parse().map(PeerAddress::Name))
+        .map_err(|error| format!("invalid address {address}: {error}"))?;
     Ok((id, address))
 }
 

@@ -47,11 +47,18 @@ impl Drop for Process {
     }
 }
 
+/// How the configuration files name the other hosts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Addressing {
+    Peers,
+    PeersAndSeed,
+    Seed,
+}
+
 pub(super) struct Cluster {
     dir: PathBuf,
     hosts: BTreeMap<u64, Host>,
-    /// Whether the configuration files list the first host as a seed, instead of all hosts as peers.
-    uses_seeds: bool,
+    addressing: Addressing,
 }
 
 impl Cluster {
@@ -59,7 +66,7 @@ impl Cluster {
         let addresses = free_addresses(3 * ids.len())?;
         let host = |at: &[SocketAddr]| Host { raft: at[0], resp: at[1], metrics: at[2], tls_mode: None, process: None };
         let hosts = ids.into_iter().zip(addresses.chunks(3).map(host)).collect();
-        Ok(Self { dir: dir.to_owned(), hosts, uses_seeds: false })
+        Ok(Self { dir: dir.to_owned(), hosts, addressing: Addressing::Peers })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -139,8 +146,8 @@ impl Cluster {
     }
 
     /// Takes effect at each host's next start.
-    pub(super) fn use_seeds(&mut self) {
-        self.uses_seeds = true;
+    pub(super) fn set_addressing(&mut self, addressing: Addressing) {
+        self.addressing = addressing;
     }
 
     /// Takes effect at the host's next start.
@@ -154,10 +161,11 @@ impl Cluster {
         let mut text = format!(
             "[host]\nhost_id = {id}\ndeployment_id = 27510\ndata_dir = \"data-{id}\"\nlisten_address = \"{raft}\"\n"
         );
-        if self.uses_seeds {
+        if self.addressing != Addressing::Peers {
             let seed = self.hosts.values().next().expect("three hosts").raft;
             text += &format!("[discovery]\ngossip = true\nseeds = [\"localhost:{}\"]\n", seed.port());
-        } else {
+        }
+        if self.addressing != Addressing::Seed {
             text += "[host.peers]\n";
             let peers = self.hosts.iter().filter(|(peer, _)| **peer != id);
             text.extend(peers.map(|(peer, host)| format!("{peer} = \"{}\"\n", host.raft)));
