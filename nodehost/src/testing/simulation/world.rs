@@ -216,7 +216,7 @@ impl<'a, S: Checkable> World<'a, S> {
         if let Some((host, _)) = self.partition.take_if(|(_, heals_at_ms)| *heals_at_ms <= self.now_ms) {
             self.isolate(host, false);
         }
-        for node in 0..self.nodes.len() {
+        for (node, id) in HOSTS.into_iter().enumerate() {
             let disk = self.nodes[node].storage.disk().clone();
             disk.set_now(self.clock.now());
             let problem = match &mut self.nodes[node] {
@@ -228,11 +228,11 @@ impl<'a, S: Checkable> World<'a, S> {
                 _ => self.start(node).err().map(|error| format!("cannot start: {error}")),
             };
             if disk.is_stopped() {
-                self.record.lock().note(HOSTS[node], "is interrupted during a write");
+                self.record.lock().note(id, "is interrupted during a write");
                 let crash = *self.rng.pick(&[Crash::PowerLoss, Crash::Kill]);
                 self.crash(node, crash);
             } else if let Some(problem) = problem {
-                self.record.lock().fail(FailureKind::Error, format!("host {}: {problem}", HOSTS[node]));
+                self.record.lock().fail(FailureKind::Error, format!("host {id}: {problem}"));
             }
         }
     }
