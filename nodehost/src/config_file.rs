@@ -89,7 +89,7 @@ struct Tables {
     admin: AdminOptions,
     discovery: DiscoveryOptions,
     transport: TransportOptions,
-    leadership: crate::LeadershipOptions,
+    leadership: crate::options::LeadershipOptions,
     rocksdb: RocksDbOptions,
     tls: Option<TlsOptions>,
     metrics: MetricsOptions,

@@ -16,7 +16,7 @@ mod tls;
 
 pub use builder::NodeHostBuilder;
 pub use discovery::{HostConflict, KnownHost};
-pub use drain::{DrainReport, LeadershipOptions};
+pub use drain::DrainReport;
 pub use tls::TlsError;
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
@@ -621,7 +621,7 @@ impl NodeHost {
     /// Shuts the host down, blocking until it has stopped.
     ///
     /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
-    /// [`LeadershipOptions::close_drain_ms`]. In-flight requests have until `deadline` to complete and then fail. The
+    /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. The
     /// host then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
     ///
     /// After a clean shutdown, the data directory and listen address can be reused immediately.

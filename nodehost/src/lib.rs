@@ -122,7 +122,7 @@ pub use discovery_options::DiscoveryOptions;
 pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use group::Group;
-pub use host::{DrainReport, LeadershipOptions};
+pub use host::DrainReport;
 pub use host::{HostConflict, KnownHost};
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{
@@ -176,7 +176,9 @@ pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
 pub use metrics::{Activity, Latencies};
-pub use options::{AdminOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
+pub use options::{
+    AdminOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
+};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;

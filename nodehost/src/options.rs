@@ -2,7 +2,6 @@
 
 use crate::config::{ConfigError, within};
 use crate::discovery_options::DiscoveryOptions;
-use crate::host::LeadershipOptions;
 use longboat_logdb::RocksLimits;
 use longboat_raft::HostId;
 use longboat_transport::tcp::{self, tls::TlsMode};
@@ -212,5 +211,38 @@ impl RocksDbOptions {
     pub(crate) fn limits(&self) -> RocksLimits {
         let Self { block_cache_bytes, write_buffer_bytes, open_files_max } = *self;
         RocksLimits { block_cache_bytes, write_buffer_bytes, open_files_max }
+    }
+}
+
+/// Leader balancing, and draining on close.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LeadershipOptions {
+    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many groups.
+    /// Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. Default: `false`.
+    pub balance: bool,
+    /// The cooldown between two rounds of balancing. Each pause is random, up to twice this.
+    /// Default: 1,000 ms. Range: 100 to 3,600,000 ms.
+    pub balance_interval_ms: u64,
+    /// How many percent more leaders than a peer this host may keep. A difference of one is always kept.
+    /// Default: 5. Range: 0 to 1,000.
+    pub balance_tolerance_percent: u32,
+    /// The longest that [`NodeHost::close`](crate::NodeHost::close) spends moving leaders away; 0 to move none.
+    /// Default: 1,000 ms. Range: 0 to 600,000 ms.
+    pub close_drain_ms: u64,
+}
+
+impl Default for LeadershipOptions {
+    fn default() -> Self {
+        Self { balance: false, balance_interval_ms: 1_000, balance_tolerance_percent: 5, close_drain_ms: 1_000 }
+    }
+}
+
+impl LeadershipOptions {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        within("leadership.balance_interval_ms", self.balance_interval_ms, 100, 3_600_000)?;
+        within("leadership.balance_tolerance_percent", self.balance_tolerance_percent.into(), 0, 1_000)?;
+        within("leadership.close_drain_ms", self.close_drain_ms, 0, 600_000)
     }
 }

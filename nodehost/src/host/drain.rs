@@ -1,50 +1,19 @@
-//! Draining a host before a restart, and the options of leader placement.
+//! Draining a host before a restart.
 
 use super::close::wait_until;
 use super::{Inner, NodeHost};
 use crate::after;
-use crate::config::{ConfigError, within};
+use crate::options::LeadershipOptions;
 use longboat_engine::{Balancing, DrainProgress};
 use longboat_raft::GroupId;
 use longboat_rsm::{RequestError, Stage};
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Serialize, Serializer};
 use std::time::{Duration, Instant};
 
 /// How long the workers may take to list their groups after the drain's timeout.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Leader balancing, and draining on close.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct LeadershipOptions {
-    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many groups.
-    /// Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. Default: `false`.
-    pub balance: bool,
-    /// The cooldown between two rounds of balancing. Each pause is random, up to twice this.
-    /// Default: 1,000 ms. Range: 100 to 3,600,000 ms.
-    pub balance_interval_ms: u64,
-    /// How many percent more leaders than a peer this host may keep. A difference of one is always kept.
-    /// Default: 5. Range: 0 to 1,000.
-    pub balance_tolerance_percent: u32,
-    /// The longest that [`NodeHost::close`] spends moving leaders away; 0 to move none.
-    /// Default: 1,000 ms. Range: 0 to 600,000 ms.
-    pub close_drain_ms: u64,
-}
-
-impl Default for LeadershipOptions {
-    fn default() -> Self {
-        Self { balance: false, balance_interval_ms: 1_000, balance_tolerance_percent: 5, close_drain_ms: 1_000 }
-    }
-}
-
 impl LeadershipOptions {
-    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        within("leadership.balance_interval_ms", self.balance_interval_ms, 100, 3_600_000)?;
-        within("leadership.balance_tolerance_percent", self.balance_tolerance_percent.into(), 0, 1_000)?;
-        within("leadership.close_drain_ms", self.close_drain_ms, 0, 600_000)
-    }
-
     pub(super) fn balancing(&self) -> Option<Balancing> {
         let interval_nanos = self.balance_interval_ms * 1_000_000;
         self.balance.then_some(Balancing { interval_nanos, tolerance_percent: self.balance_tolerance_percent })
