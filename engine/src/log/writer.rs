@@ -256,7 +256,9 @@ impl<L: LogDb> LogWriter<L> {
             self.taken.shrink_to_fit();
             self.waiting.shrink_to_fit();
         }
-        let next = if self.stated { now.plus_nanos(IDLE_NANOS * 10) } else { self.next_housekeeping };
+        // A host that refuses proposals until housekeeping catches up writes nothing, but is not idle.
+        let is_idle = self.stated && !self.host.budgets.is_journal_overfull();
+        let next = if is_idle { now.plus_nanos(IDLE_NANOS * 10) } else { self.next_housekeeping };
         Ok(Work { did: any, again: progress.in_flight, next: Some(next) })
     }
 

@@ -21,11 +21,9 @@ const FREE_FILES_READY: usize = 2;
 /// writing 256 KiB of zeros.
 const UNFILLED_RECORD_BYTES: u64 = 256 << 10;
 
-/// Polls for background work to skip after a file could not be created. A host that lacks a file refuses proposals, and
-/// so polls at its idle rate: this is a second then.
-const POLLS_UNTIL_PREPARE: u32 = 10;
-/// The same after a file could not be deleted.
-const POLLS_UNTIL_TRIM: u32 = 100;
+/// Polls for background work to skip after a file could not be created or deleted: about a second on a host that is
+/// busy or lacks a file.
+const POLLS_UNTIL_PREPARE: u32 = 100;
 
 /// Descriptors set aside for new files: enough for a journal with the default settings to reach its limit.
 const RESERVED_DESCRIPTORS: usize = 24;
@@ -264,7 +262,7 @@ impl FilePool {
                 // The file is still usable.
                 tracing::warn!(%error, path = %file.path.display(), "failed to remove a surplus journal file; will retry");
                 self.files.lock().free.push(file);
-                self.polls_until_prepare.set(POLLS_UNTIL_TRIM);
+                self.polls_until_prepare.set(POLLS_UNTIL_PREPARE);
                 break;
             }
             self.forget(file.capacity);

@@ -65,12 +65,16 @@ impl Budgets {
         was_overfull && !overfull || was_flooded && !flooded
     }
 
+    pub(crate) fn is_journal_overfull(&self) -> bool {
+        self.journal_overfull.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn is_journal_flooded(&self) -> bool {
         self.journal_flooded.load(Ordering::Relaxed)
     }
 
     /// Whether the disk keeps up, so that workers may take proposals.
     pub fn takes_proposals(&self) -> bool {
-        self.unsynced_bytes() < UNSYNCED_BYTES_MAX && !self.journal_overfull.load(Ordering::Relaxed)
+        self.unsynced_bytes() < UNSYNCED_BYTES_MAX && !self.is_journal_overfull()
     }
 }
