@@ -107,11 +107,11 @@ impl FileSystem for OsFileSystem {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(Box::new(OsFile(RealDisk.create(path)?)))
+        Ok(Box::new(DiskFileHandle(RealDisk.create(path)?)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(Box::new(OsFile(RealDisk.open(path)?)))
+        Ok(Box::new(DiskFileHandle(RealDisk.open(path)?)))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -146,9 +146,10 @@ impl FileSystem for OsFileSystem {
     }
 }
 
-struct OsFile(Box<dyn DiskFile>);
+/// A file of a [`Disk`] as a [`FileHandle`].
+pub struct DiskFileHandle(pub Box<dyn DiskFile>);
 
-impl FileHandle for OsFile {
+impl FileHandle for DiskFileHandle {
     fn size(&self) -> io::Result<u64> {
         self.0.len()
     }

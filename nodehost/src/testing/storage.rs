@@ -1,8 +1,8 @@
 //! The storage of a state machine under test, which outlives its crashes.
 
-use longboat_io::file_system::{FileHandle, FileSystem};
+use longboat_io::SharedDisk;
+use longboat_io::file_system::{DiskFileHandle, FileHandle, FileSystem};
 use longboat_io::sim::SimDisk;
-use longboat_io::{DiskFile, SharedDisk};
 use longboat_raft::{GroupId, HostId};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -117,11 +117,11 @@ impl FileSystem for SimulatedFileSystem {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(Box::new(SimulatedFile(self.0.create(path)?)))
+        Ok(Box::new(DiskFileHandle(self.0.create(path)?)))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(Box::new(SimulatedFile(self.0.open(path)?)))
+        Ok(Box::new(DiskFileHandle(self.0.open(path)?)))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -146,25 +146,5 @@ impl FileSystem for SimulatedFileSystem {
 
     fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn Send + Sync>> {
         Ok(Box::new(self.0.lock_dir(dir)?))
-    }
-}
-
-struct SimulatedFile(Box<dyn DiskFile>);
-
-impl FileHandle for SimulatedFile {
-    fn size(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-
-    fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_exact_at(buf, offset)
-    }
-
-    fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(buf, offset)
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
-        self.0.sync_data()
     }
 }
