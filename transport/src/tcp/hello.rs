@@ -99,7 +99,7 @@ pub(super) enum HelloError {
         "no common wire version: theirs are {theirs_lowest} to {theirs_highest}, ours {WIRE_VERSION_LOWEST} to {WIRE_VERSION}"
     )]
     Version { theirs_lowest: u32, theirs_highest: u32 },
-    #[error("deployment id {theirs:#x} is not ours, {ours:#x}")]
+    #[error("the peer's deployment ID is {theirs}, but this host's is {ours}")]
     Deployment { theirs: u64, ours: u64 },
     #[error("host {expected} was expected, host {found} is here")]
     Host { expected: u64, found: u64 },

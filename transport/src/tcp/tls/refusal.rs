@@ -9,7 +9,9 @@ pub(in crate::tcp) enum Refusal {
     Plaintext,
     #[error("the connection uses TLS, but this host has no TLS settings")]
     Disabled,
-    #[error("the peer closed the connection during the handshake; check that it has TLS settings")]
+    #[error(
+        "the peer closed the connection during the handshake; if it is still running, check that it has TLS settings"
+    )]
     Closed,
     #[error("the peer presented no certificate")]
     Missing,
