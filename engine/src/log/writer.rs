@@ -192,7 +192,9 @@ impl<L: LogDb> LogWriter<L> {
         if let Some(job) = self.log.background_job() {
             self.spawner.spawn(job);
         }
-        for group in self.log.pinned() {
+        // Rewrites wait for a backlog to clear. Otherwise they delay the votes that would let the pinning tails commit.
+        let has_backlog = self.waiting.front().is_some_and(|batch| now.nanos_since(batch.since) > HOUSEKEEPING_NANOS);
+        for group in if has_backlog { Vec::new() } else { self.log.pinned() } {
             tracing::debug!(%group, "group's hard state or log tail pins the oldest journal segment");
             let unloads = self.host.registry.is_unloading(group);
             match self.host.group(group).filter(|_| !unloads) {

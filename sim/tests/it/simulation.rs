@@ -104,6 +104,12 @@ fn writes_resume_soon_after_a_failed_preallocation() {
     judge(run(220_368, Trace::default()), "");
 }
 
+/// The uncommitted tails of 116 groups pin a journal of 256 KiB.
+#[test]
+fn rewrites_of_pinning_tails_leave_the_disk_to_elections() {
+    judge(run(1_001_918, Trace::default()), "");
+}
+
 /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
 #[test]
 fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
