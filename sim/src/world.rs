@@ -292,6 +292,7 @@ impl World {
         for host in &mut self.hosts {
             host.disk.clear_faults();
             host.spare();
+            host.clock.resume();
             host.restart_at = host.restart_at.map(|_| now);
         }
         self.busy = false;

@@ -79,6 +79,14 @@ impl HostClock {
         self.sets.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Lets a clock that stands still run again. After many steps back it would stand for longer than the checks wait.
+    pub(crate) fn resume(&self) {
+        // The date stops at zero, so one step may not be enough.
+        while let nanos @ 1.. = self.now().0 - self.date() {
+            self.set(nanos as i64);
+        }
+    }
+
     /// How often it was set: what [`Self::in_world`] said before is another time now.
     pub fn sets(&self) -> u64 {
         self.sets.load(Ordering::Relaxed)

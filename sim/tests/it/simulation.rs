@@ -110,6 +110,12 @@ fn rewrites_of_pinning_tails_leave_the_disk_to_elections() {
     judge(run(1_001_918, Trace::default()), "");
 }
 
+/// The clock is set back by 27 s within 14 s.
+#[test]
+fn healing_restarts_a_clock_that_stands_still() {
+    judge(run(1_004_318, Trace::default()), "");
+}
+
 /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
 #[test]
 fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
