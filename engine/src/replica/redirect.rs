@@ -33,12 +33,13 @@ impl HeldForwards {
 
 /// The leader's side.
 impl Replica {
-    /// Whether forwarded proposals must go through [`Replica::hold_forward`].
+    /// Whether all forwarded proposals must go through [`Replica::take_forward`].
     pub(crate) fn holds_forwards(&self) -> bool {
         self.core.transferee().is_some() || !self.cold.held_forwards.is_empty()
     }
 
-    pub(crate) fn hold_forward(&mut self, now: Time, message: Message) {
+    /// Holds a forwarded proposal during a transfer, and otherwise passes it to the core.
+    pub(crate) fn take_forward(&mut self, now: Time, message: Message) {
         self.release_forwards(now);
         match &message.body {
             Body::Forward(run) if self.holds_forwards() && self.cold.held_forwards.bytes < HELD_BYTES_MAX => {
@@ -59,6 +60,10 @@ impl Replica {
     }
 
     fn step_forward(&mut self, now: Time, message: Message) {
+        // Not on arrival: the outcome of the check can change while a proposal is held.
+        if matches!(&message.body, Body::Forward(run) if run.has_config() && self.refuse_misplaced(message.from, run)) {
+            return;
+        }
         self.core.step(now, message).expect("a forwarded proposal reveals no violation");
     }
 }

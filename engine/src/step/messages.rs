@@ -154,11 +154,8 @@ impl StepWorker {
         match message.body {
             // The candidate may have noticed the leader's failure before this replica's turn to be told.
             Body::RequestVote { .. } => replica.sync_suspicions(now, &self.host.peers),
-            Body::Forward(ref run) if run.has_config() && replica.refuse_misplaced(message.from, run) => {
-                return self.table.activate(slot);
-            }
-            Body::Forward(_) if replica.holds_forwards() => {
-                replica.hold_forward(now, message);
+            Body::Forward(ref run) if run.has_config() || replica.holds_forwards() => {
+                replica.take_forward(now, message);
                 return self.table.activate(slot);
             }
             // Only members may request a leader transfer.

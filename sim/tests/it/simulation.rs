@@ -116,6 +116,12 @@ fn healing_restarts_a_clock_that_stands_still() {
     judge(run(1_004_318, Trace::default()), "");
 }
 
+/// The change puts a second voter on a host, and reaches a new leader that is draining.
+#[test]
+fn a_change_held_during_a_transfer_is_checked_when_it_is_released() {
+    judge(run(1_007_416, Trace::default()), "");
+}
+
 /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
 #[test]
 fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
