@@ -43,7 +43,7 @@ pub use error::Violation;
 pub use history::{Fingerprint, History, stable_hash};
 pub use ids::{GroupEpoch, GroupId, HardState, HostId, Index, LogPos, ReplicaId, SessionId, StoreId, Term, Time};
 pub use log::payload::PayloadCodec;
-pub use log::run::{self, EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};
+pub use log::run::{self, ControlKind, EntryKind, EntryRef, Origin, Run, RunBuilder, RunError};
 pub use log::session::{self, SessionCall};
 pub use membership::changer::{self, Change, ChangeError, ChangeKind, ConfigChange, Promotion, Transition};
 pub use membership::{DecodeError, Member, Membership, ReplicaKind, quorum};

@@ -1,6 +1,6 @@
 //! Request errors, and whether a failed proposal may still take effect.
 
-use longboat_raft::{ChangeError, GroupId, Index, ReplicaId, Term, TransferOutcome, TransferRefused};
+use longboat_raft::{ChangeError, GroupId, HostId, Index, ReplicaId, Term, TransferOutcome, TransferRefused};
 use std::path::PathBuf;
 
 /// The stage that a request had reached when it timed out. See [`RequestError::Timeout`].
@@ -316,6 +316,20 @@ pub enum RequestError {
     /// The snapshot was aborted on request, and its partial files were removed.
     #[error("the snapshot was aborted")]
     SnapshotAborted,
+    /// The request needs a format that older builds cannot read, and the cluster's upgrade is not finalized. Nothing was
+    /// changed.
+    #[error("the request needs a finalized upgrade; {}", finalization_remedy(*.waiting_for))]
+    NotFinalized {
+        /// Set in a new cluster, which finalizes by itself once this host is connected.
+        waiting_for: Option<HostId>,
+    },
+}
+
+fn finalization_remedy(waiting_for: Option<HostId>) -> String {
+    match waiting_for {
+        Some(host) => format!("retry once host {host} is connected"),
+        None => "upgrade every host, then call finalize_upgrade".to_owned(),
+    }
 }
 
 impl RequestError {

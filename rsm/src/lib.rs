@@ -6,6 +6,7 @@
 
 pub mod codec;
 pub mod completion;
+pub mod cursor;
 pub mod error;
 pub mod files;
 pub mod machine;

@@ -15,6 +15,7 @@ pub use witness::WitnessMachine;
 
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
+use crate::cursor::Cursors;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::AnyReads;
 use crate::slice::TimeSlice;
@@ -201,14 +202,19 @@ pub trait DynMachine: Send {
         None
     }
 
-    /// The encoded session table, for a snapshot. Empty if there are no sessions.
+    /// The encoded session table and cursors, for a snapshot. Empty if there are neither.
     fn sessions(&self) -> Vec<u8> {
         Vec::new()
     }
 
-    /// Replaces the session table with one from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
+    /// Replaces the session table and cursors with those from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
         if bytes.is_empty() { Ok(()) } else { Err(MachineError::Sessions("sessions are not enabled".to_owned())) }
+    }
+
+    /// The change stream cursors, if there are any. A cursor entry or a recovery may replace the handle.
+    fn cursors(&self) -> Option<Cursors> {
+        None
     }
 
     /// Captures a view to save concurrently with applies. Returns `None` if this kind needs [`DynMachine::save`].

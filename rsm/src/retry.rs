@@ -170,6 +170,7 @@ fn is_transient(error: &RequestError) -> bool {
             | RequestError::Timeout { .. }
             | RequestError::OutcomeUnknown
             | RequestError::Stopped
+            | RequestError::NotFinalized { waiting_for: Some(_) }
             | RequestError::NotHere(_)
             | RequestError::HostFailed(_)
             | RequestError::MachineFailed { .. }

@@ -252,6 +252,10 @@ impl Transport for Adapter {
         Ok(())
     }
 
+    fn is_finalized(&self) -> bool {
+        self.upgrade.is_finalized()
+    }
+
     fn stats(&self) -> TransportStats {
         self.inbox.counters().stats()
     }

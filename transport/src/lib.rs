@@ -97,6 +97,12 @@ pub trait Transport: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether the upgrade to this build's feature level is finalized. Always true for a transport that cannot reach
+    /// another build and has no store version to raise.
+    fn is_finalized(&self) -> bool {
+        true
+    }
+
     /// The current counters.
     fn stats(&self) -> TransportStats;
 

@@ -390,6 +390,10 @@ impl Transport for TcpTransport {
         self.finalize_with(members)
     }
 
+    fn is_finalized(&self) -> bool {
+        self.shared.upgrade.is_finalized()
+    }
+
     fn stats(&self) -> TransportStats {
         self.shared.counters.stats()
     }

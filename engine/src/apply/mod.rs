@@ -12,6 +12,8 @@
 //! - `published.applied` advances only after the state machine has returned, and before any waiter is woken.
 //! - A task that outlasts its time slice is preempted between two commands or queries, and continues in a later round.
 
+mod control;
+
 use crate::events::ReplicaEvent;
 use crate::shared::{
     ApplyItem, ApplyItems, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Operation, Recovery,
@@ -21,7 +23,7 @@ use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
 use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
-use longboat_rsm::snapshot::{Content, LiveSnapshot, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
+use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -121,6 +123,10 @@ impl ApplyWorker {
             let (mut rest, mut reads_answered) = (None, 0);
             let submitted = item.submitted().filter(|_| failed.is_none());
             let starts_job = match item {
+                ApplyItem::Run(run, waiter) if run.is_control() => {
+                    rest = self.apply_control(shared, locked, (run, waiter), failed);
+                    false
+                }
                 ApplyItem::Run(run, waiter) => {
                     let after = run.first().prev();
                     rest = self.apply(shared, locked, (run, waiter, after), failed);
@@ -226,7 +232,7 @@ impl ApplyWorker {
         assert_eq!(applied, ticket.meta.pos.index, "a stream must start at the applied index");
         let stop = Arc::new(AtomicBool::new(false));
         let live = prepare(shared.machine.shared(), machine, Content::Full, applied).and_then(|prepared| {
-            let mut header = SnapshotHeader {
+            let header = SnapshotHeader {
                 group: shared.group,
                 epoch: shared.epoch(),
                 meta: ticket.meta.clone(),
@@ -234,9 +240,7 @@ impl ApplyWorker {
                 compression: shared.compression,
                 ..SnapshotHeader::default()
             };
-            prepared.fill_in(&mut header);
-            let view = prepared.into_view().ok_or("the state machine does not support views")?;
-            LiveSnapshot::new(view, header, Arc::clone(&stop)).map_err(|e| e.to_string())
+            prepared.into_live(header, Arc::clone(&stop)).map_err(|e| e.to_string())
         });
         match live {
             Ok(live) => {
@@ -327,6 +331,8 @@ impl ApplyWorker {
             if let Ok(last) = applied {
                 if run.is_check() {
                     shared.note_check(machine, last);
+                } else if run.is_control() {
+                    shared.publish_cursors(machine.cursors());
                 }
                 publish_applied(shared, last, run.is_check());
             }

@@ -117,10 +117,15 @@ impl StartPoint {
         }
         let Some(meta) = meta else { return Self { machine, ..Self::default() } };
         let index = meta.pos.index;
-        let header = store.open(group, replica, index).map(|reader| reader.header().clone());
-        if let Err(error) = &header
+        let mut reader = store.open(group, replica, index);
+        // The cursors are not in the storage, so it cannot resume without the section that holds them.
+        let sessions = match &mut reader {
+            Ok(reader) if reader.header().session_bytes > 0 => reader.sessions(),
+            _ => Ok(Vec::new()),
+        };
+        let header = reader.map(|reader| reader.header().clone());
+        if let Some(error) = header.as_ref().err().filter(|_| machine < index).or(sessions.as_ref().err())
             && !error.is_unusable()
-            && machine < index
         {
             // A transient error, such as too many open files, says nothing about the snapshot.
             opened.failed = Some(format!("cannot read the snapshot: {error}"));
@@ -131,20 +136,25 @@ impl StartPoint {
             // Storage with a later entry covers the snapshot, whatever happened to its file.
             Err(_) => (index, false),
         };
-        if machine >= needed && !former {
-            return Self::resume(opened, index, needed);
+        if let Ok(sessions) = &sessions
+            && machine >= needed
+            && !former
+        {
+            return Self::resume(opened, index, needed, sessions);
         }
         if is_full {
             return Self { recover: Some(meta), machine, former, ..Self::default() };
         }
-        let why = header.err().map(|e| e.to_string()).unwrap_or_default();
+        let why = header.err().or(sessions.err()).map(|e| e.to_string()).unwrap_or_default();
         tracing::warn!(%group, %replica, storage = %machine, snapshot = %index, why, "storage is behind the compacted log; requesting a snapshot from the leader");
         Self { guard: lost, machine, former, ..Self::default() }
     }
 
-    fn resume(opened: &mut Opened, index: Index, last_command: Index) -> Self {
+    fn resume(opened: &mut Opened, index: Index, last_command: Index, sessions: &[u8]) -> Self {
         let machine = opened.has;
-        let resumed = std::panic::catch_unwind(AssertUnwindSafe(|| opened.machine.resume_at(index, last_command)));
+        let resume =
+            || opened.machine.resume_at(index, last_command).and_then(|()| opened.machine.restore_sessions(sessions));
+        let resumed = std::panic::catch_unwind(AssertUnwindSafe(resume));
         match resumed {
             Ok(Ok(())) => return Self { is_current: true, machine, ..Self::default() },
             Ok(Err(MachineError::Behind { .. })) => {

@@ -15,8 +15,7 @@ const RETRY_NANOS: u64 = 10_000_000_000;
 /// Finalizes if the cluster is new, and returns the earliest time to check again, if ever. Must run on the polling
 /// thread, so that the store of every connected peer is known.
 pub(crate) fn finalize_new_cluster(host: &HostShared, transport: &dyn Transport, now: Time) -> Option<Time> {
-    let mut stores = host.stores.ids().into_iter().chain([host.openings.store()]);
-    if host.health.has_failed() || !stores.all(longboat_logdb::is_new_store) {
+    if host.health.has_failed() || !host.knows_only_new_stores() {
         return None;
     }
     let members = host.peers.sharing();

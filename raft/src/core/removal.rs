@@ -81,6 +81,7 @@ impl Core {
     pub(super) fn learn_confirmed_change(&mut self, run: &Run) {
         if let Some(entry) = run.entries().next()
             && entry.kind == EntryKind::Empty
+            && !run.is_control()
             && entry.sequence > self.removal.confirmed.0
         {
             self.removal.confirmed = Index(entry.sequence);

@@ -6,6 +6,7 @@
 use super::MachineError;
 use crate::codec::{Codec, CodecError, OutputCodec, Payload};
 use crate::completion::{AnyCompletion, Completion};
+use crate::cursor::{self, Cursors, Updated};
 use crate::error::RequestError;
 use crate::packed;
 use crate::session::{SessionAnswer, SessionTable, Verdict};
@@ -140,6 +141,10 @@ struct Results<O> {
     mixed: Vec<Result<O, RequestError>>,
     /// The results of session registrations and closes, by position in the run.
     answers: Vec<(usize, Result<SessionAnswer, RequestError>)>,
+    /// The session commands that reached the state machine. Collected only if there are cursors.
+    given: Vec<Index>,
+    /// The result of a cursor entry.
+    updated: Option<Updated>,
 }
 
 thread_local! {
@@ -152,7 +157,15 @@ impl<O: Send + 'static> Results<O> {
     /// Returns empty buffers, reusing this thread's if they have the same type.
     fn empty() -> Box<Self> {
         let buffers = BUFFERS.take().and_then(|buffers| buffers.downcast().ok());
-        buffers.unwrap_or_else(|| Box::new(Self { outputs: Vec::new(), mixed: Vec::new(), answers: Vec::new() }))
+        buffers.unwrap_or_else(|| {
+            Box::new(Self {
+                outputs: Vec::new(),
+                mixed: Vec::new(),
+                answers: Vec::new(),
+                given: Vec::new(),
+                updated: None,
+            })
+        })
     }
 
     fn complete(&mut self, completion: &dyn AnyCompletion, first: u32) {
@@ -167,6 +180,8 @@ impl<O: Send + 'static> Results<O> {
             for (at, answer) in self.answers.drain(..) {
                 completion.complete(first + at as u32, std::iter::once(answer));
             }
+        } else if let Some(completion) = completion.as_any().downcast_ref::<Completion<Updated>>() {
+            completion.complete(first, self.updated.take().map(Ok).into_iter());
         } else {
             unreachable!("a group's completions are made by its own typed handle");
         }
@@ -177,22 +192,25 @@ impl<O: Send + 'static> Results<O> {
         self.outputs.clear();
         self.mixed.clear();
         self.answers.clear();
+        self.given.clear();
+        self.updated = None;
         BUFFERS.set(Some(self));
     }
 }
 
-/// Applies runs and owns the session table.
+/// Applies runs, and owns the session table and the cursors.
 #[derive(Debug)]
 pub(super) struct Applier<O> {
     /// Between [`Applier::apply`] and [`Applier::complete`].
     results: Option<Box<Results<O>>>,
     codec: Option<OutputCodec<O>>,
     table: Option<Box<SessionTable>>,
+    cursors: Option<Cursors>,
 }
 
 impl<O: Send + 'static> Applier<O> {
     pub(super) fn new(codec: Option<OutputCodec<O>>) -> Self {
-        Self { results: None, codec, table: None }
+        Self { results: None, codec, table: None, cursors: None }
     }
 
     /// See [`DynMachine::apply_slice`](super::DynMachine::apply_slice). Skips the entries through `stored`, which the
@@ -215,9 +233,16 @@ impl<O: Send + 'static> Applier<O> {
             results.mixed.extend((after.0..skipped.0).map(|_| Err(RequestError::OutcomeUnknown)));
         }
         let mut commands = Commands::new(run, Some(entries), slice);
-        let applied = self.apply_to(machine, &mut commands, &mut results);
+        let applied = self.apply_to(machine, &mut commands, &mut results).and_then(|()| {
+            let last = Index(run.last().0 - commands.entries_left() as u64);
+            // Including the skipped entries: cursors follow the log, not the state machine's storage.
+            if self.cursors.is_some() || run.is_control() {
+                results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.given)?;
+            }
+            Ok(last)
+        });
         self.results = Some(results);
-        applied.map(|()| Index(run.last().0 - commands.entries_left() as u64))
+        applied
     }
 
     fn apply_to<M>(
@@ -311,6 +336,9 @@ impl<O: Send + 'static> Applier<O> {
         };
         Self::batch(machine, &mut Commands::only(run, entry), results)?;
         let output = results.outputs.pop().expect("a batch of one command has one result, that was checked");
+        if self.cursors.is_some() {
+            results.given.push(entry.index);
+        }
         SessionTable::keep_result(&mut self.table, session, series, codec.encode(&output));
         Ok(Ok(output))
     }
@@ -324,16 +352,22 @@ impl<O: Send + 'static> Applier<O> {
         of_run.done();
     }
 
-    /// The table of sessions, encoded; empty when there is none.
+    /// The session table and the cursors, encoded; empty when there are neither.
     pub(super) fn sessions(&self) -> Vec<u8> {
         if plant::is("sessions-not-saved") {
             return Vec::new();
         }
-        self.table.as_ref().map(|table| table.encode()).unwrap_or_default()
+        cursor::join_tables(self.table.as_ref().map(|table| table.encode()).unwrap_or_default(), self.cursors.as_ref())
+    }
+
+    pub(super) fn cursors(&self) -> Option<Cursors> {
+        self.cursors.clone()
     }
 
     pub(super) fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        self.table = if bytes.is_empty() { None } else { Some(Box::new(SessionTable::decode(bytes)?)) };
+        let (sessions, cursors) = cursor::split_tables(bytes)?;
+        self.table = if sessions.is_empty() { None } else { Some(Box::new(SessionTable::decode(sessions)?)) };
+        self.cursors = cursors;
         Ok(())
     }
 

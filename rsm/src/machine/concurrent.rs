@@ -6,6 +6,7 @@ use super::apply::{Applier, Applies, Commands};
 use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
+use crate::cursor::Cursors;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
@@ -229,6 +230,10 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
 
     fn lookups(&self) -> Option<Arc<dyn Lookups>> {
         Some(Arc::clone(&self.newest) as Arc<dyn Lookups>)
+    }
+
+    fn cursors(&self) -> Option<Cursors> {
+        self.applier.cursors()
     }
 
     fn sessions(&self) -> Vec<u8> {

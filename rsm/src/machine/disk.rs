@@ -6,6 +6,7 @@ use super::apply::{Applier, Applies, Commands};
 use super::{DynMachine, Lookups, Machine, MachineError, MachineKind, SavePart, SaveView, StopSignal, StorageState};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
+use crate::cursor::Cursors;
 use crate::error::RequestError;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
@@ -270,6 +271,21 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
 
     fn lookups(&self) -> Option<Arc<dyn Lookups>> {
         Some(Arc::clone(&self.reader) as Arc<dyn Lookups>)
+    }
+
+    fn cursors(&self) -> Option<Cursors> {
+        self.applier.cursors()
+    }
+
+    fn sessions(&self) -> Vec<u8> {
+        self.applier.sessions()
+    }
+
+    fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
+        if !crate::cursor::split_tables(bytes)?.0.is_empty() {
+            return Err(MachineError::Sessions("sessions are not enabled".to_owned()));
+        }
+        self.applier.restore_sessions(bytes)
     }
 
     fn prepare(&mut self) -> Result<Option<Box<dyn SaveView>>, MachineError> {

@@ -4,6 +4,7 @@ use super::apply::{Applier, Applies, Commands};
 use super::{DynMachine, Machine, MachineError, MachineKind, StopSignal};
 use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
+use crate::cursor::Cursors;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
@@ -209,6 +210,10 @@ impl<S: StateMachine> DynMachine for Typed<S> {
         Reads::<S>::answer(reads, slice, |query| {
             self.machine.lookup(query).map_err(|e| RequestError::LookupFailed(e.to_string()))
         })
+    }
+
+    fn cursors(&self) -> Option<Cursors> {
+        self.applier.cursors()
     }
 
     fn sessions(&self) -> Vec<u8> {

@@ -7,7 +7,7 @@ use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
 use super::reader::{FileEntry, SnapshotReader};
 use super::store::FILE_NAME;
-use crate::session::SessionTable;
+use crate::cursor::check_tables;
 use crc32c::crc32c;
 use longboat_io::disk::{NamedDisk, SharedDisk};
 use longboat_raft::{GroupId, Index};
@@ -91,11 +91,7 @@ pub(crate) fn is_same(disk: &SharedDisk, one: &Path, other: &Path) -> bool {
 pub fn inspect_export(disk: &SharedDisk, dir: &Path) -> Result<Inspection, SnapshotError> {
     let mut reader = open_export(disk, dir)?;
     let table = reader.sessions()?;
-    let sessions = if table.is_empty() {
-        0
-    } else {
-        SessionTable::decode(&table).map_err(|e| SnapshotError::corrupt(e.to_string()))?.len()
-    };
+    let sessions = check_tables(&table).map_err(|e| SnapshotError::corrupt(e.to_string()))?;
     let mut files = Vec::new();
     while let Some(file) = reader.next_file()? {
         files.push(file);

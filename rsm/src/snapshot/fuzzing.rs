@@ -10,7 +10,6 @@ use super::format::{
 use super::reader::SnapshotReader;
 use super::store::FILE_NAME;
 use super::verify::Verifier;
-use crate::session::SessionTable;
 use crc32c::{crc32c, crc32c_append};
 use longboat_io::SharedDisk;
 use longboat_io::sim::{SimDisk, SimDiskConfig};
@@ -88,11 +87,8 @@ fn read(disk: &SharedDisk) -> Result<(), super::SnapshotError> {
     let open = || SnapshotReader::new(disk.open(&Path::new(DIR).join(FILE_NAME))?);
     let mut reader = open()?;
     let sessions = reader.sessions();
-    if let Ok(table) = &sessions
-        && !table.is_empty()
-        && let Ok(table) = SessionTable::decode(table)
-    {
-        let _ = table.len();
+    if let Ok(section) = &sessions {
+        let _ = crate::cursor::check_tables(section);
     }
     let mut state = Vec::new();
     let _ = reader.by_ref().take(BYTES_MAX as u64 / 4).read_to_end(&mut state);

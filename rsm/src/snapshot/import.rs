@@ -13,6 +13,7 @@ use super::reader::SnapshotReader;
 use super::save::SavedSnapshot;
 use super::store::{FILE_NAME, SnapshotStore};
 use super::writer::SnapshotWriter;
+use crate::cursor::imported_tables;
 use crate::machine::MachineKind;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, ReplicaId};
@@ -71,8 +72,11 @@ impl SnapshotStore {
             return Err(SnapshotError::Stateless);
         }
         change(&mut header);
+        let sessions = imported_tables(reader.sessions()?, header.epoch, header.meta.pos.index)
+            .map_err(|error| SnapshotError::corrupt(error.to_string()))?;
+        header.session_bytes = sessions.len() as u64;
         let mut writer = self.begin(header, replica, Arc::default())?;
-        copy(&mut reader, &mut writer)?;
+        copy(&sessions, &mut reader, &mut writer)?;
         let mut publication = writer.finish()?;
         publication.write()?;
         Ok(StagedImport { store: self.clone(), replica, publication })
@@ -95,16 +99,16 @@ impl SnapshotStore {
             return Err(SnapshotError::Stateless);
         }
         let mut writer = self.begin_export(to, header, replica, Arc::default())?;
-        copy(&mut reader, &mut writer).map_err(|error| error.in_file(&source))?;
+        let copied = reader.sessions().and_then(|sessions| copy(&sessions, &mut reader, &mut writer));
+        copied.map_err(|error| error.in_file(&source))?;
         writer.finish()?.complete()?;
         Ok(to.join(dir_name(group, index)))
     }
 }
 
-/// Copies what comes after the header.
-fn copy(reader: &mut SnapshotReader, writer: &mut SnapshotWriter) -> Result<(), SnapshotError> {
-    let sessions = reader.sessions()?;
-    writer.write_sessions(&sessions)?;
+/// Writes the session section, and copies what comes after it.
+fn copy(sessions: &[u8], reader: &mut SnapshotReader, writer: &mut SnapshotWriter) -> Result<(), SnapshotError> {
+    writer.write_sessions(sessions)?;
     let mut buffer = vec![0; COPY_BYTES];
     loop {
         let read = reader.read(&mut buffer);

@@ -2,7 +2,7 @@
 
 use super::encoder::Encoder;
 use super::error::SnapshotError;
-use super::format::SnapshotHeader;
+use super::format::{Section, SnapshotHeader};
 use super::jobs::{Watched, run_user_code};
 use super::transfer::{Chunk, TransferKey};
 use crate::machine::{SavePart, SaveView, StopSignal};
@@ -63,6 +63,13 @@ impl LiveSnapshot {
         let encoder = Encoder::begin(&header, &mut made)?;
         let progress = Arc::default();
         Ok(Self { view, encoder, header, made, offset: 0, whole: false, sent: false, stop, progress })
+    }
+
+    /// Writes the session section, whose length is in the header. Call this before the first chunk is taken.
+    pub(super) fn write_sessions(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        self.encoder.enter(Section::Sessions, &mut self.made)?;
+        self.encoder.write(bytes, &mut self.made)?;
+        self.encoder.enter(Section::State, &mut self.made)
     }
 
     /// The view's progress, for stall detection.

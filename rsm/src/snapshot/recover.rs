@@ -152,6 +152,7 @@ impl RecoverJob {
                 return Err(SnapshotError::Behind("the storage predates an import or a join".to_owned()));
             }
             Content::Full | Content::Metadata => {
+                let sessions = reader.sessions()?;
                 reader.drain()?;
                 let mut behind = None;
                 run_user_code(&self.progress, || match machine.resume_at(index, last_command) {
@@ -159,7 +160,7 @@ impl RecoverJob {
                         behind = Some(error.to_string());
                         Ok(())
                     }
-                    other => other,
+                    other => other.and_then(|()| machine.restore_sessions(&sessions)),
                 })?;
                 behind.map_or(Ok(()), |text| Err(SnapshotError::Behind(text)))?;
             }

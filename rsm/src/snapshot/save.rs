@@ -6,6 +6,7 @@
 use super::error::SnapshotError;
 use super::format::{Content, SnapshotHeader};
 use super::jobs::{Outcome, Report, SharedMachine, Watched, run_user_code};
+use super::live::LiveSnapshot;
 use super::publish::Publication;
 use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
@@ -82,6 +83,23 @@ impl Prepared {
     pub fn fill_in(&self, header: &mut SnapshotHeader) {
         header.session_bytes = self.sessions.len() as u64;
         header.last_command = self.last_command.min(header.meta.pos.index);
+    }
+
+    /// Starts a streamed transfer, until `stop` is set.
+    ///
+    /// # Errors
+    /// Fails if there is no view, or the header is too large.
+    pub fn into_live(
+        mut self,
+        mut header: SnapshotHeader,
+        stop: Arc<AtomicBool>,
+    ) -> Result<LiveSnapshot, SnapshotError> {
+        self.fill_in(&mut header);
+        let sessions = std::mem::take(&mut self.sessions);
+        let view = self.into_view().ok_or(SnapshotError::Stateless)?;
+        let mut live = LiveSnapshot::new(view, header, stop)?;
+        live.write_sessions(&sessions)?;
+        Ok(live)
     }
 
     /// Returns the view for a streamed transfer, or `None` if there is none.

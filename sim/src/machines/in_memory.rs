@@ -258,6 +258,10 @@ impl DynMachine for Watched {
         self.inner.prepare()
     }
 
+    fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
+        self.inner.cursors()
+    }
+
     fn sessions(&self) -> Vec<u8> {
         self.inner.sessions()
     }

@@ -290,6 +290,18 @@ impl DynMachine for WatchedDisk {
         self.inner.storage()
     }
 
+    fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
+        self.inner.cursors()
+    }
+
+    fn sessions(&self) -> Vec<u8> {
+        self.inner.sessions()
+    }
+
+    fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
+        self.inner.restore_sessions(bytes)
+    }
+
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
         self.inner.resume_at(index, last_command)?;
         self.oracle.recovered(self.host, self.group, self.inner.state_hash());

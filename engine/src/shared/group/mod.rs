@@ -5,6 +5,8 @@
 pub mod admin;
 pub mod client;
 mod commit_notice;
+mod control;
+mod cursors;
 pub mod log;
 pub mod machine;
 pub(crate) mod machine_close;
@@ -19,6 +21,7 @@ use crate::shared::{HostShared, Inbox, MachineHandle, MachineUsers};
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
+use longboat_rsm::cursor::Cursors;
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{DynMachine, RequestError};
 use parking_lot::Mutex;
@@ -139,7 +142,7 @@ const fn spread(group: GroupId) -> usize {
     (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
 }
 
-/// State allocated only while snapshots or consistency checks need it.
+/// State allocated only while snapshots, consistency checks or cursors need it.
 #[derive(Default)]
 struct ColdShared {
     /// The fallback snapshots for the first recovery, newest first.
@@ -151,6 +154,8 @@ struct ColdShared {
     checks: Vec<(Index, Option<u64>)>,
     /// Why closing the state machine failed.
     close_error: Option<String>,
+    /// The state machine's cursor table.
+    cursors: Option<Cursors>,
 }
 
 fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
@@ -217,6 +222,7 @@ impl GroupShared {
     /// Creates the handle of a replica that is not loaded yet.
     pub fn new(host: &Arc<HostShared>, parts: GroupParts) -> Arc<Self> {
         let spread = spread(parts.group);
+        let cold = parts.machine.cursors().map(|c| Box::new(ColdShared { cursors: Some(c), ..ColdShared::default() }));
         Arc::new(Self {
             group: parts.group,
             replica: parts.replica,
@@ -233,7 +239,7 @@ impl GroupShared {
             machine_users: MachineUsers::default(),
             stopping: AtomicBool::new(false),
             sessions_max: parts.sessions_max,
-            cold: Mutex::new(None),
+            cold: Mutex::new(cold),
             compression: parts.compression,
             entry_compression: parts.entry_compression,
             snapshot_entries: parts.snapshot_entries,
@@ -298,14 +304,14 @@ impl GroupShared {
         stop
     }
 
-    /// Drops a quiesced group's queue buffer and check hashes, and all cold state unless a snapshot needs it.
+    /// Drops a quiesced group's queue buffer and check hashes, and all cold state unless a snapshot or a cursor needs it.
     pub(crate) fn shrink(&self) {
         drop(self.inbox.lock().take_if(|inbox| inbox.is_empty()));
         let mut cold = self.cold.lock();
         let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();
         let stops = held.saves.iter().chain(&held.recoveries);
-        if held.fallbacks.is_empty() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
+        if held.fallbacks.is_empty() && held.cursors.is_none() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
             *cold = None;
         }
     }

@@ -317,6 +317,10 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.storage()
     }
 
+    fn cursors(&self) -> Option<longboat_rsm::cursor::Cursors> {
+        self.machine.cursors()
+    }
+
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
         self.machine.resume_at(index, last_command)
     }

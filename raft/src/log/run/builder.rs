@@ -143,6 +143,9 @@ impl RunBuilder {
             let pushed = chunk.push_entry(entry.kind, (entry.session, entry.codec), entry.sequence, usize::MAX, write);
             pushed.expect("there is no length limit");
         }
+        if run.is_control() {
+            chunk.descriptors[0][0] = super::control::KIND_CONTROL;
+        }
         chunk
     }
 

@@ -25,7 +25,8 @@
 //!
 //! A descriptor: kind (1), flags (1), codec (1), zero (1), payload length (4), sequence number at the origin (8).
 //! The flags and the side array are described in [`crate::session`]. The codec is a [`PayloadCodec`], and is 0 except
-//! for commands. The kind is an [`EntryKind`]; a check is always the only entry of its run.
+//! for commands. The kind is an [`EntryKind`], or 4 for a control entry (see [`ControlKind`]). A check or a control
+//! entry is always the only entry of its run.
 //!
 //! Witnesses receive and store *stripped* runs, which keep all descriptors but only the payloads of membership changes.
 //! A stripped run must not be replicated further or given to a state machine.
@@ -34,6 +35,7 @@
 //! array has one valid record for each flagged descriptor.
 
 mod builder;
+mod control;
 mod memory;
 
 use crate::crc::crc32c;
@@ -47,6 +49,7 @@ use std::fmt;
 use std::ops::{Range, RangeInclusive};
 
 pub use builder::RunBuilder;
+pub use control::ControlKind;
 
 /// The version byte of a run's head.
 pub const RUN_VERSION: u8 = 2;
@@ -69,7 +72,8 @@ const SHARED_BYTES_MIN: usize = 64 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// A no-op, such as a new leader's first entry (paper section 8).
+    /// An entry that is not given to the state machine, such as a new leader's first entry (paper section 8) or the
+    /// update of a change stream cursor.
     Empty = 0,
     /// A command for the state machine.
     Command = 1,
@@ -460,7 +464,7 @@ impl<'a> Iterator for Entries<'a> {
 
     fn next(&mut self) -> Option<EntryRef<'a>> {
         let (d, descriptors) = self.descriptors.split_first_chunk::<DESCRIPTOR_BYTES>()?;
-        let kind = EntryKind::from_u8(d[0]).expect("a run's kinds were checked when it was made");
+        let kind = control::public_kind(d[0]).expect("a run's kinds were checked when it was made");
         let len = if self.is_stripped && kind != EntryKind::Config { 0 } else { le32(d, 4) as usize };
         let session = (d[1] & FLAG_SESSION != 0).then(|| {
             let (record, rest) = self.sessions.split_at(SESSION_BYTES);
@@ -510,7 +514,10 @@ fn check(head: &[u8], payload: &[u8]) -> Result<bool, RunError> {
     let (descriptors, records) = head[RUN_HEADER_BYTES..].split_at(count as usize * DESCRIPTOR_BYTES);
     let (mut total, mut has_config, mut sessions) = (0usize, false, records.chunks_exact(SESSION_BYTES));
     for d in descriptors.chunks_exact(DESCRIPTOR_BYTES) {
-        let Some(kind) = EntryKind::from_u8(d[0]) else { return Err(RunError::Kind(d[0])) };
+        let Some(kind) = control::public_kind(d[0]) else { return Err(RunError::Kind(d[0])) };
+        if d[0] == control::KIND_CONTROL {
+            control::check(count, head[1], payload)?;
+        }
         if kind == EntryKind::Check && count != 1 {
             return Err(RunError::Malformed("a check entry shares its run with other entries"));
         }

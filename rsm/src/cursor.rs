@@ -1,0 +1,215 @@
+//! Change stream cursors, and the backlog of changes that they have not acknowledged.
+//!
+//! Both are replicated state, like the session table: only log entries change them, and snapshots include them. Every
+//! replica can therefore serve every cursor, whatever its log still holds.
+//!
+//! Invariants: the backlog has exactly the commands that the state machine was given after the oldest live cursor. A
+//! cursor whose lag exceeds its bound expires at the same index on every replica. A group without cursors has no table.
+
+mod encoding;
+mod table;
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+pub use encoding::check_tables;
+pub(crate) use encoding::{imported_tables, join_tables, split_tables};
+
+use crate::machine::MachineError;
+use bytes::Bytes;
+use longboat_raft::{ControlKind, EntryKind, GroupEpoch, GroupId, Index, Run};
+use parking_lot::Mutex;
+use std::fmt;
+use std::sync::Arc;
+use table::Table;
+
+/// The most cursors of one group.
+pub const CURSORS_MAX: usize = 64;
+/// The longest cursor name, in bytes.
+pub const NAME_BYTES_MAX: usize = 64;
+/// The largest lag bound, in bytes. With the session table, a backlog of this size fits a snapshot's first section.
+pub const LAG_BYTES_LIMIT: u64 = 128 << 20;
+/// The most changes in one page.
+pub const PAGE_CHANGES_MAX: usize = 4096;
+
+/// A position in a group's change stream. Positions increase, also across snapshot imports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct StreamPosition {
+    /// The group's epoch.
+    pub epoch: GroupEpoch,
+    /// The log index within that epoch.
+    pub index: Index,
+}
+
+impl StreamPosition {
+    /// The position of the entry at `index` in `epoch`.
+    pub const fn new(epoch: GroupEpoch, index: Index) -> Self {
+        Self { epoch, index }
+    }
+}
+
+impl fmt::Display for StreamPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.epoch, self.index)
+    }
+}
+
+/// The state of a cursor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CursorInfo {
+    /// The cursor's name.
+    pub name: String,
+    /// The last acknowledged position, or the one at which the cursor was created.
+    pub position: StreamPosition,
+    /// The number of changes after `position`. Zero once the cursor has expired.
+    pub lag_changes: u64,
+    /// The size of those changes.
+    pub lag_bytes: u64,
+    /// The lag above which the cursor expires.
+    pub lag_bytes_max: u64,
+    /// Whether the lag has exceeded its bound, so that the changes after `position` were discarded.
+    pub expired: bool,
+    /// The children of the splits that the cursor has acknowledged. Each inherited the cursor.
+    pub children: Vec<GroupId>,
+}
+
+/// What happened at a position of a change stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ChangeKind<C> {
+    /// The state machine applied this command.
+    Command(C),
+    /// The group split. The child has inherited the cursor, and its changes follow this one.
+    Split {
+        /// The new group.
+        child: GroupId,
+        /// The argument that the state machine was given.
+        argument: Bytes,
+    },
+    /// The group was imported from a snapshot at this position's index. Changes of earlier epochs that came after that
+    /// snapshot have been undone.
+    NewEpoch,
+}
+
+/// Consecutive changes after a position, with their commands still encoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// The changes, in order.
+    pub changes: Vec<(StreamPosition, ChangeKind<Bytes>)>,
+    /// The position after which the next page starts.
+    pub next: StreamPosition,
+    /// Whether the replica had no further changes.
+    pub at_end: bool,
+}
+
+/// An update of a cursor, replicated as a control entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Update {
+    /// Creates the cursor at the entry's position. An existing cursor only takes the new bound.
+    Create {
+        /// The lag above which the cursor expires.
+        lag_bytes_max: u64,
+    },
+    /// Advances the cursor. An earlier position changes nothing.
+    Ack(StreamPosition),
+    /// Deletes the cursor.
+    Delete,
+}
+
+/// The reason why an operation on a cursor changed or returned nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// There is no cursor of that name.
+    Unknown,
+    /// The group has [`CURSORS_MAX`] cursors.
+    TooMany,
+    /// The position is beyond the end of the stream.
+    Ahead,
+    /// Changes after `after` are gone. The cursor stands at `resume`, or has expired.
+    Gap {
+        /// The position that was asked for.
+        after: StreamPosition,
+        /// The cursor's position, unless it has expired.
+        resume: Option<StreamPosition>,
+    },
+}
+
+/// The result of an [`Update`]: the cursor after it, or before its deletion.
+pub type Updated = Result<CursorInfo, Refusal>;
+
+/// Whether `name` has 1 to [`NAME_BYTES_MAX`] ASCII letters, digits, dots, hyphens and underscores.
+pub fn is_valid_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+}
+
+/// A handle to a group's cursor table. The apply path writes it, and any thread may read it.
+#[derive(Clone, Debug)]
+pub struct Cursors(Arc<Mutex<Table>>);
+
+impl Cursors {
+    fn new(table: Table) -> Self {
+        Self(Arc::new(Mutex::new(table)))
+    }
+
+    /// All cursors, by name.
+    pub fn list(&self) -> Vec<CursorInfo> {
+        self.0.lock().list()
+    }
+
+    /// Up to `changes_max` changes after `after`, or after the cursor's position.
+    ///
+    /// # Errors
+    /// If the cursor is unknown, or the changes are gone.
+    pub fn read(&self, name: &str, after: Option<StreamPosition>, changes_max: usize) -> Result<Page, Refusal> {
+        self.0.lock().read(name, after, changes_max)
+    }
+
+    /// The session section of the first snapshot of a child that splits off at `index`. It has every cursor at that
+    /// index, and no client session.
+    pub fn for_child(&self, index: Index) -> Vec<u8> {
+        let child = self.0.lock().for_child(index);
+        join_tables(Vec::new(), Some(&Self::new(child)))
+    }
+
+    /// Takes the entries of `run` in `(after, last]`, which the state machine has applied. Of the entries of client
+    /// sessions, it was given only those at the ascending indexes `given`. Returns the result of a cursor update.
+    pub(crate) fn applied(
+        slot: &mut Option<Self>,
+        run: &Run,
+        (after, last): (Index, Index),
+        given: &[Index],
+    ) -> Result<Option<Updated>, MachineError> {
+        if let Some((ControlKind::Cursor, body)) = run.control().filter(|_| after < last) {
+            return Self::update(slot, last, body).map(Some);
+        }
+        let Some(cursors) = slot else { return Ok(None) };
+        let mut table = cursors.0.lock();
+        for entry in run.entries().skip_while(|e| e.index <= after).take_while(|e| e.index <= last) {
+            let is_given = entry.session.is_none() || given.binary_search(&entry.index).is_ok();
+            if entry.kind == EntryKind::Command && is_given && table.is_recording() {
+                let unpacked = crate::packed::unpack(&entry);
+                let unpacked = unpacked.map_err(|source| MachineError::Decode { index: entry.index, source })?;
+                // Copied, because the run may share a receive buffer with other groups.
+                let command = unpacked.unwrap_or_else(|| Bytes::copy_from_slice(entry.payload));
+                table.push_command(entry.index, command);
+            }
+        }
+        table.enforce_bounds();
+        Ok(None)
+    }
+
+    fn update(slot: &mut Option<Self>, index: Index, body: &[u8]) -> Result<Updated, MachineError> {
+        let (epoch, name, update) = wire::decode_entry(body)
+            .ok_or_else(|| MachineError::user(format!("entry {index} is not a valid cursor update")))?;
+        let cursors = slot.get_or_insert_with(|| Self::new(Table::new(epoch)));
+        let mut table = cursors.0.lock();
+        let (updated, is_empty) = (table.update(index, &name, update), table.is_empty());
+        drop(table);
+        if is_empty {
+            *slot = None;
+        }
+        Ok(updated)
+    }
+}

@@ -1,0 +1,216 @@
+//! The cursor table of one group: a deterministic function of the group's log.
+//!
+//! Invariants: positions in the backlog increase. It starts right after the oldest cursor that has not expired.
+
+use super::{CURSORS_MAX, ChangeKind, CursorInfo, PAGE_CHANGES_MAX, Page, Refusal, StreamPosition, Update, Updated};
+use bytes::Bytes;
+use longboat_raft::{GroupEpoch, GroupId, Index};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The bytes that a change counts in addition to its payload: about the memory that its record takes.
+const RECORD_BYTES: u64 = 96;
+/// The size at which a page ends, in bytes. Its first change may be larger.
+const PAGE_BYTES_MAX: u64 = 1 << 20;
+/// The most acknowledged splits that a cursor remembers. One more expires it.
+pub(super) const CHILDREN_MAX: usize = 16_384;
+/// The epoch in which the child of a split starts.
+const CHILD_EPOCH: GroupEpoch = GroupEpoch(1);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Cursor {
+    pub(super) position: StreamPosition,
+    pub(super) lag_bytes_max: u64,
+    pub(super) expired: bool,
+    pub(super) children: Vec<GroupId>,
+}
+
+/// Whether a change is delivered. A split is recorded at its first entry, but decided by its second.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Final = 0,
+    /// Neither it nor any later change is delivered yet.
+    Undecided = 1,
+    Refused = 2,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) position: StreamPosition,
+    pub(super) kind: ChangeKind<Bytes>,
+    pub(super) status: Status,
+    /// The size of all changes that this process recorded before it.
+    offset: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Table {
+    epoch: GroupEpoch,
+    cursors: BTreeMap<String, Cursor>,
+    backlog: VecDeque<Record>,
+    /// The offset of the next record.
+    end: u64,
+}
+
+impl Table {
+    pub(super) fn new(epoch: GroupEpoch) -> Self {
+        Self::with_cursors(epoch, BTreeMap::new())
+    }
+
+    pub(super) fn with_cursors(epoch: GroupEpoch, cursors: BTreeMap<String, Cursor>) -> Self {
+        Self { epoch, cursors, backlog: VecDeque::new(), end: 0 }
+    }
+
+    pub(super) fn epoch(&self) -> GroupEpoch {
+        self.epoch
+    }
+
+    pub(super) fn cursors(&self) -> impl Iterator<Item = (&String, &Cursor)> {
+        self.cursors.iter()
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
+        self.backlog.iter()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.cursors.is_empty()
+    }
+
+    /// Whether any cursor needs new changes.
+    pub(super) fn is_recording(&self) -> bool {
+        self.cursors.values().any(|cursor| !cursor.expired)
+    }
+
+    /// Appends a change. Call [`Table::enforce_bounds`] before the next update, read or save.
+    pub(super) fn push(&mut self, position: StreamPosition, kind: ChangeKind<Bytes>, status: Status) {
+        let payload = match &kind {
+            ChangeKind::Command(bytes) | ChangeKind::Split { argument: bytes, .. } => bytes.len(),
+            ChangeKind::NewEpoch => 0,
+        };
+        self.backlog.push_back(Record { position, kind, status, offset: self.end });
+        self.end += RECORD_BYTES + payload as u64;
+    }
+
+    pub(super) fn push_command(&mut self, index: Index, command: Bytes) {
+        self.push(StreamPosition::new(self.epoch, index), ChangeKind::Command(command), Status::Final);
+    }
+
+    /// Continues in `epoch`, after an import of the snapshot at `index`.
+    pub(super) fn begin_epoch(&mut self, epoch: GroupEpoch, index: Index) {
+        self.epoch = epoch;
+        self.push(StreamPosition::new(epoch, index), ChangeKind::NewEpoch, Status::Final);
+        self.enforce_bounds();
+    }
+
+    pub(super) fn for_child(&self, index: Index) -> Self {
+        let position = StreamPosition::new(CHILD_EPOCH, index);
+        let inherit = |cursor: &Cursor| Cursor { position, children: Vec::new(), ..*cursor };
+        Self::with_cursors(CHILD_EPOCH, self.cursors.iter().map(|(name, c)| (name.clone(), inherit(c))).collect())
+    }
+
+    /// Expires the cursors that lag too far, and discards the changes that no cursor needs. Lag only grows between
+    /// updates, so the outcome does not depend on how the entries were batched.
+    pub(super) fn enforce_bounds(&mut self) {
+        let mut needed = self.backlog.len();
+        for cursor in self.cursors.values_mut().filter(|cursor| !cursor.expired) {
+            let first = first_after(&self.backlog, cursor.position);
+            let lag_bytes = self.backlog.get(first).map_or(0, |record| self.end - record.offset);
+            cursor.expired = lag_bytes > cursor.lag_bytes_max;
+            if !cursor.expired {
+                needed = needed.min(first);
+            }
+        }
+        self.backlog.drain(..needed);
+        if self.backlog.capacity() > 4 * self.backlog.len() {
+            self.backlog.shrink_to(2 * self.backlog.len());
+        }
+    }
+
+    /// Applies the update in the entry at `index`.
+    pub(super) fn update(&mut self, index: Index, name: &str, update: Update) -> Updated {
+        let here = StreamPosition::new(self.epoch, index);
+        match update {
+            Update::Create { .. } if self.cursors.len() >= CURSORS_MAX && !self.cursors.contains_key(name) => {
+                return Err(Refusal::TooMany);
+            }
+            Update::Create { lag_bytes_max } => {
+                let new = Cursor { position: here, lag_bytes_max, expired: false, children: Vec::new() };
+                self.cursors.entry(name.to_owned()).or_insert(new).lag_bytes_max = lag_bytes_max;
+            }
+            Update::Ack(through) => self.ack(name, through, here)?,
+            Update::Delete => {
+                let before = self.info(name)?;
+                self.cursors.remove(name);
+                self.enforce_bounds();
+                return Ok(before);
+            }
+        }
+        self.enforce_bounds();
+        self.info(name)
+    }
+
+    fn ack(&mut self, name: &str, through: StreamPosition, here: StreamPosition) -> Result<(), Refusal> {
+        let cursor = self.cursors.get_mut(name).ok_or(Refusal::Unknown)?;
+        if cursor.expired {
+            return Err(Refusal::Gap { after: cursor.position, resume: None });
+        }
+        let later = self.backlog.range(first_after(&self.backlog, cursor.position)..);
+        let passed = later.take_while(|record| record.position <= through);
+        if through > here || passed.clone().any(|record| record.status == Status::Undecided) {
+            return Err(Refusal::Ahead);
+        }
+        let children: Vec<GroupId> = passed
+            .filter_map(|record| match (&record.kind, record.status) {
+                (ChangeKind::Split { child, .. }, Status::Final) => Some(*child),
+                _ => None,
+            })
+            .collect();
+        if cursor.children.len() + children.len() > CHILDREN_MAX {
+            cursor.expired = true;
+            return Ok(());
+        }
+        cursor.children.extend(children);
+        cursor.position = cursor.position.max(through);
+        Ok(())
+    }
+
+    fn info(&self, name: &str) -> Result<CursorInfo, Refusal> {
+        let Cursor { position, lag_bytes_max, expired, children } =
+            self.cursors.get(name).ok_or(Refusal::Unknown)?.clone();
+        let first = if expired { self.backlog.len() } else { first_after(&self.backlog, position) };
+        let lag_bytes = self.backlog.get(first).map_or(0, |record| self.end - record.offset);
+        let lag_changes = (self.backlog.len() - first) as u64;
+        Ok(CursorInfo { name: name.to_owned(), position, lag_changes, lag_bytes, lag_bytes_max, expired, children })
+    }
+
+    pub(super) fn list(&self) -> Vec<CursorInfo> {
+        self.cursors.keys().filter_map(|name| self.info(name).ok()).collect()
+    }
+
+    pub(super) fn read(&self, name: &str, after: Option<StreamPosition>, changes_max: usize) -> Result<Page, Refusal> {
+        let cursor = self.cursors.get(name).ok_or(Refusal::Unknown)?;
+        let after = after.unwrap_or(cursor.position);
+        if cursor.expired || after < cursor.position {
+            return Err(Refusal::Gap { after, resume: (!cursor.expired).then_some(cursor.position) });
+        }
+        let (first, changes_max) = (first_after(&self.backlog, after), changes_max.min(PAGE_CHANGES_MAX));
+        let mut page = Page { changes: Vec::new(), next: after, at_end: false };
+        for (at, record) in self.backlog.range(first..).enumerate() {
+            let end = self.backlog.get(first + at + 1).map_or(self.end, |next| next.offset);
+            let is_full = at > 0 && end - self.backlog[first].offset > PAGE_BYTES_MAX;
+            if is_full || page.changes.len() >= changes_max || record.status == Status::Undecided {
+                return Ok(page);
+            }
+            page.next = record.position;
+            if record.status == Status::Final {
+                page.changes.push((record.position, record.kind.clone()));
+            }
+        }
+        Ok(Page { at_end: true, ..page })
+    }
+}
+
+/// The number of records at or before `position`.
+fn first_after(backlog: &VecDeque<Record>, position: StreamPosition) -> usize {
+    backlog.partition_point(|record| record.position <= position)
+}
