@@ -42,6 +42,7 @@ pub use host::threads::{ThreadLayout, Threads};
 pub use host::worker_thread::is_worker_thread;
 pub use host::{Host, HostParts, Notifiers};
 pub use plants::PLANTS;
+pub use shared::calls;
 pub use shared::group::GroupShared;
 pub use shared::group::admin::{AdminRequest, Changed, Replacement, Reply, Transferred};
 pub use shared::group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};

@@ -137,6 +137,7 @@ pub mod driven {
     pub use longboat_raft::Rng;
 }
 pub use lifecycle::{ReplicaInfo, Resumed};
+pub use longboat_engine::calls::CallError;
 pub use longboat_engine::events::{Direction, TransferInfo};
 pub use longboat_engine::{
     Changed, CloseError, Compacted, EntryLimits, HostEvent, LogEntries, LogEntry, LogHold, LogInfo, LogPin,

@@ -32,7 +32,7 @@ pub use tcp::{BindError, TcpConfig, TcpTransport, UpgradeError};
 pub enum Lane {
     /// Acknowledgements, votes, heartbeats.
     Control,
-    /// Appends and forwarded proposals.
+    /// Appends, forwarded proposals and calls.
     Bulk,
     /// Snapshot chunks.
     Snapshot,
@@ -66,6 +66,11 @@ pub trait Transport: Send + Sync + 'static {
     /// Whether the host has an address, reachable or not. A transport without addresses knows every host.
     fn knows(&self, _host: HostId) -> bool {
         true
+    }
+
+    /// Whether the host is connected at a lower feature level than this build's.
+    fn runs_older_build(&self, _host: HostId) -> bool {
+        false
     }
 
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.

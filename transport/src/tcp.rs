@@ -40,7 +40,7 @@ pub use upgrade::UpgradeError;
 
 use crate::counters::{Counters, bump};
 use crate::registry::Registry;
-use crate::wire::FRAME_BYTES_LIMIT;
+use crate::wire::{FEATURE_LEVEL, FRAME_BYTES_LIMIT};
 use crate::{FrameSink, Lane, Sent, Transport, TransportStats};
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -347,6 +347,10 @@ impl Transport for TcpTransport {
 
     fn knows(&self, host: HostId) -> bool {
         self.shared.registry.knows(host)
+    }
+
+    fn runs_older_build(&self, host: HostId) -> bool {
+        self.shared.peer(host).and_then(|peer| peer.level()).is_some_and(|level| level < FEATURE_LEVEL)
     }
 
     fn connect(&self, host: HostId) {

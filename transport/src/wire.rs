@@ -1,4 +1,4 @@
-//! The encoding of frame bodies: Raft messages, host messages and snapshot chunks. See `docs/wire-format.md`.
+//! The encoding of frame bodies: Raft messages, host messages, calls and snapshot chunks. See `docs/wire-format.md`.
 //!
 //! A body has a *head* (fixed little-endian records and small runs) and a *tail* (large runs and chunk data). The frame
 //! checksum covers only the head. The tail's contents have their own checksums and are not hashed twice.
@@ -9,6 +9,7 @@
 //! This module knows nothing of sockets, addresses or the meaning of messages.
 
 mod build;
+mod call;
 mod chunk;
 mod downgrade;
 mod host;
@@ -16,6 +17,7 @@ mod meta;
 mod read;
 
 pub use build::{FrameBuilder, Parts};
+pub use call::{CALL_BYTES_MAX, CallId, CallKind, CallRecord};
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use chunk::make_sum;
 pub use chunk::{Chunk, ChunkOutcome, ChunkStatus, SnapshotFrame};
@@ -104,6 +106,7 @@ const BODY_CHUNK: u8 = 2;
 const BODY_CHUNK_STATUS: u8 = 3;
 const BODY_HOST: u8 = 4;
 pub(crate) const BODY_GOSSIP: u8 = 5;
+const BODY_CALLS: u8 = 6;
 
 /// Bytes before the first record: kind, version, zero (2), length of the records (4), length of the tail (4), zero (4).
 const BODY_HEADER_BYTES: usize = 16;

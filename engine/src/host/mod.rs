@@ -16,6 +16,7 @@ use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
+use crate::shared::calls::Calls;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
     ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, Leadership, Metrics, PeerStores, PeerTable,
@@ -112,7 +113,9 @@ impl<L: LogDb> Host<L> {
         let config = EngineConfig { incarnation: openings.incarnation(), ..config };
         let workers = notifiers.step.iter().map(|n| WorkerInbox::new(Arc::clone(n))).collect();
         let apply = notifiers.apply.iter().map(|n| ApplyInbox::new(Arc::clone(n))).collect();
+        let identity = (config.host, openings.store(), config.incarnation);
         let shared = Arc::new(HostShared {
+            calls: Calls::new(identity, Arc::clone(&clock), Arc::downgrade(&transport)),
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
             machine_closes: Default::default(),

@@ -7,7 +7,7 @@ use crate::snapshot::SnapshotIo;
 use crate::util::{Work, Worker};
 use bytes::Bytes;
 use longboat_raft::{HostId, StoreId, Time};
-use longboat_transport::wire::HostMessage;
+use longboat_transport::wire::{CallRecord, HostMessage};
 use longboat_transport::{FrameSink, Lane, Transport, wire};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,6 +19,8 @@ pub struct Poller {
     shrink_seen: u64,
     /// When to check next whether this is a new cluster.
     finalize_at: Option<Time>,
+    /// The next deadline of a call or timer.
+    calls_at: Time,
 }
 
 struct Sink {
@@ -41,6 +43,7 @@ impl Poller {
             sink: Sink { host, snapshots, touched, detector, now },
             shrink_seen: 0,
             finalize_at: Some(now),
+            calls_at: now,
         }
     }
 }
@@ -57,6 +60,12 @@ impl Sink {
     fn hand_over(&mut self, frame: InFrame) {
         if frame.lane == Lane::Snapshot {
             self.snapshots.frame(frame.from, frame.frame);
+            return;
+        }
+        if CallRecord::is_frame(&frame.frame) {
+            if self.host.calls.receive(self.now, frame.from, &frame.frame).is_err() {
+                self.host.counters.bad_frames.fetch_add(1, Ordering::Relaxed);
+            }
             return;
         }
         if self.touched.len() == 1 {
@@ -94,7 +103,10 @@ impl Sink {
 
 impl FrameSink for Sink {
     fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes) {
-        self.detector.heard(self.now, from);
+        // A host with a hung disk still makes calls, and must still lose its groups.
+        if !CallRecord::is_frame(&frame) {
+            self.detector.heard(self.now, from);
+        }
         if HostMessage::is_one(&frame) {
             self.detector.message(self.now, from, &frame);
             self.detector.released().into_iter().for_each(|frame| self.hand_over(frame));
@@ -107,6 +119,7 @@ impl FrameSink for Sink {
         tracing::debug!(%host, "peer disconnected");
         self.host.stores.disconnected(host);
         self.host.links.disconnected(host);
+        self.host.calls.disconnected(host);
         self.host.leadership.set_connected(host, false);
     }
 
@@ -147,7 +160,18 @@ impl Worker for Poller {
         if self.sink.detector.needs_persist(now) | self.sink.host.stores.needs_persist() {
             self.sink.snapshots.housekeeping.spawn(self.sink.host.persist_stores());
         }
-        Work { did: frames > 0, again: false, next: Some(next) }
+        let calls = &self.sink.host.calls;
+        if calls.has_work() || self.calls_at <= now {
+            self.calls_at = calls.round(now, &*self.transport);
+        }
+        Work { did: frames > 0, again: calls.has_work(), next: Some(next.min(self.calls_at)) }
+    }
+}
+
+impl Drop for Poller {
+    /// Nothing else would resolve the calls in flight.
+    fn drop(&mut self) {
+        self.sink.host.calls.close();
     }
 }
 

@@ -3,6 +3,7 @@
 //! The three refer to each other and form one layer. None of them holds Raft state, which belongs to a single step
 //! worker.
 
+pub mod calls;
 pub mod group;
 pub mod host;
 pub mod mailbox;

@@ -379,7 +379,7 @@ impl Network {
             return Sent::Queued;
         }
         let again = net.rng.chance(faults.duplicate_permille);
-        if again && lane != Lane::Snapshot && !carries_proposals(&frame) {
+        if again && lane != Lane::Snapshot && !carries_proposals(&frame) && !wire::CallRecord::is_frame(&frame) {
             net.duplicated += 1;
             net.launch(now, from, to, lane, frame.clone());
         }
@@ -491,7 +491,7 @@ impl Transport for SimTransport {
         let mut frame = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
         parts.iter().for_each(|part| frame.extend_from_slice(part));
         let frame = frame.freeze();
-        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) {
+        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
             self.network.oracle.sent(self.host, frame.clone());
         }
         self.sent.fetch_add(1, Ordering::Relaxed);

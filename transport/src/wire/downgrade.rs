@@ -15,6 +15,7 @@ pub(crate) fn to_level_zero(parts: &[Bytes]) -> Option<Parts> {
         [BODY_MESSAGES, ..] => clear_records(head.get_mut(BODY_HEADER_BYTES..)?)?,
         [BODY_CHUNK, ..] => clear(&mut head, HISTORY_AT)?,
         [BODY_HOST, _, kind, ..] if kind > host::LEVEL_ZERO_KIND_MAX => return None,
+        [BODY_CALLS, ..] => return None,
         _ => {}
     }
     Some(std::iter::once(head.into()).chain(parts[1..].iter().cloned()).collect())

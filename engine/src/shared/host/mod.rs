@@ -22,6 +22,7 @@ pub mod transfers;
 
 use crate::config::EngineConfig;
 use crate::events::{EventQueue, HostEvent};
+use crate::shared::calls::Calls;
 use crate::shared::status::links::Links;
 use crate::shared::status::problem_log::ProblemLog;
 use crate::shared::{
@@ -45,6 +46,8 @@ pub struct HostShared {
     pub clock: Arc<dyn Clock>,
     /// The transport. Weak, because replica handles outlive a closed host.
     pub(crate) transport: Weak<dyn Transport>,
+    /// Requests and replies between hosts.
+    pub calls: Arc<Calls>,
     /// Inboxes of the step workers.
     pub workers: Vec<WorkerInbox>,
     /// Inboxes of the apply workers.

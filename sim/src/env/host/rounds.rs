@@ -113,7 +113,10 @@ impl Life {
                 Role::Apply(i) => (self.notifiers.apply[i].take(), NEVER),
                 Role::Writer => (self.notifiers.writer.take(), NEVER),
                 // Its transport has times of its own.
-                Role::Poller => (self.shipped.as_ref().is_some_and(|s| s.take_pending()), self.shipped_due),
+                Role::Poller => {
+                    let is_pending = self.shipped.as_ref().is_some_and(|s| s.take_pending());
+                    (is_pending || self.host.shared.calls.has_work(), self.shipped_due)
+                }
                 Role::Job(_) => (false, NEVER),
             };
             let wake = &mut self.wakes[at];

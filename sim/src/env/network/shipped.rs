@@ -199,7 +199,7 @@ impl FrameSink for Heard<'_> {
 impl Transport for ShippedTransport {
     fn send(&self, to: HostId, lane: Lane, parts: &[Bytes]) -> Sent {
         let frame: Bytes = parts.concat().into();
-        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) {
+        if lane != Lane::Snapshot && !wire::HostMessage::is_one(&frame) && !wire::CallRecord::is_frame(&frame) {
             self.network.oracle.sent(self.host, frame);
         }
         let sent = self.tcp.send(to, lane, parts);

@@ -1,0 +1,75 @@
+//! The reasons why a call between hosts fails.
+
+use longboat_transport::wire::CALL_BYTES_MAX;
+
+/// The reason why a call to another host returned no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CallError {
+    /// There is no connection to the host. The request was not sent.
+    #[error("the host is not connected")]
+    Unreachable,
+    /// The host runs a build without calls. The request was not sent.
+    #[error("the host runs an older build; upgrade it")]
+    OlderBuild,
+    /// The host has no handler for the service.
+    #[error("the host does not offer this service")]
+    NoService,
+    /// Too many calls to the host are in flight. The request was not handled.
+    #[error("too many calls to the host are in flight; try again later")]
+    Busy,
+    /// The request exceeds the size limit, and was not sent.
+    #[error("request of {bytes} bytes exceeds the limit of {CALL_BYTES_MAX}")]
+    TooLarge {
+        /// The size of the request.
+        bytes: usize,
+    },
+    /// No reply arrived in time.
+    #[error("the host did not reply in time")]
+    Timeout,
+    /// A connection to the host broke after the request was sent.
+    #[error("the connection to the host broke before it replied")]
+    Disconnected,
+    /// The handler dropped the request or panicked.
+    #[error("the host abandoned the request")]
+    Unanswered,
+    /// The reply exceeds the size limit.
+    #[error("the reply exceeds the limit of {CALL_BYTES_MAX} bytes")]
+    ReplyTooLarge,
+    /// The calling host has closed.
+    #[error("this host is closed")]
+    Closed,
+}
+
+impl CallError {
+    /// Whether the request may have been handled, or may be handled later.
+    pub fn may_have_run(&self) -> bool {
+        matches!(self, Self::Timeout | Self::Disconnected | Self::Unanswered | Self::ReplyTooLarge | Self::Closed)
+    }
+
+    /// Whether the same call may succeed shortly.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable | Self::Busy | Self::Timeout | Self::Disconnected | Self::Unanswered)
+    }
+
+    /// The status of a reply that reports this error.
+    pub(super) fn status(self) -> u8 {
+        match self {
+            Self::NoService => 1,
+            Self::Busy => 2,
+            Self::ReplyTooLarge => 3,
+            _ => 4,
+        }
+    }
+
+    /// The error in a reply's status, if any. An unknown status leaves the outcome unknown.
+    pub(super) fn from_status(status: u8) -> Option<Self> {
+        match status {
+            0 => None,
+            1 => Some(Self::NoService),
+            2 => Some(Self::Busy),
+            3 => Some(Self::ReplyTooLarge),
+            _ => Some(Self::Unanswered),
+        }
+    }
+}
