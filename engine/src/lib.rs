@@ -49,7 +49,10 @@ pub use shared::group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHo
 pub use shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
 pub use shared::group::verify::{NotCompared, Verdict};
 pub use shared::host::HostShared;
+pub use shared::host::catalog::Catalog;
+pub use shared::host::factories::{BuiltReplica, MachineFactory};
 pub use shared::host::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
+pub use shared::host::hosted::{HostedReplica, HostedState, ReplicaPage};
 pub use shared::host::incarnations::{Incarnations, StorePosition};
 pub use shared::host::leadership::{Balancing, DrainProgress, DrainSurvey};
 pub use shared::host::metrics::{Counted, Operation};

@@ -118,6 +118,7 @@ impl<L: LogDb> Host<L> {
             calls: Calls::new(identity, Arc::clone(&clock), Arc::downgrade(&transport)),
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
+            factories: Default::default(),
             machine_closes: Default::default(),
             health: Health::default(),
             leadership: Leadership::new(notifiers.step.len()),

@@ -10,6 +10,7 @@ use crate::host::stored::{QuarantinedReplica, is_blank};
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
 use crate::replica::Replica;
+use crate::shared::host::factories::BuiltReplica;
 use crate::shared::{Command, GroupParts, GroupShared, HostShared, Reply};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::gc::remove_orphans;
@@ -55,6 +56,13 @@ pub struct StartSpec {
     pub machine: Box<dyn DynMachine>,
     /// The state machine's type.
     pub machine_type: TypeId,
+}
+
+impl StartSpec {
+    /// Starts a replica that a factory has built.
+    pub fn of(start: Start, built: BuiltReplica) -> Self {
+        Self { start, config: built.config, machine: built.machine, machine_type: built.machine_type }
+    }
 }
 
 /// The maximum unacknowledged append bytes per follower.

@@ -194,6 +194,9 @@ impl Job for DeleteJob {
             // The next start deletes them as orphans.
             tracing::warn!(%group, %replica, %error, "cannot delete the files of a removed replica");
         }
+        if let Err(error) = self.host.factories.delete_storage(group, replica) {
+            tracing::warn!(%group, error, "a removed replica's storage remains until the host restarts");
+        }
         // Before replying, since the client may immediately start the group under a new ID.
         let waiting = self.host.registry.finish_removal(group);
         self.reply.resolve(Ok(()));

@@ -3,9 +3,12 @@
 pub(crate) mod append_queue;
 pub(crate) mod append_window;
 pub mod budgets;
+pub mod catalog;
 pub mod disk_space;
+pub mod factories;
 pub mod fencing;
 pub mod health;
+pub mod hosted;
 pub mod incarnations;
 pub mod leadership;
 pub(crate) mod machine_closes;
@@ -56,6 +59,8 @@ pub struct HostShared {
     pub interner: Interner,
     /// The replicas on this host, by lifecycle state.
     pub registry: ReplicaRegistry,
+    /// The state machine factories.
+    pub factories: factories::Factories,
     /// The state machines of stopping replicas.
     pub(crate) machine_closes: MachineCloses,
     /// The memory and disk budgets.

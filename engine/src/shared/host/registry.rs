@@ -57,6 +57,12 @@ impl ReplicaRegistry {
         self.running.read().values().cloned().collect()
     }
 
+    /// The groups that have a running, stopped or quarantined replica, in no particular order. One may appear twice.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
+        stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
+    }
+
     pub(crate) fn running_count(&self) -> usize {
         self.running.read().len()
     }
