@@ -5,6 +5,8 @@
 
 pub mod client;
 pub mod disk;
+#[path = "../drivers/common/mod.rs"]
+pub mod drivers;
 pub mod host;
 pub mod kv;
 pub mod resp;

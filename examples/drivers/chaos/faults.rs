@@ -222,7 +222,7 @@ impl Faults {
         // Restart hosts that ran out of a resource: they could still exit because of it.
         for host in 0..HOSTS {
             if hosts.may_end(host) {
-                hosts.kill(host)?;
+                hosts.kill(host);
             }
         }
         self.apply(hosts)
@@ -321,7 +321,7 @@ impl Faults {
         for host in 0..HOSTS {
             let (disk_full, no_handles) = (host == SMALL && left == Some(0), lasts(Fault::NoHandles { host }));
             if lasts(Fault::AllKilled) || lasts(Fault::Killed { host }) || lasts(Fault::Wiped { host }) {
-                hosts.kill(host)?;
+                hosts.kill(host);
             } else if !hosts.runs(host) && !disk_full && !no_handles {
                 hosts.start_host(host)?;
             }

@@ -1,17 +1,18 @@
 //! The server processes, with a proxy for each ordered pair.
 
 use crate::network::Endpoint;
-use crate::programs::{longboat, sibling};
 use crate::proxy::{LinkFaults, Proxy};
 use longboat_examples::client::{Client, Reply};
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+use longboat_examples::drivers::process::{Process, is_serious};
+use longboat_examples::drivers::programs::{longboat, sibling};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, prlimit};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 /// The number of hosts. The first three bootstrap all groups; the fourth joins and leaves them.
@@ -42,7 +43,7 @@ struct Host {
     data: PathBuf,
     /// The stderr output of all incarnations.
     log: PathBuf,
-    child: Option<Child>,
+    process: Option<Process>,
     plugged: bool,
     /// Whether the current process is paused, and whether it is out of file descriptors.
     stopped: bool,
@@ -88,7 +89,7 @@ impl Hosts {
             endpoint,
             data,
             log: dir.join(format!("host-{}.log", n + 1)),
-            child: None,
+            process: None,
             plugged: true,
             stopped: false,
             starved: false,
@@ -114,35 +115,29 @@ impl Hosts {
         let host = &mut self.hosts[n];
         let members = (1..=FIRST_MEMBERS).filter(|id| !(host.is_wiped && *id == n + 1));
         let members: Vec<_> = members.map(|id| id.to_string()).collect();
-        let log = File::options().create(true).append(true).open(&host.log)?;
-        host.incarnations.push(Incarnation { from: log.metadata()?.len(), exhausted: false });
-        let child = host
-            .endpoint
-            .command(&self.binary)
+        let from = std::fs::metadata(&host.log).map_or(0, |log| log.len());
+        host.incarnations.push(Incarnation { from, exhausted: false });
+        let mut command = host.endpoint.command(&self.binary);
+        command
             .args(["--host-id", &(n + 1).to_string(), "--peers", &peers.join(","), "--members", &members.join(",")])
             .args(["--resp", &host.endpoint.resp.to_string(), "--groups", &GROUPS.to_string()])
             .arg("--data")
             .arg(&host.data)
             .args(["--snapshot-entries", "500", "--compaction-overhead", "50", "--election-timeout", "300"])
-            .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]))
-            .arg("--die-with-parent")
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()?;
-        (host.child, host.stopped, host.starved) = (Some(child), false, false);
+            .args(self.tls_dir.iter().flat_map(|dir| [Path::new("--tls-dir"), dir]));
+        let process = Process::spawn(&mut command, Some(&host.log))?;
+        (host.process, host.stopped, host.starved) = (Some(process), false, false);
         Ok(())
     }
 
     /// Sends SIGKILL and waits for the process to exit.
-    pub(crate) fn kill(&mut self, n: usize) -> io::Result<()> {
-        let Some(mut child) = self.hosts[n].child.take() else { return Ok(()) };
-        child.kill()?;
-        child.wait().map(drop)
+    pub(crate) fn kill(&mut self, n: usize) {
+        self.hosts[n].process = None;
     }
 
     /// Kills a host and deletes its data directory.
     pub(crate) fn wipe(&mut self, n: usize) -> io::Result<()> {
-        self.kill(n)?;
+        self.kill(n);
         self.hosts[n].is_wiped = true;
         std::fs::remove_dir_all(&self.hosts[n].data)
     }
@@ -150,8 +145,8 @@ impl Hosts {
     /// SIGSTOP, or SIGCONT.
     pub(crate) fn set_stopped(&mut self, n: usize, stopped: bool) -> io::Result<()> {
         let host = &mut self.hosts[n];
-        if let Some(child) = host.child.as_ref().filter(|_| host.stopped != stopped) {
-            kill_process(Pid::from_child(child), if stopped { Signal::STOP } else { Signal::CONT })?;
+        if let Some(process) = host.process.as_mut().filter(|_| host.stopped != stopped) {
+            process.signal(if stopped { Signal::STOP } else { Signal::CONT })?;
             host.stopped = stopped;
         }
         Ok(())
@@ -160,11 +155,15 @@ impl Hosts {
     /// Lowers a host's file descriptor limit to its current usage, or restores it.
     pub(crate) fn set_starved(&mut self, n: usize, starved: bool) -> io::Result<()> {
         let host = &mut self.hosts[n];
-        let Some(child) = host.child.as_ref().filter(|_| host.starved != starved) else { return Ok(()) };
+        let Some(process) = host.process.as_ref().filter(|_| host.starved != starved) else { return Ok(()) };
+        let pid = process.pid();
         let maximum = getrlimit(Resource::Nofile).maximum;
-        let current =
-            if starved { Some(std::fs::read_dir(format!("/proc/{}/fd", child.id()))?.count() as u64) } else { maximum };
-        prlimit(Some(Pid::from_child(child)), Resource::Nofile, Rlimit { current, maximum })?;
+        let current = if starved {
+            Some(std::fs::read_dir(format!("/proc/{}/fd", pid.as_raw_nonzero()))?.count() as u64)
+        } else {
+            maximum
+        };
+        prlimit(Some(pid), Resource::Nofile, Rlimit { current, maximum })?;
         host.starved = starved;
         self.allow_exit(n);
         Ok(())
@@ -195,15 +194,15 @@ impl Hosts {
     }
 
     pub(crate) fn runs(&self, n: usize) -> bool {
-        self.hosts[n].child.is_some()
+        self.hosts[n].process.is_some()
     }
 
     /// Returns the status of a host that exited on its own, and marks it as not running.
     pub(crate) fn ended(&mut self, n: usize) -> io::Result<Option<ExitStatus>> {
-        let Some(child) = &mut self.hosts[n].child else { return Ok(None) };
-        let status = child.try_wait()?;
+        let Some(process) = &mut self.hosts[n].process else { return Ok(None) };
+        let status = process.exit_status()?;
         if status.is_some() {
-            self.hosts[n].child = None;
+            self.hosts[n].process = None;
         }
         Ok(status)
     }
@@ -257,11 +256,6 @@ impl Hosts {
     }
 }
 
-/// Returns whether a log line reports an error or a panic.
-pub(crate) fn is_serious(line: &str) -> bool {
-    line.contains(" ERROR ") || line.contains("panicked at")
-}
-
 /// Starts a joining replica in place of a removed one. Returns whether the host replied.
 pub(crate) fn join(address: SocketAddr, group: u64, replica: u64) -> bool {
     // Fails harmlessly if a replica is running or there is no data.
@@ -273,16 +267,6 @@ pub(crate) fn join(address: SocketAddr, group: u64, replica: u64) -> bool {
 pub(crate) fn ask(address: SocketAddr, command: &str) -> Option<Reply> {
     let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
     Client::connect(address, ADMIN_WITHIN).and_then(|mut client| client.ask(&words)).ok()
-}
-
-impl Drop for Hosts {
-    fn drop(&mut self) {
-        for n in 0..HOSTS {
-            if let Err(error) = self.kill(n) {
-                eprintln!("host {} could not be killed: {error}", n + 1);
-            }
-        }
-    }
 }
 
 fn pairs() -> impl Iterator<Item = (usize, usize)> {

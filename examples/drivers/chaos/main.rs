@@ -4,20 +4,17 @@
 #![forbid(unsafe_code)]
 
 mod faults;
-mod history;
 mod hosts;
-mod load;
 mod losses;
 mod network;
-mod programs;
 mod proxy;
 mod runbooks;
 
 use clap::Parser;
 use faults::{FAULT_MS_MAX, Faults, Only, SMALL};
-use history::Operation;
 use hosts::{FIRST_MEMBERS, HOSTS, Hosts, SmallDisk};
-use load::{Counters, History, Load};
+use longboat_examples::drivers::registers::{self, Counters, Load, check_histories, note};
+use longboat_examples::drivers::{DEADLINE, run_directory};
 use network::Endpoint;
 use std::error::Error;
 use std::path::PathBuf;
@@ -58,8 +55,6 @@ struct Options {
 
 /// The polling interval of the fault schedule.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time a fault-free cluster has to serve every key.
-const HEALED_WITHIN: Duration = Duration::from_secs(120);
 /// The minimum operations per minute on any machine. Two cores complete a hundred times as many.
 const PER_MINUTE_MIN: f64 = 500.0;
 /// The longest a client may go without a reply. It allows for several consecutive faults.
@@ -68,8 +63,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(5 * FAULT_MS_MAX);
 const JUDGED_FROM: f64 = 1.0;
 /// The minimum run length, in minutes, for the fault coverage check.
 const ALL_KINDS_FROM: f64 = 10.0;
-/// The maximum number of non-linearizable keys to print.
-const SHOWN: usize = 5;
 /// The capacity of the small disk.
 const SMALL_DISK_BYTES: u64 = 2 << 30;
 
@@ -90,12 +83,7 @@ fn main() -> ExitCode {
 fn chaos(options: &Options) -> Result<(), Box<dyn Error>> {
     let time_seed = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs());
     let seed = options.seed.unwrap_or_else(time_seed);
-    let mut builder = tempfile::Builder::new();
-    builder.prefix("longboat-chaos-");
-    let mut dir = match &options.dir {
-        Some(dir) => builder.tempdir_in(dir)?,
-        None => builder.tempdir()?,
-    };
+    let mut dir = run_directory("chaos", options.dir.as_deref())?;
     let run = match &options.runbooks {
         Some(old) => {
             let old = old.canonicalize().map_err(|error| format!("cannot find {}: {error}", old.display()))?;
@@ -134,7 +122,7 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     // Only the initial members always have every group.
     let members = &addresses[..FIRST_MEMBERS];
     let epoch = Instant::now();
-    let before = load::ask_everything(members, 1, epoch, HEALED_WITHIN)?;
+    let before = registers::ask_everything(members, 1, epoch, DEADLINE)?;
     let load = Load::start(options.clients, &addresses, seed, epoch)?;
     let began = Instant::now();
     let lasts = Duration::from_secs_f64(60.0 * options.minutes);
@@ -150,14 +138,14 @@ fn run(options: &Options, seed: u64, dir: &std::path::Path) -> Result<(), Box<dy
     }
     faults.heal(&mut hosts)?;
     let healing = Instant::now();
-    faults.replaced(HEALED_WITHIN)?;
+    faults.replaced(DEADLINE)?;
     let counters = Arc::clone(&load.counters);
     let mut keys = load.finish();
     note(&mut keys, before);
     report(&faults, &hosts, &counters);
     check_histories(&keys)?;
 
-    note(&mut keys, load::ask_everything(members, 2, epoch, HEALED_WITHIN)?);
+    note(&mut keys, registers::ask_everything(members, 2, epoch, DEADLINE)?);
     println!("{:28} {:.1} s", "recovery time", healing.elapsed().as_secs_f64());
     check_histories(&keys)?;
     hosts.check_logs()?;
@@ -180,10 +168,6 @@ fn enough(options: &Options, counters: &Counters, missing: &[&str]) -> Result<()
     Ok(())
 }
 
-fn note(keys: &mut [Vec<Operation>], history: History) {
-    history.into_iter().for_each(|(key, operation)| keys[key].push(operation));
-}
-
 fn report(faults: &Faults, hosts: &Hosts, counters: &Counters) {
     println!();
     for (name, count) in &faults.counts {
@@ -196,18 +180,4 @@ fn report(faults: &Faults, hosts: &Hosts, counters: &Counters) {
     println!("{:28} {}", "rejected without effect", value(&counters.refused));
     println!("{:28} {}", "outcome unknown", value(&counters.unknown));
     println!("{:28} {:.1} s", "longest client stall", value(&counters.longest_pause_ms) as f64 / 1e3);
-}
-
-fn check_histories(keys: &[Vec<Operation>]) -> Result<(), Box<dyn Error>> {
-    let mut wrong = 0;
-    for (n, operations) in keys.iter().enumerate() {
-        if let Err(why) = history::check(operations) {
-            wrong += 1;
-            if wrong <= SHOWN {
-                eprintln!("{} is not linearizable: {why}", load::key(n));
-            }
-        }
-    }
-    println!("{:28} {} of {}", "keys linearizable", keys.len() - wrong, keys.len());
-    if wrong > 0 { Err(format!("{wrong} keys are not linearizable").into()) } else { Ok(()) }
 }

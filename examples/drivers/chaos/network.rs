@@ -3,9 +3,10 @@
 //! A proxy that holds data back still acknowledges it. A downed link sends neither ACK nor FIN, so connections hang
 //! until they time out.
 
+use longboat_examples::drivers::process::free_addresses;
 use std::ffi::OsStr;
 use std::io::{self, BufRead, BufReader};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
@@ -64,17 +65,13 @@ struct Cable {
 impl Endpoint {
     /// Allocates addresses on the shared loopback interface.
     pub(crate) fn near(count: usize) -> io::Result<Vec<Self>> {
-        let free = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-        // Bound all at the same time, so that no two are the same.
-        let bound: Vec<_> = (0..2 * count).map(|_| free()).collect::<io::Result<_>>()?;
-        let ports: Vec<_> = bound.iter().map(TcpListener::local_addr).collect::<io::Result<_>>()?;
         let near = |pair: &[SocketAddr]| Self {
             proxies: Ipv4Addr::LOCALHOST.into(),
             raft: pair[0],
             resp: pair[1],
             cable: None,
         };
-        Ok(ports.chunks(2).map(near).collect())
+        Ok(free_addresses(2 * count)?.chunks(2).map(near).collect())
     }
 
     /// Creates one namespace per host. Requires [`enter`].

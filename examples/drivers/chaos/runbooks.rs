@@ -2,17 +2,15 @@
 
 mod cluster;
 
-use crate::history::Operation;
-use crate::load::{self, Load};
-use crate::programs::longboat;
-use crate::{HEALED_WITHIN, check_histories, note};
-use cluster::{Addressing, Cluster, retry};
+use cluster::{Addressing, Cluster};
+use longboat_examples::drivers::history::Operation;
+use longboat_examples::drivers::programs::longboat;
+use longboat_examples::drivers::registers::{self, Load, check_histories, note};
+use longboat_examples::drivers::{DEADLINE, Result, retry};
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const HOSTS: [u64; 3] = [1, 2, 3];
 const RESTORED_HOSTS: [u64; 3] = [4, 5, 6];
@@ -24,7 +22,7 @@ pub(crate) fn run(old: &Path, dir: &Path, clients: u64, seed: u64) -> Result {
     let mut cluster = Cluster::new(dir, HOSTS)?;
     HOSTS.into_iter().try_for_each(|host| cluster.start_old(host, old))?;
     let (epoch, addresses) = (Instant::now(), cluster.client_addresses());
-    let before = load::ask_everything(&addresses, 1, epoch, HEALED_WITHIN)?;
+    let before = registers::ask_everything(&addresses, 1, epoch, DEADLINE)?;
     let load = Load::start(clients, &addresses, seed, epoch)?;
     type Step = fn(&mut Cluster) -> Result;
     let steps: [(&str, Step); 6] = [
@@ -39,29 +37,29 @@ pub(crate) fn run(old: &Path, dir: &Path, clients: u64, seed: u64) -> Result {
         step(&mut cluster).and_then(|()| await_operations(&load)).map_err(|error| format!("{name}: {error}"))?;
         println!("{name}");
     }
-    let backup_start = load::nanos(epoch);
+    let backup_start = registers::nanos(epoch);
     longboat(dir, "backup --data-dir data-1 --to backup")?;
-    let backup_end = load::nanos(epoch);
+    let backup_end = registers::nanos(epoch);
     longboat(dir, "backup verify backup")?;
     await_operations(&load)?;
     println!("backed up a host");
 
     let mut keys = load.finish();
     note(&mut keys, before);
-    note(&mut keys, load::read_everything(&addresses, epoch, HEALED_WITHIN)?);
+    note(&mut keys, registers::read_everything(&addresses, epoch, DEADLINE)?);
     cluster.stop()?;
 
     let restored = restore(dir)?;
     println!("restored on new hosts");
     // The backup is correct if each of its values could have been read while it was taken.
     let addresses = restored.client_addresses();
-    for (key, read) in load::read_everything(&addresses, epoch, HEALED_WITHIN)? {
+    for (key, read) in registers::read_everything(&addresses, epoch, DEADLINE)? {
         keys[key].push(Operation { start: backup_start, end: backup_end, ..read });
     }
     check_histories(&keys)?;
 
-    let mut keys = vec![Vec::new(); load::KEYS];
-    note(&mut keys, load::ask_everything(&addresses, 2, epoch, HEALED_WITHIN)?);
+    let mut keys = vec![Vec::new(); registers::KEYS];
+    note(&mut keys, registers::ask_everything(&addresses, 2, epoch, DEADLINE)?);
     check_histories(&keys)?;
     restored.stop()
 }

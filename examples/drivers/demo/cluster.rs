@@ -1,11 +1,14 @@
 //! Starts, kills and monitors three server processes.
 
 use longboat_examples::client::{Client, Reply};
+use longboat_examples::drivers::process::{Process, free_addresses};
+use longboat_examples::drivers::programs::sibling;
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 pub(crate) const HOSTS: usize = 3;
@@ -46,7 +49,7 @@ impl Stats {
 struct Host {
     id: u64,
     resp: SocketAddr,
-    child: Option<Child>,
+    process: Option<Process>,
     /// The totals of this host's earlier processes.
     before: Stats,
     /// The current process's statistics at the last poll.
@@ -69,21 +72,13 @@ pub(crate) struct Cluster {
 #[derive(Debug)]
 pub(crate) struct Alone {
     resp: SocketAddr,
-    child: Child,
+    _process: Process,
 }
 
 impl Alone {
     /// Returns the number of running replicas, if the host replies.
     pub(crate) fn running(&self) -> Option<u16> {
         fields(self.resp)?.get("groups")?.parse().ok()
-    }
-}
-
-impl Drop for Alone {
-    fn drop(&mut self) {
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("a host could not be killed: {error}");
-        }
     }
 }
 
@@ -109,12 +104,7 @@ impl Cluster {
         ids: [u64; HOSTS],
         raft: Ports,
     ) -> Result<Self, Box<dyn Error>> {
-        let binary = std::env::current_exe()?.with_file_name("sharded_kv");
-        if !binary.try_exists()? {
-            return Err(
-                format!("{} not found; run `cargo build --release -p longboat-examples`", binary.display()).into()
-            );
-        }
+        let binary = sibling("sharded_kv")?;
         let resp: Vec<_> = match resp {
             Some(ports) => Vec::from(ports),
             None => free_ports(HOSTS)?,
@@ -123,7 +113,7 @@ impl Cluster {
         let host = |(id, port): (u64, &u16)| Host {
             id,
             resp: SocketAddr::from(([127, 0, 0, 1], *port)),
-            child: None,
+            process: None,
             before: Stats::default(),
             now: Stats::default(),
         };
@@ -142,34 +132,33 @@ impl Cluster {
 
     /// Restarts a killed host outside the cluster.
     pub(crate) fn restart_alone(&self, n: usize) -> Result<Alone, Box<dyn Error>> {
-        Ok(Alone { resp: self.hosts[n].resp, child: self.spawn(n)? })
+        Ok(Alone { resp: self.hosts[n].resp, _process: self.spawn(n)? })
     }
 
     /// Returns any running host.
     pub(crate) fn running(&self) -> Option<usize> {
-        (0..HOSTS).find(|&n| self.hosts[n].child.is_some())
+        (0..HOSTS).find(|&n| self.hosts[n].process.is_some())
     }
 
-    fn spawn(&self, n: usize) -> std::io::Result<Child> {
+    fn spawn(&self, n: usize) -> std::io::Result<Process> {
         let plan = &self.plan;
         let id = self.hosts[n].id;
-        Command::new(&self.binary)
+        let mut command = Command::new(&self.binary);
+        command
             .args(["--host-id", &id.to_string(), "--peers", &self.peers, "--members", &self.members])
             .args(["--resp", &self.hosts[n].resp.to_string(), "--groups", &plan.groups.to_string()])
             .arg("--data")
             .arg(self.dir.join(format!("host-{id}")))
             .args(["--snapshot-entries", &plan.snapshot_entries.to_string()])
             .args(["--compaction-overhead", &plan.compaction_overhead.to_string()])
-            .args(["--election-timeout", &plan.election_timeout_ms.to_string()])
-            .arg("--die-with-parent")
-            .stdout(Stdio::null())
-            .spawn()
+            .args(["--election-timeout", &plan.election_timeout_ms.to_string()]);
+        Process::spawn(&mut command, None)
     }
 
     pub(crate) fn start_host(&mut self, n: usize) -> Result<(), Box<dyn Error>> {
-        let child = self.spawn(n)?;
+        let process = self.spawn(n)?;
         let host = &mut self.hosts[n];
-        host.child = Some(child);
+        host.process = Some(process);
         host.before = host.before.plus(std::mem::take(&mut host.now));
         Ok(())
     }
@@ -178,14 +167,12 @@ impl Cluster {
     pub(crate) fn kill(&mut self, hosts: impl IntoIterator<Item = usize>) -> Result<(), Box<dyn Error>> {
         let hosts: Vec<_> = hosts.into_iter().collect();
         for &n in &hosts {
-            if let Some(child) = &mut self.hosts[n].child {
-                child.kill()?;
+            if let Some(process) = &mut self.hosts[n].process {
+                process.signal(Signal::KILL)?;
             }
         }
         for &n in &hosts {
-            if let Some(mut child) = self.hosts[n].child.take() {
-                child.wait()?;
-            }
+            self.hosts[n].process = None;
         }
         Ok(())
     }
@@ -213,8 +200,8 @@ impl Cluster {
     /// Fails if a host has exited unexpectedly.
     pub(crate) fn check_running(&mut self) -> Result<(), Box<dyn Error>> {
         for (n, host) in self.hosts.iter_mut().enumerate() {
-            if let Some(child) = &mut host.child
-                && let Some(status) = child.try_wait()?
+            if let Some(process) = &mut host.process
+                && let Some(status) = process.exit_status()?
             {
                 return Err(format!("host {} exited unexpectedly: {status}", n + 1).into());
             }
@@ -224,7 +211,7 @@ impl Cluster {
 
     /// Polls the statistics of every running host.
     pub(crate) fn poll_stats(&mut self) {
-        for host in self.hosts.iter_mut().filter(|host| host.child.is_some()) {
+        for host in self.hosts.iter_mut().filter(|host| host.process.is_some()) {
             if let Some(stats) = ask_figures(host.resp) {
                 host.now = stats;
             }
@@ -244,14 +231,6 @@ impl Cluster {
     /// Returns the host that led the most groups at the last poll.
     pub(crate) fn busiest_leader(&self) -> usize {
         (0..HOSTS).max_by_key(|&n| self.hosts[n].now.groups_led).expect("there are hosts")
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if let Err(error) = self.kill(0..HOSTS) {
-            eprintln!("a host could not be killed: {error}");
-        }
     }
 }
 
@@ -276,6 +255,5 @@ fn ask_figures(address: SocketAddr) -> Option<Stats> {
 
 /// Returns distinct unused ports.
 fn free_ports(count: usize) -> Result<Vec<u16>, Box<dyn Error>> {
-    let bound: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    Ok(bound.iter().map(|listener| listener.local_addr().map(|address| address.port())).collect::<Result<_, _>>()?)
+    Ok(free_addresses(count)?.iter().map(SocketAddr::port).collect())
 }

@@ -3,15 +3,15 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
-mod load;
 mod repair;
 
 use clap::Parser;
 use cluster::{Cluster, HOSTS, Plan};
-use load::{Acknowledged, Load};
 use longboat_examples::client::{Client, Reply};
+use longboat_examples::drivers::progress::Progress;
+use longboat_examples::drivers::run_directory;
+use longboat_examples::drivers::writes::{self, Acknowledged, Load};
 use std::error::Error;
-use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -75,18 +75,6 @@ fn plan(options: &Options) -> Plan {
     }
 }
 
-fn directory(options: &Options) -> std::io::Result<tempfile::TempDir> {
-    let mut builder = tempfile::Builder::new();
-    builder.prefix("longboat-demo-");
-    match &options.dir {
-        Some(dir) => {
-            std::fs::create_dir_all(dir)?;
-            builder.tempdir_in(dir)
-        }
-        None => builder.tempdir(),
-    }
-}
-
 /// The demo's steps and their times in seconds.
 const SCRIPT: &[(u64, Step)] =
     &[(4, Step::KillFirst), (8, Step::RestartFirst), (12, Step::KillBusiestLeader), (15, Step::End)];
@@ -102,8 +90,8 @@ enum Step {
 /// Runs the script and reports; returns how many acknowledged writes were lost.
 fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
     let start = Instant::now();
-    let dir = directory(options)?;
-    let mut progress = Progress::new();
+    let dir = run_directory("demo", options.dir.as_deref())?;
+    let mut progress = Progress::default();
     progress.say(&format!("starting {HOSTS} hosts with {} groups each", options.groups));
     let mut cluster = Cluster::start(dir.path(), plan(options), None)?;
     let elected = cluster.wait_ready()?;
@@ -124,19 +112,19 @@ fn demo(options: &Options) -> Result<u64, Box<dyn Error>> {
         cluster.start_host(n)?;
     }
     let restarted = cluster.wait_ready()?;
-    let count = load::count(&written);
+    let count = writes::count(&written);
     progress.say(&format!("cluster recovered in {:.1} s; reading {count} writes back", restarted.as_secs_f64()));
-    let lost = load::count_lost(&written, &cluster.addresses())?;
+    let lost = writes::count_lost(&written, &cluster.addresses())?;
     cluster.poll_stats();
     let totals = cluster.totals();
     progress.end();
     println!();
     println!("writes acknowledged          {count}");
     println!("writes lost                  {lost}");
-    println!("longest client stall         {:.2} s", load::longest_pause(&written).as_secs_f64());
+    println!("longest client stall         {:.2} s", writes::longest_pause(&written).as_secs_f64());
     println!("snapshots taken              {}", totals.snapshots_saved);
     println!("log entries compacted        {}", totals.entries_truncated);
-    println!("requests failed              {}", load::failures(&written));
+    println!("requests failed              {}", writes::failures(&written));
     println!("caught up by snapshot        host 1 installed {caught_up} snapshots after 4 s down");
     println!("time                         {:.0} s", start.elapsed().as_secs_f64());
     println!();
@@ -210,8 +198,8 @@ fn run_script(cluster: &mut Cluster, load: &Load, progress: &mut Progress) -> Re
 
 /// Kills all hosts under full load, again and again. Returns how many acknowledged writes were lost.
 fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
-    let dir = directory(options)?;
-    let mut progress = Progress::new();
+    let dir = run_directory("demo", options.dir.as_deref())?;
+    let mut progress = Progress::default();
     let mut cluster = Cluster::start(dir.path(), plan(options), None)?;
     cluster.wait_ready()?;
     let mut all: Vec<Acknowledged> = Vec::new();
@@ -227,13 +215,13 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
             cluster.start_host(n)?;
         }
         let ready = cluster.wait_ready()?;
-        let new = load::count(&written);
+        let new = writes::count(&written);
         all.extend(written);
-        let missing = load::count_lost(&all, &cluster.addresses())?;
+        let missing = writes::count_lost(&all, &cluster.addresses())?;
         lost += missing;
         progress.say(&format!(
             "kill {round} of {times}: {new} writes acknowledged, {} in total, {missing} lost; recovered in {:.1} s",
-            load::count(&all),
+            writes::count(&all),
             ready.as_secs_f64()
         ));
     }
@@ -241,7 +229,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
     let totals = cluster.totals();
     println!(
         "{times} kills of all hosts: {} writes acknowledged, {lost} lost, {} snapshots taken, {} log entries compacted",
-        load::count(&all),
+        writes::count(&all),
         totals.snapshots_saved,
         totals.entries_truncated
     );
@@ -250,7 +238,7 @@ fn torture(options: &Options, times: usize) -> Result<u64, Box<dyn Error>> {
 
 /// Runs the cluster for interactive use.
 fn serve(options: &Options) -> Result<u64, Box<dyn Error>> {
-    let dir = directory(options)?;
+    let dir = run_directory("demo", options.dir.as_deref())?;
     let plan = Plan { snapshot_entries: 100_000, compaction_overhead: 10_000, ..plan(options) };
     let mut cluster = Cluster::start(dir.path(), plan, Some(SERVE_PORTS))?;
     cluster.wait_ready()?;
@@ -259,44 +247,6 @@ fn serve(options: &Options) -> Result<u64, Box<dyn Error>> {
     println!("  redis-benchmark -p 6401 -t set,get,incr,mset -n 200000 -c 50 -P 16 -r 100000 -q");
     std::io::stdin().read_line(&mut String::new())?;
     Ok(0)
-}
-
-/// A line that is written over on a terminal; elsewhere a line every two seconds.
-#[derive(Debug)]
-struct Progress {
-    terminal: bool,
-    last: Option<Instant>,
-}
-
-impl Progress {
-    fn new() -> Self {
-        Self { terminal: std::io::stderr().is_terminal(), last: None }
-    }
-
-    /// Updates the progress line.
-    fn show(&mut self, text: &str) {
-        let mut out = std::io::stderr().lock();
-        // A progress line that can't be written is no reason to stop.
-        if self.terminal {
-            let _ = write!(out, "\r\x1b[K{text}");
-            let _ = out.flush();
-        } else if self.last.is_none_or(|last| last.elapsed() >= Duration::from_secs(2)) {
-            let _ = writeln!(out, "{text}");
-            self.last = Some(Instant::now());
-        }
-    }
-
-    /// Prints a permanent line.
-    fn say(&mut self, text: &str) {
-        let start = if self.terminal { "\r\x1b[K" } else { "" };
-        let _ = writeln!(std::io::stderr(), "{start}{text}");
-    }
-
-    fn end(&mut self) {
-        if self.terminal {
-            let _ = write!(std::io::stderr(), "\r\x1b[K");
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,10 +2,12 @@
 //! replicas are rejected if they return.
 
 use crate::cluster::{Cluster, HOSTS};
-use crate::load::{self, Load};
-use crate::{Options, Progress, directory, plan};
+use crate::{Options, plan};
 use longboat::{HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
 use longboat_examples::client::{Client, Reply};
+use longboat_examples::drivers::progress::Progress;
+use longboat_examples::drivers::run_directory;
+use longboat_examples::drivers::writes::{self, Load};
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -22,8 +24,8 @@ const NEW: [u64; HOSTS] = [1, 4, 5];
 /// Returns how many of the writes that were acknowledged before the exports are lost.
 pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     let start = Instant::now();
-    let dir = directory(options)?;
-    let mut progress = Progress::new();
+    let dir = run_directory("demo", options.dir.as_deref())?;
+    let mut progress = Progress::default();
     let ports = crate::cluster::ports([1, 2, 3, 4, 5])?;
     progress.say(&format!("starting hosts 1, 2 and 3 with {} groups each", options.groups));
     let mut old = Cluster::start_as(dir.path(), plan(options), None, OLD, ports.clone())?;
@@ -31,7 +33,7 @@ pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     let load = Load::start("r", options.clients, &old.addresses())?;
     std::thread::sleep(LOAD);
     let written = load.finish();
-    progress.say(&format!("{} writes acknowledged; exporting every group from host 1", load::count(&written)));
+    progress.say(&format!("{} writes acknowledged; exporting every group from host 1", writes::count(&written)));
     let exports = dir.path().join("exports");
     std::fs::create_dir(&exports)?;
     let exported = export_all(&old, options.groups, &exports)?;
@@ -47,8 +49,8 @@ pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     let mut new = Cluster::start_as(dir.path(), plan(options), None, NEW, ports)?;
     let ready = new.wait_ready()?;
     progress.say(&format!("all groups available after {:.1} s", ready.as_secs_f64()));
-    let lost = load::count_lost(&written, &new.addresses())?;
-    progress.say(&format!("{lost} of {} writes are missing", load::count(&written)));
+    let lost = writes::count_lost(&written, &new.addresses())?;
+    progress.say(&format!("{lost} of {} writes are missing", writes::count(&written)));
 
     progress.say("restarting host 3 with its old data");
     let straggler = old.restart_alone(2)?;
@@ -57,12 +59,12 @@ pub(crate) fn repair(options: &Options) -> Result<u64, Box<dyn Error>> {
     let load = Load::start("s", options.clients, &new.addresses())?;
     std::thread::sleep(Duration::from_secs(1));
     let after = load.finish();
-    let lost_after = load::count_lost(&after, &new.addresses())?;
+    let lost_after = writes::count_lost(&after, &new.addresses())?;
     progress.end();
     println!();
-    println!("writes before the exports    {}", load::count(&written));
+    println!("writes before the exports    {}", writes::count(&written));
     println!("  lost                       {lost}");
-    println!("writes after the repair      {}", load::count(&after));
+    println!("writes after the repair      {}", writes::count(&after));
     println!("  lost                       {lost_after}");
     println!("old replicas rejected        {refused}");
     println!("time                         {:.0} s", start.elapsed().as_secs_f64());

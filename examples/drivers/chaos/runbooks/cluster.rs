@@ -1,19 +1,18 @@
 //! Three `sharded_kv` processes on loopback, with their configuration files and logs in one directory.
 
-use super::Result;
-use crate::HEALED_WITHIN;
-use crate::hosts::{self, GROUPS};
-use crate::programs::{longboat, sibling};
+use crate::hosts::GROUPS;
 use longboat_examples::client::{Client, Reply};
-use rustix::process::{Pid, Signal, kill_process};
+use longboat_examples::drivers::process::{Process, check_log, free_addresses};
+use longboat_examples::drivers::programs::{longboat, sibling};
+use longboat_examples::drivers::{DEADLINE, Result, retry};
+use rustix::process::Signal;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 struct Host {
     raft: SocketAddr,
@@ -21,29 +20,16 @@ struct Host {
     metrics: SocketAddr,
     tls_mode: Option<&'static str>,
     process: Option<Process>,
-}
-
-/// A server process, killed when dropped.
-struct Process {
-    child: Child,
     /// An old build does not handle SIGTERM.
     is_old: bool,
 }
 
-impl Process {
-    fn terminate(mut self) -> Result {
-        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        let status = retry("the process to exit", || Ok(self.child.try_wait()?.ok_or("it still runs")?))?;
+impl Host {
+    fn terminate(&mut self) -> Result {
+        let Some(process) = self.process.take() else { return Ok(()) };
+        let status = process.terminate()?;
         let expected = status.success() || (self.is_old && status.signal() == Some(Signal::TERM.as_raw()));
         if expected { Ok(()) } else { Err(format!("a host ended with {status}").into()) }
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
-            eprintln!("cannot kill process {}: {error}", self.child.id());
-        }
     }
 }
 
@@ -64,7 +50,14 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new(dir: &Path, ids: [u64; 3]) -> Result<Self> {
         let addresses = free_addresses(3 * ids.len())?;
-        let host = |at: &[SocketAddr]| Host { raft: at[0], resp: at[1], metrics: at[2], tls_mode: None, process: None };
+        let host = |at: &[SocketAddr]| Host {
+            raft: at[0],
+            resp: at[1],
+            metrics: at[2],
+            tls_mode: None,
+            process: None,
+            is_old: false,
+        };
         let hosts = ids.into_iter().zip(addresses.chunks(3).map(host)).collect();
         Ok(Self { dir: dir.to_owned(), hosts, addressing: Addressing::Peers })
     }
@@ -102,22 +95,18 @@ impl Cluster {
     }
 
     fn spawn(&mut self, id: u64, program: &Path, flags: &str, is_old: bool) -> Result {
-        let log = File::options().create(true).append(true).open(self.dir.join(format!("host-{id}.log")))?;
-        let child = Command::new(program)
-            .args(flags.split(' '))
-            .args(["--resp", &self.hosts[&id].resp.to_string(), "--groups", &GROUPS.to_string(), "--die-with-parent"])
-            .current_dir(&self.dir)
-            .env("NO_COLOR", "1")
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()?;
-        self.host(id).process = Some(Process { child, is_old });
+        let mut command = Command::new(program);
+        command.args(flags.split(' ')).current_dir(&self.dir);
+        command.args(["--resp", &self.hosts[&id].resp.to_string(), "--groups", &GROUPS.to_string()]);
+        let process = Process::spawn(&mut command, Some(&self.dir.join(format!("host-{id}.log"))))?;
+        let host = self.host(id);
+        (host.process, host.is_old) = (Some(process), is_old);
         Ok(())
     }
 
     /// Stops a host with SIGTERM, starts this build, and waits until it is ready.
     pub(super) fn restart(&mut self, id: u64) -> Result {
-        self.host(id).process.take().map_or(Ok(()), Process::terminate)?;
+        self.host(id).terminate()?;
         self.start(id)?;
         retry(&format!("host {id} to be ready"), || {
             let mut stream = TcpStream::connect(self.hosts[&id].metrics)?;
@@ -130,12 +119,9 @@ impl Cluster {
 
     /// Stops all hosts, and fails if one of them has logged an error.
     pub(super) fn stop(self) -> Result {
-        for (id, host) in self.hosts {
-            host.process.map_or(Ok(()), Process::terminate)?;
-            let log = fs::read_to_string(self.dir.join(format!("host-{id}.log")))?;
-            if let Some(line) = log.lines().find(|line| hosts::is_serious(line)) {
-                return Err(format!("host {id} logged: {line}").into());
-            }
+        for (id, mut host) in self.hosts {
+            host.terminate()?;
+            check_log(&self.dir.join(format!("host-{id}.log")))?;
         }
         Ok(())
     }
@@ -184,7 +170,7 @@ impl Cluster {
     pub(super) fn ask(&self, id: u64, command: &str) -> Result<String> {
         // Not `hosts::ask`: its short timeout is meant for hosts with injected faults.
         let words: Vec<_> = command.split(' ').map(str::as_bytes).collect();
-        match Client::connect(self.hosts[&id].resp, HEALED_WITHIN)?.ask(&words)? {
+        match Client::connect(self.hosts[&id].resp, DEADLINE)?.ask(&words)? {
             Reply::Simple(line) => Ok(line),
             other => Err(format!("{command} on host {id}: {other:?}").into()),
         }
@@ -198,24 +184,5 @@ impl Cluster {
                 status => Err(status.into()),
             })
         })
-    }
-}
-
-fn free_addresses(count: usize) -> std::io::Result<Vec<SocketAddr>> {
-    let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-    listeners.iter().map(TcpListener::local_addr).collect()
-}
-
-/// Repeats `attempt` until it succeeds. The deadline only turns a hang into a failure.
-pub(super) fn retry<T>(goal: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        match attempt() {
-            Ok(value) => return Ok(value),
-            Err(error) if start.elapsed() > HEALED_WITHIN => {
-                return Err(format!("timed out waiting for {goal}: {error}").into());
-            }
-            Err(_) => std::thread::sleep(Duration::from_millis(50)),
-        }
     }
 }

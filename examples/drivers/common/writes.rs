@@ -1,6 +1,6 @@
 //! Clients that write unique values, and the check that every acknowledged write can be read back.
 
-use longboat_examples::client::{Client, Reply};
+use crate::client::{Client, Reply};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const READ_WITHIN: Duration = Duration::from_secs(20);
 
 /// The writes of one client that were acknowledged.
 #[derive(Clone, Debug)]
-pub(crate) struct Acknowledged {
+pub struct Acknowledged {
     client: String,
     writes: Vec<u64>,
     /// The longest time between two acknowledgements, the ends of the load included.
@@ -42,7 +42,7 @@ fn value(client: &str, write: u64) -> String {
 
 /// The running clients.
 #[derive(Debug)]
-pub(crate) struct Load {
+pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
     clients: Vec<JoinHandle<Acknowledged>>,
@@ -50,7 +50,7 @@ pub(crate) struct Load {
 
 impl Load {
     /// Starts `count` clients, each with keys of its own that start with `name`.
-    pub(crate) fn start(name: &str, count: usize, addresses: &[SocketAddr]) -> io::Result<Self> {
+    pub fn start(name: &str, count: usize, addresses: &[SocketAddr]) -> io::Result<Self> {
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let start = |n: usize| {
             let mut addresses = addresses.to_vec();
@@ -66,17 +66,17 @@ impl Load {
     }
 
     /// Writes acknowledged so far.
-    pub(crate) fn acknowledged(&self) -> u64 {
+    pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
     /// Signals the clients to stop.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
     /// Stops the clients and returns their acknowledged writes.
-    pub(crate) fn finish(self) -> Vec<Acknowledged> {
+    pub fn finish(self) -> Vec<Acknowledged> {
         self.stop();
         self.clients.into_iter().map(|client| client.join().expect("a client does not panic")).collect()
     }
@@ -129,22 +129,22 @@ fn write_until(stop: &AtomicBool, client: String, addresses: &[SocketAddr], tota
 }
 
 /// The longest time that any client had to wait for an acknowledgement.
-pub(crate) fn longest_pause(all: &[Acknowledged]) -> Duration {
+pub fn longest_pause(all: &[Acknowledged]) -> Duration {
     all.iter().map(|client| client.longest_pause).max().unwrap_or_default()
 }
 
 /// How many writes were acknowledged.
-pub(crate) fn count(all: &[Acknowledged]) -> u64 {
+pub fn count(all: &[Acknowledged]) -> u64 {
     all.iter().map(|client| client.writes.len() as u64).sum()
 }
 
 /// Returns the number of failed or interrupted requests, whose outcome is unknown.
-pub(crate) fn failures(all: &[Acknowledged]) -> u64 {
+pub fn failures(all: &[Acknowledged]) -> u64 {
     all.iter().map(|client| client.failures).sum()
 }
 
 /// Reads every acknowledged write back, through all hosts at once. Returns how many are gone or changed.
-pub(crate) fn count_lost(all: &[Acknowledged], addresses: &[SocketAddr]) -> Result<u64, String> {
+pub fn count_lost(all: &[Acknowledged], addresses: &[SocketAddr]) -> Result<u64, String> {
     std::thread::scope(|scope| {
         let part = |n: usize| {
             let address = addresses[n];

@@ -1,8 +1,9 @@
 //! Clients that read and write a few keys through random hosts and record their histories.
 
-use crate::history::{ABSENT, OPEN, Operation};
+use super::Result;
+use super::history::{self, ABSENT, OPEN, Operation};
+use crate::client::{Client, Reply};
 use longboat::driven::Rng;
-use longboat_examples::client::{Client, Reply};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,32 +12,40 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// The number of keys: few enough for contention, and enough to cover every group.
-pub(crate) const KEYS: usize = 96;
+pub const KEYS: usize = 96;
 /// The reply timeout, after which the outcome is unknown and the client reconnects.
 const REPLY_WITHIN: Duration = Duration::from_secs(3);
 /// The delay between a client's requests. The run tests faults, not throughput.
 const PAUSE: Duration = Duration::from_millis(1);
 /// Time until a host that refused a connection is tried again.
 const RECONNECT: Duration = Duration::from_millis(50);
+/// The maximum number of non-linearizable keys to print.
+const SHOWN: usize = 5;
 
 /// A client's operations, each with its key.
-pub(crate) type History = Vec<(usize, Operation)>;
+pub type History = Vec<(usize, Operation)>;
 
 /// Request statistics of all clients.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub(crate) done: AtomicU64,
-    pub(crate) refused: AtomicU64,
-    pub(crate) unknown: AtomicU64,
+pub struct Counters {
+    /// Requests that succeeded.
+    pub done: AtomicU64,
+    /// Requests that had no effect.
+    pub refused: AtomicU64,
+    /// Requests whose outcome is unknown.
+    pub unknown: AtomicU64,
     /// The longest time between two replies of any client, or from the last one to the end, in milliseconds.
-    pub(crate) longest_pause_ms: AtomicU64,
+    pub longest_pause_ms: AtomicU64,
 }
 
 /// The running clients.
 #[derive(Debug)]
-pub(crate) struct Load {
-    pub(crate) counters: Arc<Counters>,
+pub struct Load {
+    /// Their statistics so far.
+    pub counters: Arc<Counters>,
     ends: Arc<AtomicBool>,
+    /// Incremented to make the clients reconnect.
+    generation: Arc<AtomicU64>,
     clients: Vec<JoinHandle<History>>,
 }
 
@@ -49,19 +58,23 @@ enum Outcome {
     Unknown,
 }
 
-pub(crate) fn key(n: usize) -> String {
+/// Returns the name of a key.
+pub fn key(n: usize) -> String {
     format!("key{n}")
 }
 
-pub(crate) fn nanos(start: Instant) -> u64 {
+/// Returns the time of a history that began at `start`.
+pub fn nanos(start: Instant) -> u64 {
     // Time 0 is reserved for the initial write of `ABSENT`.
     start.elapsed().as_nanos() as u64 + 1
 }
 
 impl Load {
-    pub(crate) fn start(clients: u64, addresses: &[SocketAddr], seed: u64, epoch: Instant) -> io::Result<Self> {
+    /// Starts the clients. `epoch` is the start of the history.
+    pub fn start(clients: u64, addresses: &[SocketAddr], seed: u64, epoch: Instant) -> io::Result<Self> {
         let counters = Arc::new(Counters::default());
         let ends = Arc::new(AtomicBool::new(false));
+        let generation = Arc::new(AtomicU64::new(0));
         let clients = (1..=clients).map(|id| {
             let worker = Worker {
                 id,
@@ -71,15 +84,20 @@ impl Load {
                 counters: Arc::clone(&counters),
                 written: 0,
             };
-            let ends = Arc::clone(&ends);
-            thread::Builder::new().name(format!("client {id}")).spawn(move || worker.run(&ends))
+            let (ends, generation) = (Arc::clone(&ends), Arc::clone(&generation));
+            thread::Builder::new().name(format!("client {id}")).spawn(move || worker.run(&ends, &generation))
         });
         let clients = clients.collect::<io::Result<_>>()?;
-        Ok(Self { counters, ends, clients })
+        Ok(Self { counters, ends, generation, clients })
+    }
+
+    /// Makes every client choose a host again. Otherwise it stays with its host while that serves it.
+    pub fn reconnect(&self) {
+        self.generation.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Stops the clients and returns their operations by key.
-    pub(crate) fn finish(self) -> Vec<Vec<Operation>> {
+    pub fn finish(self) -> Vec<Vec<Operation>> {
         self.ends.store(true, Ordering::Relaxed);
         let mut by_key = vec![Vec::new(); KEYS];
         for client in self.clients {
@@ -89,6 +107,26 @@ impl Load {
         }
         by_key
     }
+}
+
+/// Adds a history to the operations of each key.
+pub fn note(keys: &mut [Vec<Operation>], history: History) {
+    history.into_iter().for_each(|(key, operation)| keys[key].push(operation));
+}
+
+/// Prints how many keys have a linearizable history, and fails unless all do.
+pub fn check_histories(keys: &[Vec<Operation>]) -> Result {
+    let mut wrong = 0;
+    for (n, operations) in keys.iter().enumerate() {
+        if let Err(why) = history::check(operations) {
+            wrong += 1;
+            if wrong <= SHOWN {
+                eprintln!("{} is not linearizable: {why}", key(n));
+            }
+        }
+    }
+    println!("{:28} {} of {}", "keys linearizable", keys.len() - wrong, keys.len());
+    if wrong > 0 { Err(format!("{wrong} keys are not linearizable").into()) } else { Ok(()) }
 }
 
 struct Worker {
@@ -101,11 +139,16 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, ends: &AtomicBool) -> History {
+    fn run(mut self, ends: &AtomicBool, generation: &AtomicU64) -> History {
         let mut history = History::new();
         let mut client: Option<Client> = None;
         let mut last_reply = Instant::now();
+        let mut connected_in = 0;
         while !ends.load(Ordering::Relaxed) {
+            let current = generation.load(Ordering::Relaxed);
+            if connected_in != current {
+                (client, connected_in) = (None, current);
+            }
             let Some(connected) = &mut client else {
                 let at = self.rng.below(self.addresses.len() as u64) as usize;
                 client = Client::connect(self.addresses[at], REPLY_WITHIN).ok();
@@ -187,28 +230,17 @@ fn outcome(answered: io::Result<Reply>, write: bool, value: u64) -> Outcome {
 }
 
 /// Writes and reads every key through every host, retrying for up to `within`. Each call needs a distinct `pass`.
-pub(crate) fn ask_everything(
-    addresses: &[SocketAddr],
-    pass: u64,
-    epoch: Instant,
-    within: Duration,
-) -> Result<History, String> {
+pub fn ask_everything(addresses: &[SocketAddr], pass: u64, epoch: Instant, within: Duration) -> Result<History> {
     ask_each(addresses, &[true, false], pass, epoch, within)
 }
 
 /// Reads every key through every host, retrying for up to `within`.
-pub(crate) fn read_everything(addresses: &[SocketAddr], epoch: Instant, within: Duration) -> Result<History, String> {
+pub fn read_everything(addresses: &[SocketAddr], epoch: Instant, within: Duration) -> Result<History> {
     ask_each(addresses, &[false], 0, epoch, within)
 }
 
 /// Sends each host, for each key, one request per element of `writes`: a write for `true`, a read for `false`.
-fn ask_each(
-    addresses: &[SocketAddr],
-    writes: &[bool],
-    pass: u64,
-    epoch: Instant,
-    within: Duration,
-) -> Result<History, String> {
+fn ask_each(addresses: &[SocketAddr], writes: &[bool], pass: u64, epoch: Instant, within: Duration) -> Result<History> {
     let deadline = Instant::now() + within;
     let mut history = History::new();
     for (n, address) in addresses.iter().enumerate() {
@@ -219,7 +251,7 @@ fn ask_each(
                 let first = 1 << 60 | pass << 50 | (n as u64) << 40 | (key as u64) << 20;
                 asking
                     .until_answered(key, write, first, &mut history)
-                    .map_err(|()| format!("host {} did not serve {} within {within:?}", n + 1, self::key(key)))?;
+                    .ok_or_else(|| format!("host {} did not serve {} within {within:?}", n + 1, self::key(key)))?;
             }
         }
     }
@@ -236,10 +268,10 @@ struct Asking {
 
 impl Asking {
     /// Each write attempt uses a distinct value, starting at `first`.
-    fn until_answered(&mut self, key: usize, write: bool, first: u64, history: &mut History) -> Result<(), ()> {
+    fn until_answered(&mut self, key: usize, write: bool, first: u64, history: &mut History) -> Option<()> {
         for value in first.. {
             if Instant::now() > self.deadline {
-                return Err(());
+                return None;
             }
             let Some(connected) = &mut self.client else {
                 self.client = Client::connect(self.address, REPLY_WITHIN).ok();
@@ -262,6 +294,6 @@ impl Asking {
                 Outcome::Refused | Outcome::Unknown => thread::sleep(RECONNECT),
             }
         }
-        Ok(())
+        Some(())
     }
 }

@@ -1,11 +1,11 @@
 //! Finds and runs the programs that are built beside this one.
 
-use std::error::Error;
+use super::Result;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Returns the path of a program in this program's directory.
-pub(crate) fn sibling(name: &str) -> Result<PathBuf, Box<dyn Error>> {
+pub fn sibling(name: &str) -> Result<PathBuf> {
     let path = std::env::current_exe()?.with_file_name(name);
     if !path.try_exists()? {
         return Err(format!("{} not found; run `cargo build --release --bin {name}`", path.display()).into());
@@ -14,7 +14,7 @@ pub(crate) fn sibling(name: &str) -> Result<PathBuf, Box<dyn Error>> {
 }
 
 /// Runs `longboat` in `dir` with space-separated arguments, and returns its standard output.
-pub(crate) fn longboat(dir: &Path, arguments: &str) -> Result<String, Box<dyn Error>> {
+pub fn longboat(dir: &Path, arguments: &str) -> Result<String> {
     let mut command = Command::new(sibling("longboat")?);
     let output = command.args(arguments.split(' ')).current_dir(dir).stdin(Stdio::null()).output()?;
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));

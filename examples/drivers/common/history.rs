@@ -8,17 +8,21 @@
 use std::collections::BTreeMap;
 
 /// The value of a key that was never written.
-pub(crate) const ABSENT: u64 = 0;
+pub const ABSENT: u64 = 0;
 /// The end time of an operation whose outcome is unknown.
-pub(crate) const OPEN: u64 = u64::MAX;
+pub const OPEN: u64 = u64::MAX;
 
 /// A read or write. Times are nanoseconds from a shared origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Operation {
-    pub(crate) start: u64,
-    pub(crate) end: u64,
-    pub(crate) value: u64,
-    pub(crate) write: bool,
+pub struct Operation {
+    /// When the request was sent.
+    pub start: u64,
+    /// When the reply arrived, or [`OPEN`].
+    pub end: u64,
+    /// The value that was written or read.
+    pub value: u64,
+    /// Whether it is a write.
+    pub write: bool,
 }
 
 /// The time bounds of all operations on one value.
@@ -57,7 +61,7 @@ impl Zone {
 }
 
 /// Checks that a history is linearizable, and describes the violation if it is not.
-pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
+pub fn check(operations: &[Operation]) -> Result<(), String> {
     let mut zones = BTreeMap::new();
     // The register's initial value.
     let absent = Operation { start: 0, end: 0, value: ABSENT, write: true };
