@@ -108,6 +108,14 @@ pub enum ReplicaEvent {
     },
     /// A membership took effect on this replica.
     MembershipChanged(Arc<Membership>),
+    /// The replica has applied a split, and its state machine has dropped the child's part. An in-memory state machine
+    /// repeats this if it replays the split after a restart.
+    Split {
+        /// The new group.
+        child: GroupId,
+        /// The index of the split.
+        index: Index,
+    },
     /// The replica started.
     Started,
     /// The replica was stopped on request, and can be restarted.

@@ -9,6 +9,7 @@ pub(crate) mod discovery;
 mod drain;
 mod metrics;
 mod network;
+mod split;
 mod status;
 mod stopping;
 mod storage;

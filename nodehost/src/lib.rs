@@ -72,6 +72,7 @@
 //! | Testing your state machine | the `testing` module (feature `testing`) |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
+//! | Splitting a group | [`Replica::split`], [`NodeHost::split_group`], [`StateMachine::check_split`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
 //! | Your own registry or transport | [`Registry`], [`CustomTransport`] |
 //! | Restarting a host | [`NodeHost::drain`], [`NodeHost::resume_all`], [`NodeHost::wait_caught_up`], [`LeadershipOptions`] |
@@ -103,6 +104,7 @@ mod options;
 mod replica;
 mod retrying;
 mod session;
+mod split;
 mod store_reader;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -164,6 +166,7 @@ pub use longboat_rsm::codec::{Postcard, SavedState, StateError, StateFormat};
 pub use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};
 pub use longboat_rsm::snapshot::Compression;
 pub use longboat_rsm::snapshot::SnapshotError;
+pub use longboat_rsm::split::{Split, SplitDone, SplitError, SplitRefusal};
 pub use longboat_rsm::{
     Codec, CodecError, Commands, Concurrent, ConcurrentMachine, DiskMachine, Machine, MachineError, MachineKind,
     OnDisk, OutputCodec, Payload, Pending, PendingBatch, RecoveredFile, RecoveredFiles, RequestError, SavePart,

@@ -1,5 +1,6 @@
 //! Request errors, and whether a failed proposal may still take effect.
 
+use crate::split::SplitError;
 use longboat_raft::{ChangeError, GroupId, HostId, Index, ReplicaId, Term, TransferOutcome, TransferRefused};
 use std::path::PathBuf;
 
@@ -313,6 +314,9 @@ pub enum RequestError {
     /// A snapshot request was rejected before anything was written.
     #[error("snapshot refused: {0}")]
     SnapshotRefused(#[source] SnapshotRefusal),
+    /// A split was refused. The parent is unchanged and no child was created.
+    #[error("split refused: {0}")]
+    SplitRefused(#[source] SplitError),
     /// The snapshot was aborted on request, and its partial files were removed.
     #[error("the snapshot was aborted")]
     SnapshotAborted,

@@ -18,6 +18,7 @@ pub mod retry;
 pub mod session;
 mod slice;
 pub mod snapshot;
+pub mod split;
 mod sync;
 
 pub use codec::{Codec, CodecError, OutputCodec, Payload};
@@ -32,3 +33,4 @@ pub use plants::PLANTS;
 pub use reads::{AnyReads, IndexReads, Reads, panic_text};
 pub use session::{SessionAnswer, SessionTable};
 pub use slice::TimeSlice;
+pub use split::{Split, SplitDone, SplitError, SplitRefusal};

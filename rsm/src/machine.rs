@@ -19,6 +19,7 @@ use crate::cursor::Cursors;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::AnyReads;
 use crate::slice::TimeSlice;
+use crate::split::{Split, SplitRefusal, not_implemented};
 use longboat_raft::{Index, Run};
 use std::io;
 use std::sync::Arc;
@@ -246,6 +247,21 @@ pub trait DynMachine: Send {
     /// See [`StateMachine::recover_files`].
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         files.none_expected()
+    }
+
+    /// See [`StateMachine::check_split`].
+    fn check_split(&self, _split: &Split) -> Result<(), SplitRefusal> {
+        Err(SplitRefusal::Unsupported)
+    }
+
+    /// See [`StateMachine::save_split`].
+    fn save_split(&self, _split: &Split, _out: &mut dyn io::Write) -> Result<(), MachineError> {
+        Err(not_implemented("save_split"))
+    }
+
+    /// See [`StateMachine::apply_split`].
+    fn apply_split(&mut self, _split: &Split) -> Result<(), MachineError> {
+        Err(not_implemented("apply_split"))
     }
 
     /// See [`StateMachine::state_hash`]. Also covers the session table.

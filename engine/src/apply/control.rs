@@ -19,6 +19,7 @@ impl ApplyWorker {
         match run.control().map(|(kind, _)| kind) {
             // The state machine's adapter owns the cursor table. A witness has neither that nor the payload.
             Some(ControlKind::Cursor) | None => self.apply(shared, machine, (run, waiter, after), failed),
+            // `ApplyItem::Split` has applied a split by now, and the replica answers its requester.
             Some(ControlKind::Split) => {
                 fail_waiter(waiter, 1, &RequestError::Dropped);
                 self.apply(shared, machine, (run, None, after), failed)

@@ -136,6 +136,14 @@ impl ApplyWorker {
                     rest = self.apply(shared, locked, *part, failed);
                     false
                 }
+                ApplyItem::Split(split) => {
+                    let (task, run) = *split;
+                    guard = None;
+                    // Without a runner the host has closed.
+                    let runner = self.host.splits.runner().filter(|_| failed.is_none());
+                    rest = runner.is_some().then_some(ApplyItem::Run(run, None));
+                    runner.map(|runner| runner.run(task)).is_some()
+                }
                 ApplyItem::Reads(reads) => {
                     let slice = TimeSlice::new(&*self.host.clock, SLICE_NANOS, u32::MAX);
                     let count = reads.len() as u64;

@@ -4,6 +4,7 @@ pub(crate) mod load_log;
 pub(crate) mod open_machine;
 pub mod poller;
 mod restart_check;
+mod split;
 pub mod start;
 pub mod stored;
 pub mod threads;
@@ -139,6 +140,7 @@ impl<L: LogDb> Host<L> {
             transfers: Transfers::default(),
             stalls: Stalls::default(),
             snapshot_stalls: SnapshotStalls::default(),
+            splits: Default::default(),
             shrink: Default::default(),
         });
         let reader = log.log.reader();
@@ -153,6 +155,8 @@ impl<L: LogDb> Host<L> {
         let (loaders, arrivals): (Vec<_>, Vec<_>) =
             notifiers.step.iter().map(|_| crossbeam_channel::unbounded()).unzip();
         let starter = Starter::new(Arc::clone(&writer_inbox), Arc::clone(&io), loaders, log.groups);
+        shared.splits.set_runner(Arc::downgrade(&starter) as _);
+        shared.serve_splits();
         let step = |(i, arrivals)| StepWorker::new(i, arrivals, Arc::clone(&writer_inbox), Arc::clone(&io));
         let steps = arrivals.into_iter().enumerate().map(step).collect();
         let applies =

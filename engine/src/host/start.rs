@@ -83,7 +83,7 @@ pub struct Starter {
     incarnations: AtomicU64,
     /// The arrival channel of each step worker.
     loaders: Vec<Sender<Box<Replica>>>,
-    snapshots: Arc<SnapshotIo>,
+    pub(super) snapshots: Arc<SnapshotIo>,
 }
 
 /// Groups that one call is about to start.
@@ -264,6 +264,12 @@ impl Starter {
             }
             former => {
                 let mut first = initial_state(start, group, id, self.host.config.host)?;
+                // A blank replica may have voted.
+                if let Some(blank) = former.as_ref().filter(|s| !s.removed && s.bootstrap.replica == id)
+                    && blank.hard_state.term >= first.hard_state.term
+                {
+                    first.hard_state = HardState { commit: first.hard_state.commit, ..blank.hard_state };
+                }
                 // Removed replica IDs stay removed when the group returns under a new one.
                 first.bootstrap.gone = former.map(|s| s.bootstrap.gone).unwrap_or_default();
                 (first, true)
@@ -444,7 +450,7 @@ fn can_rejoin(state: &GroupState) -> bool {
 /// The first write of a new or rejoining replica. A bootstrap record replaces all that the store knows of it.
 fn first_update(replica: &Replica, hard_state: HardState, record: Record) -> Update {
     let precedes_snapshot = matches!(record, Record::Bootstrap(_)) && replica.snapshots().newest().is_some();
-    let hard_state = if precedes_snapshot { HardState::default() } else { hard_state };
+    let hard_state = if precedes_snapshot { HardState { commit: Index::ZERO, ..hard_state } } else { hard_state };
     Update { group: replica.config.group, hard_state, record: Some(Box::new(record)), ..Update::default() }
 }
 

@@ -17,6 +17,7 @@ use longboat_logdb::{GroupState, Update};
 use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// The batches of one step worker.
 pub(crate) struct WritePipeline {
@@ -46,6 +47,8 @@ pub(crate) enum AfterDurable {
     Compacted { at: SlotRef, compact_to: Option<LogPos>, reply: Option<Reply<Compacted>> },
     /// A leader's snapshot is recorded. If it has reset the log, the state machine may now recover from it.
     Installed { at: SlotRef, meta: Box<SnapshotMeta>, resets_log: bool },
+    /// All earlier writes are durable, which the flag reports.
+    Barrier(Arc<AtomicBool>),
     /// A replica has stopped with this stored state.
     Stopped(Box<GroupState>),
     /// A replica was quarantined with this stored term and vote.

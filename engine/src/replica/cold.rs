@@ -4,6 +4,7 @@
 
 use crate::replica::origin::Mismatch;
 use crate::replica::redirect::HeldForwards;
+use crate::replica::split::OpenSplit;
 use crate::replica::verify::Comparison;
 use crate::shared::SnapshotRequest;
 use longboat_raft::lazy_box::Emptied;
@@ -39,6 +40,8 @@ pub(crate) struct ColdState {
     pub(crate) missed: Vec<(ReplicaId, Starts)>,
     /// Locally requested consistency checks.
     pub(crate) comparisons: Vec<Comparison>,
+    /// The splits in progress, in log order. Only the last can lack its end.
+    pub(super) splits: Vec<OpenSplit>,
     /// Forwarded proposals that wait for the end of a leader transfer.
     pub(super) held_forwards: HeldForwards,
 }
@@ -57,6 +60,7 @@ impl Emptied for ColdState {
         mismatches: Vec::new(),
         missed: Vec::new(),
         comparisons: Vec::new(),
+        splits: Vec::new(),
         held_forwards: HeldForwards::new(),
     };
 
@@ -64,7 +68,7 @@ impl Emptied for ColdState {
         let Self { removed, gone, next_save, older, routes, delivered, recover_first, installing, .. } = self;
         let Self { fenced, mismatches, missed, comparisons, .. } = self;
         let none = removed.is_none() && next_save.is_none() && delivered.is_none() && recover_first.is_none();
-        let none = none && self.held_forwards.is_empty();
+        let none = none && self.held_forwards.is_empty() && self.splits.is_empty();
         let no_list = gone.is_empty() && older.is_empty() && routes.is_empty() && fenced.is_empty();
         none && no_list && mismatches.is_empty() && missed.is_empty() && installing.is_none() && comparisons.is_empty()
     }

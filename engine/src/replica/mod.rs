@@ -20,6 +20,7 @@ mod redirect;
 mod retention;
 mod routes;
 pub mod snapshot;
+mod split;
 pub(crate) mod status;
 pub mod tracker;
 pub(crate) mod verify;
@@ -209,7 +210,7 @@ impl Replica {
         let waiting = pending.min(self.queued_until).min(self.admin_deadline());
         let waiting =
             waiting.min(self.retention.deadline()).min(self.reads.retry_at()).min(self.comparisons_deadline());
-        self.tracker.deadline().min(waiting)
+        self.tracker.deadline().min(waiting).min(self.splits_deadline())
     }
 
     /// Time between a leader's heartbeats.
@@ -348,6 +349,7 @@ impl Replica {
         self.admin_fail(queued, under_way);
         if let Some(cold) = self.cold.get_mut() {
             cold.comparisons.clear();
+            cold.splits.clear();
         }
         self.shared.published.under_way.store(0, Ordering::Release);
         self.told = None;

@@ -118,6 +118,9 @@ impl Replica {
         if self.core.is_full() && !chunk.deletes {
             return chunk.fail(&RequestError::Busy);
         }
+        if let Some(why) = self.refuses_split(chunk.builder.control()) {
+            return chunk.fail(&RequestError::ConfigRefused(why));
+        }
         let Chunk { builder, completion, first_sequence, deadlines, options, closed, deletes, notifies, is_repeat } =
             chunk;
         let count = builder.count() as u32;

@@ -29,6 +29,7 @@ impl Replica {
         let mut again = self.pace(cx, now, out);
         let mut items = ApplyItems::with_capacity(out.committed.len());
         again |= self.digest(now, out, &mut items);
+        again |= self.drive_splits(cx, now);
         if self.admin.is_some() || !self.cold.comparisons.is_empty() {
             for message in self.admin_messages().into_iter().chain(self.drive_comparisons(now)) {
                 cx.outbound.push(self.host_of(message.to), group, history, &message);
@@ -101,7 +102,10 @@ impl Replica {
         }
         for run in out.committed.drain(..) {
             self.park_outlived(run.term());
-            let waiter = if run.is_check() {
+            let split = if run.is_control() || run.has_config() { self.split_committed(&run) } else { None };
+            let waiter = if split.is_some() {
+                None
+            } else if run.is_check() {
                 self.check_committed(now, &run);
                 None
             } else {
@@ -110,7 +114,7 @@ impl Replica {
             if self.admin.is_some() {
                 self.admin_committed(&run);
             }
-            items.push(ApplyItem::Run(run, waiter));
+            items.push(split.unwrap_or(ApplyItem::Run(run, waiter)));
         }
         for closed in out.closed.drain(..) {
             self.forwards_closed(closed);
@@ -181,5 +185,6 @@ impl Replica {
             tracker.skipped(through);
         }
         self.admin_skipped(through);
+        self.splits_skipped();
     }
 }

@@ -61,7 +61,8 @@ impl Replica {
 
     fn step_forward(&mut self, now: Time, message: Message) {
         // Not on arrival: the outcome of the check can change while a proposal is held.
-        if matches!(&message.body, Body::Forward(run) if run.has_config() && self.refuse_misplaced(message.from, run)) {
+        if matches!(&message.body, Body::Forward(run) if (run.has_config() || run.is_control()) && self.refuse_misplaced(message.from, run))
+        {
             return;
         }
         self.core.step(now, message).expect("a forwarded proposal reveals no violation");

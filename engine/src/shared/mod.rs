@@ -34,6 +34,7 @@ pub(crate) use host::registry::ReplicaRegistry;
 pub(crate) use host::save_permits::{SavePermit, SavePermits, SaveSlot};
 pub(crate) use host::send_permits::{Failed, SendPermit, SendPermits, SendTicket};
 pub(crate) use host::snapshot_stalls::{HeldPermit, SnapshotStalls};
+pub(crate) use host::splits::{SplitOutcome, SplitRunner, SplitTask};
 pub(crate) use host::stalls::{StallWatch, Stalled, StalledMachine, Stalls};
 pub(crate) use host::transfers::{TransferProgress, Transfers};
 pub(crate) use host::{HostCounters, HostShared};

@@ -110,7 +110,8 @@ impl SnapshotIo {
             let named = stored.and_then(|s| s.snapshot.as_ref()).is_some_and(|s| s.meta.pos.index == index);
             let starts = running.is_some_and(|now| !std::ptr::eq(now, shared));
             let recorded = index.0 <= shared.published.snapshot.load(Ordering::Relaxed);
-            if was_received && !named && !recorded && !starts {
+            // A split may be about to start the group from a file of the same name.
+            if was_received && !named && !recorded && !starts && !self.host.splits.is_seeding(group) {
                 tracing::debug!(%group, replica = %shared.replica, %index, "snapshot received for a stopped replica");
                 self.remove_one(group, shared.replica, index);
             }

@@ -94,7 +94,7 @@ impl SnapshotIo {
     }
 
     /// Runs a job that calls the replica's state machine, under the stall watch.
-    fn spawn_watched(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) {
+    pub(crate) fn spawn_watched(&self, shared: &Arc<GroupShared>, place: HeldPermit, job: impl Job) {
         self.spawner.spawn(self.host.snapshot_stalls.watch(shared, place, MachineUse::during(shared, job)));
     }
 }

@@ -12,6 +12,7 @@ use crate::snapshot::SnapshotIo;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, Run, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::{RecoverJob, RecoverTask, SnapshotError};
+use longboat_rsm::split::replay_run;
 use longboat_rsm::{MachineError, panic_text};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -124,7 +125,7 @@ impl CatchUpJob {
         let _inside = self.progress.inside();
         let mut machine = self.shared.machine.lock();
         let applied: Result<Result<(), MachineError>, _> =
-            std::panic::catch_unwind(AssertUnwindSafe(|| machine.apply_run(run, None)));
+            std::panic::catch_unwind(AssertUnwindSafe(|| replay_run(&mut **machine, run)));
         match applied {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(Stuck::Machine(error.to_string())),

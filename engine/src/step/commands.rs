@@ -1,6 +1,7 @@
 //! Dispatches the commands in a step worker's mailbox. A command for an unloaded replica is dropped, which fails its
 //! request.
 
+use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::shared::{Command, GroupShared};
@@ -44,6 +45,13 @@ impl StepWorker {
             Command::Recovered(shared, index, how) => {
                 self.with_replica(&shared, |replica, cx| replica.recovery_ended(cx, index, how))
             }
+            Command::SplitApplied(shared, index, outcome) => {
+                self.with_replica(&shared, |replica, _| replica.split_applied(index, *outcome))
+            }
+            Command::Campaign(shared, term) => {
+                self.with_replica(&shared, |replica, _| replica.campaign_as_child(now, term))
+            }
+            Command::Barrier(durable) => self.cx.pipeline.after_durable(AfterDurable::Barrier(durable)),
             Command::StorageClosed(shared) => self.teardown.storage_closed(&mut self.cx, &shared),
             Command::MachineHangs(group) => self.teardown.refuse_if_stalled(&self.host, group),
             Command::MachineStalled(shared, stalled) => {

@@ -8,6 +8,7 @@ use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{PersistToken, Time};
+use std::sync::atomic::Ordering;
 
 impl StepWorker {
     pub(super) fn complete_durable(&mut self, now: Time) {
@@ -54,6 +55,7 @@ impl StepWorker {
             AfterDurable::Installed { at, meta, resets_log } => {
                 self.with_replica_at(at, |replica, cx| replica.install_durable(cx, meta, resets_log))
             }
+            AfterDurable::Barrier(durable) => durable.store(true, Ordering::Release),
             AfterDurable::Stopped(state) => self.teardown.stop_durable(&mut self.cx, state),
             AfterDurable::Quarantined { group, term, vote } => {
                 self.host.registry.set_quarantined_vote(group, term, vote)

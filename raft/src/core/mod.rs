@@ -29,6 +29,7 @@ mod read;
 mod ready;
 mod removal;
 mod replication;
+mod splits;
 mod status;
 mod target_check;
 mod transfer;

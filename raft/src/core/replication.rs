@@ -13,7 +13,7 @@ use super::progress::{Progress, ProgressState};
 use super::ready::ColdRead;
 use super::{Core, Role};
 use crate::ids::{Index, LogPos, ReplicaId, Term};
-use crate::log::run::{Origin, Run, RunBuilder};
+use crate::log::run::{ControlKind, Origin, Run, RunBuilder};
 use crate::log::{Slice, configs_decode};
 use crate::membership::quorum;
 use crate::message::{Body, SnapshotMeta};
@@ -153,6 +153,9 @@ impl Core {
 
     pub(super) fn append_own_run(&mut self, run: Run) {
         assert_eq!(self.role, Role::Leader, "only a leader appends new entries");
+        if let Some((ControlKind::Split, _)) = run.control() {
+            self.pending_change = run.first();
+        }
         self.log.append(run);
         self.dirty = true;
     }

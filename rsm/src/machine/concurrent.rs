@@ -11,6 +11,7 @@ use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
+use crate::split::{Split, SplitRefusal, not_implemented};
 use longboat_raft::{Index, Run};
 use parking_lot::RwLock;
 use std::io;
@@ -112,6 +113,30 @@ pub trait ConcurrentMachine: Send + 'static {
     /// An error stops this replica.
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         files.none_expected()
+    }
+
+    /// See [`StateMachine::check_split`](super::StateMachine::check_split).
+    ///
+    /// # Errors
+    /// A refusal changes nothing. The default refuses every split.
+    fn check_split(&self, _split: &Split) -> Result<(), SplitRefusal> {
+        Err(SplitRefusal::Unsupported)
+    }
+
+    /// See [`StateMachine::save_split`](super::StateMachine::save_split).
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn save_split(&self, _split: &Split, _out: &mut dyn io::Write) -> Result<(), MachineError> {
+        Err(not_implemented("save_split"))
+    }
+
+    /// See [`StateMachine::apply_split`](super::StateMachine::apply_split). The next view must not show the dropped part.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn apply_split(&mut self, _split: &Split) -> Result<(), MachineError> {
+        Err(not_implemented("apply_split"))
     }
 
     /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
@@ -270,6 +295,20 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
 
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {
         self.publish();
+    }
+
+    fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
+        self.machine.0.check_split(split)
+    }
+
+    fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        self.machine.0.save_split(split, out)
+    }
+
+    fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+        self.machine.0.apply_split(split)?;
+        self.publish();
+        Ok(())
     }
 
     fn state_hash(&self) -> Option<u64> {

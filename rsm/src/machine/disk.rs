@@ -10,6 +10,7 @@ use crate::cursor::Cursors;
 use crate::error::RequestError;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
+use crate::split::{Split, SplitRefusal, not_implemented};
 use longboat_raft::{EntryKind, Index, Run};
 use parking_lot::RwLock;
 use std::io;
@@ -131,6 +132,32 @@ pub trait DiskMachine: Send + 'static {
     /// As [`DiskMachine::recover`].
     fn recover_with_stop_signal(&mut self, input: &mut dyn io::Read, _stop: &StopSignal) -> Result<(), MachineError> {
         self.recover(input)
+    }
+
+    /// See [`StateMachine::check_split`](super::StateMachine::check_split).
+    ///
+    /// # Errors
+    /// A refusal changes nothing. The default refuses every split.
+    fn check_split(&self, _split: &Split) -> Result<(), SplitRefusal> {
+        Err(SplitRefusal::Unsupported)
+    }
+
+    /// See [`StateMachine::save_split`](super::StateMachine::save_split). The saved state must have [`Split::index`] as
+    /// the index of its last command.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn save_split(&self, _split: &Split, _out: &mut dyn io::Write) -> Result<(), MachineError> {
+        Err(not_implemented("save_split"))
+    }
+
+    /// See [`StateMachine::apply_split`](super::StateMachine::apply_split). Must store [`Split::index`] as the index of
+    /// the last command, atomically with the change. The write need not be durable on return.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn apply_split(&mut self, _split: &Split) -> Result<(), MachineError> {
+        Err(not_implemented("apply_split"))
     }
 
     /// See [`StateMachine::state_hash`](super::StateMachine::state_hash).
@@ -306,6 +333,21 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         self.state = StorageState::default();
         self.half_recovered = true;
         self.machine.0.recover_with_stop_signal(input, stop)
+    }
+
+    fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
+        self.machine.0.check_split(split)
+    }
+
+    fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        self.machine.0.save_split(split, out)
+    }
+
+    fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+        self.check_open()?;
+        self.machine.0.apply_split(split)?;
+        (self.state.applied, self.state.last_command) = (split.index(), split.index());
+        Ok(())
     }
 
     fn state_hash(&self) -> Option<u64> {

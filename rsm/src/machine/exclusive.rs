@@ -9,6 +9,7 @@ use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
+use crate::split::{Split, SplitRefusal, not_implemented};
 use longboat_raft::{Index, Run};
 use std::io;
 
@@ -115,6 +116,33 @@ pub trait StateMachine: Send + 'static {
     /// An error stops this replica. The default implementation fails if the snapshot has any files.
     fn recover_files(&mut self, files: &RecoveredFiles) -> Result<(), MachineError> {
         files.none_expected()
+    }
+
+    /// Decides whether to accept a committed split. To support splits, implement this, [`StateMachine::save_split`] and
+    /// [`StateMachine::apply_split`]. Like `apply`, it must give the same answer on every replica.
+    ///
+    /// # Errors
+    /// A refusal changes nothing and is returned to the requester. The default refuses every split.
+    fn check_split(&self, _split: &Split) -> Result<(), SplitRefusal> {
+        Err(SplitRefusal::Unsupported)
+    }
+
+    /// Writes the child's whole state, in the format that its [`StateMachine::recover`] reads. Applies wait meanwhile.
+    ///
+    /// A replica whose host already has the child skips this call, and one that crashes may repeat it.
+    ///
+    /// # Errors
+    /// Propagate errors from `out`. Any other error stops this replica before the parent changes.
+    fn save_split(&self, _split: &Split, _out: &mut dyn io::Write) -> Result<(), MachineError> {
+        Err(not_implemented("save_split"))
+    }
+
+    /// Drops the child's part. From now on, `apply` and `lookup` must reject requests for that part.
+    ///
+    /// # Errors
+    /// An error stops this replica.
+    fn apply_split(&mut self, _split: &Split) -> Result<(), MachineError> {
+        Err(not_implemented("apply_split"))
     }
 
     /// Returns a hash of the replicated state, which consistency checks compare across replicas at the same index.
@@ -251,6 +279,18 @@ impl<S: StateMachine> DynMachine for Typed<S> {
 
     fn recovered_at(&mut self, _index: Index, _last_command: Index) {
         self.half_recovered = false;
+    }
+
+    fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
+        self.machine.check_split(split)
+    }
+
+    fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        self.machine.save_split(split, out)
+    }
+
+    fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+        self.machine.apply_split(split)
     }
 
     fn state_hash(&self) -> Option<u64> {

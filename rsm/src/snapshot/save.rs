@@ -11,7 +11,8 @@ use super::publish::Publication;
 use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
 use crate::files::SnapshotFiles;
-use crate::machine::{DynMachine, MachineError, SavePart, SaveView, StopSignal};
+use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
+use crate::split::Split;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, ReplicaId, SnapshotMeta, plant};
 use std::fmt;
@@ -33,6 +34,8 @@ pub struct SavedSnapshot {
 enum Source {
     /// The state machine itself, which must not advance until the job ends.
     Locked(SharedMachine),
+    /// The child's part of a parent that must not advance until the job ends.
+    Child(SharedMachine, Split),
     /// A point-in-time view.
     View(Box<dyn SaveView>),
     /// No state, but the state machine's storage must be synced first.
@@ -71,9 +74,21 @@ impl Prepared {
         Ok(Self { source, sessions: machine.sessions(), last_command })
     }
 
+    /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is the parent,
+    /// locked as for [`Prepared::new`]. The child inherits its cursors, but no client session.
+    pub fn of_child(shared: &SharedMachine, machine: &dyn DynMachine, split: &Split, kind: MachineKind) -> Self {
+        // Never zero, so that empty storage recovers from this snapshot.
+        let stored = machine.storage().map_or(Index::ZERO, |storage| storage.last_command).max(Index(1));
+        Self {
+            source: Source::Child(Arc::clone(shared), split.clone()),
+            sessions: machine.cursors().map(|cursors| cursors.for_child(split.index())).unwrap_or_default(),
+            last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
+        }
+    }
+
     /// Whether applies must wait until the job ends.
     pub fn holds_machine(&self) -> bool {
-        matches!(self.source, Source::Locked(_) | Source::Durable(_))
+        matches!(self.source, Source::Locked(_) | Source::Child(..) | Source::Durable(_))
     }
 
     /// Sets the header's session table size and last command.
@@ -106,7 +121,7 @@ impl Prepared {
     pub fn into_view(self) -> Option<Box<dyn SaveView>> {
         match self.source {
             Source::View(view) => Some(view),
-            Source::Locked(_) | Source::Durable(_) | Source::Nothing => None,
+            Source::Locked(_) | Source::Child(..) | Source::Durable(_) | Source::Nothing => None,
         }
     }
 }
@@ -188,6 +203,7 @@ impl SaveJob {
                 machine.save_until(&mut watched, &stop)?;
                 if stop.is_set() { Ok(()) } else { machine.save_files(&mut files) }
             }
+            Source::Child(machine, split) => machine.lock().save_split(split, &mut watched),
             Source::View(view) => {
                 part = view.write_part_until(&mut watched, &stop)?;
                 if part == SavePart::Done && !stop.is_set() { view.files(&mut files) } else { Ok(()) }

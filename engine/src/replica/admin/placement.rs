@@ -30,6 +30,9 @@ impl Replica {
         if !self.leads() {
             return Ok(());
         }
+        if self.is_splitting() {
+            return Err(ChangeError::InFlight);
+        }
         let fenced = local.stores.fenced(self.config.group, self.shared.epoch(), before);
         if let Some((&replica, _)) = placed().find(|(id, _)| will_vote(*id) && fenced.contains(id)) {
             return Err(ChangeError::Fenced(replica));
@@ -52,12 +55,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Refuses a change that was forwarded to this leader if it misplaces a member. Returns whether it did.
+    /// Refuses a change that was forwarded to this leader if it misplaces a member, or a split that cannot begin now.
+    /// Returns whether it did.
     pub(crate) fn refuse_misplaced(&mut self, from: ReplicaId, run: &Run) -> bool {
         let is_valid = self.leads() && run.term() == self.core.term() && run.count() == 1;
         let Some(entry) = run.entries().next().filter(|_| is_valid) else { return false };
-        let checked = ConfigChange::decode(entry.payload).map(|change| self.check_placement(&change));
-        let Ok(Err(why)) = checked else { return false };
+        let misplaced = || self.check_placement(&ConfigChange::decode(entry.payload).ok()?).err();
+        let refusal = if run.has_config() { misplaced() } else { self.refuses_split(run.control()) };
+        let Some(why) = refusal else { return false };
         let reason = RefusedReason::ConfigChange(why);
         let body = Body::ForwardRefused { first_sequence: entry.sequence, count: 1, reason };
         let refusal = Message { from: self.config.replica, to: from, term: Term::ZERO, body };

@@ -8,7 +8,8 @@ use longboat_rsm::{RequestError, SnapshotRefusal};
 
 impl Replica {
     /// Admits a snapshot request. Returns whether the replica needs ready handling, to schedule the request's deadline.
-    pub(crate) fn request_snapshot(&mut self, cx: &mut StepContext, mut request: SnapshotRequest) -> bool {
+    pub(crate) fn request_snapshot(&mut self, cx: &mut StepContext, request: SnapshotRequest) -> bool {
+        let Some(mut request) = self.hold_snapshot(request) else { return true };
         // The state machine is behind the log until the install is durable.
         if self.cold.installing.is_some() {
             cx.defer(self.at, Deferred::Request(request));

@@ -58,6 +58,7 @@ impl Replica {
         // A state machine has one streamed view at a time.
         let is_ready =
             self.cold.installing.is_none() && self.core.guard() == Guard::None && !self.sending.is_under_way();
+        let is_ready = is_ready && !self.has_unsettled_split();
         let target = self.host_of(to).zip(self.core.term_at(index)).filter(|_| is_useful && is_ready);
         let Some((host, term)) = target else { return self.core.snapshot_finished(to, false) };
         let meta = SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() };

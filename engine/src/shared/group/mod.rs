@@ -14,6 +14,7 @@ mod membership_read;
 pub mod queue;
 mod sessions;
 pub mod snapshot;
+pub(crate) mod split;
 pub mod verify;
 
 use crate::events::{HostEvent, ReplicaEvent};

@@ -318,6 +318,11 @@ impl PeerStores {
         }
     }
 
+    /// Every peer that has ever connected, sorted.
+    pub(crate) fn hosts(&self) -> Vec<HostId> {
+        self.table.read().keys().copied().collect()
+    }
+
     /// The latest store of every peer that has ever connected.
     pub(crate) fn ids(&self) -> Vec<StoreId> {
         self.table.read().values().map(|known| known.standing.store).collect()

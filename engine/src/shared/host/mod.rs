@@ -19,6 +19,8 @@ pub mod registry;
 pub mod save_permits;
 pub mod send_permits;
 pub mod snapshot_stalls;
+pub(crate) mod split_calls;
+pub mod splits;
 pub mod stalls;
 mod tombstones;
 pub mod transfers;
@@ -91,6 +93,8 @@ pub struct HostShared {
     pub stalls: Stalls,
     /// The watch over state machine calls on the snapshot pool.
     pub snapshot_stalls: SnapshotStalls,
+    /// The children of splits that are reserved or being created.
+    pub splits: splits::Splits,
     /// Asks the workers to shrink their buffers.
     pub shrink: ShrinkSignal,
 }

@@ -6,15 +6,17 @@ pub mod step;
 
 use crate::shared::status::{GroupSummary, ReplicaStatus};
 use crate::shared::{
-    AdminRequest, DrainSurvey, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest,
+    AdminRequest, DrainSurvey, GroupShared, Reply, SaveOutcome, SaveTask, SendTicket, SnapshotRequest, SplitOutcome,
+    SplitTask,
 };
 use bytes::Bytes;
-use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Time};
+use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term, Time};
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
 use smallvec::SmallVec;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 /// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
 pub enum Command {
@@ -62,6 +64,12 @@ pub enum Command {
     },
     /// A recovery to this index has ended.
     Recovered(Arc<GroupShared>, Index, Recovery),
+    /// The split at this index has been applied.
+    SplitApplied(Arc<GroupShared>, Index, Box<SplitOutcome>),
+    /// Start the first election of a split's child, which was created in this term.
+    Campaign(Arc<GroupShared>, Term),
+    /// Set the flag once the writes that this worker or a start has submitted so far are durable.
+    Barrier(Arc<AtomicBool>),
     /// A stopped replica's state machine has closed its storage.
     StorageClosed(Arc<GroupShared>),
     /// A state machine of this group has stalled.
@@ -166,6 +174,8 @@ pub enum ApplyItem {
     Run(Run, Option<Waiter>),
     /// Continue a run that is applied through this index.
     Resume(Box<(Run, Option<Waiter>, Index)>),
+    /// Apply a split, and then the run that holds it.
+    Split(Box<(SplitTask, Run)>),
     /// Answer reads.
     Reads(Box<dyn AnyReads>),
     /// Save a snapshot at this point.

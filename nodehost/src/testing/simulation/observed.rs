@@ -9,7 +9,8 @@ use longboat_io::sim::SimDisk;
 use longboat_raft::{EntryKind, HostId, Index, Rng, Run};
 use longboat_rsm::{
     AnyCompletion, AnyReads, Completion, DynMachine, Lookups, MachineError, MachineKind, Pending, RecoveredFiles,
-    RequestError, SavePart, SaveView, SnapshotFiles, StopSignal, StorageState, TimeSlice, panic_text,
+    RequestError, SavePart, SaveView, SnapshotFiles, Split, SplitRefusal, StopSignal, StorageState, TimeSlice,
+    panic_text,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -278,6 +279,18 @@ impl<S: Checkable> DynMachine for Observed<S> {
             format!("\nit recovered from a snapshot at index {index}, so save or recover may also have lost state");
         self.check_state(index, FailureKind::Recover);
         self.note_durable();
+    }
+
+    fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
+        self.machine.check_split(split)
+    }
+
+    fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        self.machine.save_split(split, out)
+    }
+
+    fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+        self.machine.apply_split(split)
     }
 
     fn state_hash(&self) -> Option<u64> {

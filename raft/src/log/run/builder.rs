@@ -135,6 +135,11 @@ impl RunBuilder {
         Self::default()
     }
 
+    /// The payloads of its entries.
+    pub(super) fn payload(&self) -> &[u8] {
+        self.payloads.as_slice()
+    }
+
     /// A chunk with the entries of `run`, to propose them again.
     pub fn reopen(run: &Run) -> Self {
         let mut chunk = Self::new();

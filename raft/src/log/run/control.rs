@@ -50,6 +50,14 @@ impl Run {
 }
 
 impl RunBuilder {
+    /// The subtype and body of the chunk's control entry, if it has one.
+    #[inline]
+    pub fn control(&self) -> Option<(ControlKind, &[u8])> {
+        self.descriptors.first().filter(|descriptor| descriptor[0] == KIND_CONTROL)?;
+        let (subtype, body) = self.payload().split_first()?;
+        Some((ControlKind::from_u8(*subtype)?, body))
+    }
+
     /// Adds a control entry. Panics unless the chunk is empty; no other entry may follow.
     pub fn push_control(&mut self, kind: ControlKind, sequence: u64, body: &[u8]) {
         assert!(self.is_empty(), "a control entry cannot join {} other entries", self.count());

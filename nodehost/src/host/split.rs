@@ -1,0 +1,26 @@
+//! Splits a group from any host.
+
+use super::NodeHost;
+use longboat_raft::GroupId;
+use longboat_rsm::{Pending, RequestError, SplitDone};
+use std::time::Duration;
+
+impl NodeHost {
+    /// Like [`Replica::split`](crate::Replica::split), on any host. Without a local replica of `parent`, it asks a host
+    /// that has one.
+    ///
+    /// # Errors
+    /// As [`Replica::split`](crate::Replica::split). Resolves to [`RequestError::NotHere`] if no reachable host runs a
+    /// replica of `parent`.
+    pub fn split_group(
+        &self,
+        parent: GroupId,
+        child: GroupId,
+        machine_type: &str,
+        argument: &[u8],
+        timeout: Duration,
+    ) -> Result<Pending<SplitDone>, RequestError> {
+        let hosts = self.hosts().into_iter().filter(|known| !known.retired).map(|known| known.host).collect();
+        self.inner.shared.split_group((parent, child), (machine_type, argument), hosts, timeout)
+    }
+}

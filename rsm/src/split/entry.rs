@@ -1,0 +1,151 @@
+//! The two control entries of a split. `docs/splits.md` describes their format.
+//!
+//! Invariant: decoding checks every limit, so a leader appends only entries that all replicas can use.
+
+use super::{SPLIT_ARGUMENT_BYTES_MAX, Split};
+use bytes::{Buf, BufMut, Bytes};
+use longboat_raft::{ControlKind, GroupId, Index, Membership, Run};
+
+const BEGIN: u8 = 1;
+const END: u8 = 2;
+
+/// The body of a split's control entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SplitEntry {
+    /// Splits the group at the index of this entry.
+    Begin(Box<SplitBegin>),
+    /// Declares that a split was refused, or that its child has a quorum.
+    End {
+        /// The index of the split.
+        index: Index,
+        /// Whether the state machine accepted it.
+        accepted: bool,
+    },
+}
+
+/// The parameters of a split.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SplitBegin {
+    /// The new group.
+    pub child: GroupId,
+    /// The name of the factory that builds the child's state machine. At most 255 bytes.
+    pub machine_type: String,
+    /// The application's argument.
+    pub argument: Bytes,
+    /// The child's members: those of the parent, each with its store ID.
+    pub members: Membership,
+}
+
+impl SplitBegin {
+    /// The split as the state machine sees it, if its entry has this index.
+    pub fn at(&self, index: Index) -> Split {
+        Split::new(index, self.child, self.argument.clone())
+    }
+
+    fn decode(mut body: &[u8]) -> Option<Self> {
+        let child = GroupId(body.try_get_u64_le().ok()?);
+        let name_bytes = usize::from(body.try_get_u8().ok()?);
+        let argument_bytes = body.try_get_u32_le().ok()? as usize;
+        let (name, body) = body.split_at_checked(name_bytes)?;
+        let (argument, members) = body.split_at_checked(argument_bytes)?;
+        let members = Membership::decode(members).ok()?;
+        let is_stable = members.is_consistent() && !members.is_joint() && members.promotions.is_empty();
+        let machine_type = str::from_utf8(name).ok()?.to_owned();
+        (is_stable && argument_bytes <= SPLIT_ARGUMENT_BYTES_MAX).then(|| Self {
+            child,
+            machine_type,
+            argument: Bytes::copy_from_slice(argument),
+            members,
+        })
+    }
+}
+
+impl SplitEntry {
+    /// The split entry in `run`, if it has a valid one.
+    pub fn of(run: &Run) -> Option<Self> {
+        match run.control()? {
+            (ControlKind::Split, body) => Self::decode(body),
+            _ => None,
+        }
+    }
+
+    /// Decodes the body of a control entry. Returns `None` if it is invalid.
+    pub fn decode(body: &[u8]) -> Option<Self> {
+        match body {
+            [BEGIN, rest @ ..] => SplitBegin::decode(rest).map(|begin| Self::Begin(Box::new(begin))),
+            [END, accepted @ (0 | 1), index @ ..] => {
+                Some(Self::End { index: Index(u64::from_le_bytes(index.try_into().ok()?)), accepted: *accepted == 1 })
+            }
+            _ => None,
+        }
+    }
+
+    /// Encodes the body of a control entry. Panics if the machine type or the argument exceeds its limit.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match self {
+            Self::Begin(begin) => {
+                out.put_u8(BEGIN);
+                out.put_u64_le(begin.child.0);
+                out.put_u8(u8::try_from(begin.machine_type.len()).expect("the machine type was checked"));
+                out.put_u32_le(u32::try_from(begin.argument.len()).expect("the argument was checked"));
+                out.put_slice(begin.machine_type.as_bytes());
+                out.put_slice(&begin.argument);
+                out.put_slice(&begin.members.encode());
+            }
+            Self::End { index, accepted } => {
+                out.put_slice(&[END, u8::from(*accepted)]);
+                out.put_u64_le(index.0);
+            }
+        }
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::{HostId, Member, ReplicaId, StoreId};
+    use proptest::prelude::*;
+
+    /// Entries in the format of feature level 1. Never change them.
+    const BEGIN_FIXTURE: &[u8] = b"\x01\x09\0\0\0\0\0\0\0\x02\x01\0\0\0kvm\x0a\x01\x01\x3a\x04\x08\x01\x10\x07";
+    const END_FIXTURE: &[u8] = b"\x02\x01\x2a\0\0\0\0\0\0\0";
+
+    fn begin() -> SplitBegin {
+        let members = Membership::from_voters([(ReplicaId(1), Member { host: HostId(7), store: StoreId::ZERO })]);
+        SplitBegin { child: GroupId(9), machine_type: "kv".to_owned(), argument: Bytes::from_static(b"m"), members }
+    }
+
+    #[test]
+    fn the_fixtures_are_read_and_written_unchanged() {
+        let end = SplitEntry::End { index: Index(42), accepted: true };
+        for (bytes, entry) in [(BEGIN_FIXTURE, SplitEntry::Begin(Box::new(begin()))), (END_FIXTURE, end)] {
+            assert_eq!(entry.encode(), bytes);
+            assert_eq!(SplitEntry::decode(bytes), Some(entry));
+        }
+    }
+
+    #[test]
+    fn unstable_members_and_oversized_arguments_are_invalid() {
+        let (mut joint, mut large) = (begin(), begin());
+        joint.members.outgoing.insert(ReplicaId(1));
+        large.argument = vec![0; SPLIT_ARGUMENT_BYTES_MAX + 1].into();
+        for begin in [joint, large, SplitBegin { members: Membership::default(), ..begin() }] {
+            assert_eq!(SplitEntry::decode(&SplitEntry::Begin(Box::new(begin)).encode()), None);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_corrupt_entry_is_invalid_or_round_trips(at in 0..BEGIN_FIXTURE.len(), byte: u8, cut in 0..=BEGIN_FIXTURE.len()) {
+            let mut bytes = BEGIN_FIXTURE.to_vec();
+            bytes[at] = byte;
+            for body in [&bytes[..], &bytes[..cut]] {
+                if let Some(entry) = SplitEntry::decode(body) {
+                    prop_assert_eq!(SplitEntry::decode(&entry.encode()), Some(entry));
+                }
+            }
+        }
+    }
+}
