@@ -22,6 +22,8 @@ mod pages {
     struct TestingYourMachine;
     #[doc = include_str!("sessions.md")]
     struct Sessions;
+    #[doc = include_str!("change-streams.md")]
+    struct ChangeStreams;
     #[doc = include_str!("snapshots.md")]
     struct Snapshots;
     #[doc = include_str!("restarts.md")]

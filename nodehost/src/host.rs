@@ -13,6 +13,7 @@ mod split;
 mod status;
 mod stopping;
 mod storage;
+mod stream;
 mod tls;
 
 pub use builder::NodeHostBuilder;

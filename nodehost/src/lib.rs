@@ -71,6 +71,7 @@
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
+//! | Following the commands that a group applies | [`NodeHost::cursor`], [`ChangeStream`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
 //! | Splitting a group | [`Replica::split`], [`NodeHost::split_group`], [`StateMachine::check_split`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
@@ -106,6 +107,7 @@ mod retrying;
 mod session;
 mod split;
 mod store_reader;
+mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -136,6 +138,7 @@ pub use import::{
 pub mod driven {
     pub use crate::backup::{backup_on, restore_on};
     pub use crate::import::import_into;
+    pub use crate::stream::cursor_on;
     pub use longboat_raft::Rng;
 }
 pub use lifecycle::{ReplicaInfo, Resumed};
@@ -163,6 +166,7 @@ pub use longboat_raft::{
 pub use longboat_rsm::codec::Prost;
 #[cfg(feature = "postcard")]
 pub use longboat_rsm::codec::{Postcard, SavedState, StateError, StateFormat};
+pub use longboat_rsm::cursor::{ChangeKind, CursorInfo, StreamPosition};
 pub use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};
 pub use longboat_rsm::snapshot::Compression;
 pub use longboat_rsm::snapshot::SnapshotError;
@@ -187,6 +191,7 @@ pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;
 pub use store_reader::{StoreInfo, StoreReader, StoreReaderError, StoredEntry, StoredGroup, VerifiedGroup};
+pub use stream::{Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError};
 
 // Each of these types has two public names, and both are stable.
 #[doc(no_inline)]

@@ -93,6 +93,20 @@ pub enum ChangeKind<C> {
     NewEpoch,
 }
 
+impl<C> ChangeKind<C> {
+    /// Converts the command, if this is one.
+    ///
+    /// # Errors
+    /// The error of `convert`.
+    pub fn try_map<D, E>(self, convert: impl FnOnce(C) -> Result<D, E>) -> Result<ChangeKind<D>, E> {
+        Ok(match self {
+            Self::Command(command) => ChangeKind::Command(convert(command)?),
+            Self::Split { child, argument } => ChangeKind::Split { child, argument },
+            Self::NewEpoch => ChangeKind::NewEpoch,
+        })
+    }
+}
+
 /// Consecutive changes after a position, with their commands still encoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {

@@ -143,6 +143,7 @@ impl<L: LogDb> Host<L> {
             splits: Default::default(),
             shrink: Default::default(),
         });
+        crate::shared::change_stream::serve(&shared);
         let reader = log.log.reader();
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(

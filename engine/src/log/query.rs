@@ -3,7 +3,7 @@
 use crate::shared::{EntryLimits, GroupShared, LogEntries, LogEntry, Reply};
 use longboat_io::{Job, JobState};
 use longboat_logdb::{LogReader, ReadError};
-use longboat_raft::{GroupId, Index, Run};
+use longboat_raft::{GroupId, Index, Run, SessionCall};
 use longboat_rsm::{RequestError, Stage, packed};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -46,7 +46,10 @@ impl QueryJob {
             let shared = || run.shared_payload(entry.payload_offset..entry.payload_offset + entry.payload.len());
             let unpacked = if run.is_stripped() { Ok(None) } else { packed::unpack(&entry) };
             let unreadable = |e| RequestError::LogUnreadable { group: self.shared.group, reason: format!("{e}") };
-            let payload = unpacked.map_err(unreadable)?.unwrap_or_else(shared);
+            let payload = match entry.session {
+                Some(SessionCall::Register { .. } | SessionCall::Close { .. }) => LogEntry::session_payload(),
+                _ => unpacked.map_err(unreadable)?.unwrap_or_else(shared),
+            };
             let (entries, bytes) = (self.found.entries.len(), self.bytes + payload.len());
             if entries >= self.limits.entries || (entries > 0 && bytes > self.limits.bytes) {
                 return Ok(false);

@@ -4,6 +4,7 @@
 //! worker.
 
 pub mod calls;
+pub(crate) mod change_stream;
 pub mod group;
 pub mod host;
 pub mod mailbox;

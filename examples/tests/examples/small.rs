@@ -32,3 +32,15 @@ fn export_import_restores_the_state_at_the_export() {
     ];
     assert_eq!(lines(env!("CARGO_BIN_EXE_export_import")), expected);
 }
+
+#[test]
+fn change_stream_delivers_each_applied_command_once() {
+    let expected = [
+        "the consumer sees a deposit of 10",
+        "the consumer sees a deposit of 20",
+        "after its restart, the consumer lags by 1",
+        "the consumer sees a deposit of 30",
+        "the balance is 60",
+    ];
+    assert_eq!(lines(env!("CARGO_BIN_EXE_change_stream")), expected);
+}

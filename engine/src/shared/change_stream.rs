@@ -1,0 +1,91 @@
+//! Serves other hosts' requests about cursors from the local replicas, as the change stream service.
+//!
+//! Invariant: a replica that may be stale only returns changes, which are committed. It returns a refusal or an empty
+//! page only after a read barrier, so a partitioned replica causes an error instead of silence.
+
+use crate::shared::calls::Service;
+use crate::shared::{GroupShared, HostShared};
+use longboat_raft::{ControlKind, Index, Time};
+use longboat_rsm::RequestError;
+use longboat_rsm::cursor::wire::{self, Read, Request, Response};
+use longboat_rsm::cursor::{Page, Refusal, StreamPosition, Update, Updated};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Registers the service.
+pub(crate) fn serve(host: &Arc<HostShared>) {
+    let weak = Arc::downgrade(host);
+    host.calls.serve(Service::ChangeStream, move |call| {
+        let (Some(host), Some((group, request))) = (weak.upgrade(), Request::decode(call.payload())) else { return };
+        let Some(shared) = host.group(group).filter(|shared| !shared.witness) else {
+            return call.reply(Response::NotHere.encode());
+        };
+        // Leaves time for the reply.
+        let deadline = shared.deadline_after(call.remaining() / 8 * 7);
+        host.calls.spawn(async move {
+            let response = respond(&shared, request, deadline).await.unwrap_or_else(|error| match error {
+                RequestError::NotFinalized { waiting_for: None } => Response::NotFinalized,
+                error => {
+                    Response::Unavailable { reason: error.to_string(), may_have_applied: error.may_have_applied() }
+                }
+            });
+            call.reply(response.encode());
+        });
+    });
+}
+
+async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Result<Response, RequestError> {
+    shared.check_open()?;
+    if shared.machine.is_lost() {
+        return Err(RequestError::StateLost);
+    }
+    // A joining replica does not know its epoch yet.
+    if shared.membership.lock().hosts.is_empty() || shared.published.origin_disputed.load(Ordering::Acquire) {
+        return Err(RequestError::NoLeader);
+    }
+    let outcome = match request {
+        Request::List => {
+            shared.enqueue_read_index(deadline)?.await?;
+            Ok(Response::Cursors(shared.cursors().map(|cursors| cursors.list()).unwrap_or_default()))
+        }
+        Request::Update(name, how) => update(shared, &name, how, deadline).await?.map(|c| Response::Cursors(vec![c])),
+        Request::Read(name, how) => read(shared, &name, how, deadline).await?.map(Response::Page),
+    };
+    Ok(outcome.unwrap_or_else(Response::Refused))
+}
+
+async fn update(shared: &GroupShared, name: &str, update: Update, deadline: Time) -> Result<Updated, RequestError> {
+    let entry = wire::encode_entry(shared.epoch(), name, update);
+    shared.enqueue_control(ControlKind::Cursor, &entry, deadline)?.await
+}
+
+async fn read(
+    shared: &GroupShared,
+    name: &str,
+    Read { after, changes_max, wait }: Read,
+    deadline: Time,
+) -> Result<Result<Page, Refusal>, RequestError> {
+    let page = || shared.cursors().ok_or(Refusal::Unknown)?.read(name, after, changes_max as usize);
+    let has_advanced = |page: &Page| after != Some(page.next);
+    if !wait.is_zero()
+        && after.is_some()
+        && let Some(page) = page().ok().filter(has_advanced)
+    {
+        return Ok(Ok(page));
+    }
+    let until = shared.deadline_after(wait).min(deadline);
+    shared.enqueue_read_index(deadline)?.await?;
+    loop {
+        let applied = Index(shared.published.applied.load(Ordering::Acquire));
+        let idle = match page() {
+            Ok(_) if after > Some(StreamPosition::new(shared.epoch(), applied)) => return Ok(Err(Refusal::Ahead)),
+            Ok(page) if !has_advanced(&page) && !wait.is_zero() => page,
+            outcome => return Ok(outcome),
+        };
+        match shared.enqueue_wait(applied.next(), until)?.await {
+            Ok(_) if shared.host.clock.now() < until => {}
+            Ok(_) | Err(RequestError::Timeout { .. }) => return Ok(Ok(idle)),
+            Err(error) => return Err(error),
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! `Cursor`: the handle to a named position in a group's change stream.
+
+use super::{Change, ChangeStream, CursorCall, Route, StreamError};
+use longboat_engine::HostShared;
+use longboat_raft::{GroupId, HostId};
+use longboat_rsm::Codec;
+use longboat_rsm::cursor::wire::Read;
+use longboat_rsm::cursor::{
+    CursorInfo, LAG_BYTES_LIMIT, PAGE_CHANGES_MAX, Page, Refusal, StreamPosition, Update, is_valid_name,
+};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most characters of an invalid name that its error repeats.
+const SHOWN_CHARS_MAX: usize = 100;
+
+/// A named position in a group's change stream, from [`NodeHost::cursor`](crate::NodeHost::cursor).
+///
+/// The group replicates the cursor and retains the changes after it, up to a bound. Both survive restarts, leader
+/// changes, log compaction and the replacement of replicas. The handle is cheap to clone and works on any host.
+///
+/// Each call tries the group's replicas until one responds or its `timeout` passes. All calls are safe to repeat.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// # fn f(host: NodeHost) -> Result<(), StreamError> {
+/// let timeout = std::time::Duration::from_secs(10);
+/// let cursor = host.cursor(GroupId(1), "audit")?;
+/// cursor.create(CursorOptions::default(), timeout).wait()?;
+/// let mut changes = cursor.changes::<u64>(timeout);
+/// while let Some(change) = changes.next() {
+///     println!("{:?}", change?.kind);
+///     changes.ack().wait()?;
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Cursor {
+    route: Route,
+    name: Arc<str>,
+}
+
+/// The settings of a cursor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CursorOptions {
+    /// The most bytes of unacknowledged changes, each counted as its encoded command plus 96 bytes. Every replica keeps
+    /// them in memory and in its snapshots. Beyond this bound the cursor expires, and reports a [`Gap`](crate::Gap).
+    ///
+    /// The default is 32 MiB, and the limit is 128 MiB.
+    pub lag_bytes_max: u64,
+}
+
+impl Default for CursorOptions {
+    fn default() -> Self {
+        Self { lag_bytes_max: 32 << 20 }
+    }
+}
+
+impl CursorOptions {
+    /// Sets [`CursorOptions::lag_bytes_max`].
+    #[must_use]
+    pub fn with_lag_bytes_max(mut self, bytes: u64) -> Self {
+        self.lag_bytes_max = bytes;
+        self
+    }
+}
+
+/// The result of [`Cursor::read`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChangePage<C> {
+    /// Consecutive changes, in order.
+    pub changes: Vec<Change<C>>,
+    /// The position after which the next page starts.
+    pub next: StreamPosition,
+    /// Whether the page reaches every change that had completed when it was requested.
+    pub at_end: bool,
+}
+
+impl Cursor {
+    pub(crate) fn new(route: Route, name: &str) -> Result<Self, StreamError> {
+        if !is_valid_name(name) {
+            return Err(StreamError::InvalidName { name: name.chars().take(SHOWN_CHARS_MAX).collect() });
+        }
+        Ok(Self { route, name: name.into() })
+    }
+
+    /// The cursor's group.
+    pub fn group(&self) -> GroupId {
+        self.route.group()
+    }
+
+    /// The cursor's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Creates the cursor at the current end of the stream. It receives every command that is proposed after this call
+    /// has resolved.
+    ///
+    /// An existing cursor keeps its position and takes the new options, so a consumer can call this at every start. An
+    /// expired one stays expired until it is deleted.
+    pub fn create(&self, options: CursorOptions, timeout: Duration) -> CursorCall<CursorInfo> {
+        let CursorOptions { lag_bytes_max } = options;
+        if !(1..=LAG_BYTES_LIMIT).contains(&lag_bytes_max) {
+            return self.spawn(async move { Err(StreamError::InvalidBound(lag_bytes_max)) });
+        }
+        self.update(Update::Create { lag_bytes_max }, timeout)
+    }
+
+    /// Returns the cursor's position and lag. The result is linearizable.
+    pub fn info(&self, timeout: Duration) -> CursorCall<CursorInfo> {
+        let Self { route, name } = self.clone();
+        self.spawn(async move {
+            let found = route.list(timeout).await?.into_iter().find(|cursor| *cursor.name == *name);
+            found.ok_or_else(|| route.error(&name, Refusal::Unknown))
+        })
+    }
+
+    /// Deletes the cursor and releases the changes that only it retained. The copies that children of splits have
+    /// inherited are separate cursors.
+    pub fn delete(&self, timeout: Duration) -> CursorCall<()> {
+        let Self { route, name } = self.clone();
+        self.spawn(async move { route.delete(&name, timeout).await })
+    }
+
+    /// Streams the changes after the acknowledged position. `C` is the state machine's command type.
+    ///
+    /// The stream yields [`StreamError::Timeout`] whenever no replica has responded for `timeout`, and keeps trying.
+    pub fn changes<C: Codec>(&self, timeout: Duration) -> ChangeStream<C> {
+        ChangeStream::new(self.clone(), timeout)
+    }
+
+    /// Reads one page of changes after `after`, or after the acknowledged position. It does not wait for new changes.
+    ///
+    /// A page has at most `changes_max` changes, never more than 4,096, and about 1 MiB. It ends before a command that
+    /// cannot be decoded; the next call then fails with [`StreamError::Decode`].
+    pub fn read<C: Codec>(
+        &self,
+        after: Option<StreamPosition>,
+        changes_max: usize,
+        timeout: Duration,
+    ) -> CursorCall<ChangePage<C>> {
+        let Self { route, name } = self.clone();
+        let read = Read { after, changes_max: changes_max.min(PAGE_CHANGES_MAX) as u32, wait: Duration::ZERO };
+        self.spawn(async move {
+            let Page { changes: encoded, next, at_end } = route.read(&name, read, timeout).await?;
+            let mut changes: Vec<Change<C>> = Vec::with_capacity(encoded.len());
+            for (position, kind) in encoded {
+                match (Change::decode(route.group(), position, kind), changes.last().map(|last| last.position)) {
+                    (Ok(change), _) => changes.push(change),
+                    (Err(_), Some(next)) => return Ok(ChangePage { changes, next, at_end: false }),
+                    (Err(error), None) => return Err(error),
+                }
+            }
+            Ok(ChangePage { changes, next, at_end })
+        })
+    }
+
+    /// Acknowledges the changes through `through`, which are then never delivered again. A position at or before the
+    /// cursor changes nothing. This costs one log entry.
+    pub fn ack(&self, through: StreamPosition, timeout: Duration) -> CursorCall<CursorInfo> {
+        self.update(Update::Ack(through), timeout)
+    }
+
+    fn update(&self, update: Update, timeout: Duration) -> CursorCall<CursorInfo> {
+        let Self { route, name } = self.clone();
+        self.spawn(async move { route.update(&name, update, timeout).await })
+    }
+
+    /// Reads the changes after `after`, waiting up to `wait` for the first.
+    pub(super) fn poll_page(&self, after: StreamPosition, wait: Duration, timeout: Duration) -> CursorCall<Page> {
+        let Self { route, name } = self.clone();
+        let read = Read { after: Some(after), changes_max: PAGE_CHANGES_MAX as u32, wait };
+        self.spawn(async move { route.read(&name, read, timeout).await })
+    }
+
+    /// The copy of this cursor that `child` has inherited.
+    pub(super) fn of_child(&self, child: GroupId) -> Self {
+        Self { route: self.route.to_child(child), name: Arc::clone(&self.name) }
+    }
+
+    pub(super) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, StreamError>> + Send + 'static,
+    ) -> CursorCall<T> {
+        self.route.spawn(task)
+    }
+}
+
+/// A cursor handle on a host that a simulator drives, in a cluster of `hosts`.
+///
+/// # Errors
+/// As [`NodeHost::cursor`](crate::NodeHost::cursor).
+pub fn cursor_on(host: Arc<HostShared>, hosts: Vec<HostId>, group: GroupId, name: &str) -> Result<Cursor, StreamError> {
+    Cursor::new(Route::new(host, Arc::new(move || hosts.clone()), group), name)
+}
