@@ -36,6 +36,7 @@ pub mod util;
 pub use config::{EPOCH_MAX, EngineConfig, ReplicaConfig};
 pub use error::{CloseError, StartError};
 pub use events::{EventQueue, HostEvent, ReplicaEvent};
+pub use host::placement::{GroupLocation, NewGroup, PendingPlacement, Placement, PlacementError, ReplicaChange};
 pub use host::start::{Start, StartSpec, Starter};
 pub use host::stored::{QuarantinedReplica, StoredReplica};
 pub use host::threads::{ThreadLayout, Threads};

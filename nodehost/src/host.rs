@@ -9,6 +9,7 @@ pub(crate) mod discovery;
 mod drain;
 mod metrics;
 mod network;
+mod placement;
 mod split;
 mod status;
 mod stopping;
@@ -170,6 +171,7 @@ struct Inner {
     shared: Arc<HostShared>,
     /// `None` after close, because the starter holds the log store and therefore the directory lock.
     starter: Mutex<Option<Arc<Starter>>>,
+    placement: Arc<longboat_engine::Placement>,
     writer: Arc<WriterInbox>,
     transport: network::Network,
     /// Held during a change, so that the options and the transport agree.
@@ -206,7 +208,8 @@ const HOUSEKEEPING_THREADS: usize = 2;
 impl NodeHost {
     /// Opens or creates the data directory and starts the host's threads, blocking until that is done.
     ///
-    /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next.
+    /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next. A host
+    /// that is opened with a [`factory`](NodeHostBuilder::factory) restarts that factory's replicas by itself.
     ///
     /// This raises the process's open file limit to the system's maximum, because the journal and connections need many
     /// file descriptors. It also sets 24 aside, so that the journal can grow while the process has no others.
@@ -233,7 +236,9 @@ impl NodeHost {
         listeners: Listeners,
         storage: &storage::Storage,
         network: network::NetworkParts,
+        factories: &[crate::Factory],
     ) -> Result<Self, OpenError> {
+        let factories = crate::factory::checked(factories)?;
         network.validate(&options)?;
         let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
         let mut tls = tls::TlsSettings::new(&config);
@@ -252,6 +257,7 @@ impl NodeHost {
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = openings.incarnation();
+        let catalog = placement::open_catalog(&factories, &file)?;
         let gossiped = discovery.load(&file)?;
         let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
         let transport =
@@ -283,6 +289,10 @@ impl NodeHost {
         let host = Host::new(parts, &notifiers);
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
+        let placement = Arc::clone(&host.placement);
+        if let Some(catalog) = catalog {
+            shared.factories.install(factories, catalog);
+        }
         shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
         shared.metrics.set_recording(options.metrics.record_requests);
         if let Some(balancing) = options.leadership.balancing() {
@@ -304,6 +314,7 @@ impl NodeHost {
                 admin: Mutex::new(None),
                 shared,
                 starter,
+                placement,
                 writer,
                 transport,
                 tls: Mutex::new(tls),
@@ -478,7 +489,8 @@ impl NodeHost {
     /// Deletes all local data of a stopped or removed replica.
     ///
     /// The request waits for the replica to unload, writes a durable tombstone and deletes the files. The replica ID
-    /// cannot be used on this host again, but the group can return under a new replica ID.
+    /// cannot be used on this host again, but the group can return under a new replica ID. If a
+    /// [`Factory`](crate::Factory) manages the replica, its state machine's storage is deleted too.
     ///
     /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if it is still running and knows
     /// a leader, this call blocks for a read round trip (at most 5 seconds) to check its membership and, if it was
@@ -545,7 +557,8 @@ impl NodeHost {
 
     /// Returns the last known store ID of a peer, or `None` if it has never connected.
     ///
-    /// After a peer loses its data directory, call [`Replica::replace_replica`] or [`Replica::add_voter`] only on a
+    /// After a peer loses its data directory, prefer [`repair_replica`](Self::repair_replica), which needs no such
+    /// check. Call [`Replica::replace_replica`] or [`Replica::add_voter`] only on a
     /// host where this value equals the peer's new [`HostInfo::store`]. Otherwise the new member is recorded with the
     /// lost store ID and is permanently fenced.
     pub fn peer_store(&self, host: HostId) -> Option<StoreId> {

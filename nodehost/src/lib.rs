@@ -67,6 +67,7 @@
 //! | --- | --- |
 //! | Configuration, defaults and limits | [`NodeHostConfig`], [`GroupConfig`], [`HostOptions`], [`ConfigFile`] |
 //! | Concurrent and on-disk state machines | [`ConcurrentMachine`], [`DiskMachine`] |
+//! | Creating, moving and deleting groups from any host | [`Factory`], [`NodeHost::create_group`], [`NodeHost::move_replica`] |
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
@@ -92,6 +93,7 @@ mod config_file;
 mod discovery_options;
 mod disk_check;
 mod events;
+mod factory;
 mod group;
 mod host;
 mod ids_serde;
@@ -125,6 +127,7 @@ pub use config_file::{ConfigFile, ConfigFileError};
 pub use discovery_options::DiscoveryOptions;
 pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
+pub use factory::Factory;
 pub use group::Group;
 pub use host::DrainReport;
 pub use host::{HostConflict, KnownHost};
@@ -151,6 +154,9 @@ pub use longboat_engine::{
 };
 pub use longboat_engine::{
     Diagnosis, FollowerState, FollowerStatus, GroupSummary, Problem, ReplicaRole, ReplicaStatus,
+};
+pub use longboat_engine::{
+    GroupLocation, HostedReplica, HostedState, NewGroup, PendingPlacement, PlacementError, ReplicaChange, ReplicaPage,
 };
 pub use longboat_io::file_system::{FileHandle, FileSystem, OsFileSystem};
 pub use longboat_logdb::{LogBackend, LogError, LogStats, OpenError as StoreError, ReadError};

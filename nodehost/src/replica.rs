@@ -283,7 +283,9 @@ impl Replica {
     /// Resolves when the remaining members durably know that `new` is a voter and `old` is removed. The group then
     /// tolerates the loss of any minority without `old`, so a host can be retired once all its replicas are replaced.
     ///
-    /// If `host` has lost its data directory, first check that [`peer_store`](crate::NodeHost::peer_store) returns its
+    /// It may be called at `old` itself, which then stops.
+    ///
+    /// If `host` has lost its data directory, prefer [`repair_replica`](crate::NodeHost::repair_replica), or first check that [`peer_store`](crate::NodeHost::peer_store) returns its
     /// new [store ID](crate::HostInfo::store). Otherwise `new` is recorded with the lost store ID and is fenced; you
     /// must then remove it and repeat the replacement with another replica ID.
     ///

@@ -2,6 +2,7 @@
 
 pub(crate) mod load_log;
 pub(crate) mod open_machine;
+pub mod placement;
 pub mod poller;
 mod restart_check;
 mod split;
@@ -13,6 +14,7 @@ pub(crate) mod worker_thread;
 use crate::apply::ApplyWorker;
 use crate::config::EngineConfig;
 use crate::events::EventQueue;
+use crate::host::placement::Placement;
 use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
@@ -93,6 +95,8 @@ pub struct Host<L: LogDb> {
     pub shared: Arc<HostShared>,
     /// Starts and stops replicas.
     pub starter: Arc<Starter>,
+    /// Creates, moves and deletes replicas on any host.
+    pub placement: Arc<Placement>,
     /// Snapshots.
     pub snapshots: Arc<SnapshotIo>,
     /// Step workers.
@@ -120,6 +124,7 @@ impl<L: LogDb> Host<L> {
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
             factories: Default::default(),
+            placement_events: Default::default(),
             machine_closes: Default::default(),
             health: Health::default(),
             leadership: Leadership::new(notifiers.step.len()),
@@ -158,6 +163,7 @@ impl<L: LogDb> Host<L> {
         let starter = Starter::new(Arc::clone(&writer_inbox), Arc::clone(&io), loaders, log.groups);
         shared.splits.set_runner(Arc::downgrade(&starter) as _);
         shared.serve_splits();
+        let placement = Placement::new(Arc::clone(&shared), &starter, Arc::clone(&io.spawner));
         let step = |(i, arrivals)| StepWorker::new(i, arrivals, Arc::clone(&writer_inbox), Arc::clone(&io));
         let steps = arrivals.into_iter().enumerate().map(step).collect();
         let applies =
@@ -165,6 +171,6 @@ impl<L: LogDb> Host<L> {
         let (inbox, out) = (Arc::clone(&writer_inbox), Arc::clone(&transport));
         let writer = LogWriter::new(log.log, Arc::clone(&shared), out, inbox, housekeeping);
         let poller = Poller::new(Arc::clone(&shared), transport, Arc::clone(&io));
-        Self { shared, starter, snapshots: io, steps, applies, writer, writer_inbox, poller }
+        Self { shared, starter, placement, snapshots: io, steps, applies, writer, writer_inbox, poller }
     }
 }

@@ -138,5 +138,8 @@ impl StepWorker {
         shared.stopping.store(true, Ordering::SeqCst);
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);
         shared.emit(|| ReplicaEvent::Removed { change });
+        if let Some(placement) = self.host.placement_events.get() {
+            placement.replica_removed(shared.group, shared.replica);
+        }
     }
 }

@@ -314,6 +314,7 @@ impl StepWorker {
 
     /// Handles a message for a group that does not run here.
     pub(super) fn on_unknown_group(&mut self, from: HostId, incoming: &Incoming) {
+        self.host.placement_events.stray_message(from, incoming.group);
         if let Some(notice) = stored_notice(&self.host, incoming.group, incoming.history) {
             self.cx.outbound.push_origin(from, notice);
         }

@@ -5,7 +5,7 @@ use super::storage::Storage;
 use super::{NodeHost, OpenError};
 use crate::import::import_into;
 use crate::{
-    FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
+    Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
 use longboat_logdb::{CustomBackend, SharedLog};
 use longboat_rsm::snapshot::SnapshotStore;
@@ -31,6 +31,7 @@ pub struct NodeHostBuilder {
     options: HostOptions,
     listeners: Listeners,
     storage: Storage,
+    factories: Vec<Factory>,
     pub(super) network: NetworkParts,
 }
 
@@ -42,6 +43,7 @@ impl NodeHost {
             options: HostOptions::default(),
             listeners: Listeners::default(),
             storage: Storage::default(),
+            factories: Vec::new(),
             network: NetworkParts::default(),
         }
     }
@@ -62,6 +64,12 @@ impl NodeHostBuilder {
     /// Reports events to `listeners`.
     pub fn listeners(self, listeners: Listeners) -> Self {
         Self { listeners, ..self }
+    }
+
+    /// Registers a state machine factory. [`open`](Self::open) then restarts the replicas that it manages.
+    pub fn factory(mut self, factory: Factory) -> Self {
+        self.factories.push(factory);
+        self
     }
 
     /// Keeps the data and journal directories on `file_system`. Always open the host with the same one.
@@ -106,8 +114,9 @@ impl NodeHostBuilder {
         self.options.validate()?;
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
-        NodeHost::assemble(self.config, self.options, self.listeners, &self.storage, self.network)?
+        NodeHost::assemble(self.config, self.options, self.listeners, &self.storage, self.network, &self.factories)?
             .with_metrics(metrics)?
             .with_admin(&dir, admin)
+            .map(NodeHost::with_resumed)
     }
 }

@@ -403,6 +403,7 @@ impl FailureDetector {
         let messages = wire::messages_for(frame.clone(), |group| groups.binary_search(&group).is_ok());
         let (mut notices, mut gone) = (Vec::new(), Vec::new());
         for incoming in messages.flatten() {
+            self.host.placement_events.stray_message(from, incoming.group);
             notices.extend(stored_notice(&self.host, incoming.group, incoming.history));
             gone.extend(gone_of(&self.host, &incoming));
         }

@@ -65,6 +65,9 @@ impl AdminState {
 impl Replica {
     /// Accepts a client's request.
     pub(crate) fn admin_request(&mut self, cx: &mut StepContext, now: Time, admin: AdminRequest) {
+        if let AdminRequest::Removals(mut reply) = admin {
+            return reply.resolve(Ok((self.changed(), self.core.removed_may_go())));
+        }
         self.mark_busy();
         if let AdminRequest::Log(request) = admin {
             return cx.defer(self.at, Deferred::Log(Box::new(request)));
@@ -84,7 +87,7 @@ impl Replica {
                 state.changes.push(Change::new(change, now, reply));
             }
             AdminRequest::Replace(what, reply) => state.replaces.push(Replace::new(what, now, reply)),
-            AdminRequest::Log(_) => unreachable!("deferred above"),
+            AdminRequest::Log(_) | AdminRequest::Removals(_) => unreachable!("handled above"),
             AdminRequest::Prefer(replica, mut reply) => {
                 self.core.set_preferred(replica);
                 reply.resolve(Ok(()));
@@ -136,6 +139,6 @@ impl Replica {
         let Some(mut state) = self.admin.take() else { return };
         state.transfers.iter_mut().for_each(|transfer| transfer.fail(under_way));
         state.changes.iter_mut().for_each(|change| change.fail(queued, under_way));
-        state.replaces.iter_mut().for_each(|replace| replace.fail(under_way));
+        state.replaces.into_iter().for_each(|replace| replace.stop(self, under_way));
     }
 }

@@ -12,6 +12,7 @@ use crate::replica::proposals::Refusal;
 use crate::shared::{Changed, Replacement, Reply};
 use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
 use longboat_rsm::{RequestError, Stage};
+use std::sync::Arc;
 
 /// The progress of a replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +89,11 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
     }
 }
 
+/// Whether the new replica is a voter and the old one is removed.
+pub(crate) fn is_done(what: &Replacement, m: &Membership) -> bool {
+    judge(what, m) == Decision::Done
+}
+
 impl Replace {
     pub(crate) fn new(what: Replacement, now: Time, reply: Reply<Changed>) -> Self {
         Self { what, step: Step::Ask(now), reply }
@@ -126,8 +132,23 @@ impl Replace {
         self.step = Step::Ask(Time::ZERO);
     }
 
-    pub(crate) fn fail(&mut self, error: &RequestError) {
-        self.reply.resolve(Err(error.clone()));
+    /// Ends the request because its replica stops. For the old replica, a removal notice usually means success.
+    pub(crate) fn stop(mut self, replica: &Replica, error: &RequestError) {
+        let Some(change) = replica.removed_by().filter(|_| replica.config.replica == self.what.old) else {
+            return self.reply.resolve(Err(error.clone()));
+        };
+        let current = replica.core.membership();
+        if is_done(&self.what, current) {
+            return self.reply.resolve(Ok(replica.changed()));
+        }
+        // The leader stops sending to it when the joint configuration is left, so it may not see that change.
+        let left = current.is_joint().then(|| current.after(&ConfigChange::leave_joint(), change));
+        let known = left.filter(|left| is_done(&self.what, left));
+        let known = known.map(|left| Changed { change_id: change, membership: Arc::new(left) });
+        match replica.shared.host.placement_events.get() {
+            Some(placement) => placement.replaced_itself(replica.config.group, self.what, known, self.reply),
+            None => self.reply.resolve(known.ok_or_else(|| error.clone())),
+        }
     }
 
     pub(crate) fn read_ready(&mut self, context: u64, index: Option<Index>) {

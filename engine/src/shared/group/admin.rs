@@ -38,6 +38,8 @@ pub enum AdminRequest {
     Replace(Replacement, Reply<Changed>),
     /// Set the preferred leader.
     Prefer(Option<ReplicaId>, Reply<()>),
+    /// Report the membership, and whether all removals in it are confirmed.
+    Removals(Reply<(Changed, bool)>),
     /// A log request.
     Log(LogRequest),
 }

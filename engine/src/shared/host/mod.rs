@@ -15,6 +15,7 @@ pub(crate) mod machine_closes;
 pub mod memory;
 pub mod metrics;
 pub mod peers;
+pub(crate) mod placement_events;
 pub mod registry;
 pub mod save_permits;
 pub mod send_permits;
@@ -63,6 +64,7 @@ pub struct HostShared {
     pub registry: ReplicaRegistry,
     /// The state machine factories.
     pub factories: factories::Factories,
+    pub(crate) placement_events: placement_events::PlacementSubscriber,
     /// The state machines of stopping replicas.
     pub(crate) machine_closes: MachineCloses,
     /// The memory and disk budgets.

@@ -1,0 +1,164 @@
+//! Creates a group on chosen hosts.
+//!
+//! The initial membership names each host's store, and a repeated call takes it from a replica that exists. So a host
+//! that has lost its disk meanwhile is never bootstrapped again under a replica ID that may have voted.
+
+use super::invitation::first_history;
+use super::operation::{GroupLocation, Operation, PendingPlacement, Survey};
+use super::protocol::{Ask, Invitation};
+use super::{Placement, PlacementError, Result};
+use longboat_raft::{GroupId, HostId, Member, Membership, ReplicaId, ReplicaKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most members of a new group.
+const MEMBERS_MAX: usize = 64;
+/// The longest name of a factory.
+const NAME_BYTES_MAX: usize = 64;
+
+/// A group to create. Its replicas are numbered from 1, in the order of their hosts' IDs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewGroup {
+    group: GroupId,
+    machine: String,
+    members: Vec<(HostId, ReplicaKind)>,
+}
+
+impl NewGroup {
+    /// Describes a group with a voter on each of `voters`, built by the factory named `machine`.
+    pub fn new(group: GroupId, machine: &str, voters: impl IntoIterator<Item = HostId>) -> Self {
+        let members = voters.into_iter().map(|host| (host, ReplicaKind::Voter)).collect();
+        Self { group, machine: machine.to_owned(), members }
+    }
+
+    /// Adds a witness.
+    #[must_use]
+    pub fn and_witness(mut self, host: HostId) -> Self {
+        self.members.push((host, ReplicaKind::Witness));
+        self
+    }
+
+    /// Adds a non-voting member.
+    #[must_use]
+    pub fn and_non_voting(mut self, host: HostId) -> Self {
+        self.members.push((host, ReplicaKind::NonVoting));
+        self
+    }
+
+    /// Sorts and validates the members.
+    fn checked(mut self) -> Result<Self> {
+        self.members.sort_by_key(|(host, _)| *host);
+        let count = |kind| self.members.iter().filter(|member| member.1 == kind).count();
+        let problem = if self.group.is_zero() {
+            "the group ID must not be zero".to_owned()
+        } else if !(1..=NAME_BYTES_MAX).contains(&self.machine.len()) {
+            format!("the factory's name must have 1 to {NAME_BYTES_MAX} bytes")
+        } else if self.members.len() > MEMBERS_MAX {
+            format!("a new group has at most {MEMBERS_MAX} members")
+        } else if let Some(pair) = self.members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            format!("host {} is listed twice; give each member its own host", pair[0].0)
+        } else if count(ReplicaKind::Voter) < count(ReplicaKind::Witness).max(1) {
+            "a group needs a voter, and no more witnesses than other voters".to_owned()
+        } else {
+            return Ok(self);
+        };
+        Err(PlacementError::Invalid(problem))
+    }
+
+    fn has_members_of(&self, membership: &Membership) -> bool {
+        let has = |id, member: &Member| membership.kind(id).is_some_and(|k| self.members.contains(&(member.host, k)));
+        membership.hosts.len() == self.members.len() && membership.hosts.iter().all(|(id, member)| has(*id, member))
+    }
+
+    /// Returns the initial membership and the members to invite, in order. Checks all of them before any is invited.
+    fn plan(&self, survey: &Survey) -> Result<(Membership, Vec<(ReplicaId, HostId)>)> {
+        let group = self.group;
+        let answers = || survey.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
+        if answers().any(|(_, answer)| answer.deleted.is_some()) {
+            return Err(PlacementError::GroupDeleted(group));
+        }
+        let replicas = answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
+        let membership = match replicas.max_by_key(|(_, r)| (r.epoch, r.membership.change_id, !r.is_blank())) {
+            Some((host, r)) if r.machine.as_ref() != Some(&self.machine) || !self.has_members_of(&r.membership) => {
+                return Err(PlacementError::GroupExists { group, host });
+            }
+            Some((_, r)) if !r.membership.change_id.is_zero() || r.history() != first_history(&r.membership) => {
+                return Ok((r.membership.clone(), Vec::new()));
+            }
+            Some((_, r)) => r.membership.clone(),
+            None if answers().any(|(_, answer)| !answer.tombstones.is_empty()) => {
+                return Err(PlacementError::GroupDeleted(group));
+            }
+            None => self.first_members(survey)?,
+        };
+        let mut missing = Vec::new();
+        for (&replica, &Member { host, store }) in &membership.hosts {
+            let answer = survey[&host].as_ref().map_err(Clone::clone)?;
+            match &answer.refusal {
+                _ if answer.replica.is_some() => {}
+                // It was bootstrapped by hand.
+                _ if store.is_zero() => return Err(PlacementError::GroupExists { group, host }),
+                _ if store != answer.store => return Err(PlacementError::StoreChanged(host)),
+                _ if answer.tombstones.contains(&replica) => return Err(PlacementError::Tombstone { host, replica }),
+                Some(refusal) => return Err(refusal.clone()),
+                None => missing.push((replica, host)),
+            }
+        }
+        Ok((membership, missing))
+    }
+
+    fn first_members(&self, survey: &Survey) -> Result<Membership> {
+        let mut membership = Membership::default();
+        for (replica, &(host, kind)) in (1..).map(ReplicaId).zip(&self.members) {
+            let store = survey[&host].as_ref().map_err(Clone::clone)?.store;
+            membership.hosts.insert(replica, Member { host, store });
+            match kind {
+                ReplicaKind::Voter => membership.voters.insert(replica),
+                ReplicaKind::NonVoting => membership.learners.insert(replica),
+                ReplicaKind::Witness => membership.voters.insert(replica) && membership.witnesses.insert(replica),
+            };
+        }
+        Ok(membership)
+    }
+
+    async fn start_members(&self, op: &mut Operation) -> Result<()> {
+        let hosts: Vec<_> = self.members.iter().map(|(host, _)| *host).collect();
+        let survey = op.survey(self.group, Some(self.machine.clone()), &hosts).await;
+        // A host that is resuming its replicas may have the group.
+        let is_busy = |answer: &Result<_>| matches!(answer, Err(PlacementError::Busy(_)));
+        if let Some((host, _)) = survey.iter().find(|(_, answer)| is_busy(answer) && op.awaits_connections()) {
+            return Err(PlacementError::Busy(*host));
+        }
+        let (membership, missing) = self.plan(&survey)?;
+        let (group, history) = (self.group, first_history(&membership).0);
+        op.has_begun = true;
+        // The lowest host goes first, so that it decides between concurrent requests.
+        let (first, rest) = missing.split_at(missing.len().min(1));
+        for members in [first, rest] {
+            let mut invitations = Vec::new();
+            for &(replica, host) in members {
+                let (membership, machine) = (membership.clone(), Some(self.machine.clone()));
+                let invitation = Box::new(Invitation { group, history, replica, membership, machine });
+                invitations.push(op.ask::<()>(host, &Ask::Invite(invitation)));
+            }
+            for invitation in invitations {
+                invitation.await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Placement {
+    /// Creates a group, or starts its missing members, and waits for a leader.
+    pub fn create_group(self: &Arc<Self>, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
+        self.run(timeout, move |mut op| async move {
+            let new = group.checked()?;
+            new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
+            while let Err(error) = new.start_members(&mut op).await {
+                op.retry(error).await?;
+            }
+            Ok(GroupLocation::of(op.find_leader(new.group).await?.1))
+        })
+    }
+}

@@ -1,0 +1,43 @@
+//! Tells the host's placement tasks what its workers have seen.
+
+use crate::shared::{Changed, Replacement, Reply};
+use longboat_raft::{GroupId, HostId, ReplicaId};
+use std::sync::{Arc, OnceLock, Weak};
+
+/// Called on workers, so no method may block.
+pub(crate) trait PlacementEvents: Send + Sync {
+    /// A message has arrived for a group that does not run here.
+    fn stray_message(self: Arc<Self>, from: HostId, group: GroupId);
+
+    /// A replica has stopped because it received its removal notice.
+    fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId);
+
+    /// A replica was removed while it waited for its own replacement. `known` is the result, if it can infer one.
+    fn replaced_itself(
+        self: Arc<Self>,
+        group: GroupId,
+        what: Replacement,
+        known: Option<Changed>,
+        reply: Reply<Changed>,
+    );
+}
+
+/// The receiver of the events, if there is one.
+#[derive(Default)]
+pub(crate) struct PlacementSubscriber(OnceLock<Weak<dyn PlacementEvents>>);
+
+impl PlacementSubscriber {
+    pub(crate) fn subscribe(&self, subscriber: Weak<dyn PlacementEvents>) {
+        self.0.get_or_init(|| subscriber);
+    }
+
+    pub(crate) fn get(&self) -> Option<Arc<dyn PlacementEvents>> {
+        self.0.get()?.upgrade()
+    }
+
+    pub(crate) fn stray_message(&self, from: HostId, group: GroupId) {
+        if let Some(subscriber) = self.get() {
+            subscriber.stray_message(from, group);
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! `Factory`: how a host builds and deletes the replicas of one type of state machine.
+
+use crate::config::{ConfigError, GroupConfig, within};
+use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
+use longboat_raft::{GroupId, ReplicaId};
+use longboat_rsm::{DynMachine, Machine, MachineError, MachineKind, WitnessMachine};
+use std::any::TypeId;
+use std::sync::Arc;
+
+/// The longest name.
+const NAME_BYTES_MAX: u64 = 64;
+/// The most factories per host.
+const FACTORIES_MAX: u64 = 256;
+
+type PerReplica<T> = Arc<dyn Fn(GroupId, ReplicaId) -> Result<T, MachineError> + Send + Sync>;
+
+/// Builds one type of state machine, so that a host can start replicas by itself. Register it on every host with
+/// [`NodeHostBuilder::factory`](crate::NodeHostBuilder::factory).
+///
+/// The host restarts the factory's replicas when it opens, and deletes their data when they are removed. The closures
+/// run on the host's snapshot threads or in `open`. They must not wait for a placement operation. A panic counts as an
+/// error.
+///
+/// # Examples
+/// ```
+/// # use longboat::*;
+/// # fn f<Kv: StateMachine + Default>(config: NodeHostConfig) -> Result<(), OpenError> {
+/// let factory = Factory::new("kv", |_group, _replica| Ok(Kv::default()))
+///     .config(|_group| GroupConfig { snapshot_entries: 10_000, ..Default::default() });
+/// let host = NodeHost::builder(config).factory(factory).open()?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+#[must_use = "pass it to `NodeHostBuilder::factory`"]
+pub struct Factory {
+    name: String,
+    kind: MachineKind,
+    machine_type: TypeId,
+    build: PerReplica<Box<dyn DynMachine>>,
+    config: Arc<dyn Fn(GroupId) -> GroupConfig + Send + Sync>,
+    adopts: Arc<dyn Fn(GroupId) -> bool + Send + Sync>,
+    delete: Option<PerReplica<()>>,
+}
+
+impl Factory {
+    /// Creates a factory. `name` has 1 to 64 bytes, is stored with each replica, and must be the same on all hosts.
+    ///
+    /// `build` returns an empty state machine of any of the three kinds. It is not called for witnesses. An on-disk one
+    /// needs separate storage for each group, and [`on_delete`](Self::on_delete).
+    pub fn new<S: Machine>(
+        name: &str,
+        build: impl Fn(GroupId, ReplicaId) -> Result<S, MachineError> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            kind: S::KIND,
+            machine_type: TypeId::of::<S>(),
+            build: Arc::new(move |group, replica| build(group, replica).map(S::into_dyn)),
+            config: Arc::new(|_| GroupConfig::default()),
+            adopts: Arc::new(|_| false),
+            delete: None,
+        }
+    }
+
+    /// Sets the configuration of each group. The host fills in `group` and `replica`.
+    pub fn config(self, config: impl Fn(GroupId) -> GroupConfig + Send + Sync + 'static) -> Self {
+        Self { config: Arc::new(config), ..self }
+    }
+
+    /// Also manages the groups for which `covers` is true, if they were started by hand, imported or restored.
+    ///
+    /// They can then be moved and deleted, and restart when the host opens. `covers` must not block. If several
+    /// factories adopt a group, the first one counts.
+    pub fn adopts(self, covers: impl Fn(GroupId) -> bool + Send + Sync + 'static) -> Self {
+        Self { adopts: Arc::new(covers), ..self }
+    }
+
+    /// Sets how a state machine's own storage is deleted. An on-disk state machine requires this.
+    ///
+    /// It is called after the state machine has closed and the replica's tombstone is durable, and before the group
+    /// can start here again. It may be called again after a crash or an error, so it must succeed if there is no storage.
+    pub fn on_delete(
+        self,
+        delete: impl Fn(GroupId, ReplicaId) -> Result<(), MachineError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { delete: Some(Arc::new(delete)), ..self }
+    }
+}
+
+impl std::fmt::Debug for Factory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Factory").field("name", &self.name).field("kind", &self.kind).finish_non_exhaustive()
+    }
+}
+
+/// Keeps the engine's trait out of the public API.
+struct Registered(Factory);
+
+impl MachineFactory for Registered {
+    fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    fn adopts(&self, group: GroupId) -> bool {
+        (self.0.adopts)(group)
+    }
+
+    fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
+        let config = GroupConfig { group, replica, ..(self.0.config)(group) }.checked().map_err(|e| e.to_string())?;
+        let config = ReplicaConfig { witness, ..config };
+        if witness {
+            let machine_type = TypeId::of::<WitnessMachine>();
+            return Ok(BuiltReplica { config, machine: Box::new(WitnessMachine), machine_type });
+        }
+        let machine = (self.0.build)(group, replica).map_err(|e| e.to_string())?;
+        Ok(BuiltReplica { config, machine, machine_type: self.0.machine_type })
+    }
+
+    fn delete(&self, group: GroupId, replica: ReplicaId) -> Result<(), String> {
+        self.0.delete.as_ref().map_or(Ok(()), |delete| delete(group, replica).map_err(|e| e.to_string()))
+    }
+}
+
+/// Validates a host's factories, and converts them for the engine.
+pub(crate) fn checked(factories: &[Factory]) -> Result<Vec<Arc<dyn MachineFactory>>, ConfigError> {
+    within("the number of factories", factories.len() as u64, 0, FACTORIES_MAX)?;
+    for (at, Factory { name, kind, delete, .. }) in factories.iter().enumerate() {
+        within("the length of a factory's name", name.len() as u64, 1, NAME_BYTES_MAX)?;
+        let limit = if factories[..at].iter().any(|earlier| earlier.name == *name) {
+            "each factory needs its own name"
+        } else if *kind == MachineKind::OnDisk && delete.is_none() {
+            "an on-disk state machine needs Factory::on_delete"
+        } else {
+            continue;
+        };
+        return Err(ConfigError { field: "factory", value: format!("{name:?}"), limit: limit.to_owned() });
+    }
+    Ok(factories.iter().map(|factory| Arc::new(Registered(factory.clone())) as Arc<dyn MachineFactory>).collect())
+}
