@@ -21,8 +21,8 @@ use crate::machines::on_disk::{self, DiskStorage, WatchedDisk};
 use crate::swarm::Swarm;
 use longboat_engine::shared::host::HostShared;
 use longboat_engine::{
-    GroupShared, Host, HostParts, Incarnations, Notifiers, PeerFile, PeerStores, QuarantinedReplica, Start, StartError,
-    StartSpec, StorePosition,
+    Catalog, GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores,
+    QuarantinedReplica, Start, StartError, StartSpec, StorePosition,
 };
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
@@ -104,6 +104,8 @@ pub struct SimHost {
     pub(crate) around: Surroundings,
     /// Its replicas, whether its process runs or not.
     pub replicas: BTreeMap<GroupId, Placed>,
+    /// Its state machine factories, from its next start on.
+    pub factories: Vec<Arc<dyn MachineFactory>>,
     lives: u64,
     seed: u64,
     /// What on-disk state machines have stored.
@@ -160,6 +162,7 @@ impl SimHost {
             clock,
             around,
             replicas,
+            factories: Vec::new(),
             lives: 0,
             seed,
             cabinets: Mutex::default(),
@@ -233,6 +236,10 @@ impl SimHost {
             Some(shipped) => Arc::clone(shipped) as Arc<dyn Transport>,
             None => around.network.join(self.id, log.store, incarnation),
         };
+        let catalog = match (!self.factories.is_empty()).then(|| Catalog::open(file.clone())).transpose() {
+            Ok(catalog) => catalog,
+            Err(error) => return self.not_opened(error.into()),
+        };
         let stores = match PeerStores::open(file) {
             Ok(stores) => stores,
             Err(error) => return self.not_opened(error.into()),
@@ -274,6 +281,22 @@ impl SimHost {
                 }
             }
         };
+        if let Some(catalog) = catalog {
+            let hosts = self.around.swarm.hosts;
+            host.shared.factories.install(self.factories.clone(), catalog);
+            host.placement.set_hosts(move || (1..=hosts).map(HostId).collect());
+            match host.placement.resume().pop() {
+                None => {}
+                Some(_) if self.disk.is_stopped() => return,
+                Some(_) if self.may_not_read() => return self.try_again(),
+                Some((group, error)) => {
+                    return self
+                        .around
+                        .oracle
+                        .violate(format!("host {} cannot resume group {group}: {error}", self.id));
+                }
+            }
+        }
         let (disk, jobs, looks) = (self.disk.clone(), Vec::new(), vec![Vec::new(); host.steps.len()]);
         let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(life_seed));
         self.life = Some(Box::new(Life {

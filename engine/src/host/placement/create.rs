@@ -89,7 +89,10 @@ impl NewGroup {
             None if answers().any(|(_, answer)| !answer.tombstones.is_empty()) => {
                 return Err(PlacementError::GroupDeleted(group));
             }
-            None => self.first_members(survey)?,
+            None => match answers().find(|(_, answer)| answer.is_reserved) {
+                Some((host, _)) => return Err(PlacementError::Busy(host)),
+                None => self.first_members(survey)?,
+            },
         };
         let mut missing = Vec::new();
         for (&replica, &Member { host, store }) in &membership.hosts {

@@ -38,6 +38,9 @@ impl Placement {
         if factories.refuses_new_replicas() {
             return Err(PlacementError::Decommissioning(host));
         }
+        if self.host.expects_child(group) {
+            return Err(PlacementError::Busy(host));
+        }
         let found = machine.clone().or_else(|| factories.adopter(group)).filter(|name| factories.has(name));
         found.ok_or(PlacementError::NoFactory { host, machine })
     }

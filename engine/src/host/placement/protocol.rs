@@ -59,6 +59,8 @@ pub(super) struct Inspection {
     pub(super) replica: Option<HostedReplica>,
     pub(super) tombstones: BTreeSet<ReplicaId>,
     pub(super) deleted: Option<DeletedGroup>,
+    /// A split is about to create a group with this ID.
+    pub(super) is_reserved: bool,
     /// Why it would refuse a new replica, even if it had none.
     pub(super) refusal: Option<PlacementError>,
 }

@@ -48,6 +48,7 @@ impl Placement {
             replica: self.host.hosted_replica(group),
             tombstones: self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default(),
             deleted: self.host.factories.deleted(group),
+            is_reserved: self.host.splits.is_reserved(group, self.host.clock.now()),
             refusal: self.check_admits(group, machine).err(),
         }
     }
