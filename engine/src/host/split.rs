@@ -18,7 +18,7 @@ use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, SplitOutcome, 
 use crate::util::Backoff;
 use longboat_io::{Job, JobState, Progress};
 use longboat_logdb::SnapshotRecord;
-use longboat_raft::{History, ReplicaId, SnapshotMeta, sometimes};
+use longboat_raft::{History, ReplicaId, SnapshotMeta};
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SaveTask, SavedSnapshot, SnapshotError, SnapshotHeader};
 use longboat_rsm::split::is_stored;
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, Split, panic_text};
@@ -176,7 +176,6 @@ impl Seeder {
     /// Infers the outcome of a split that the parent's storage has passed. The child was durable before that, if the
     /// split was accepted.
     fn replay(&mut self) -> Next {
-        sometimes!("split-replayed-behind-its-storage");
         let accepted = match self.local_child() {
             LocalChild::Seeded { .. } => Some(true),
             LocalChild::Gone if self.task.is_alone() => Some(true),
@@ -245,7 +244,6 @@ impl Seeder {
             }
             LocalChild::Seeded { .. } => Ok(self.sync()),
             LocalChild::Blank { is_running: true } => {
-                sometimes!("split-finds-an-invited-child");
                 // A running replica may delete a snapshot file that it has no record of.
                 (self.saved, self.stopped) = (None, true);
                 if !self.child_is_stopping() {
@@ -349,7 +347,6 @@ impl Seeder {
     fn drop_part(&mut self) -> Result<Next, String> {
         self.with_machine(|machine| machine.apply_split(&self.split))?;
         let (parent, child, index) = (self.parent(), self.split.child(), self.split.index());
-        sometimes!("split-applied");
         tracing::info!(group = %parent.group, replica = %parent.replica, %child, %index, "split applied");
         parent.emit(|| ReplicaEvent::Split { child, index });
         Ok(self.applied(SplitOutcome::Accepted))

@@ -13,7 +13,7 @@ use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::shared::{ApplyItem, Command, GroupShared, Reply, SnapshotRequest, SplitOutcome, SplitTask, typed};
 use crate::util::NEVER;
-use longboat_raft::{ChangeError, ControlKind, GroupId, History, Index, LogPos, Role, Run, Term, Time, sometimes};
+use longboat_raft::{ChangeError, ControlKind, GroupId, History, Index, LogPos, Role, Run, Term, Time};
 use longboat_rsm::split::{SplitBegin, SplitEntry};
 use longboat_rsm::{RequestError, SplitDone, SplitError, Stage};
 use std::sync::Arc;
@@ -203,7 +203,6 @@ impl Replica {
         if request.is_urgent && split.phase != Phase::Unsettled {
             return Some(request);
         }
-        sometimes!("snapshot-held-by-a-split");
         request.permit = None;
         match &split.save {
             Some(held) if held.is_from_client() => request.refuse(&self.shared, RequestError::Busy),
