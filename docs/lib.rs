@@ -14,6 +14,8 @@ mod pages {
     struct Discovery;
     #[doc = include_str!("metrics.md")]
     struct Metrics;
+    #[doc = include_str!("client.md")]
+    struct Client;
     #[doc = include_str!("codecs.md")]
     struct Codecs;
     #[doc = include_str!("own-transport.md")]

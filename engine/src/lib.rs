@@ -11,6 +11,7 @@
 //! - [`util`]: scheduling primitives and small helpers.
 //! - [`shared`]: state shared between threads (host, group handles, mailboxes).
 //! - [`net`]: outgoing messages, host heartbeats and failure detection.
+//! - [`client`]: the client for groups on any host, and the service that answers it.
 //! - [`log`]: the write pipeline, the log writer and background reads.
 //! - [`snapshot`]: jobs that save, recover, send, receive and delete snapshots.
 //! - [`apply`]: the workers that call state machines.
@@ -20,6 +21,7 @@
 #![forbid(unsafe_code)]
 
 pub mod apply;
+pub mod client;
 pub mod config;
 pub mod error;
 pub mod events;

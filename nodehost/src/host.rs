@@ -3,6 +3,7 @@
 mod admin;
 mod builder;
 mod catch_up;
+mod client;
 mod close;
 mod close_replica;
 pub(crate) mod discovery;
@@ -185,6 +186,7 @@ struct Inner {
     listener: Mutex<Option<JoinHandle<()>>>,
     metrics_listener: Mutex<Option<crate::metrics::Listener>>,
     catch_up: catch_up::CatchUp,
+    clients: longboat_engine::client::Clients,
     /// The longest that closing spends moving leaders away.
     close_drain: Duration,
 }
@@ -294,6 +296,7 @@ impl NodeHost {
             shared.factories.install(factories, catalog);
         }
         shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
+        let clients = client::start(&shared, discovery.directory.clone(), &transport);
         shared.metrics.set_recording(options.metrics.record_requests);
         if let Some(balancing) = options.leadership.balancing() {
             shared.leadership.balance(balancing);
@@ -326,6 +329,7 @@ impl NodeHost {
                 listener,
                 metrics_listener: Mutex::new(None),
                 catch_up: catch_up::CatchUp::default(),
+                clients,
                 close_drain: Duration::from_millis(options.leadership.close_drain_ms),
             }),
         })

@@ -71,6 +71,7 @@
 //! | Membership and leadership | [`Replica::change_membership`], [`Replica::replace_replica`], [`Replica::transfer_leader`] |
 //! | Commands and snapshots from serde or prost types | `Postcard` and `StateFormat` (feature `postcard`), `Prost` (feature `prost`) |
 //! | Testing your state machine | the `testing` module (feature `testing`) |
+//! | Any group from any host, with retries | [`NodeHost::client`], [`Client`] |
 //! | Client sessions | [`RetryingClient`], [`Group::register_session`] |
 //! | Following the commands that a group applies | [`NodeHost::cursor`], [`ChangeStream`] |
 //! | Snapshots, backup and disaster recovery | [`Replica::request_snapshot`], [`NodeHost::backup`], [`restore_backup`], [`import_snapshots`] |
@@ -146,6 +147,9 @@ pub mod driven {
 }
 pub use lifecycle::{ReplicaInfo, Resumed};
 pub use longboat_engine::calls::CallError;
+pub use longboat_engine::client::{
+    Client, ClientError, ClientErrorKind, PendingRequest, PendingRequests, RemoteMachine,
+};
 pub use longboat_engine::events::{Direction, TransferInfo};
 pub use longboat_engine::{
     Changed, CloseError, Compacted, EntryLimits, HostEvent, LogEntries, LogEntry, LogHold, LogInfo, LogPin,

@@ -5,8 +5,8 @@ use std::path::Path;
 
 /// The top-level modules, lowest first.
 const LAYERS: &[&str] = &[
-    "plants", "config", "error", "events", "util", "shared", "net", "log", "snapshot", "apply", "replica", "step",
-    "host",
+    "plants", "config", "error", "events", "util", "shared", "net", "client", "log", "snapshot", "apply", "replica",
+    "step", "host",
 ];
 
 /// Types whose methods are all defined in one layer.

@@ -3,6 +3,7 @@
 
 mod aliases;
 mod backup;
+mod client;
 mod closing;
 mod cluster;
 mod codecs;

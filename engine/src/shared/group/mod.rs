@@ -7,6 +7,7 @@ pub mod client;
 mod commit_notice;
 mod control;
 mod cursors;
+mod encoded;
 pub mod log;
 pub mod machine;
 pub(crate) mod machine_close;

@@ -1,0 +1,116 @@
+//! The future results of a client's requests. They are decoded on the thread that takes them.
+
+use super::error::{ClientError, ClientErrorKind};
+use super::message::Failure;
+use super::server::decode;
+use bytes::Bytes;
+use longboat_raft::GroupId;
+use longboat_rsm::{Codec, Pending, RequestError};
+use smallvec::SmallVec;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+/// The encoded result of each item.
+pub(super) type Results = SmallVec<[Result<Bytes, ClientError>; 1]>;
+
+/// What is needed to interpret the results of a call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Submitted {
+    pub(super) group: GroupId,
+    pub(super) items: usize,
+    pub(super) writes: bool,
+}
+
+impl Submitted {
+    fn decode<T: Codec>(self, results: Result<Results, RequestError>) -> impl Iterator<Item = Result<T, ClientError>> {
+        let error = move |kind, detail| ClientError { group: self.group, may_have_applied: self.writes, kind, detail };
+        let results = results.unwrap_or_else(|cause| {
+            let error = match cause {
+                RequestError::Stopped => error(ClientErrorKind::Closed, Failure::closed().detail),
+                _ => error(ClientErrorKind::Failed, "a codec panicked".to_owned()),
+            };
+            Results::from_elem(Err(error), self.items)
+        });
+        results.into_iter().map(move |bytes| decode(&bytes?).map_err(|f| error(ClientErrorKind::Codec, f.detail)))
+    }
+
+    fn decode_one<T: Codec>(self, results: Result<Results, RequestError>) -> Result<T, ClientError> {
+        self.decode(results).next().expect("one item has one result")
+    }
+}
+
+/// The future result of a [`Client`](super::Client)'s request. `.await` it on any executor, or block with
+/// [`PendingRequest::wait`].
+///
+/// The request runs and is retried without being polled, and dropping this handle does not cancel it. It always
+/// resolves, at the latest shortly after its deadline.
+#[must_use = "the request may fail; use `.await` or `.wait()` to get its result"]
+#[derive(Debug)]
+pub struct PendingRequest<T> {
+    results: Pending<Results>,
+    submitted: Submitted,
+    result: PhantomData<fn() -> T>,
+}
+
+impl<T: Codec> PendingRequest<T> {
+    pub(super) fn new((results, submitted): (Pending<Results>, Submitted)) -> Self {
+        Self { results, submitted, result: PhantomData }
+    }
+
+    /// Blocks the current thread until the request resolves.
+    ///
+    /// # Errors
+    /// Returns the request's error. Check [`ClientError::may_have_applied`] before submitting a command again.
+    pub fn wait(self) -> Result<T, ClientError> {
+        self.submitted.decode_one(self.results.wait())
+    }
+
+    /// Blocks the current thread for at most `timeout`. The request's own deadline is unaffected.
+    ///
+    /// # Errors
+    /// Returns `self` if the request is still unresolved, so that you can wait again.
+    pub fn wait_timeout(self, timeout: Duration) -> Result<Result<T, ClientError>, Self> {
+        match self.results.wait_timeout(timeout) {
+            Ok(results) => Ok(self.submitted.decode_one(results)),
+            Err(results) => Err(Self::new((results, self.submitted))),
+        }
+    }
+}
+
+impl<T: Codec> Future for PendingRequest<T> {
+    type Output = Result<T, ClientError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.results).poll(cx).map(|results| self.submitted.decode_one(results))
+    }
+}
+
+/// The future results of a batch, in submission order. Behaves like [`PendingRequest`].
+#[must_use = "the requests may fail; use `.await` or `.wait()` to get their results"]
+#[derive(Debug)]
+pub struct PendingRequests<T> {
+    results: Pending<Results>,
+    submitted: Submitted,
+    result: PhantomData<fn() -> T>,
+}
+
+impl<T: Codec> PendingRequests<T> {
+    pub(super) fn new((results, submitted): (Pending<Results>, Submitted)) -> Self {
+        Self { results, submitted, result: PhantomData }
+    }
+
+    /// Blocks the current thread until all requests resolve. Each one succeeds or fails individually.
+    pub fn wait(self) -> Vec<Result<T, ClientError>> {
+        self.submitted.decode(self.results.wait()).collect()
+    }
+}
+
+impl<T: Codec> Future for PendingRequests<T> {
+    type Output = Vec<Result<T, ClientError>>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.results).poll(cx).map(|results| self.submitted.decode(results).collect())
+    }
+}

@@ -1,0 +1,175 @@
+//! What a host's clients know about one group: where to send requests, and the sessions that they share.
+//!
+//! Hosts are only hints here: a wrong one costs an attempt. Invariant: a session's sequence number is leased to one
+//! command, and never leased again.
+
+use super::message::{Failure, InSession};
+use longboat_raft::{GroupEpoch, History, HostId, SessionId, Time};
+use longboat_rsm::retry::{ClientSession, Series};
+use longboat_rsm::{Completion, Pending};
+use std::sync::Arc;
+
+/// The most sessions per host and group. Each carries 64 concurrent commands.
+const SESSIONS_MAX: usize = 16;
+/// How long a host is avoided after a failed attempt, so that hints do not lead straight back to it.
+const AVOID_NANOS: u64 = 5_000_000_000;
+
+#[derive(Default)]
+pub(super) struct Route {
+    /// The highest epoch in any reply.
+    epoch: GroupEpoch,
+    target: Option<HostId>,
+    /// Hosts, and until when they are avoided.
+    avoided: Vec<(HostId, Time)>,
+    sessions: Vec<Session>,
+    /// The number of sessions ever added. Their IDs may repeat in another history.
+    added: u64,
+    pub(super) search: Flight<HostId>,
+    pub(super) registration: Flight<()>,
+}
+
+struct Session {
+    key: u64,
+    history: History,
+    state: ClientSession,
+}
+
+/// A command's sequence number in one of the sessions.
+pub(super) struct Lease {
+    key: u64,
+    series: Series,
+    pub(super) session: InSession,
+}
+
+impl Route {
+    pub(super) fn epoch(&self) -> GroupEpoch {
+        self.epoch
+    }
+
+    pub(super) fn target(&self) -> Option<HostId> {
+        self.target
+    }
+
+    pub(super) fn avoids(&self, host: HostId, now: Time) -> bool {
+        self.avoided.iter().any(|(avoided, until)| *avoided == host && now < *until)
+    }
+
+    /// Records the host that a search has chosen.
+    pub(super) fn found(&mut self, host: HostId, history: History) {
+        self.avoided.retain(|(avoided, _)| *avoided != host);
+        self.succeeded(host, None, history, Time::ZERO);
+    }
+
+    /// Records a reply of `host`. Later requests go to the leader that it names.
+    pub(super) fn succeeded(&mut self, host: HostId, leader: Option<HostId>, history: History, now: Time) {
+        if history.epoch() >= self.epoch {
+            self.epoch = history.epoch();
+            let usable = |host: &HostId| !self.avoids(*host, now);
+            self.target = leader.filter(usable).or(Some(host).filter(usable)).or(self.target);
+        }
+    }
+
+    pub(super) fn failed(&mut self, host: HostId, now: Time) {
+        self.target.take_if(|target| *target == host);
+        self.avoided.retain(|(avoided, until)| *avoided != host && now < *until);
+        self.avoided.push((host, now.plus_nanos(AVOID_NANOS)));
+    }
+
+    /// Forgets a group that no longer exists.
+    pub(super) fn forget(&mut self) {
+        (self.epoch, self.target, self.sessions) = (GroupEpoch::default(), None, Vec::new());
+    }
+
+    /// Leases a number in the first session whose window has one.
+    pub(super) fn lease(&mut self) -> Option<Lease> {
+        self.sessions.iter_mut().find_map(|Session { key, history, state }| {
+            let series = state.begin()?;
+            Some(Lease { key: *key, series, session: InSession { call: state.call(series)?, history: *history } })
+        })
+    }
+
+    /// Ends a lease. The command must not be sent again.
+    pub(super) fn release(&mut self, lease: Lease) {
+        if let Some(session) = self.sessions.iter_mut().find(|session| session.key == lease.key) {
+            session.state.end(lease.series);
+        }
+    }
+
+    /// Ends a lease, and drops its session, which the group no longer knows.
+    pub(super) fn expired(&mut self, lease: Lease) {
+        self.sessions.retain(|session| session.key != lease.key);
+    }
+
+    pub(super) fn may_add_session(&self) -> bool {
+        self.sessions.len() < SESSIONS_MAX
+    }
+
+    pub(super) fn add_session(&mut self, id: SessionId, history: History) {
+        self.added += 1;
+        self.sessions.reserve_exact(1);
+        self.sessions.push(Session { key: self.added, history, state: ClientSession::new(id) });
+    }
+}
+
+/// Work that concurrent requests share: the first starts it, and all receive its outcome.
+pub(super) struct Flight<T> {
+    completion: Option<Arc<Completion<Result<T, Failure>>>>,
+    waiters: u32,
+}
+
+impl<T> Default for Flight<T> {
+    fn default() -> Self {
+        Self { completion: None, waiters: 0 }
+    }
+}
+
+impl<T: Clone + Send + 'static> Flight<T> {
+    /// Returns the future outcome, and whether the caller must start the work.
+    pub(super) fn join(&mut self) -> (Pending<Result<T, Failure>>, bool) {
+        let completion = Arc::clone(self.completion.get_or_insert_with(Completion::new));
+        self.waiters += 1;
+        (Pending::new(completion, self.waiters - 1), self.waiters == 1)
+    }
+
+    /// Wakes the waiters. Take the flight out of its route first.
+    pub(super) fn finish(self, outcome: Result<T, Failure>) {
+        if let Some(completion) = self.completion {
+            completion.complete(0, std::iter::repeat_n(Ok(outcome), self.waiters as usize));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::SessionCall;
+
+    const A: HostId = HostId(1);
+    const B: HostId = HostId(2);
+
+    #[test]
+    fn a_hint_to_a_failed_host_is_ignored_for_a_while() {
+        let mut route = Route::default();
+        route.succeeded(A, Some(B), History(1), Time(0));
+        assert_eq!(route.target(), Some(B));
+        route.failed(B, Time(0));
+        assert_eq!(route.target(), None);
+        route.succeeded(A, Some(B), History(1), Time(AVOID_NANOS - 1));
+        assert_eq!(route.target(), Some(A));
+        route.succeeded(A, Some(B), History(1), Time(AVOID_NANOS));
+        assert_eq!(route.target(), Some(B));
+    }
+
+    #[test]
+    fn a_lease_of_a_dropped_session_does_not_affect_a_new_one_with_its_id() {
+        let mut route = Route::default();
+        route.add_session(SessionId(5), History(1));
+        let old = route.lease().expect("a free number");
+        route.forget();
+        route.add_session(SessionId(5), History(1));
+        let _open = route.lease();
+        route.release(old);
+        let call = route.lease().map(|lease| lease.session.call);
+        assert_eq!(call, Some(SessionCall::Propose { session: SessionId(5), series: 2, responded_to: 0 }));
+    }
+}

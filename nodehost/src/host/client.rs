@@ -1,0 +1,55 @@
+//! Clients for groups on any host, and serving them. See `docs/client.md`.
+
+use super::NodeHost;
+use super::network::Network;
+use crate::ConfigError;
+use longboat_engine::HostShared;
+use longboat_engine::client::{Client, Clients, RemoteMachine};
+use longboat_transport::Registry;
+use std::sync::Arc;
+
+/// Starts the client service of a host.
+pub(super) fn start(shared: &Arc<HostShared>, directory: Arc<dyn Registry>, network: &Network) -> Clients {
+    // Weak, because clients outlive a closed host.
+    let custom = if let Network::Custom(adapter, _) = network { Some(Arc::downgrade(adapter)) } else { None };
+    Clients::start(shared, move || {
+        let senders = custom.as_ref().and_then(|adapter| Some(adapter.upgrade()?.senders()));
+        directory.hosts().into_iter().chain(senders.unwrap_or_default().into_keys()).collect()
+    })
+}
+
+impl NodeHost {
+    /// Returns a client for all groups whose state machine is `S`, whether or not this host has a replica of them.
+    ///
+    /// This also calls [`NodeHost::serve_clients`]. Every host with such replicas must call one of the two, with the
+    /// same `name`.
+    ///
+    /// # Errors
+    /// See [`NodeHost::serve_clients`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use longboat::*;
+    /// # async fn f<Counter>(host: NodeHost) -> Result<(), Box<dyn std::error::Error>>
+    /// # where Counter: Machine<Command = u64, Output = u64, Query = (), Answer = u64> {
+    /// let timeout = std::time::Duration::from_secs(5);
+    /// let client = host.client::<Counter>("counter")?;
+    /// let total = client.propose(GroupId(7), &5, timeout).await?;
+    /// assert!(client.read(GroupId(7), &(), timeout).await? >= total);
+    /// # Ok(()) }
+    /// ```
+    pub fn client<S: RemoteMachine>(&self, name: &str) -> Result<Client<S>, ConfigError> {
+        let invalid = |limit| ConfigError { field: "state machine type name", value: format!("{name:?}"), limit };
+        self.inner.clients.client::<S, S>(name).map_err(invalid)
+    }
+
+    /// Lets the clients of other hosts use this host's replicas of type `S`, including those that start later.
+    ///
+    /// `name` identifies the type across hosts and builds. Repeating the call has no effect.
+    ///
+    /// # Errors
+    /// Fails if `name` is empty or longer than 64 bytes, or if this host has paired the name or the type differently.
+    pub fn serve_clients<S: RemoteMachine>(&self, name: &str) -> Result<(), ConfigError> {
+        self.client::<S>(name).map(drop)
+    }
+}
