@@ -123,8 +123,9 @@ const LOG_DEFAULT: &str = "warn,longboat_transport=error";
 const CLIENTS_FIELDS: &str = "\
 Fields of the JSON line. Counts and times cover the measured interval unless noted.
   system, scenario              longboat, clients
-  groups, hosts, payload, reads, zipf, rtt_ms, rate, client_threads
+  groups, hosts, payload, reads, zipf, rtt_ms, rate, client_threads, remote
                                 as given
+  sessions                      whether proposals used client sessions
   clients                       as given; 0 with --rate
   ready                         whether all groups had leaders within --ready-limit; if not, there was no load
   leaderless                    groups without a leader at that limit

@@ -3,8 +3,8 @@
 use crate::harness::process;
 use crate::harness::slow_link::{Link, Relay};
 use longboat::{
-    Compression, Group, GroupConfig, GroupId, HostId, NodeHost, NodeHostConfig, ReplicaId, ReplicaStart, StateMachine,
-    Threads,
+    Client, Compression, Group, GroupConfig, GroupId, HostId, NodeHost, NodeHostConfig, RemoteMachine, ReplicaId,
+    ReplicaStart, StateMachine, Threads,
 };
 use std::error::Error;
 use std::net::SocketAddr;
@@ -33,6 +33,8 @@ pub struct ClusterConfig {
     pub groups: usize,
     /// Hosts; at least [`HOSTS`] are opened.
     pub hosts: usize,
+    /// Opens one more host, without replicas.
+    pub client_host: bool,
     /// The time that relays add to a round trip between two hosts; zero for direct connections.
     pub round_trip: Duration,
     /// Step workers of a host.
@@ -136,7 +138,7 @@ impl<S: StateMachine + Default> Cluster<S> {
         }
         let _relays = introduce(&hosts, config.round_trip)?;
         let opened = begun.elapsed();
-        let groups = start_groups(config, &hosts)?;
+        let groups = start_groups(config, &hosts[..config.hosts.max(HOSTS)])?;
         let started = begun.elapsed();
         Ok(Self { hosts, _relays, closed: None, dirs, groups, opened, started, elected: Duration::ZERO })
     }
@@ -167,6 +169,18 @@ impl<S: StateMachine + Default> Cluster<S> {
             0 => Ok(()),
             count => Err(format!("{count} groups have no leader after {ELECTION_PATIENCE:?}").into()),
         }
+    }
+
+    /// Makes every host serve clients, and returns a client on the last one.
+    ///
+    /// # Errors
+    /// If a host serves another type under the same name.
+    pub fn client(&self) -> Result<Client<S>, BoxError>
+    where
+        S: RemoteMachine,
+    {
+        let mut clients = self.hosts.iter().map(|host| host.client("bench")).collect::<Result<Vec<_>, _>>()?;
+        Ok(clients.pop().expect("a cluster has hosts"))
     }
 
     /// The sum of all groups' terms. Every election raises it.
@@ -254,7 +268,9 @@ impl<S: StateMachine + Default> Cluster<S> {
 }
 
 fn host_dirs(config: &ClusterConfig) -> Vec<PathBuf> {
-    (1..=config.hosts.max(HOSTS)).map(|n| config.dir.join(format!("host-{n}"))).collect()
+    (1..=config.hosts.max(HOSTS) + usize::from(config.client_host))
+        .map(|n| config.dir.join(format!("host-{n}")))
+        .collect()
 }
 
 /// Which host leads a group, as a position in its handles.

@@ -7,7 +7,7 @@ use crate::harness::cluster::{HOSTS, leader_of};
 use crate::machines::counter::{Counter, Load};
 use crate::report::Latencies;
 use fastrand::Rng;
-use longboat::{Group, RequestError};
+use longboat::{Client, ClientError, ClientErrorKind, Group, GroupId, RequestError};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,6 +66,8 @@ pub struct Targets {
     /// Each group's last known leader, as a position in its handles.
     leaders: Vec<AtomicU8>,
     popularity: Popularity,
+    /// If set, requests go through it instead of the leaders' handles.
+    client: Option<Client<Counter>>,
 }
 
 /// The outcomes of the requests that ended in an interval.
@@ -236,10 +238,19 @@ impl ClientThread {
     /// Makes one request and counts its outcome. Returns when it completed, or `None` if it failed.
     async fn request(&self, begun: Instant, random: &mut Rng) -> Option<Instant> {
         let Requests { payload, reads_percent, timeout } = self.requests;
-        let (group, is_read) = (self.targets.choose(random), random.u32(..100) < reads_percent);
-        let pending = if is_read { group.read((), timeout) } else { group.propose(Load::Sent(payload), timeout) };
-        if let Err(error) = async { pending?.await }.await {
-            self.tally.lock().fail(cause(&error), 1);
+        let (group, is_read) = (self.targets.popularity.sample(random), random.u32(..100) < reads_percent);
+        let command = Load::Sent(payload);
+        let outcome = if let Some(client) = &self.targets.client {
+            let id = GroupId(group as u64 + 1);
+            let pending = if is_read { client.read(id, &(), timeout) } else { client.propose(id, &command, timeout) };
+            pending.await.map_err(|error| client_cause(&error))
+        } else {
+            let group = self.targets.leader(group);
+            let pending = if is_read { group.read((), timeout) } else { group.propose(command, timeout) };
+            async { pending?.await }.await.map_err(|error| cause(&error))
+        };
+        if let Err(cause) = outcome {
+            self.tally.lock().fail(cause, 1);
             return None;
         }
         let (now, mut tally) = (Instant::now(), self.tally.lock());
@@ -252,13 +263,17 @@ impl ClientThread {
 impl Targets {
     /// The group at position n, from 1, gets requests in proportion to n to the power of `-zipf`.
     pub fn new(groups: Vec<[Group<Counter>; HOSTS]>, zipf: f64) -> Arc<Self> {
-        let leaders = groups.iter().map(|handles| AtomicU8::new(leader_of(handles).unwrap_or(0) as u8)).collect();
-        Arc::new(Self { popularity: Popularity::new(groups.len(), zipf), groups, leaders })
+        Self::through(None, groups, zipf)
     }
 
-    /// The leader of a random group, or its last known leader if it has none.
-    fn choose(&self, random: &mut Rng) -> &Group<Counter> {
-        let group = self.popularity.sample(random);
+    /// Like [`Targets::new`]. With a client, requests go through it; the group at position n must have the ID n.
+    pub fn through(client: Option<Client<Counter>>, groups: Vec<[Group<Counter>; HOSTS]>, zipf: f64) -> Arc<Self> {
+        let leaders = groups.iter().map(|handles| AtomicU8::new(leader_of(handles).unwrap_or(0) as u8)).collect();
+        Arc::new(Self { popularity: Popularity::new(groups.len(), zipf), groups, leaders, client })
+    }
+
+    /// The leader of a group, or its last known leader if it has none.
+    fn leader(&self, group: usize) -> &Group<Counter> {
         let (handles, known) = (&self.groups[group], &self.leaders[group]);
         let last = &handles[usize::from(known.load(Ordering::Relaxed))];
         if last.is_leader() {
@@ -323,6 +338,15 @@ fn cause(error: &RequestError) -> &'static str {
         RequestError::PayloadTooLarge { .. } => "payload_too_large",
         RequestError::Stopped => "stopped",
         RequestError::Timeout { .. } => "timeout",
+        _ => "other",
+    }
+}
+
+fn client_cause(error: &ClientError) -> &'static str {
+    match error.kind {
+        ClientErrorKind::Interrupted | ClientErrorKind::SessionExpired => "outcome_unknown",
+        ClientErrorKind::Timeout => "timeout",
+        ClientErrorKind::TooLarge => "payload_too_large",
         _ => "other",
     }
 }

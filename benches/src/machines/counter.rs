@@ -1,7 +1,7 @@
 //! A state machine that only counts commands and bytes, so that the benchmark measures the engine.
 
 use bytes::BytesMut;
-use longboat::{Codec, CodecError, Index, MachineError, Payload, StateMachine};
+use longboat::{Codec, CodecError, Index, MachineError, OutputCodec, Payload, StateMachine};
 use std::io;
 
 /// A command of a given size.
@@ -58,6 +58,10 @@ impl StateMachine for Counter {
 
     fn lookup(&self, _query: ()) -> Result<u64, MachineError> {
         Ok(self.count)
+    }
+
+    fn session_results() -> Option<OutputCodec<u64>> {
+        Some(OutputCodec::new())
     }
 
     fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {

@@ -45,6 +45,12 @@ pub struct Options {
     /// Hosts in this process. Each group has replicas on three of them, chosen at random.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(3..=64))]
     pub hosts: u32,
+    /// Send all requests through a `Client` on one more host, which has no replicas. Proposals use client sessions.
+    #[arg(long)]
+    pub remote: bool,
+    /// With --remote, propose without client sessions, as the local load does.
+    #[arg(long, requires = "remote")]
+    pub no_sessions: bool,
     /// Choose groups by Zipf's law with this exponent, such as 0.99; 0 is uniform.
     #[arg(long, value_name = "EXPONENT", default_value_t = 0.0, value_parser = exponent)]
     pub zipf: f64,
@@ -137,6 +143,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<ClientsReport, BoxError> {
 fn launch(options: &Options, dir: &Path, deadline: Instant) -> Result<Option<Cluster<Counter>>, BoxError> {
     let config = ClusterConfig {
         hosts: options.hosts as usize,
+        client_host: options.remote,
         round_trip: Duration::from_millis(options.rtt_ms.into()),
         ..options.tuning.cluster_config(dir.to_path_buf(), options.groups as usize)
     };
@@ -162,7 +169,9 @@ impl Options {
 
 impl<'a> Loaded<'a> {
     fn start(options: &'a Options, cluster: &'a Cluster<Counter>) -> Result<Self, BoxError> {
-        let targets = Targets::new(cluster.groups.clone(), options.zipf);
+        let client = options.remote.then(|| cluster.client()).transpose()?;
+        let client = client.map(|client| if options.no_sessions { client.without_sessions() } else { client });
+        let targets = Targets::through(client, cluster.groups.clone(), options.zipf);
         // Lives as long as the process: commands share it without counting references.
         let payload = Vec::leak(vec![7; options.payload as usize]);
         let requests =

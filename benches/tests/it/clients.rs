@@ -86,6 +86,29 @@ fn clients_reports_every_second_and_every_thread() {
 }
 
 #[test]
+fn remote_clients_write_and_read_through_one_more_host() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = ClusterConfig { dir: dir.path().into(), groups: 5, client_host: true, ..ClusterConfig::default() };
+    let cluster = Cluster::<Counter>::start(&config).expect("a cluster");
+    let targets = Targets::through(Some(cluster.client().expect("a client")), cluster.groups.clone(), 0.0);
+    let requests = Requests { payload: &[7; 16], reads_percent: 50, timeout: TIMEOUT };
+    let arrivals = Arrivals::Open { per_s: 800.0, lasts: Duration::from_millis(250), inflight_max: 200 };
+    let (generator, mut tally) =
+        (Generator::start(&targets, requests, arrivals, 2).expect("threads"), Tally::default());
+    while ended(&tally) < 200 {
+        std::thread::sleep(Duration::from_millis(10));
+        tally.merge(&generator.take());
+    }
+    let count = |group: &longboat::Group<Counter>| group.read((), TIMEOUT).expect("room").wait().expect("a count");
+    let applied: u64 = cluster.groups.iter().map(|group| count(&group[0])).sum();
+    assert_eq!((tally.completed(), tally.proposals), (200, applied), "{:?}", tally.errors);
+
+    let report = report("clients --remote --groups 2 --clients 2 --warmup 0 --duration 0.2 --threads separate");
+    assert_eq!((&report["remote"], &report["sessions"]), (&true.into(), &true.into()), "{report}");
+    assert_eq!(report["roles"]["poll"]["threads"], 4, "{report}");
+}
+
+#[test]
 fn a_surge_offers_five_times_the_measured_rate() {
     let report = report("clients --groups 2 --rate 100 --warmup 0 --duration 0.5 --surge 0.2");
     let (before, offered) = (report["ops_per_s"].as_f64(), report["surge"]["offered_per_s"].as_f64());

@@ -15,6 +15,8 @@ pub struct ClientsReport {
     groups: u32,
     clients: u32,
     hosts: u32,
+    remote: bool,
+    sessions: bool,
     payload: u32,
     reads: u32,
     zipf: f64,
@@ -77,6 +79,8 @@ impl ClientsReport {
             groups: options.groups,
             clients: if options.rate.is_some() { 0 } else { options.clients },
             hosts: options.hosts,
+            remote: options.remote,
+            sessions: options.remote && !options.no_sessions,
             payload: options.payload,
             reads: options.reads,
             zipf: options.zipf,
@@ -105,8 +109,9 @@ impl ClientsReport {
     /// The report as a table.
     pub fn table(&self) -> String {
         let load = self.rate.map_or(format!("{} clients", self.clients), |rate| format!("{rate} requests/s offered"));
+        let place = if self.remote { " from a host without replicas" } else { "" };
         let mut out = format!(
-            "clients: {} groups, {load}, {} B, {} hosts in this process, fsync on\n",
+            "clients: {} groups, {load}{place}, {} B, {} hosts in this process, fsync on\n",
             self.groups, self.payload, self.hosts
         );
         out += &rows(&[
