@@ -105,6 +105,7 @@ mod members;
 mod members_serde;
 mod metrics;
 mod options;
+pub mod planner;
 mod replica;
 mod retrying;
 mod session;

@@ -32,6 +32,7 @@ mod origins;
 mod own_network;
 mod own_storage;
 mod placement;
+mod planner;
 mod probe;
 mod reclaim;
 mod refusals;
