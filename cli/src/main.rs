@@ -11,6 +11,7 @@ mod checkdisk;
 mod config;
 mod live;
 mod members;
+mod rebalance;
 mod report;
 mod show;
 mod store;
@@ -38,6 +39,8 @@ struct Options {
 enum Tool {
     #[command(flatten)]
     Live(live::Live),
+    #[command(flatten)]
+    Rebalance(rebalance::Command),
     /// Watch a running host: rates, latencies, hottest and lagging groups, peers and snapshot transfers.
     Top(top::Top),
     /// Inspect and verify a stopped host's data directory, without changing it.
@@ -162,6 +165,7 @@ impl Host {
 fn main() -> ExitCode {
     let outcome = match Options::parse().tool {
         Tool::Live(command) => live::run(command),
+        Tool::Rebalance(command) => rebalance::run(command),
         Tool::Top(options) => top::run(options).map(|()| true),
         Tool::Store(command) => store::run(command),
         Tool::Log(command) => store::dump(command).map(|()| true),

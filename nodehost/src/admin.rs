@@ -7,6 +7,7 @@ mod address;
 mod backup;
 mod client;
 mod commands;
+mod rebalance;
 mod request;
 mod server;
 mod status;

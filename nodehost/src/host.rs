@@ -11,6 +11,7 @@ mod drain;
 mod metrics;
 mod network;
 mod placement;
+mod rebalance;
 mod split;
 mod status;
 mod stopping;

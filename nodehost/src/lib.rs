@@ -78,6 +78,7 @@
 //! | Splitting a group | [`Replica::split`], [`NodeHost::split_group`], [`StateMachine::check_split`] |
 //! | DNS names, seeds and gossip | [`DiscoveryOptions`], [`NodeHost::hosts`] |
 //! | Your own registry or transport | [`Registry`], [`CustomTransport`] |
+//! | Adding, removing and repairing hosts | [`NodeHost::rebalance`], [`NodeHost::decommission`], [`NodeHost::repair`], [`planner`] |
 //! | Restarting a host | [`NodeHost::drain`], [`NodeHost::resume_all`], [`NodeHost::wait_caught_up`], [`LeadershipOptions`] |
 //! | Authentication and encryption | [`TlsOptions`], [`NodeHost::set_tls`] |
 //! | Your own storage | [`FileSystem`], [`LogBackend`] |
@@ -106,6 +107,7 @@ mod members_serde;
 mod metrics;
 mod options;
 pub mod planner;
+mod rebalance;
 mod replica;
 mod retrying;
 mod session;
@@ -143,6 +145,8 @@ pub use import::{
 pub mod driven {
     pub use crate::backup::{backup_on, restore_on};
     pub use crate::import::import_into;
+    pub use crate::planner::plan::Goal;
+    pub use crate::rebalance::{Executor, PlannerService, Surveyor};
     pub use crate::stream::cursor_on;
     pub use longboat_raft::Rng;
 }
@@ -198,6 +202,7 @@ pub use metrics::{Activity, Latencies};
 pub use options::{
     AdminOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
 };
+pub use rebalance::{HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
 pub use replica::{GroupInfo, Leader, Replica};
 pub use retrying::{RetryError, RetryingClient};
 pub use session::PendingSession;

@@ -23,8 +23,8 @@ mod hosts;
 mod layout;
 pub(crate) mod plan;
 
-pub(crate) use plan::Goal;
 pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
+pub(crate) use plan::Goal;
 pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
 
 use crate::{GroupId, HostId};
@@ -123,7 +123,8 @@ impl Layout {
         }
         if let Goal::Repair(host) = goal {
             let is_missing = |member: &MemberLayout| member.host == host && member.state == MemberState::Unavailable;
-            plan.unhealthy.extend(drafts.iter().map(Draft::id).filter(|id| self.groups[id].members.iter().any(is_missing)));
+            plan.unhealthy
+                .extend(drafts.iter().map(Draft::id).filter(|id| self.groups[id].members.iter().any(is_missing)));
         } else {
             balance::run(&mut drafts, &mut hosts, options.balance);
             plan.unhealthy.extend(drafts.iter().filter(|draft| !draft.is_healthy()).map(Draft::id));

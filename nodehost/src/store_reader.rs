@@ -237,14 +237,15 @@ impl StoreReader {
         Ok(found)
     }
 
-    /// Verifies the files that record the peers' stores, this host's incarnations, the hosts known from gossip and the
-    /// managed replicas.
+    /// Verifies the files that record the peers' stores, this host's incarnations, the hosts known from gossip, the
+    /// decommissions and the managed replicas.
     ///
     /// # Errors
     /// Returns the error that opening the host would return.
     pub fn verify_host_files(&self) -> Result<(), StoreReaderError> {
         let peers = self.peer_files.check().map_err(OpenError::Io);
         let hosts = crate::host::discovery::read_table(&self.peer_files).map(drop);
+        let hosts = hosts.and(crate::rebalance::read_marks(&self.peer_files).map(drop));
         let catalog = longboat_engine::Catalog::open(self.peer_files.clone()).map(drop).map_err(OpenError::Io);
         peers.and(Incarnations::check(&self.peer_files)).and(hosts).and(catalog).map_err(StoreReaderError::Store)
     }

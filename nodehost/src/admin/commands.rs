@@ -2,7 +2,8 @@
 
 use super::request::{Request, Target};
 use super::server::Reply;
-use super::{status, top};
+use super::{rebalance, status, top};
+use crate::planner::Goal;
 use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -40,6 +41,16 @@ pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> O
             let options = crate::BackupOptions { barrier_timeout, export_timeout, allow_stale };
             super::backup::run(host, dir.as_ref(), options, reply)
         }
+        Request::Rebalance { options } => rebalance::run(host, Goal::Rebalance, &options, reply),
+        Request::Decommission { host: id, options } => {
+            rebalance::run(host, Goal::Decommission(HostId(id)), &options, reply)
+        }
+        Request::UndoDecommission { host: id } => {
+            tracing::info!(host = id, "admin request: undo the decommission");
+            host.cancel_decommission(HostId(id))?;
+            Ok(json!({ "host": id, "leaving": false }))
+        }
+        Request::Repair { host: id, options } => rebalance::run(host, Goal::Repair(HostId(id)), &options, reply),
         Request::FinalizeUpgrade {} => {
             tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
             host.finalize_upgrade()?;

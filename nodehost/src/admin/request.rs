@@ -10,7 +10,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// How long a command may wait for the cluster, in milliseconds: at most an hour.
 pub(crate) type Timeout = Within<1, 3_600_000>;
 
-/// How long one group's export may take, in milliseconds: at most a week.
+/// How long one group's export or move may take, in milliseconds: at most a week.
 pub(crate) type ExportTimeout = Within<1, 604_800_000>;
 
 /// A validated request.
@@ -47,6 +47,37 @@ pub(crate) enum Request {
         export_timeout_ms: ExportTimeout,
         allow_stale: bool,
     },
+    Rebalance {
+        #[serde(default)]
+        options: Moves,
+    },
+    Decommission {
+        host: u64,
+        #[serde(default)]
+        options: Moves,
+    },
+    UndoDecommission {
+        host: u64,
+    },
+    Repair {
+        host: u64,
+        #[serde(default)]
+        options: Moves,
+    },
+}
+
+/// The options of the requests that move replicas. The executor checks their ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Moves {
+    pub(crate) dry_run: bool,
+    pub(crate) replicas: Option<usize>,
+    pub(crate) min_zones: Option<usize>,
+    pub(crate) no_balance: bool,
+    pub(crate) concurrency: Option<usize>,
+    pub(crate) per_host: Option<usize>,
+    pub(crate) rate: Option<u32>,
+    pub(crate) stall_timeout_ms: Option<ExportTimeout>,
 }
 
 /// The member that is to lead.

@@ -7,6 +7,7 @@ use crate::import::import_into;
 use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
+use longboat_engine::PeerFile;
 use longboat_logdb::{CustomBackend, SharedLog};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::sync::Arc;
@@ -113,9 +114,11 @@ impl NodeHostBuilder {
         self.config.validate()?;
         self.options.validate()?;
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
+        let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
         NodeHost::assemble(self.config, self.options, self.listeners, &self.storage, self.network, &self.factories)?
             .with_metrics(metrics)?
+            .with_planner(file, zone)?
             .with_admin(&dir, admin)
             .map(NodeHost::with_resumed)
     }

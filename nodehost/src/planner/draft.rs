@@ -6,7 +6,8 @@
 
 use super::hosts::{HostIndex, Hosts};
 use super::{
-    Action, Goal, GroupLayout, MemberChange, MemberLayout, MemberState, PlanError, PlanOptions, Reason, SkipReason, Step,
+    Action, Goal, GroupLayout, MemberChange, MemberLayout, MemberState, PlanError, PlanOptions, Reason, SkipReason,
+    Step,
 };
 use crate::{GroupId, HostId, ReplicaId, ReplicaKind};
 use std::collections::BTreeSet;
@@ -130,7 +131,14 @@ impl<'a> Draft<'a> {
         while self.voters().count() < wanted {
             let host = self.best(None, hosts).ok_or(SkipReason::TooFewHosts)?;
             let forced = Some(Reason::Replicas);
-            self.seats.push(Seat { kind: ReplicaKind::Voter, host, holder: None, is_running: false, forced, moved: None });
+            self.seats.push(Seat {
+                kind: ReplicaKind::Voter,
+                host,
+                holder: None,
+                is_running: false,
+                forced,
+                moved: None,
+            });
         }
         while self.voters().count() > wanted {
             // A member that does not run goes first, so the quorum survives.
@@ -281,9 +289,8 @@ fn is_running(member: &MemberLayout, hosts: &Hosts) -> bool {
 
 /// In a joint configuration, this checks the incoming half.
 fn has_quorum(group: &GroupLayout, hosts: &Hosts) -> bool {
-    let votes = |member: &&MemberLayout| {
-        member.kind != ReplicaKind::NonVoting && member.change != Some(MemberChange::Removal)
-    };
+    let votes =
+        |member: &&MemberLayout| member.kind != ReplicaKind::NonVoting && member.change != Some(MemberChange::Removal);
     let voters = || group.members.iter().filter(votes);
     voters().filter(|member| is_running(member, hosts)).count() > voters().count() / 2
 }

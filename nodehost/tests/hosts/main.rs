@@ -34,6 +34,7 @@ mod own_storage;
 mod placement;
 mod planner;
 mod probe;
+mod rebalance;
 mod reclaim;
 mod refusals;
 mod replication;

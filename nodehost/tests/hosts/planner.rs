@@ -171,7 +171,8 @@ fn plans_for_damaged_clusters_are_safe_and_converge() {
         }
         assert_eq!(planned.steps, []);
         for (id, group) in layout.groups.iter().filter(|(id, _)| planned.skipped.iter().all(|s| s.group != **id)) {
-            let may_stay = |member: &MemberLayout| member.state != MemberState::Lost && !layout.hosts[&member.host].leaving;
+            let may_stay =
+                |member: &MemberLayout| member.state != MemberState::Lost && !layout.hosts[&member.host].leaving;
             assert!(group.members.iter().all(may_stay), "group {id}");
             if group.machine_type.is_some() && group.members.iter().all(|member| member.kind != ReplicaKind::Witness) {
                 let voters: usize = voters_by_zone(&layout, group).values().sum();
@@ -236,8 +237,14 @@ fn a_decommission_is_refused_for_hosts_zones_quorum_and_unmanaged_groups() {
 fn options_that_the_cluster_cannot_meet_are_refused() {
     let mut layout = with_groups(hosts(&["a", "a", "b"]), 1, &[1, 2, 3]);
     let before = layout.clone();
-    assert!(matches!(layout.plan(&options(Some(4), None)), Err(PlanError::TooFewHosts { needed: 4, available: 3, .. })));
-    assert!(matches!(layout.plan(&options(None, Some(3))), Err(PlanError::TooFewZones { needed: 3, available: 2, .. })));
+    assert!(matches!(
+        layout.plan(&options(Some(4), None)),
+        Err(PlanError::TooFewHosts { needed: 4, available: 3, .. })
+    ));
+    assert!(matches!(
+        layout.plan(&options(None, Some(3))),
+        Err(PlanError::TooFewZones { needed: 3, available: 2, .. })
+    ));
     assert!(matches!(layout.plan(&options(Some(0), None)), Err(PlanError::InvalidOption { name: "replicas", .. })));
     let mut place = |name, replicas, zones| layout.place_group(GroupId(2), name, replicas, &options(None, zones));
     assert!(matches!(place(KV, 4, None), Err(PlanError::TooFewHosts { needed: 4, available: 3, .. })));

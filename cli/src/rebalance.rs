@@ -1,0 +1,199 @@
+//! `longboat rebalance`, `decommission` and `repair`: move replicas through the admin socket of any host.
+
+use crate::text::{Out, cell, items, printable};
+use crate::{Outcome, time_within};
+use clap::{Args, Subcommand, value_parser};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use longboat::AdminClient;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// How long the host may send nothing. It reports several times per second, except while it surveys the cluster.
+const SILENCE_MAX: Duration = Duration::from_secs(600);
+/// The time between progress lines if stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
+/// The most groups that a warning names. The JSON has all.
+const LISTED_MAX: usize = 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Move replicas until the hosts are even and each group is spread over the zones.
+    ///
+    /// Run this on any host. It also replaces lost replicas. If it is interrupted, run it again.
+    Rebalance {
+        #[command(flatten)]
+        aims: Aims,
+        #[command(flatten)]
+        run: Run,
+    },
+    /// Move all replicas off a host, which may be down, and retire it. With gossip, its ID can never be used again.
+    ///
+    /// Run this on a host that stays. It also rebalances the others. If it is interrupted, run it again.
+    Decommission {
+        /// The ID of the host to remove.
+        host: u64,
+        /// End an unfinished decommission, so that the host takes replicas again.
+        #[arg(long, conflicts_with_all = ["dry_run", "replicas", "min_zones", "no_balance"])]
+        undo: bool,
+        #[command(flatten)]
+        aims: Aims,
+        #[command(flatten)]
+        run: Run,
+    },
+    /// Replace the replicas of a host that lost its data directory.
+    ///
+    /// First start that host with an empty directory and its old ID. Run this on any host. If it is interrupted, run it
+    /// again.
+    Repair {
+        /// The ID of the host to repair.
+        host: u64,
+        #[command(flatten)]
+        run: Run,
+    },
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct Aims {
+    /// Add or remove voters until each group has this many, up to 15 [default: each keeps its size]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15))]
+    replicas: Option<u32>,
+    /// The fewest zones that a group may span, up to 15 [default: as many as it spans now]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15))]
+    min_zones: Option<u32>,
+    /// Move no replica only to even out the hosts.
+    #[arg(long)]
+    no_balance: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    /// The data directory of the running host that coordinates the moves.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Print the plan, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// The most moves under way, up to 1024 [default: 32]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1024))]
+    concurrency: Option<u32>,
+    /// The most moves under way to one host, up to 1024 [default: 8]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1024))]
+    per_host: Option<u32>,
+    /// The most moves started per second, up to 1024 [default: 50]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1024))]
+    rate: Option<u32>,
+    /// Give up when no move has finished for this long, up to 7d.
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time_within(1, 604_800_000))]
+    timeout: Duration,
+    /// Print one line of JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs a command and returns whether it left no group out.
+pub(crate) fn run(command: Command) -> Outcome<bool> {
+    match command {
+        Command::Rebalance { aims, run } => run.moves(json!({ "command": "rebalance" }), &aims),
+        Command::Decommission { host, undo: false, aims, run } => {
+            run.moves(json!({ "command": "decommission", "host": host }), &aims)
+        }
+        Command::Decommission { host, undo: true, run, .. } => {
+            let request = json!({ "command": "undo_decommission", "host": host });
+            let result = AdminClient::new(&run.data_dir).request(&request, SILENCE_MAX, drop)?;
+            let text = format!("host {host} is not being decommissioned; `longboat rebalance` gives it replicas");
+            Out::with(|out| if run.json { out.json(&result) } else { out.line(text) }).map(|()| true)
+        }
+        Command::Repair { host, run } => run.moves(json!({ "command": "repair", "host": host }), &Aims::default()),
+    }
+}
+
+impl Run {
+    fn moves(&self, mut request: Value, aims: &Aims) -> Outcome<bool> {
+        request["options"] = json!({
+            "dry_run": self.dry_run,
+            "replicas": aims.replicas,
+            "min_zones": aims.min_zones,
+            "no_balance": aims.no_balance,
+            "concurrency": self.concurrency,
+            "per_host": self.per_host,
+            "rate": self.rate,
+            "stall_timeout_ms": self.timeout.as_millis() as u64,
+        });
+        let (mut steps, mut progress) = (Vec::new(), Progress::default());
+        let mut report = AdminClient::new(&self.data_dir).request(&request, SILENCE_MAX, |line| match line {
+            Value::Array(page) => steps.extend(page),
+            line => progress.show(&line),
+        })?;
+        drop(progress);
+        report["steps"] = steps.into();
+        Out::with(|out| if self.json { out.json(&report) } else { print(out, &report) })?;
+        warn(&report);
+        Ok(report["complete"] == true)
+    }
+}
+
+/// Shows progress on stderr: as a bar on a terminal, and otherwise as an occasional line.
+#[derive(Default)]
+struct Progress {
+    bar: Option<ProgressBar>,
+    last_line: Option<(Instant, String)>,
+}
+
+impl Progress {
+    fn show(&mut self, progress: &Value) {
+        let [done, running, remaining] =
+            ["done", "running", "remaining"].map(|name| progress[name].as_u64().unwrap_or(0));
+        let total = done + running + remaining;
+        let problem = progress["problem"].as_str().map(|text| format!("; {}", printable(text))).unwrap_or_default();
+        let bar = self.bar.get_or_insert_with(|| {
+            let style = ProgressStyle::with_template("[{bar:30}] {wide_msg}").expect("the template is valid");
+            ProgressBar::new(total).with_style(style.progress_chars("=> ")).with_finish(ProgressFinish::AndClear)
+        });
+        let text = format!("{done}/{total} steps done, {running} under way{problem}");
+        let is_due = self.last_line.as_ref().is_none_or(|(at, last)| at.elapsed() >= LINE_INTERVAL && *last != text);
+        if !bar.is_hidden() {
+            bar.set_length(total);
+            bar.set_position(done);
+            bar.set_message(text);
+        } else if is_due && total > 0 {
+            eprintln!("{text}");
+            self.last_line = Some((Instant::now(), text));
+        }
+    }
+}
+
+fn print(out: &mut Out, report: &Value) -> Outcome<()> {
+    let (steps, hosts, is_dry_run) = (items(&report["steps"]), items(&report["hosts"]), report["dry_run"] == true);
+    if is_dry_run && !steps.is_empty() {
+        let row = |step: &Value| ["group", "action", "replica", "from", "to", "reason"].map(|name| cell(&step[name]));
+        out.table(["GROUP", "ACTION", "REPLICA", "FROM", "TO", "REASON"], &steps.iter().map(row).collect::<Vec<_>>())?;
+        out.line("")?;
+    }
+    let row = |host: &Value| ["host", "zone", "state", "before", "after"].map(|name| cell(&host[name]));
+    out.table(["HOST", "ZONE", "STATE", "BEFORE", "AFTER"], &hosts.iter().map(row).collect::<Vec<_>>())?;
+    out.line("")?;
+    out.line(match is_dry_run {
+        true => format!("steps planned: {}; nothing was changed", steps.len()),
+        false => format!("steps done: {}", steps.len()),
+    })?;
+    hosts.iter().filter(|host| host["state"] == "retired").try_for_each(|host| {
+        out.line(format!("host {} is retired; stop it, and delete it from any static peers", cell(&host["host"])))
+    })
+}
+
+/// Names the groups that were left out.
+fn warn(report: &Value) {
+    let (skipped, unhealthy) = (items(&report["skipped"]), items(&report["unhealthy"]));
+    for group in skipped.iter().take(LISTED_MAX) {
+        eprintln!("warning: group {} was skipped: {}", cell(&group["group"]), cell(&group["message"]));
+    }
+    if skipped.len() > LISTED_MAX {
+        eprintln!("warning: {} more groups were skipped; --json lists all", skipped.len() - LISTED_MAX);
+    }
+    if !unhealthy.is_empty() {
+        let listed: Vec<_> = unhealthy.iter().take(LISTED_MAX).map(cell).collect();
+        let (count, more) = (unhealthy.len(), if unhealthy.len() > LISTED_MAX { ", ..." } else { "" });
+        eprintln!("warning: groups left alone because a member does not run: {count} ({}{more})", listed.join(", "));
+    }
+}

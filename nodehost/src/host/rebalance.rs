@@ -1,0 +1,126 @@
+//! The blocking calls that rebalance a cluster, and decommission or repair a host.
+
+use super::{NodeHost, OpenError};
+use crate::planner::{Goal, Layout};
+use crate::rebalance::{Executor, PlannerService, Surveyor};
+use crate::{DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use longboat_engine::PeerFile;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+
+impl NodeHost {
+    /// Moves replicas until the hosts are even and each group is spread over the zones. Also replaces lost replicas,
+    /// and continues to empty the hosts that are being decommissioned. Blocks until nothing is left to do.
+    ///
+    /// Only groups that have a [`Factory`](crate::Factory) move. Any host can make this call, also while another does.
+    /// Repeat it to resume after an error or a crash. Check [`RebalanceReport::complete`] for groups that were left out.
+    ///
+    /// `progress` is called about ten times per second, and can cancel. Steps that have started still finish.
+    ///
+    /// # Errors
+    /// Fails without a change if `options` are invalid, or ask for more hosts or zones than there are. Also fails if
+    /// the work stalls or is cancelled, or this host closes.
+    pub fn rebalance(
+        &self,
+        options: &RebalanceOptions,
+        progress: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
+    ) -> Result<RebalanceReport, RebalanceError> {
+        block_on(Executor::new(self.surveyor(), Goal::Rebalance, options.clone()).run(progress))
+    }
+
+    /// Moves all replicas off another host, which may be down, and then retires it. **With gossip, its ID can never be
+    /// used again.** Without gossip, the other hosts [remove it](Self::remove_peer) from their peers.
+    ///
+    /// From the start, the host refuses new replicas. Unless [`PlanOptions::balance`](crate::planner::PlanOptions) is
+    /// off, this also does what [`rebalance`](Self::rebalance) does. It blocks, reports and resumes in the same way.
+    ///
+    /// # Errors
+    /// Fails without a change if `host` is this host or unknown, or if one of its groups has no quorum, has no factory,
+    /// or would have too few hosts or zones. Fails before the retirement if another host is down.
+    pub fn decommission(
+        &self,
+        host: HostId,
+        options: &RebalanceOptions,
+        progress: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
+    ) -> Result<RebalanceReport, RebalanceError> {
+        block_on(Executor::new(self.surveyor(), Goal::Decommission(host), options.clone()).run(progress))
+    }
+
+    /// Undoes a [`decommission`](Self::decommission), so that the host takes replicas again. Blocks until the hosts
+    /// that are up have stored that. Replicas that have moved stay where they are.
+    ///
+    /// # Errors
+    /// Fails if `host` is unknown, or gossip has retired it.
+    pub fn cancel_decommission(&self, host: HostId) -> Result<(), RebalanceError> {
+        block_on(self.surveyor().undo(host))
+    }
+
+    /// Replaces the replicas that `host` has lost with its data directory by new ones on the same host. Start it first,
+    /// with an empty directory, its old ID and its factories.
+    ///
+    /// It blocks, reports and resumes like [`rebalance`](Self::rebalance). Groups without a quorum are
+    /// [skipped](RebalanceReport::skipped).
+    ///
+    /// # Errors
+    /// Fails without a change if `host` is unknown, down or being decommissioned. See also `rebalance`.
+    pub fn repair(
+        &self,
+        host: HostId,
+        options: &RebalanceOptions,
+        progress: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
+    ) -> Result<RebalanceReport, RebalanceError> {
+        let options = RebalanceOptions { plan: Default::default(), ..options.clone() };
+        block_on(Executor::new(self.surveyor(), Goal::Repair(host), options).run(progress))
+    }
+
+    /// Asks all known hosts for their replicas, and returns the [planner](crate::planner)'s input. This wakes no
+    /// quiesced group. It blocks for 3 seconds if a host is down, and for 10 if one hangs.
+    ///
+    /// # Errors
+    /// Fails if this host is closed.
+    pub fn cluster_layout(&self) -> Result<Layout, RebalanceError> {
+        block_on(self.surveyor().layout())
+    }
+
+    fn surveyor(&self) -> Surveyor {
+        let host = self.clone();
+        let known = move || host.hosts().into_iter().map(|known| (known.host, known.zone, known.retired)).collect();
+        Surveyor::new(Arc::clone(&self.inner.shared), Arc::clone(&self.inner.placement), Box::new(known))
+    }
+
+    /// Starts answering executors. Call this before the handle is cloned.
+    pub(super) fn with_planner(mut self, file: PeerFile, zone: Option<String>) -> Result<Self, OpenError> {
+        let local = self.internal_handle();
+        let retire = move |host| match local.retire_host(host) {
+            Ok(()) | Err(DiscoveryError::GossipOff | DiscoveryError::UnknownHost(_)) => {
+                local.remove_peer(host);
+                Ok(())
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        let [_, housekeeping] = &self.inner.pools;
+        PlannerService::start(&self.inner.shared, file, Arc::new(housekeeping.clone()), zone, Box::new(retire))?;
+        Ok(self)
+    }
+}
+
+/// Runs a future on the caller's thread, so that planning and the progress callback never delay the poller.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    struct Unpark(Thread);
+
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    let (mut future, waker) = (std::pin::pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
+        }
+    }
+}
