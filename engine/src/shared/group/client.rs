@@ -212,6 +212,7 @@ impl GroupShared {
             push(&mut builder, sequence);
             let mut deadlines = Deadlines::default();
             deadlines.note(0, deadline);
+            inbox.bytes += builder.payload_bytes();
             inbox.chunks.push(Chunk {
                 builder,
                 completion,
