@@ -143,9 +143,9 @@ impl SessionTable {
             return Verdict::Window;
         }
         if responded_to > session.responded_to {
-            let kept = session.results.split_off(&(responded_to + 1));
-            let gone = std::mem::replace(&mut session.results, kept);
-            table.result_bytes -= gone.values().map(|bytes| bytes.len() as u64).sum::<u64>();
+            while let Some(gone) = session.results.first_entry().filter(|result| *result.key() <= responded_to) {
+                table.result_bytes -= gone.remove().len() as u64;
+            }
             session.responded_to = responded_to;
         }
         if series <= session.responded_to {
