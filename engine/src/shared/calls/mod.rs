@@ -6,6 +6,7 @@
 //! store, incarnation and number counts. No handler, task or waker is run or dropped while the state is locked.
 
 mod error;
+mod linger;
 mod peer;
 mod request;
 mod tasks;
@@ -16,6 +17,7 @@ pub use request::{PendingCall, Request};
 
 use crate::util::NEVER;
 use bytes::Bytes;
+use linger::Linger;
 use longboat_io::Clock;
 use longboat_raft::{HostId, StoreId, Time};
 use longboat_rsm::{AnyCompletion, Completion, Pending, RequestError, panic_text};
@@ -28,7 +30,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tasks::Task;
+use tasks::{Task, Tasks};
 
 /// A frame ends at this size, so that the transport can refuse part of a backlog and appends can interleave.
 const FRAME_BYTES: usize = 1 << 20;
@@ -78,6 +80,8 @@ struct State {
     /// When to scan for expired calls.
     expire_at: Option<Time>,
     timers: BTreeMap<(Time, u64), Arc<Completion<()>>>,
+    linger: Linger,
+    tasks: Tasks,
     ready: Vec<Arc<Task>>,
     /// Frames of replies that the transport refused, with the time at which they are dropped.
     delayed: Vec<(HostId, Bytes, Time)>,
@@ -108,10 +112,12 @@ impl Calls {
             let id = CallId { store: self.store, incarnation: self.incarnation, number: state.number };
             let kind = CallKind::Request { service: service as u8, timeout_nanos };
             state.expire_at = Some(state.expire_at.map_or(deadline, |at| at.min(deadline)));
-            state.peers.entry(to).or_default().call(CallRecord { id, kind, payload }, &caller, deadline)
+            state.peers.entry(to).or_default().call(CallRecord { id, kind, payload }, &caller, deadline)?;
+            Ok(service == Service::Client && state.linger.admits())
         };
         match self.with(queue).unwrap_or(Err(CallError::Closed)) {
-            Ok(()) => self.signal(),
+            Ok(lingers) if lingers => {}
+            Ok(_) => self.signal(),
             Err(error) => fail([caller], error),
         }
         PendingCall(pending)
@@ -126,7 +132,11 @@ impl Calls {
     /// Polls `task` on this thread, and from then on the poller whenever it is woken. It must not block. After the host
     /// has closed, it is dropped instead.
     pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
-        Task::new(Arc::clone(self), task).run();
+        let task = Task::new(Arc::clone(self), task);
+        task.run();
+        if self.with(|state| state.tasks.add(&task)).is_none() {
+            task.cancel();
+        }
     }
 
     /// Resolves after `duration` on the host's clock, or fails with [`RequestError::Stopped`] when the host closes.
@@ -229,11 +239,13 @@ impl Calls {
     pub(crate) fn round(self: &Arc<Self>, now: Time, transport: &dyn Transport) -> Time {
         self.signalled.store(true, Ordering::SeqCst);
         self.expire(now);
-        self.with(|state| std::mem::take(&mut state.ready)).into_iter().flatten().for_each(Task::run);
+        self.with(|state| std::mem::take(&mut state.ready)).into_iter().flatten().for_each(|task| task.run());
         // Whatever is queued from here on signals again.
         self.signalled.store(false, Ordering::SeqCst);
         self.resend_replies(now, transport);
+        let mut linger_at = None;
         let take = |state: &mut State| {
+            linger_at = state.linger.renew(now, state.peers.values().map(Peer::client_calls).sum());
             let unsent = state.peers.iter_mut().map(|(host, peer)| (*host, peer.take_unsent()));
             unsent.filter(|(_, records)| !records.is_empty()).collect::<Vec<_>>()
         };
@@ -250,7 +262,7 @@ impl Calls {
             }
             let timer = state.timers.first_key_value().map(|((at, _), _)| *at);
             let resend = (!state.delayed.is_empty()).then_some(state.resend_at);
-            [timer, resend, state.expire_at].into_iter().flatten().min()
+            [timer, resend, linger_at, state.expire_at].into_iter().flatten().min()
         };
         self.with(next).flatten().unwrap_or(NEVER)
     }
@@ -321,6 +333,7 @@ impl Calls {
         let Some(mut state) = self.state.lock().take() else { return };
         state.peers.values_mut().for_each(|peer| fail(peer.end_due(NEVER).0, CallError::Closed));
         state.timers.values().for_each(|timer| timer.fail(0, 1, &RequestError::Stopped));
+        state.tasks.cancel();
     }
 }
 

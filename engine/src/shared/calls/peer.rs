@@ -1,6 +1,6 @@
 //! The calls in flight between this host and one peer, and their limits.
 
-use super::CallError;
+use super::{CallError, Service};
 use crate::util::NEVER;
 use bytes::Bytes;
 use longboat_raft::Time;
@@ -20,6 +20,7 @@ struct Call {
     caller: Caller,
     deadline: Time,
     bytes: usize,
+    is_client: bool,
 }
 
 #[derive(Default)]
@@ -27,6 +28,7 @@ pub(super) struct Peer {
     /// The calls to the peer that await a reply, by number.
     calls: BTreeMap<u64, Call>,
     call_bytes: usize,
+    client_calls: usize,
     /// The peer's requests that handlers hold.
     served: usize,
     served_bytes: usize,
@@ -42,16 +44,24 @@ impl Peer {
         if self.calls.len() >= CALLS_MAX || self.call_bytes + bytes > BYTES_MAX {
             return Err(CallError::Busy);
         }
+        let is_client = matches!(request.kind, CallKind::Request { service, .. } if service == Service::Client as u8);
         self.call_bytes += bytes;
-        self.calls.insert(request.id.number, Call { caller: Arc::clone(caller), deadline, bytes });
+        self.client_calls += usize::from(is_client);
+        self.calls.insert(request.id.number, Call { caller: Arc::clone(caller), deadline, bytes, is_client });
         self.unsent.push(request);
         Ok(())
+    }
+
+    /// The calls to the client service that await a reply.
+    pub(super) fn client_calls(&self) -> usize {
+        self.client_calls
     }
 
     /// Ends a call, unless it has ended.
     pub(super) fn end(&mut self, number: u64) -> Option<Caller> {
         let call = self.calls.remove(&number)?;
         self.call_bytes -= call.bytes;
+        self.client_calls -= usize::from(call.is_client);
         Some(call.caller)
     }
 
