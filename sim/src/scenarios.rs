@@ -3,6 +3,8 @@
 //! Each is a function that panics if the property in its name does not hold. They are in the library because both the
 //! tests and `longboat-sim mutants` run them.
 
+pub mod calls;
+pub mod client;
 mod cluster;
 pub mod disk_full;
 pub mod leadership;

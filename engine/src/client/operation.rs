@@ -98,16 +98,16 @@ impl Operation {
                 return Err(Failure::new(Cause::Timeout, "the deadline passed before the request was sent"));
             }
             let timeout = self.remaining(now).min(self.attempt_timeout);
-            let target = self.path.target(now, timeout).await?;
+            // Whatever has to wait starts over, so `now` stays current.
+            let Some(target) = self.path.target(now, timeout).await? else { continue };
             if self.in_session && self.lease.is_none() {
-                self.lease = self.path.lease(target, timeout.min(self.remaining(self.path.now()))).await?;
+                self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {
                     continue;
                 }
             }
-            let remaining = self.remaining(self.path.now());
             let is_repeatable = self.in_session || self.request.action == Action::Read;
-            let timeout = if is_repeatable { remaining.min(timeout) } else { remaining };
+            let timeout = if is_repeatable { timeout } else { self.remaining(now) };
             let (epoch, session) = (self.path.route.lock().epoch(), self.lease.as_ref().map(|lease| lease.session));
             let request = Request { epoch, session, ..self.request.clone() };
             return Ok(self.path.send(target, request, timeout).await.outcomes);

@@ -24,8 +24,8 @@ pub(super) struct Route {
     sessions: Vec<Session>,
     /// The number of sessions ever added. Their IDs may repeat in another history.
     added: u64,
-    pub(super) search: Flight<HostId>,
-    pub(super) registration: Flight<()>,
+    pub(super) search: Flight,
+    pub(super) registration: Flight,
 }
 
 struct Session {
@@ -112,27 +112,22 @@ impl Route {
 }
 
 /// Work that concurrent requests share: the first starts it, and all receive its outcome.
-pub(super) struct Flight<T> {
-    completion: Option<Arc<Completion<Result<T, Failure>>>>,
+#[derive(Default)]
+pub(super) struct Flight {
+    completion: Option<Arc<Completion<Result<(), Failure>>>>,
     waiters: u32,
 }
 
-impl<T> Default for Flight<T> {
-    fn default() -> Self {
-        Self { completion: None, waiters: 0 }
-    }
-}
-
-impl<T: Clone + Send + 'static> Flight<T> {
+impl Flight {
     /// Returns the future outcome, and whether the caller must start the work.
-    pub(super) fn join(&mut self) -> (Pending<Result<T, Failure>>, bool) {
+    pub(super) fn join(&mut self) -> (Pending<Result<(), Failure>>, bool) {
         let completion = Arc::clone(self.completion.get_or_insert_with(Completion::new));
         self.waiters += 1;
         (Pending::new(completion, self.waiters - 1), self.waiters == 1)
     }
 
     /// Wakes the waiters. Take the flight out of its route first.
-    pub(super) fn finish(self, outcome: Result<T, Failure>) {
+    pub(super) fn finish(self, outcome: Result<(), Failure>) {
         if let Some(completion) = self.completion {
             completion.complete(0, std::iter::repeat_n(Ok(outcome), self.waiters as usize));
         }

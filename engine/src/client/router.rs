@@ -70,16 +70,17 @@ impl Path {
         self.host().clock.now()
     }
 
-    /// The host for the next attempt: this one if its replica is ready, else the cached one, else the result of a search.
-    pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<HostId, Failure> {
+    /// The host for the next attempt: this one if its replica is ready, else the cached one. If there is none, searches
+    /// and returns `None`.
+    pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
         let (own, local_epoch) = (self.host().config.host, self.local_epoch());
         let (outcome, is_first) = {
             let mut route = self.route.lock();
             if local_epoch.is_some_and(|epoch| epoch >= route.epoch()) && !route.avoids(own, now) {
-                return Ok(own);
+                return Ok(Some(own));
             }
             if let Some(target) = route.target() {
-                return Ok(target);
+                return Ok(Some(target));
             }
             route.search.join()
         };
@@ -91,7 +92,7 @@ impl Path {
                 flight.finish(found);
             });
         }
-        self.within(outcome, timeout, "searching for the group").await
+        self.within(outcome, timeout, "searching for the group").await.map(|()| None)
     }
 
     /// The epoch of the local replica, if it leads, or follows a leader and has caught up since it started.
@@ -145,12 +146,12 @@ impl Path {
     }
 
     /// Waits for shared work, which may outlast the request.
-    async fn within<T: Send + 'static>(
+    async fn within(
         &self,
-        mut outcome: Pending<Result<T, Failure>>,
+        mut outcome: Pending<Result<(), Failure>>,
         timeout: Duration,
         doing: &str,
-    ) -> Result<T, Failure> {
+    ) -> Result<(), Failure> {
         let mut timer = self.host().calls.sleep(timeout.min(SHARED_TIMEOUT_MAX));
         let race = poll_fn(|cx| match Pin::new(&mut outcome).poll(cx) {
             Poll::Ready(outcome) => Poll::Ready(outcome),
@@ -190,7 +191,7 @@ impl Path {
         reply
     }
 
-    async fn search(&self, timeout: Duration) -> Result<HostId, Failure> {
+    async fn search(&self, timeout: Duration) -> Result<(), Failure> {
         let mut found = self.ask_all(timeout).await;
         // Hosts answer at different moments, so one pass can miss a replica that is moving.
         if found.as_ref().is_err_and(|failure| failure.cause == Cause::UnknownGroup) {
@@ -202,7 +203,7 @@ impl Path {
             Err(failure) if failure.cause == Cause::UnknownGroup => route.forget(),
             Err(_) => {}
         }
-        found.map(|(host, _)| host)
+        found.map(drop)
     }
 
     /// Asks all known hosts for the group. Takes the first replica that has a leader and is not avoided, and otherwise

@@ -2,6 +2,7 @@
 
 mod machines;
 mod messages;
+mod splits;
 
 use crate::cluster::{Cluster, PATIENCE, members, until};
 use longboat::*;

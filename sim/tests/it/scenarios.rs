@@ -10,6 +10,15 @@ macro_rules! scenario_tests {
 }
 
 scenario_tests! {
+    calls::every_call_resolves_with_its_reply_or_a_typed_error,
+    calls::a_late_reply_does_not_answer_a_call_made_after_a_restart,
+    calls::concurrent_calls_share_frames_and_are_bounded,
+    calls::client_requests_linger_only_under_load,
+    client::a_command_whose_reply_is_lost_is_applied_once,
+    client::stale_hints_do_not_form_a_cycle,
+    client::a_remote_request_costs_one_more_round_trip,
+    client::a_replica_refuses_a_newer_epoch_and_a_session_of_another_history,
+    client::requests_stay_linearizable_under_random_faults,
     disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else,
     disk_full::a_follower_whose_disk_is_full_holds_nobody_up_and_catches_up,
     origins::a_replica_restored_from_another_export_stops_and_the_majority_continues,

@@ -1,0 +1,250 @@
+//! A client on a host without replicas, under lost replies, stale hints and random faults.
+//!
+//! The oracle checks every result: no command is applied twice, none is applied after the client has said that it will
+//! not be, and reads and writes are linearizable.
+
+use super::calls::poll;
+use super::cluster::{Cluster, LEADER, MILLI, SECOND};
+use crate::env::network::NetworkFaults;
+use crate::machines::in_memory::{Add, Ledger, Seen, Watched};
+use bytes::BytesMut;
+use longboat_engine::calls::Service;
+use longboat_engine::client::message::{Action, Cause, Failure, InSession, Reply, Request};
+use longboat_engine::client::{Client, ClientError, ClientErrorKind, Clients, PendingRequest};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Rng, SessionCall, SessionId};
+use longboat_rsm::{Codec, CodecError, Payload, RequestError};
+use smallvec::smallvec;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+const GROUP: GroupId = GroupId(1);
+const OUTSIDE: HostId = HostId(4);
+const NAME: &str = "ledger";
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+impl Codec for Seen {
+    fn encode(&self, out: &mut BytesMut) {
+        self.count.encode(out);
+    }
+
+    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
+        u64::decode(payload).map(|count| Self { count })
+    }
+}
+
+/// A cluster, and a client on [`OUTSIDE`].
+struct Scene {
+    cluster: Cluster,
+    client: Client<Ledger>,
+    serial: u64,
+}
+
+/// A request in flight, and the length of the list when it began.
+enum Open {
+    Write { group: GroupId, serial: u64, floor: u64, pending: PendingRequest<u64> },
+    Read { group: GroupId, floor: u64, pending: PendingRequest<Seen> },
+}
+
+fn serve(cluster: &Cluster, host: HostId) -> Client<Ledger> {
+    let shared = &cluster.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared;
+    let clients = Clients::start(shared, || (1..=OUTSIDE.0).map(HostId).collect());
+    clients.client::<Ledger, Watched>(NAME).expect("a valid name")
+}
+
+impl Scene {
+    /// Without `streams`, the network carries whole frames and can lose them.
+    fn start(seed: u64, groups: u64, streams: bool) -> Self {
+        let mut cluster = Cluster::start(seed, groups, |swarm| {
+            swarm.hosts = OUTSIDE.0;
+            swarm.streams = swarm.streams.filter(|_| streams);
+            swarm.network.latency_nanos = 10 * MILLI;
+        });
+        cluster.pass(SECOND);
+        let client = (1..=OUTSIDE.0).map(|host| serve(&cluster, HostId(host))).collect::<Vec<_>>().remove(3);
+        // Apart from the serial numbers of the world's own clients.
+        let mut scene = Self { cluster, client, serial: 1 << 40 };
+        // The first reply names the leader, which the second request then uses.
+        (0..2).for_each(|_| assert_eq!(scene.write(true), Ok(())));
+        scene
+    }
+
+    fn begin_write(&mut self, group: GroupId, in_session: bool, timeout: Duration) -> Open {
+        self.serial += 1;
+        let (serial, oracle) = (self.serial, &self.cluster.world.around.oracle);
+        let client = if in_session { self.client.clone() } else { self.client.without_sessions() };
+        let floor = oracle.write_begins(group, serial, None);
+        Open::Write { group, serial, floor, pending: client.propose(group, &Add { serial, padding: 0 }, timeout) }
+    }
+
+    fn begin_read(&self, group: GroupId, timeout: Duration) -> Open {
+        let floor = self.cluster.world.around.oracle.read_begins(group);
+        Open::Read { group, floor, pending: self.client.read(group, &(), timeout) }
+    }
+
+    /// Shows a finished request to the oracle.
+    fn check(&self, open: &mut Open) -> Poll<Result<(), ClientError>> {
+        let oracle = &self.cluster.world.around.oracle;
+        match open {
+            Open::Write { group, serial, floor, pending } => poll(pending).map(|outcome| {
+                if outcome.as_ref().is_err_and(|error| !error.may_have_applied) {
+                    oracle.write_refused(*group, *serial, &RequestError::Dropped);
+                }
+                outcome.map(|position| oracle.write_done(*group, *serial, position, *floor))
+            }),
+            Open::Read { group, floor, pending } => {
+                poll(pending).map_ok(|seen| oracle.read_done(*group, seen.count, *floor))
+            }
+        }
+    }
+
+    fn complete(&mut self, mut open: Open) -> Result<(), ClientError> {
+        let deadline = self.cluster.deadline();
+        loop {
+            if let Poll::Ready(outcome) = self.check(&mut open) {
+                return outcome;
+            }
+            assert!(self.cluster.world.now() < deadline, "a request outlived its deadline");
+            self.cluster.pass(MILLI);
+        }
+    }
+
+    fn write(&mut self, in_session: bool) -> Result<(), ClientError> {
+        let open = self.begin_write(GROUP, in_session, TIMEOUT);
+        self.complete(open)
+    }
+
+    fn length(&mut self) -> u64 {
+        self.cluster.block_on(self.client.read(GROUP, &(), TIMEOUT)).expect("the group is available").count
+    }
+
+    fn finish(self, measurements: &[(&str, u64, u64)]) {
+        drop(self.client);
+        self.cluster.pass_and_finish(measurements);
+    }
+}
+
+impl Cluster {
+    /// Lets late attempts reach the log before the run ends.
+    fn pass_and_finish(mut self, measurements: &[(&str, u64, u64)]) {
+        self.pass(5 * SECOND);
+        self.finish(measurements);
+    }
+}
+
+/// In a session, another host returns the cached output. Without one, the outcome is reported as unknown.
+pub fn a_command_whose_reply_is_lost_is_applied_once() {
+    for (in_session, streams) in [(true, false), (false, false), (true, true), (false, true)] {
+        let mut scene = Scene::start(1, 1, streams);
+        let before = scene.length();
+        scene.cluster.world.around.network.set_cut(LEADER, OUTSIDE, true);
+        let begun = scene.cluster.world.now();
+        let outcome = scene.write(in_session).map_err(|error| (error.kind, error.may_have_applied));
+        assert!(scene.cluster.world.now().nanos_since(begun) >= SECOND, "the first reply was not lost");
+        let is_unknown = matches!(outcome, Err((ClientErrorKind::Timeout | ClientErrorKind::Interrupted, true)));
+        assert!(if in_session { outcome.is_ok() } else { is_unknown }, "{outcome:?}");
+        assert_eq!(scene.length(), before + 1);
+        scene.finish(&[]);
+    }
+}
+
+/// The followers name the leader's host, which denies having a replica and names a follower.
+pub fn stale_hints_do_not_form_a_cycle() {
+    let mut scene = Scene::start(1, 1, true);
+    let asked = Arc::new(AtomicU64::new(0));
+    let count = Arc::clone(&asked);
+    scene.cluster.calls(LEADER).serve(Service::Client, move |request| {
+        count.fetch_add(1, Ordering::Relaxed);
+        let failure = Failure { cause: Cause::NoReplica, may_have_applied: false, detail: String::new() };
+        request
+            .reply(Reply { history: History(1), leader: Some(HostId(2)), outcomes: smallvec![Err(failure)] }.encode());
+    });
+    (0..40).for_each(|n| assert_eq!(scene.write(n % 2 == 0), Ok(())));
+    let asked = asked.load(Ordering::Relaxed);
+    assert!(asked > 0, "the stale route was not used");
+    scene.finish(&[("requests to the stale host", asked, 2)]);
+}
+
+/// With a cached route, a write or read takes the group's own round trip and one to its leader.
+pub fn a_remote_request_costs_one_more_round_trip() {
+    let mut scene = Scene::start(1, 1, true);
+    let local = scene.cluster.write(&[GROUP], 0);
+    let begun = scene.cluster.world.now();
+    assert_eq!(scene.write(true), Ok(()));
+    let written = scene.cluster.world.now();
+    scene.length();
+    let (write, read) = (written.nanos_since(begun) / MILLI, scene.cluster.world.now().nanos_since(written) / MILLI);
+    // A round trip takes 20 ms. The rest of the limit is for the disks' jitter.
+    scene.finish(&[("write in ms", write, local + 29), ("read in ms", read, 45)]);
+}
+
+/// A replica that an import has left behind serves no client that knows better, and a session ID counts only in the
+/// history that issued it.
+pub fn a_replica_refuses_a_newer_epoch_and_a_session_of_another_history() {
+    let mut scene = Scene::start(1, 1, true);
+    let (before, history) = (scene.length(), scene.cluster.replica(LEADER, GROUP).history());
+    let mut send = |action, epoch, session, items| {
+        let request = Request { action, group: GROUP, epoch: GroupEpoch(epoch), session, items }.encode(NAME);
+        let pending = scene.cluster.calls(OUTSIDE).call(LEADER, Service::Client, request, TIMEOUT);
+        let reply = scene.cluster.block_on(pending).expect("the host replies");
+        Reply::decode(&reply).expect("a valid reply").outcomes.remove(0).map_err(|failure| failure.cause)
+    };
+    let id = send(Action::Register, 1, None, smallvec![]).expect("a session");
+    let session = SessionId(u64::decode(Payload::borrowed(&id)).expect("an ID"));
+    let (call, command) =
+        (SessionCall::Propose { session, series: 1, responded_to: 0 }, || smallvec![vec![9; 8].into()]);
+    assert_eq!(send(Action::Propose, 2, None, command()), Err(Cause::Unavailable));
+    for history in [History(history.0 + 1), History(history.0 ^ (1 << 40))] {
+        assert_eq!(send(Action::Propose, 1, Some(InSession { call, history }), command()), Err(Cause::SessionExpired));
+    }
+    assert_eq!(scene.length(), before);
+    scene.finish(&[]);
+}
+
+/// Hosts crash, links fail in one direction and frames are lost or reordered, under concurrent requests of every kind.
+pub fn requests_stay_linearizable_under_random_faults() {
+    for seed in 1..=12 {
+        let (mut scene, mut rng) = (Scene::start(seed, 2, seed % 2 == 0), Rng::new(seed));
+        let network = Arc::clone(&scene.cluster.world.around.network);
+        let calm = scene.cluster.world.around.swarm.network;
+        network.set_faults(NetworkFaults { drop_permille: 20, jitter_nanos: 20 * MILLI, reorder: true, ..calm });
+        let (mut open, mut succeeded) = (Vec::new(), 0);
+        for step in 0..400 {
+            if step % 25 == 0 {
+                inject_fault(&mut scene.cluster, &mut rng);
+            }
+            let (group, timeout) = (GroupId(rng.between(1, 2)), Duration::from_millis(rng.magnitude(50, 10_000)));
+            open.push(match rng.below(3) {
+                0 => scene.begin_read(group, timeout),
+                kind => scene.begin_write(group, kind == 1, timeout),
+            });
+            scene.cluster.pass(rng.below(100) * MILLI);
+            open.retain_mut(|open| scene.check(open).map_ok(|()| succeeded += 1).is_pending());
+        }
+        network.mend();
+        network.set_faults(calm);
+        open.into_iter().for_each(|open| succeeded += u32::from(scene.complete(open).is_ok()));
+        assert!(succeeded >= 100, "seed {seed}: only {succeeded} requests succeeded");
+        assert_eq!(scene.write(true), Ok(()), "seed {seed}");
+        drop(network);
+        scene.finish(&[]);
+    }
+}
+
+fn inject_fault(cluster: &mut Cluster, rng: &mut Rng) {
+    let (host, network) = (HostId(rng.between(1, 3)), Arc::clone(&cluster.world.around.network));
+    network.mend();
+    match rng.below(5) {
+        0 => network.set_cut(host, OUTSIDE, true),
+        1 => network.set_cut(OUTSIDE, host, true),
+        2 => network.reset(host, OUTSIDE),
+        3 => (1..=3).map(HostId).filter(|other| *other != host).for_each(|other| network.set_cut(host, other, true)),
+        _ => {
+            cluster.stop(host);
+            cluster.pass(rng.below(2000) * MILLI);
+            cluster.restart(host);
+            serve(cluster, host);
+        }
+    }
+}
