@@ -28,6 +28,8 @@ mod pages {
     struct ChangeStreams;
     #[doc = include_str!("snapshots.md")]
     struct Snapshots;
+    #[doc = include_str!("placement.md")]
+    struct Placement;
     #[doc = include_str!("restarts.md")]
     struct Restarts;
     #[doc = include_str!("backup.md")]

@@ -11,6 +11,7 @@ pub mod leadership;
 pub mod links;
 pub mod mistakes;
 pub mod origins;
+pub mod placement;
 pub mod quiesce;
 pub mod replay;
 pub mod resources;

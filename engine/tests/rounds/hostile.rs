@@ -361,6 +361,14 @@ pub fn peers(data: &[u8]) {
     assert_eq!(kept.standing(HostId(3)).map(|standing| standing.store), Some(StoreId(77)));
 }
 
+/// The catalog of managed replicas is refused as invalid, or read.
+pub fn placement(data: &[u8]) {
+    let disk = with_file("placement", b"LBPLACE1", data);
+    if let Err(error) = longboat_engine::Catalog::open(PeerFile::new(disk.process(), DIR)) {
+        assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
+    }
+}
+
 /// The list of openings is refused, or goes on: numbers grow, and what was so far is known.
 pub fn openings(data: &[u8]) {
     let disk = with_file("openings", b"LBOPENS1", data);
@@ -396,7 +404,9 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize
         };
-        for (name, target) in [("host", host as fn(&[u8])), ("peers", peers), ("openings", openings)] {
+        for (name, target) in
+            [("host", host as fn(&[u8])), ("peers", peers), ("openings", openings), ("placement", placement)]
+        {
             let kept = std::fs::read_dir(corpus.join(name)).expect("kept inputs");
             let mut files: Vec<_> = kept.map(|f| f.expect("one").path()).collect();
             files.sort();

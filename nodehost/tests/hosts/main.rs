@@ -24,6 +24,7 @@ mod leaders;
 mod lifecycle;
 mod machine;
 mod machine_stops;
+mod managed;
 mod members;
 mod membership_reads;
 mod metrics;

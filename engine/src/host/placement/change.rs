@@ -136,6 +136,12 @@ impl Changer {
                 Ok(None) => continue,
                 Err(error) => error,
             };
+            // The target was inspected after the membership was read, and may reflect a later change.
+            if matches!(error, PlacementError::HostOccupied { .. } | PlacementError::Failed { .. })
+                && self.op.find_leader(self.group).await?.1.leader.membership != view.leader.membership
+            {
+                continue;
+            }
             if let Err(error) = self.op.retry(error).await {
                 return Err(self.roll_back(error).await);
             }
@@ -174,7 +180,13 @@ impl Changer {
             }
             Step::Invite(new) => {
                 (self.new, self.op.has_begun) = (Some((new, target.store)), true);
-                self.op.ask::<()>(to, &Ask::Invite(Box::new(Invitation::of(group, new)))).await?;
+                match self.op.ask::<()>(to, &Ask::Invite(Box::new(Invitation::of(group, new)))).await {
+                    // The next inspection shows this, and the step after it removes the member.
+                    Err(PlacementError::StoreChanged(_) | PlacementError::Tombstone { .. }) => {
+                        return Err(PlacementError::Busy(to));
+                    }
+                    invited => invited?,
+                }
             }
             Step::Await(new) => {
                 (self.new, self.op.has_begun) = (Some((new, target.store)), true);
@@ -279,7 +291,11 @@ impl Changer {
 
     async fn propose(&mut self, leader: HostId, group: &HostedReplica, change: ConfigChange) -> Result<()> {
         let change = ConfigChange { after: Some(group.membership.change_id), ..change }.encode();
-        self.op.ask::<()>(leader, &Ask::Change { group: self.group, history: group.history().0, change }).await?;
+        match self.op.ask::<()>(leader, &Ask::Change { group: self.group, history: group.history().0, change }).await {
+            // The change may take effect, so the request must find out from the next leader.
+            Err(PlacementError::Unreachable(_)) => return Err(PlacementError::NoLeader(self.group)),
+            proposed => proposed?,
+        }
         (self.after, self.op.has_begun) = (None, true);
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Deletes this host's managed replicas once they are removed or their group is deleted.
 //!
 //! A replica normally learns of its removal from a member. It cannot if it was invited after its removal, or if all
-//! members that it knows moved away while its host was down. So a started replica is watched until it is a member with
-//! a leader, and its host searches the cluster for its group meanwhile.
+//! members that it knows moved away while its host was down or partitioned. So a replica is watched from its start, or
+//! from a message to a former member, until it is a member with a leader, and its host searches the cluster for its group meanwhile.
 //!
 //! Invariant: the intent is durable before the tombstone, and the tombstone before the storage is deleted.
 
@@ -134,10 +134,11 @@ impl Placement {
         self.on_pool(move |this, _| this.host.delete_leftover_storage(group).map_err(|e| this.failed(e))).await
     }
 
-    /// Watches a replica that has just started.
+    /// Watches a replica that has just started, or that writes to a former member.
     pub(super) fn watch(self: &Arc<Self>, group: GroupId) {
         let mut unsettled = self.unsettled.lock();
-        unsettled.groups.insert(group, (self.host.clock.now().plus_nanos(nanos(WATCH_INTERVAL)), WATCH_INTERVAL));
+        let first = (self.host.clock.now().plus_nanos(nanos(WATCH_INTERVAL)), WATCH_INTERVAL);
+        unsettled.groups.entry(group).or_insert(first);
         if std::mem::replace(&mut unsettled.is_watching, true) {
             return;
         }
@@ -178,8 +179,9 @@ impl Placement {
                 let is_removed = view.removals_confirmed && view.leader.membership.removed.contains(&own.replica);
                 is_removed && own.may_share(view.leader.history())
             }
-            // A blank replica may belong to a later import of a deleted group, which then has other replicas.
-            Search::NotFound { deleted, .. } => deleted == Some(own.history()),
+            Search::NotFound { deleted, .. } => {
+                deleted.is_some_and(|history| own.is_blank() || history == own.history())
+            }
         };
         if is_abandoned {
             self.delete_removed(group, own.replica);

@@ -18,14 +18,14 @@ impl Placement {
         self.run(timeout, move |op| async move {
             let deleted = loop {
                 let survey = op.survey(group, None, &[]).await;
-                match plan(group, &survey) {
-                    Ok(deleted) => break deleted,
-                    Err(PlacementError::UnknownGroup(_))
-                        if survey.values().any(Result::is_err) && op.awaits_connections() =>
-                    {
-                        op.pause("a host is unreachable").await?;
-                    }
-                    Err(error) => return Err(error),
+                // A host that has not answered may have the group.
+                let may_answer = |error: &&PlacementError| match error {
+                    PlacementError::Unreachable(_) => op.awaits_connections(),
+                    error => matches!(error, PlacementError::Busy(_) | PlacementError::Closed),
+                };
+                match (plan(group, &survey), survey.values().filter_map(|a| a.as_ref().err()).find(may_answer)) {
+                    (Err(PlacementError::UnknownGroup(_)), Some(error)) => op.pause(error).await?,
+                    (planned, _) => break planned?,
                 }
             };
             delete_everywhere(&op, group, deleted).await

@@ -115,7 +115,7 @@ impl Placement {
         });
     }
 
-    /// Starts the member that the sender's membership places here, or tells the sender that the group was deleted.
+    /// Starts the member that the sender's membership places here, or tells the sender that it is out of date.
     async fn ask_sender(self: &Arc<Self>, from: HostId, group: GroupId) -> Result<()> {
         let op = self.operation(STRAY_TIMEOUT);
         let inspection: Inspection = op.ask(from, &Ask::Inspect { group, machine: None }).await?;
@@ -126,7 +126,12 @@ impl Placement {
             return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
         }
         let here = Member { host: self.id(), store: self.host.openings.store() };
-        let member = sender.membership.hosts.iter().rev().find(|(_, member)| **member == here).map(|(id, _)| *id);
+        let tombstones = self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default();
+        let newest = sender.membership.hosts.iter().rev().find(|(_, member)| member.host == here.host);
+        if newest.is_some_and(|(id, _)| tombstones.contains(id)) {
+            return op.ask(from, &Ask::Watch { group }).await;
+        }
+        let member = newest.filter(|(_, member)| **member == here).map(|(id, _)| *id);
         let Some(replica) = member else { return Ok(()) };
         self.accept(Invitation::of(&sender, replica), self.host.clock.now()).await
     }
@@ -136,10 +141,12 @@ impl Placement {
         let mut failures = Vec::new();
         if let Some((starter, catalog)) = self.starter.upgrade().zip(self.host.factories.catalog()) {
             for group in catalog.groups() {
+                let Some(_claim) = self.try_claim(group) else { continue };
                 let deleted = self.host.delete_leftover_storage(group);
                 failures.extend(deleted.err().map(|reason| (group, StartError::Machine { group, reason })));
             }
             for stored in starter.stored() {
+                let Some(_claim) = self.try_claim(stored.group) else { continue };
                 let (group, replica, factories) = (stored.group, stored.replica, &self.host.factories);
                 // A replica that was started by hand and is still blank may or may not be a witness.
                 let adopted = || {

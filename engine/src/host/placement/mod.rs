@@ -128,14 +128,21 @@ impl Placement {
         slept.ok().filter(|()| self.is_serving()).ok_or(PlacementError::Closed)
     }
 
+    fn try_claim(self: &Arc<Self>, group: GroupId) -> Option<Claim> {
+        let is_free = self.claimed.lock().insert(group);
+        is_free.then(|| Claim(Arc::clone(self), group))
+    }
+
     async fn claim(self: &Arc<Self>, group: GroupId, deadline: Time) -> Result<Claim> {
-        while !self.claimed.lock().insert(group) {
+        loop {
+            if let Some(claim) = self.try_claim(group) {
+                return Ok(claim);
+            }
             if self.host.clock.now() >= deadline {
                 return Err(PlacementError::Busy(self.id()));
             }
             self.sleep(LOCAL_POLL).await?;
         }
-        Ok(Claim(Arc::clone(self), group))
     }
 
     /// Runs `work` on the pool, while the host holds its data directory.

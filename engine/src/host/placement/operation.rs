@@ -240,14 +240,14 @@ impl Operation {
         }
         let ask = |host| (host, Box::pin(self.ask::<Role>(host, &request)));
         let mut calls: Vec<_> = self.placement.hosts().into_iter().map(ask).collect();
-        let (mut has_member, mut deleted, mut failure) = (false, None, None);
+        let (mut epoch, mut deleted, mut failure) = (None, None, None);
         let found = std::future::poll_fn(|cx| {
             let mut found = None;
             calls.retain_mut(|(host, call)| {
                 match call.as_mut().poll(cx) {
                     Poll::Pending => return true,
                     Poll::Ready(Ok(Role::Leader(view))) => found = Some((*host, view)),
-                    Poll::Ready(Ok(Role::Member)) => has_member = true,
+                    Poll::Ready(Ok(Role::Member(of))) => epoch = epoch.max(Some(of)),
                     Poll::Ready(Ok(Role::Deleted(history))) => deleted = Some(History(history)),
                     Poll::Ready(Ok(Role::Absent)) => {}
                     Poll::Ready(Err(error)) => failure = Some(error),
@@ -257,6 +257,8 @@ impl Operation {
             if found.is_some() || calls.is_empty() { Poll::Ready(found) } else { Poll::Pending }
         });
         let found = found.await;
+        // An import may bring a deleted group back in a later epoch.
+        let (has_member, deleted) = (epoch.is_some(), deleted.filter(|history| Some(history.epoch()) >= epoch));
         self.leader = found.as_ref().map(|(host, _)| *host);
         found.map_or(Search::NotFound { has_member, deleted, failure }, |(host, view)| Search::Found(host, view))
     }

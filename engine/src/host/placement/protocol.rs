@@ -6,7 +6,7 @@ use super::{PlacementError, Result};
 use crate::shared::host::catalog::DeletedGroup;
 use crate::shared::host::hosted::HostedReplica;
 use bytes::Bytes;
-use longboat_raft::{GroupId, Membership, ReplicaId, StoreId};
+use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, StoreId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -30,6 +30,8 @@ pub(super) enum Ask {
     Discard { group: GroupId, history: u64, replica: ReplicaId },
     /// Deletes a group. With `exact`, only if the host has a replica with this very history. `()`.
     Delete { group: GroupId, deleted: DeletedGroup, exact: bool },
+    /// Has the host check whether its replica was removed. `()`.
+    Watch { group: GroupId },
 }
 
 /// Tells a host to start a member of a group.
@@ -69,8 +71,8 @@ pub(super) struct Inspection {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Role {
     Leader(Box<View>),
-    /// It has a replica that is not a leader with a quorum.
-    Member,
+    /// It has a replica in this epoch, which is not a leader with a quorum.
+    Member(GroupEpoch),
     /// It has deleted the group with this history.
     Deleted(u64),
     Absent,

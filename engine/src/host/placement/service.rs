@@ -38,6 +38,10 @@ impl Placement {
             Ask::Discard { group, history, replica } => {
                 ok(self.discard_after_notice(group, History(history), replica, deadline).await?)
             }
+            Ask::Watch { group } => {
+                self.watch(group);
+                ok(())
+            }
             Ask::Delete { group, deleted, exact } => self.delete_here(group, deleted, exact, deadline).await.map(ok)?,
         })
     }
@@ -57,10 +61,10 @@ impl Placement {
         if let Some(view) = self.view(group, deadline).await {
             return Role::Leader(Box::new(view));
         }
-        match self.host.factories.deleted(group) {
-            Some(deleted) => Role::Deleted(deleted.history),
-            None if self.host.hosted_replica(group).is_some() => Role::Member,
-            None => Role::Absent,
+        match (self.host.hosted_replica(group), self.host.factories.deleted(group)) {
+            (Some(hosted), _) => Role::Member(hosted.epoch),
+            (None, Some(deleted)) => Role::Deleted(deleted.history),
+            (None, None) => Role::Absent,
         }
     }
 

@@ -1,0 +1,17 @@
+//! An arbitrary `placement` file with a valid checksum: it is rejected, or read.
+#![no_main]
+#![allow(dead_code, unreachable_pub)]
+
+#[path = "../../../engine/tests/rounds/alone.rs"]
+mod alone;
+#[path = "../../../raft/tests/scenarios/anything.rs"]
+mod anything;
+#[path = "../../../engine/tests/rounds/hostile.rs"]
+mod hostile;
+#[path = "../../../engine/tests/rounds/wire.rs"]
+mod wire;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(
+    longboat_fuzz::HOST_BYTES_MAX,
+    || hostile::placement(data)
+));
