@@ -178,7 +178,6 @@ impl Seeder {
     fn replay(&mut self) -> Next {
         let accepted = match self.local_child() {
             LocalChild::Seeded { .. } => Some(true),
-            LocalChild::Gone if self.task.is_alone() => Some(true),
             LocalChild::Absent if self.names_this_store() => Some(false),
             _ => None,
         };
@@ -284,7 +283,12 @@ impl Seeder {
             (Err(error), _) => Err(error),
         };
         match started {
-            Ok(_) => Ok(self.sync()),
+            Ok(_) => {
+                if let Some(placement) = starter.host.placement_events.get() {
+                    placement.child_started(child);
+                }
+                Ok(self.sync())
+            }
             // The group was deleted.
             Err(StartError::Removed { .. }) => self.drop_part(),
             // Another start or a removal came first.

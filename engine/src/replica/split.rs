@@ -13,11 +13,11 @@ use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::shared::{ApplyItem, Command, GroupShared, Reply, SnapshotRequest, SplitOutcome, SplitTask, typed};
 use crate::util::NEVER;
-use longboat_raft::{ChangeError, ControlKind, GroupId, History, Index, LogPos, Role, Run, Term, Time};
+use longboat_raft::{ChangeError, ControlKind, GroupId, History, HostId, Index, LogPos, Role, Run, Term, Time};
 use longboat_rsm::split::{SplitBegin, SplitEntry};
 use longboat_rsm::{RequestError, SplitDone, SplitError, Stage};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The first interval between two looks at the child. It grows by a quarter each time, up to the heartbeat interval.
 const FIRST_POLL_NANOS: u64 = 1_000_000;
@@ -28,8 +28,10 @@ pub(crate) struct OpenSplit {
     pos: LogPos,
     child: GroupId,
     child_history: History,
-    /// This replica is the only member with state.
-    is_alone: bool,
+    /// The hosts of the child's first voters.
+    voters: Vec<HostId>,
+    /// Whether a majority of them has removed the child. Shared with the task that asks them, while there is one.
+    is_removed: Arc<AtomicBool>,
     /// The child's local replica, once seen.
     child_replica: Option<Arc<GroupShared>>,
     outcome: Option<SplitOutcome>,
@@ -77,10 +79,20 @@ impl OpenSplit {
         };
         seen.is_some_and(has_moved_on)
             || host.registry.stored(self.child).is_some_and(|stored| match stored.removed {
-                // A tombstone has no origin, and may belong to an unrelated group.
-                true => seen.is_some() || self.is_alone,
+                true => seen.is_some(),
                 false => stored.bootstrap.history() == self.child_history && stored.hard_state.commit > self.pos.index,
             })
+    }
+
+    /// Whether the child was removed before this replica saw it. A tombstone has no origin and may belong to an
+    /// unrelated group, so the other hosts are asked for theirs.
+    fn child_was_removed(&self, parent: &GroupShared) -> bool {
+        let (host, is_asking) = (&parent.host, Arc::strong_count(&self.is_removed) > 1);
+        if !is_asking && !self.is_removed.load(Ordering::Acquire) && host.has_tombstone(self.child) {
+            let (answer, is_removed) = (host.is_child_removed(self.child, &self.voters), Arc::clone(&self.is_removed));
+            host.calls.spawn(async move { is_removed.store(answer.await, Ordering::Release) });
+        }
+        self.is_removed.load(Ordering::Acquire)
     }
 
     /// Answers the requester of a split that has ended, or stops a replica that decided otherwise than its group.
@@ -162,11 +174,13 @@ impl Replica {
         let claimed = self.tracker.get_mut().and_then(|tracker| tracker.claim(run, origin));
         let reply = claimed.map(|(waiter, deadlines)| Reply::to(typed(&waiter.results), deadlines.earliest()));
         let task = SplitTask::new(Arc::clone(&self.shared), LogPos::new(run.term(), run.first()), begin);
+        let members = &task.begin.members;
         self.cold.splits.push(OpenSplit {
             pos: task.pos,
             child: task.begin.child,
             child_history: task.child_history(),
-            is_alone: task.is_alone(),
+            voters: members.voters.iter().filter_map(|voter| members.host_of(*voter)).collect(),
+            is_removed: Arc::default(),
             child_replica: None,
             outcome: None,
             phase: Phase::Unsettled,
@@ -256,9 +270,12 @@ impl Replica {
     fn poll_split(&mut self, now: Time, split: &mut OpenSplit) -> bool {
         split.poll_at = now.plus_nanos(split.poll_nanos);
         split.poll_nanos = (split.poll_nanos / 4 * 5).min(self.heartbeat_nanos().max(FIRST_POLL_NANOS));
-        let Some(accepted) = split.outcome.as_ref().and_then(SplitOutcome::accepted) else { return false };
+        // An outcome that is unknown settles only through the child, which proves that the split was accepted.
+        let accepted = !matches!(split.outcome, Some(SplitOutcome::Refused(_) | SplitOutcome::Stored(Some(false))));
         let leads = self.core.role() == Role::Leader;
-        if split.phase == Phase::Unsettled && (!accepted || split.child_has_quorum(&self.shared)) {
+        if split.phase == Phase::Unsettled
+            && (!accepted || split.child_has_quorum(&self.shared) || split.child_was_removed(&self.shared))
+        {
             split.phase = Phase::Settled { forward_at: self.retry_after(now), proposed: Term::ZERO };
         }
         let Phase::Settled { forward_at, proposed } = split.phase else {

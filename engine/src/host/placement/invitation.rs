@@ -174,8 +174,11 @@ impl Placement {
             return Ok(());
         }
         let built = self.host.factories.build(group, managed)?;
-        starter.start(vec![StartSpec::of(Start::Restart, built)])?;
-        self.watch(group);
+        match starter.start(vec![StartSpec::of(Start::Restart, built)]) {
+            // A parent that was resumed earlier has started its child.
+            Ok(_) | Err(StartError::AlreadyStarted(_)) => self.watch(group),
+            Err(error) => return Err(error),
+        }
         Ok(())
     }
 }

@@ -166,6 +166,10 @@ impl PlacementEvents for Placement {
         }
     }
 
+    fn child_started(self: Arc<Self>, group: GroupId) {
+        self.watch(group);
+    }
+
     fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId) {
         self.delete_removed(group, replica);
     }

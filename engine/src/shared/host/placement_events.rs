@@ -9,6 +9,9 @@ pub(crate) trait PlacementEvents: Send + Sync {
     /// A message has arrived for a group that does not run here.
     fn stray_message(self: Arc<Self>, from: HostId, group: GroupId);
 
+    /// A split has started its child, which may have been removed meanwhile.
+    fn child_started(self: Arc<Self>, group: GroupId);
+
     /// A replica has stopped because it received its removal notice.
     fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId);
 

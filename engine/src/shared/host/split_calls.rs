@@ -71,6 +71,10 @@ pub(crate) enum Call {
         parent: GroupId,
     },
     Split(SplitRequest),
+    /// Succeeds if the host has a tombstone of the group.
+    Removed {
+        child: GroupId,
+    },
 }
 
 /// The index of a split, or zero for other calls.
@@ -129,6 +133,25 @@ impl HostShared {
         }
     }
 
+    /// Whether the group's replica was removed from this host.
+    pub(crate) fn has_tombstone(&self, group: GroupId) -> bool {
+        self.registry.stored(group).is_some_and(|stored| stored.removed) || self.factories.is_deleted(group)
+    }
+
+    /// Resolves to whether a majority of the hosts of a child's first `voters` have its tombstone. A majority had none
+    /// before the split, so at least one is the child's own.
+    pub(crate) fn is_child_removed(&self, child: GroupId, voters: &[HostId]) -> impl Future<Output = bool> + use<> {
+        let calls: Vec<_> =
+            voters.iter().map(|to| self.call_split(*to, &Call::Removed { child }, SEARCH_TIMEOUT)).collect();
+        async move {
+            let (count, mut removed) = (calls.len(), 0);
+            for call in calls {
+                removed += usize::from(matches!(call.await, Ok(Ok(_))));
+            }
+            2 * removed > count
+        }
+    }
+
     fn splittable(&self, parent: GroupId) -> Option<Arc<GroupShared>> {
         let is_member = |shared: &GroupShared| shared.membership.lock().contains(shared.replica);
         self.group(parent).filter(|shared| !shared.witness && !shared.is_stopping() && is_member(shared))
@@ -176,6 +199,7 @@ impl HostShared {
                 Ok(())
             }
             Call::Find { parent } => self.splittable(parent).map(drop).ok_or(RequestError::NotHere(parent)),
+            Call::Removed { child } => self.has_tombstone(child).then_some(()).ok_or(RequestError::NotHere(child)),
             Call::Split(SplitRequest { parent, child, machine_type, argument }) => {
                 // Leaves time for the answer to arrive.
                 let timeout = request.remaining() / 10 * 9;
@@ -254,6 +278,7 @@ impl Call {
             },
             Self::Release { parent, child } => Fields::new(2, parent.0, child.0, ""),
             Self::Find { parent } => Fields::new(3, parent.0, 0, ""),
+            Self::Removed { child } => Fields::new(5, 0, child.0, ""),
             Self::Split(SplitRequest { parent, child, machine_type, argument }) => {
                 Fields { rest: argument, ..Fields::new(4, parent.0, child.0, machine_type) }
             }
@@ -272,6 +297,7 @@ impl Call {
             2 => Some(Self::Release { parent, child }),
             3 => Some(Self::Find { parent }),
             4 => SplitRequest::new(parent, child, text, rest).ok().map(Self::Split),
+            5 => Some(Self::Removed { child }),
             _ => None,
         }
     }
@@ -337,7 +363,7 @@ mod tests {
         let (parent, child) = (GroupId(1), GroupId(2));
         let check = |machine_type| Call::Check { parent, child, machine_type, lease: Duration::from_secs(3) };
         let split = Call::Split(SplitRequest::new(parent, child, "kv", b"m").expect("valid"));
-        let others = [Call::Release { parent, child }, Call::Find { parent }, split];
+        let others = [Call::Release { parent, child }, Call::Find { parent }, Call::Removed { child }, split];
         for call in [check(None), check(Some("kv".to_owned()))].into_iter().chain(others) {
             let bytes = call.encode();
             assert_eq!(Call::decode(&bytes), Some(call));

@@ -121,12 +121,6 @@ impl SplitTask {
         let origin = stable_hash([self.parent.group.0, self.parent.epoch().0, self.pos.term.0, self.pos.index.0]);
         History::new(FIRST_EPOCH, Fingerprint::of(&self.begin.members, Some(origin)))
     }
-
-    /// Whether the parent replica is the only member with state.
-    pub(crate) fn is_alone(&self) -> bool {
-        let members = &self.begin.members;
-        members.replicas().all(|id| id == self.parent.replica || members.is_witness(id))
-    }
 }
 
 impl Drop for SplitTask {
@@ -147,15 +141,4 @@ pub enum SplitOutcome {
     Refused(SplitRefusal),
     /// Its storage was already past the split. Says whether the split was accepted, if the host's replicas show that.
     Stored(Option<bool>),
-}
-
-impl SplitOutcome {
-    /// Whether the split was accepted, if known.
-    pub(crate) fn accepted(&self) -> Option<bool> {
-        match self {
-            Self::Accepted => Some(true),
-            Self::Refused(_) => Some(false),
-            Self::Stored(accepted) => *accepted,
-        }
-    }
 }
