@@ -19,6 +19,7 @@ use longboat_bench::scenarios::replace::ReplaceReport;
 use longboat_bench::scenarios::restart::RestartReport;
 use longboat_bench::scenarios::rolling_restart::{self, RollingRestartReport};
 use longboat_bench::scenarios::snapshot::SnapshotReport;
+use longboat_bench::scenarios::split::{self, SplitReport};
 use longboat_bench::scenarios::transfer::TransferReport;
 use longboat_bench::scenarios::{
     all, contrast, create, idle, interference, journal, kill, links, replace, restart, snapshot, throughput, transfer,
@@ -88,6 +89,8 @@ enum Command {
     All(all::Options),
     /// Give one group batches of slow commands and measure the pauses of the others.
     BusyNeighbour(busy_neighbour::Options),
+    /// Split groups under load and measure the pause of their writes.
+    Split(split::Options),
     /// Put half of the load on one group and measure the latency of the others.
     Skewed(contrast::Options),
     /// Put one host behind a slow link and measure the effect on throughput.
@@ -281,6 +284,10 @@ fn run(command: Command) -> Result<(), BoxError> {
         Command::BusyNeighbour(options) => in_dir(options.dir.clone(), |dir| {
             let report = busy_neighbour::run(&options, dir.to_path_buf())?;
             print(options.json, &report, BusyNeighbourReport::table)
+        }),
+        Command::Split(options) => in_dir(options.dir.clone(), |dir| {
+            let report = split::run(&options, dir.to_path_buf())?;
+            print(options.json, &report, SplitReport::table)
         }),
         Command::Skewed(options) => contrast_in_dir(Scenario::Skewed, &options),
         Command::SlowFollower(options) => contrast_in_dir(Scenario::SlowFollower, &options),

@@ -15,5 +15,6 @@ pub mod replace;
 pub mod restart;
 pub mod rolling_restart;
 pub mod snapshot;
+pub mod split;
 pub mod throughput;
 pub mod transfer;

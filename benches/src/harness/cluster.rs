@@ -57,6 +57,8 @@ pub struct ClusterConfig {
     pub tls_dir: Option<PathBuf>,
     /// Turns off the recording of request metrics.
     pub no_request_metrics: bool,
+    /// Makes the state machine factory of each host.
+    pub factory: Option<fn() -> longboat::Factory>,
 }
 
 /// A running cluster.
@@ -292,6 +294,9 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
     let mut options = longboat::HostOptions::default();
     options.metrics.record_requests = !config.no_request_metrics;
     builder = builder.options(options);
+    if let Some(factory) = config.factory {
+        builder = builder.factory(factory());
+    }
     if let Some(certificates) = &config.tls_dir {
         builder = builder.tls(longboat::TlsOptions::in_dir(certificates, HostId(id)));
     }
