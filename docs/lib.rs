@@ -38,6 +38,8 @@ mod pages {
     struct Security;
     #[doc = include_str!("troubleshooting.md")]
     struct Troubleshooting;
+    #[doc = include_str!("splits.md")]
+    struct Splits;
     #[doc = include_str!("state-machines.md")]
     struct StateMachines;
     #[doc = include_str!("own-storage.md")]

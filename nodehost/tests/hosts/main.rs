@@ -45,6 +45,7 @@ mod rot;
 mod serde_types;
 mod sessions;
 mod snapshots;
+mod splits;
 mod stalls;
 mod status;
 mod stopping;
