@@ -1,25 +1,38 @@
-//! A host of the key-value server: one `NodeHost`, with a replica of every group.
+//! A host of the key-value server: one `NodeHost`, with replicas of any of the groups, that serves all keys.
 
 mod admin;
-mod group_count;
+mod changes;
+mod cluster;
+mod layout;
+mod machines;
+mod reshard;
+mod watcher;
 
-use crate::kv::{Answer, Command, Kv, Output, Query};
-use crate::server::Shards;
+use crate::kv::{Answer, Command, Output, Query};
 use crate::server::admin::{Admin, Answering};
-use crate::slots::SLOTS;
+use crate::server::{Failure, Results, Shards};
+use crate::slot_map::{MAP_GROUP, SlotMap};
+use cluster::Cluster;
+pub use layout::Layout;
 use longboat::{
-    ConfigFile, Group, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost, NodeHostConfig, PendingBatch,
-    ReplicaId, ReplicaKind, ReplicaStart, RequestError, StartError,
+    ClientError, ClientErrorKind, ConfigFile, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost,
+    NodeHostConfig, ReplicaId, ReplicaStart, StartError,
 };
-use parking_lot::RwLock;
+use machines::Machines;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use watcher::Watcher;
 
+/// This many values of the largest size fit in one reply from another host.
+const LARGE_READS: usize = 8;
+/// The time that requests in progress get when a host is dropped.
+const DROP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deployment ID, which keeps out other applications that use the same ports.
 const DEPLOYMENT: u64 = 0x6b76;
 
@@ -76,100 +89,116 @@ impl Settings {
     }
 }
 
-/// The replicas of this host.
-#[derive(Debug)]
+/// A running host. Dropping it closes it.
 pub struct KvHost {
     host: NodeHost,
     file: ConfigFile,
     /// The file from which `LONGBOAT TLS RELOAD` takes the TLS settings.
     config_path: Option<PathBuf>,
-    /// The hosts that bootstrap every group.
-    members: BTreeSet<u64>,
-    group_count: u16,
+    layout: Layout,
+    machines: Arc<Machines>,
+    cluster: Arc<Cluster>,
+    watcher: Watcher,
     /// Caches `HostInfo::upgrade_finalized`, which never reverts.
     upgraded: AtomicBool,
-    /// The local replica of each group, if any.
-    groups: RwLock<Vec<Option<Group<Kv>>>>,
+}
+
+impl std::fmt::Debug for KvHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KvHost").field("host", &self.host).field("layout", &self.layout).finish_non_exhaustive()
+    }
+}
+
+impl Drop for KvHost {
+    fn drop(&mut self) {
+        self.cluster.stop();
+        // The threads of splits and merges may still have handles.
+        if let Err(error) = self.host.close(DROP_TIMEOUT) {
+            tracing::warn!(%error, "cannot close the host");
+        }
+        self.machines.release();
+    }
 }
 
 impl KvHost {
-    /// Opens the host and starts or restarts a replica of every group, skipping quarantined replicas.
+    /// Opens the host, restarts its replicas except quarantined ones, and bootstraps the initial groups.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or the directory or address cannot be used.
     pub fn open(settings: &Settings) -> Result<Self, Box<dyn Error>> {
-        Self::open_with(settings.config()?, settings.groups, settings.members.clone(), Listeners::default())
+        let layout = Layout { groups: settings.groups, members: settings.members.clone(), ..Layout::default() };
+        Self::open_with(settings.config()?, layout, Listeners::default())
     }
 
-    /// Like [`KvHost::open`], from a configuration file and with event listeners. `groups` and `members` are as in
-    /// [`Settings`].
+    /// Like [`KvHost::open`], from a configuration file and with event listeners. The first start of a
+    /// [joining](Layout::join) host blocks until it has reached the cluster.
     ///
     /// # Errors
     /// As [`KvHost::open`].
-    pub fn open_with(
-        file: ConfigFile,
-        groups: u16,
-        mut members: BTreeSet<u64>,
-        listeners: Listeners,
-    ) -> Result<Self, Box<dyn Error>> {
-        if !(1..=SLOTS).contains(&groups) {
-            return Err(format!("groups is {groups}: must be from 1 to {SLOTS}").into());
+    pub fn open_with(file: ConfigFile, mut layout: Layout, listeners: Listeners) -> Result<Self, Box<dyn Error>> {
+        let is_recorded = layout.prepare(&file)?;
+        let machines = Arc::new(Machines::new(&file));
+        if is_recorded || !layout.join {
+            machines.choose(layout.on_disk);
         }
-        if members.is_empty() {
-            if file.options.discovery.gossip {
-                return Err("--members is required with gossip, which does not tell the initial members".into());
+        let builder = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners);
+        let host =
+            machines.factories().into_iter().fold(builder, |builder, factory| builder.factory(factory)).open()?;
+        if !is_recorded && layout.join {
+            layout.learn(&host);
+            machines.choose(layout.on_disk);
+        }
+        for (group, error) in host.resume_managed() {
+            match error {
+                // Other groups are unaffected.
+                StartError::Rotten { .. } | StartError::RottenUnknown { .. } => {
+                    tracing::error!(%group, %error, "skipping a corrupt replica; replace it under a new ID");
+                }
+                StartError::Removed { .. } | StartError::AlreadyStarted(_) | StartError::BeingRemoved(_) => {}
+                error => return Err(error.into()),
             }
-            let peers = file.host.peers.keys().chain(file.options.discovery.peers.keys());
-            members.extend(peers.chain([&file.host.host_id]).map(|host| host.0));
         }
-        let host = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners).open()?;
-        let kv = Self {
-            host,
-            file,
-            config_path: None,
-            members,
-            group_count: groups,
-            upgraded: AtomicBool::new(false),
-            groups: RwLock::new(vec![None; groups.into()]),
-        };
-        kv.check_group_count()?;
-        kv.start()?;
+        if !is_recorded {
+            layout.record(&file, &host, &machines)?;
+        }
+        layout.publish(&file, &host);
+        let cluster = Arc::new(Cluster::new(host.clone(), &layout)?);
+        let watcher = Watcher::start(&cluster)?;
+        let upgraded = AtomicBool::new(false);
+        let kv = Self { host, file, config_path: None, layout, machines, cluster, watcher, upgraded };
+        kv.bootstrap()?;
         Ok(kv)
+    }
+
+    /// Returns the number of groups that the cluster began with.
+    pub fn initial_groups(&self) -> u16 {
+        self.layout.groups
     }
 
     /// Makes `LONGBOAT TLS RELOAD` apply the `[tls]` table of this file. Without one it only reloads the certificates.
     #[must_use]
-    pub fn reloading_from(self, config_path: Option<PathBuf>) -> Self {
-        Self { config_path, ..self }
+    pub fn reloading_from(mut self, config_path: Option<PathBuf>) -> Self {
+        self.config_path = config_path;
+        self
     }
 
-    fn config(&self, group: GroupId) -> GroupConfig {
-        GroupConfig { group, replica: ReplicaId(self.file.host.host_id.0), ..self.file.group.clone() }
-    }
-
-    fn is_initial_member(&self) -> bool {
-        self.members.contains(&self.file.host.host_id.0)
-    }
-
-    /// Restarts stored replicas in their roles and, on an initial member, bootstraps the remaining groups.
-    fn start(&self) -> Result<(), StartError> {
-        let bootstrap = ReplicaStart::bootstrap(self.members.iter().map(|id| (ReplicaId(*id), HostId(*id))));
-        let here: BTreeMap<GroupId, ReplicaId> = self.host.stopped_replicas().into_iter().collect();
-        for n in 0..usize::from(self.group_count) {
-            let group = GroupId(n as u64 + 1);
-            let (start, config) = match here.get(&group) {
-                Some(&replica) => (ReplicaStart::Restart, GroupConfig { replica, ..self.config(group) }),
-                None if self.is_initial_member() => (bootstrap.clone(), self.config(group)),
-                None => continue,
-            };
-            match self.host.start_replica(start, config.clone(), Kv::default) {
-                Ok(started) => self.groups.write()[n] = Some(started),
-                Err(StartError::OtherKind { kind: ReplicaKind::Witness, .. }) => {
-                    self.host.start_witness(ReplicaStart::Restart, config)?;
-                }
-                // An initial member that has since been removed.
-                Err(StartError::Removed { .. }) => {}
-                // This replica's log is corrupt. Other groups are unaffected.
+    /// Starts this host's replicas of the initial groups, unless it has or had them.
+    fn bootstrap(&self) -> Result<(), StartError> {
+        // A restored directory has no tombstones, so a merged group would start again, empty.
+        if layout::was_resharded(&self.host) {
+            return Ok(());
+        }
+        let own = self.file.host.host_id.0;
+        for group in (1..=self.layout.groups.into()).map(GroupId).filter(|group| !self.host.has_replica(*group)) {
+            let hosts = self.layout.initial_hosts(group);
+            if !hosts.contains(&own) {
+                continue;
+            }
+            let start = ReplicaStart::bootstrap(hosts.iter().map(|id| (ReplicaId(*id), HostId(*id))));
+            match self.machines.start(&self.host, start, group, ReplicaId(own)) {
+                // It has moved away, or an invitation came first.
+                Ok(())
+                | Err(StartError::Removed { .. } | StartError::BeingRemoved(_) | StartError::AlreadyStarted(_)) => {}
                 Err(error @ (StartError::Rotten { .. } | StartError::RottenUnknown { .. })) => {
                     tracing::error!(%error, "skipping a corrupt replica; replace it under a new ID");
                 }
@@ -179,15 +208,12 @@ impl KvHost {
         Ok(())
     }
 
-    fn group(&self, shard: usize) -> Result<Group<Kv>, RequestError> {
-        self.groups.read()[shard].clone().ok_or(RequestError::NotHere(GroupId(shard as u64 + 1)))
-    }
-
     /// Shuts the host down cleanly. Killing it instead also loses no acknowledged write.
     ///
     /// # Errors
     /// Fails if in-flight work does not finish in time.
     pub fn close(&self, deadline: Duration) -> Result<(), Box<dyn Error>> {
+        self.cluster.stop();
         Ok(self.host.close(deadline)?)
     }
 
@@ -223,34 +249,51 @@ impl KvHost {
     }
 }
 
+/// Sorts the errors of the library's client by what the server may do about them.
+fn classify<T>(results: Vec<Result<T, ClientError>>) -> Vec<Result<T, Failure>> {
+    use ClientErrorKind::{Interrupted, Timeout, UnknownGroup};
+    let failure = |error: ClientError| match error.kind {
+        _ if error.may_have_applied => Failure::Final(format!("UNKNOWN {error}")),
+        Interrupted | Timeout | UnknownGroup => Failure::Transient(error.to_string()),
+        _ => Failure::Final(format!("TRYAGAIN {error}")),
+    };
+    results.into_iter().map(|result| result.map_err(failure)).collect()
+}
+
 impl Shards for KvHost {
-    fn count(&self) -> usize {
-        usize::from(self.group_count)
+    fn slot_map(&self) -> Arc<SlotMap> {
+        self.cluster.slot_map()
     }
 
-    fn propose(
-        &self,
-        shard: usize,
-        commands: impl ExactSizeIterator<Item = Command>,
-        timeout: Duration,
-    ) -> Result<PendingBatch<Output>, RequestError> {
-        self.group(shard)?.propose_batch(commands, timeout)
+    fn refresh_slot_map(&self) {
+        self.watcher.wake();
     }
 
-    fn read(
-        &self,
-        shard: usize,
-        queries: impl ExactSizeIterator<Item = Query>,
-        timeout: Duration,
-    ) -> Result<PendingBatch<Answer>, RequestError> {
-        self.group(shard)?.read_batch(queries, timeout)
+    fn propose(&self, group: GroupId, commands: &[Command], timeout: Duration) -> Results<Output> {
+        let pending = self.cluster.propose(group, commands, timeout);
+        Box::pin(async { classify(pending.await) })
+    }
+
+    fn read(&self, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer> {
+        let pending = self.cluster.read(group, queries, timeout);
+        let (cluster, queries) = (Arc::clone(&self.cluster), queries.to_vec());
+        Box::pin(async move {
+            let mut results = pending.await;
+            if results.iter().any(|result| result.as_ref().is_err_and(|e| e.kind == ClientErrorKind::TooLarge)) {
+                results.clear();
+                for queries in queries.chunks(LARGE_READS) {
+                    results.extend(cluster.read(group, queries, timeout).await);
+                }
+            }
+            classify(results)
+        })
     }
 
     fn is_upgraded(&self) -> bool {
         if !self.upgraded.load(Ordering::Relaxed) {
             // Only clusters of several hosts finalize by themselves.
-            let is_alone =
-                self.host.hosts().iter().all(|known| known.host == self.file.host.host_id) && self.members.len() == 1;
+            let is_alone = self.host.hosts().iter().all(|known| known.host == self.file.host.host_id)
+                && self.layout.members.len() == 1;
             let upgraded = self.host.info().upgrade_finalized || (is_alone && self.host.finalize_upgrade().is_ok());
             self.upgraded.fetch_or(upgraded, Ordering::Relaxed);
         }
@@ -262,7 +305,9 @@ impl Shards for KvHost {
     }
 
     fn info(&self, section: Option<&str>, out: &mut String) {
-        let infos: Vec<GroupInfo> = self.groups.read().iter().flatten().map(|group| group.info()).collect();
+        let has_keys =
+            self.host.replicas().into_iter().filter(|info| info.machine.is_some() && info.group != MAP_GROUP);
+        let infos: Vec<_> = has_keys.filter_map(|info| Some(self.host.replica(info.group).ok()?.info())).collect();
         let wanted = |name| section.is_none_or(|section| matches!(section, "all" | "everything") || section == name);
         let mut written = Ok(());
         if wanted("longboat") {

@@ -11,4 +11,5 @@ pub mod host;
 pub mod kv;
 pub mod resp;
 pub mod server;
+pub mod slot_map;
 pub mod slots;

@@ -10,47 +10,48 @@ mod rounds;
 mod transaction;
 
 use crate::kv::{Answer, Command, Output, Query};
+use crate::slot_map::SlotMap;
 use admin::{Admin, Answering};
-use commands::{Outcome, Task, Work};
+use commands::{Outcome, Work};
 use conn::{Conn, Place, Sink};
-use longboat::{PendingBatch, RequestError};
+use longboat::GroupId;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use rounds::{ConnId, Op, Ready, Rounds};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+/// Why a command or query has no result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failure {
+    /// It had no effect, and another attempt may succeed.
+    Transient(String),
+    /// The text of an error reply.
+    Final(String),
+}
+
+/// The results of a batch, in order.
+pub type Results<T> = Pin<Box<dyn Future<Output = Vec<Result<T, Failure>>> + Send>>;
+
 /// The groups, as the server sees them.
 pub trait Shards: Send + Sync + 'static {
-    /// Returns the number of groups.
-    fn count(&self) -> usize;
+    /// Returns the latest slot map that this host has seen.
+    fn slot_map(&self) -> Arc<SlotMap>;
 
-    /// Proposes commands to one group, in order.
-    ///
-    /// # Errors
-    /// Fails if the batch is rejected, in which case no command was enqueued.
-    fn propose(
-        &self,
-        shard: usize,
-        commands: impl ExactSizeIterator<Item = Command>,
-        timeout: Duration,
-    ) -> Result<PendingBatch<Output>, RequestError>;
+    /// Starts to fetch the slot map, which may be outdated. Does not block.
+    fn refresh_slot_map(&self);
+
+    /// Proposes commands to one group, which applies them in order. Batches have no order among each other.
+    fn propose(&self, group: GroupId, commands: &[Command], timeout: Duration) -> Results<Output>;
 
     /// Performs linearizable reads in one group.
-    ///
-    /// # Errors
-    /// Fails if the batch is rejected.
-    fn read(
-        &self,
-        shard: usize,
-        queries: impl ExactSizeIterator<Item = Query>,
-        timeout: Duration,
-    ) -> Result<PendingBatch<Answer>, RequestError>;
+    fn read(&self, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer>;
 
     /// Returns whether hosts of release 0.1.0 are excluded, so that commands which they cannot decode may be proposed.
     fn is_upgraded(&self) -> bool;
@@ -333,7 +334,7 @@ impl<S: Shards> EventLoop<S> {
         let collected = self.rounds.collect();
         let now = Instant::now();
         for (ops, results) in collected.writes {
-            self.deliver(ops, results, now, Work::Write, Outcome::Written, |error| !error.may_have_applied());
+            self.deliver(ops, results, now, Work::Write, Outcome::Written);
         }
         for (id, place, said) in collected.said {
             let Some(conn) = self.conn(id) else { continue };
@@ -341,41 +342,43 @@ impl<S: Shards> EventLoop<S> {
             self.list(id.slot);
         }
         for (ops, results) in collected.reads {
-            self.deliver(ops, results, now, Work::Read, Outcome::Answered, |_| true);
+            self.deliver(ops, results, now, Work::Read, Outcome::Answered);
         }
     }
 
     fn deliver<W, T>(
         &mut self,
         ops: Vec<Op<W>>,
-        results: Vec<Result<T, RequestError>>,
+        results: Vec<Result<T, Failure>>,
         now: Instant,
         work: fn(W) -> Work,
         outcome: fn(T) -> Outcome,
-        without_effect: fn(&RequestError) -> bool,
     ) {
         let mut failed = Vec::new();
         for (op, result) in ops.into_iter().zip(results) {
             let Some(conn) = self.conn(op.conn) else { continue };
             match result {
                 Ok(value) => conn.done(op.place, outcome(value)),
-                Err(error) if op.deadline > now && is_transient(&error) && without_effect(&error) => {
+                Err(error @ Failure::Transient(_)) if op.deadline > now => {
                     conn.failed_without_effect(op.place);
                     failed.push((op, error));
                     continue;
                 }
-                Err(error) => conn.done(op.place, failure(&error)),
+                Err(error) => conn.done(op.place, error.into()),
             }
             self.list(op.conn.slot);
+        }
+        if !failed.is_empty() {
+            self.rounds.shards.refresh_slot_map();
         }
         // Decide only after recording all the batch's failures, so that its tasks can be retried together.
         for (op, error) in failed {
             let Some(conn) = self.conn(op.conn) else { continue };
             if conn.may_retry(op.place) {
-                let Op { conn, place, deadline, shard, work: inner } = op;
-                self.rounds.retry(Op { conn, place, deadline, shard, work: work(inner) }, now);
+                let Op { conn, place, deadline, work: inner } = op;
+                self.rounds.retry(Op { conn, place, deadline, work: work(inner) }, now);
             } else {
-                conn.done(op.place, failure(&error));
+                conn.done(op.place, error.into());
                 self.list(op.conn.slot);
             }
         }
@@ -387,15 +390,13 @@ impl<S: Shards> EventLoop<S> {
     }
 }
 
-/// Returns whether the error is transient.
-fn is_transient(error: &RequestError) -> bool {
-    use RequestError::{Busy, DiskFull, Dropped, NoLeader, OutcomeUnknown, Timeout};
-    matches!(error, Busy | DiskFull { .. } | Dropped | NoLeader | OutcomeUnknown | Timeout { .. })
-}
-
-fn failure(error: &RequestError) -> Outcome {
-    let kind = if error.may_have_applied() { "UNKNOWN" } else { "TRYAGAIN" };
-    Outcome::Failed(format!("{kind} {error}"))
+impl From<Failure> for Outcome {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(match failure {
+            Failure::Transient(why) => format!("TRYAGAIN {why}"),
+            Failure::Final(reply) => reply,
+        })
+    }
 }
 
 /// The event loop's `Sink`.
@@ -411,16 +412,12 @@ impl<S: Shards> Sink for LoopSink<'_, S> {
         self.rounds.number
     }
 
-    fn shards(&self) -> usize {
-        self.rounds.shards.count()
-    }
-
-    fn may_propose(&self, task: &Task) -> bool {
-        let is_new = matches!(&task.work, Work::Write(command) if !command.is_understood_by_old_builds());
+    fn may_propose(&self, task: &Work) -> bool {
+        let is_new = matches!(task, Work::Write(command) if !command.is_understood_by_old_builds());
         !is_new || self.rounds.shards.is_upgraded()
     }
 
-    fn task(&mut self, place: Place, task: Task) {
+    fn task(&mut self, place: Place, task: Work) {
         self.rounds.add(self.conn, place, task, self.now);
     }
 

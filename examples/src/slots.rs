@@ -1,4 +1,4 @@
-//! Which group owns a key: Redis cluster's 16,384 hash slots, spread evenly over the groups.
+//! The slot of a key: one of Redis cluster's 16,384 hash slots.
 
 /// The number of hash slots, and so the largest number of groups.
 pub const SLOTS: u16 = 16_384;
@@ -23,11 +23,6 @@ const TABLE: [u16; 256] = {
 /// The slot of a key. Of a key with a non-empty `{tag}` only the tag counts, so that related keys can share a group.
 pub fn slot(key: &[u8]) -> u16 {
     crc16(hash_part(key)) % SLOTS
-}
-
-/// The group, counted from 0, that owns a key when there are `groups` of them.
-pub fn shard(key: &[u8], groups: usize) -> usize {
-    usize::from(slot(key)) * groups / usize::from(SLOTS)
 }
 
 fn hash_part(key: &[u8]) -> &[u8] {
@@ -62,17 +57,5 @@ mod tests {
         assert_eq!(slot(b"foo{{bar}}zap"), slot(b"{bar"));
         assert_eq!(slot(b"foo{bar}{zap}"), slot(b"bar"));
         assert_eq!(slot(b"open{ended"), crc16(b"open{ended") % SLOTS);
-    }
-
-    #[test]
-    fn every_group_owns_its_share_of_the_slots() {
-        for groups in [1, 3, 64, 1000, 16_384] {
-            let mut owned = vec![0_u32; groups];
-            for slot in 0..SLOTS {
-                owned[usize::from(slot) * groups / usize::from(SLOTS)] += 1;
-            }
-            let (least, most) = (owned.iter().min(), owned.iter().max());
-            assert!(most.zip(least).is_some_and(|(most, least)| most - least <= 1), "{groups} groups");
-        }
     }
 }

@@ -10,7 +10,7 @@
 use clap::Parser;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use longboat::{Address, ConfigFile, HostEvent, HostId, Listeners, SystemEventListener, TlsMode, TlsOptions};
-use longboat_examples::host::{KvHost, Settings};
+use longboat_examples::host::{KvHost, Layout, Settings};
 use longboat_examples::server::Server;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -24,8 +24,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The flags whose settings are in the configuration file, if there is one.
-const FILE_REPLACES: [&str; 8] =
-    ["host_id", "peers", "data", "snapshot_entries", "compaction_overhead", "election_timeout", "tls_dir", "tls_mode"];
+const FILE_REPLACES: [&str; 12] = [
+    "host_id",
+    "peers",
+    "listen",
+    "gossip",
+    "insecure",
+    "zone",
+    "data",
+    "snapshot_entries",
+    "compaction_overhead",
+    "election_timeout",
+    "tls_dir",
+    "tls_mode",
+];
 
 /// The time that requests in progress get at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,21 +48,44 @@ struct Options {
     /// TOML file with the settings of the host and its groups, in place of the flags for them.
     #[arg(long, value_name = "FILE", conflicts_with_all = FILE_REPLACES)]
     config: Option<PathBuf>,
-    /// This host's ID, which must appear in --peers.
+    /// This host's ID, which must appear in --peers unless --listen is given.
     #[arg(long, required_unless_present = "config")]
     host_id: Option<u64>,
     /// Raft addresses of all hosts, including this one: IP addresses or DNS names, with ports.
     #[arg(long, value_name = "ID=ADDRESS,..", value_delimiter = ',', value_parser = peer)]
-    #[arg(required_unless_present = "config")]
+    #[arg(required_unless_present_any = ["config", "listen"])]
     peers: Vec<(u64, PeerAddress)>,
-    /// Hosts that bootstrap every group; others join with LONGBOAT JOIN. A host that lost its data directory must not
+    /// This host's Raft address, in place of its entry in --peers.
+    #[arg(long, value_name = "ADDRESS", value_parser = peer_address)]
+    listen: Option<PeerAddress>,
+    /// Join the cluster of the hosts at these Raft addresses, which have --gossip. This host starts without replicas,
+    /// and takes --groups and --on-disk from the cluster. Implies --gossip.
+    #[arg(long, value_name = "SEED,..", value_delimiter = ',', value_parser = seed)]
+    #[arg(conflicts_with_all = ["members", "replicas"])]
+    join: Vec<Address>,
+    /// Exchange addresses with the other hosts, so that more can join. Needs --tls-dir or --insecure.
+    #[arg(long)]
+    gossip: bool,
+    /// Allow gossip without TLS: anyone who reaches the Raft address can join.
+    #[arg(long)]
+    insecure: bool,
+    /// This host's failure domain, which `longboat rebalance` learns by gossip.
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
+    /// Start each initial group on this many of the --members. It must be the same on all of them [default: all]
+    #[arg(long, value_name = "N")]
+    replicas: Option<usize>,
+    /// Keep the keys in RocksDB instead of in memory. It must be the same on every host and cannot be changed later.
+    #[arg(long)]
+    on_disk: bool,
+    /// Hosts that bootstrap the initial groups; others start without replicas. A host that lost its data directory must not
     /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
     #[arg(long, value_name = "ID,..", value_delimiter = ',', value_parser = host_id)]
     members: Vec<u64>,
     /// Address to listen on for clients.
     #[arg(long, value_name = "ADDRESS")]
     resp: SocketAddr,
-    /// Number of Raft groups, 1 to 16384. It must be the same on every host and cannot be changed later.
+    /// Initial number of Raft groups, 1 to 16384. It must be the same on every host, also after splits.
     #[arg(long, default_value_t = 64)]
     groups: u16,
     /// Directory for logs and snapshots.
@@ -102,7 +137,22 @@ impl Options {
         file.options.admin.enabled = true;
         file.options.leadership.balance |= self.balance_leaders;
         file.options.metrics.listen_address = self.metrics.or(file.options.metrics.listen_address);
+        let discovery = &mut file.options.discovery;
+        discovery.gossip |= self.gossip || !self.join.is_empty();
+        discovery.seeds.extend(self.join.iter().cloned());
+        if self.config.is_none() && discovery.gossip && !self.insecure && self.tls_dir.is_none() {
+            return Err("--gossip and --join need --tls-dir, or --insecure to let anyone join".into());
+        }
         Ok(file)
+    }
+
+    fn layout(&self) -> Layout {
+        let mut members: BTreeSet<_> = self.members.iter().copied().collect();
+        if members.is_empty() && self.join.is_empty() {
+            members.extend(self.peers.iter().map(|(id, _)| *id).chain(self.host_id));
+        }
+        let (groups, replicas, on_disk) = (self.groups, self.replicas, self.on_disk);
+        Layout { groups, members, replicas, on_disk, join: !self.join.is_empty() }
     }
 
     fn config_from_flags(&self) -> Result<ConfigFile, Box<dyn Error>> {
@@ -111,7 +161,9 @@ impl Options {
             return Err("--peers lists a host ID twice".into());
         }
         let (mut peers, mut names) = (BTreeMap::new(), Vec::new());
-        for (id, address) in &self.peers {
+        let own = self.listen.clone().map(|address| (host_id, address));
+        let others = self.peers.iter().filter(|(id, _)| own.is_none() || *id != host_id);
+        for (id, address) in others.chain(&own) {
             match address {
                 PeerAddress::Ip(address) => _ = peers.insert(*id, *address),
                 PeerAddress::Name(name) if *id == host_id => _ = peers.insert(*id, listen_address(name)?),
@@ -130,6 +182,8 @@ impl Options {
         };
         let mut file = settings.config()?;
         file.options.discovery.peers.extend(names);
+        file.options.discovery.insecure = self.insecure;
+        file.options.discovery.zone.clone_from(&self.zone);
         let tls = self.tls_dir.as_ref().map(|dir| TlsOptions::in_dir(dir, file.host.host_id));
         file.options.tls = tls.map(|tls| tls.with_mode(self.tls_mode.unwrap_or_default()));
         Ok(file)
@@ -154,14 +208,15 @@ fn host_id(text: &str) -> Result<u64, String> {
 
 fn peer(text: &str) -> Result<(u64, PeerAddress), String> {
     let (id, address) = text.split_once('=').ok_or("must be ID=ADDRESS")?;
-    let id = host_id(id)?;
-    let address = address.trim();
-    let address = address
-        .parse()
-        .map(PeerAddress::Ip)
-        .or_else(|_| address.parse().map(PeerAddress::Name))
-        .map_err(|error| format!("invalid address {address}: {error}"))?;
-    Ok((id, address))
+    Ok((host_id(id)?, peer_address(address)?))
+}
+
+fn peer_address(text: &str) -> Result<PeerAddress, String> {
+    text.trim().parse().map(PeerAddress::Ip).or_else(|_| seed(text).map(PeerAddress::Name))
+}
+
+fn seed(text: &str) -> Result<Address, String> {
+    text.trim().parse().map_err(|error| format!("invalid address {}: {error}", text.trim()))
 }
 
 fn listen_address(own: &Address) -> Result<SocketAddr, String> {
@@ -227,13 +282,13 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
         die_with_parent()?;
     }
     let file = options.config_file()?;
-    let (id, members) = (file.host.host_id, options.members.iter().copied().collect());
+    let id = file.host.host_id;
     let listeners = Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None };
-    let host = KvHost::open_with(file, options.groups, members, listeners)?.reloading_from(options.config.clone());
-    let host = Arc::new(host);
+    let host = KvHost::open_with(file, options.layout(), listeners)?.reloading_from(options.config.clone());
+    let (groups, host) = (host.initial_groups(), Arc::new(host));
     close_on_signal(Arc::clone(&host))?;
     let server = Server::start(options.resp, options.resp_threads, host)
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
-    println!("host {id} serves {} groups at {}", options.groups, server.address());
+    println!("host {id} serves {groups} groups at {}", server.address());
     Ok(server.wait()?)
 }

@@ -1,13 +1,16 @@
 //! Runs `LONGBOAT` admin commands through the public API.
 
-use super::KvHost;
-use crate::kv::Kv;
-use crate::server::admin::{Admin, Answering, Kind, Said};
+use super::cluster::Cluster;
+use super::{KvHost, changes};
+use crate::server::Shards;
+use crate::server::admin::{Admin, Answering, CursorAction, Kind, Said};
+use crate::slot_map::{MAP_GROUP, Operation, SlotMap};
 use longboat::{
-    ChangeError, Changed, ConfigChange, ConfigFile, GroupConfig, GroupId, HostId, Membership, Pending, Replica,
+    ChangeError, Changed, ConfigChange, ConfigFile, GroupId, HostId, Membership, Pending, PlacementError, Replica,
     ReplicaId, ReplicaKind, ReplicaStart, RequestError, SnapshotOptions, SnapshotOutcome, TransferError,
 };
 use std::error::Error;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 impl KvHost {
@@ -25,13 +28,42 @@ impl KvHost {
     fn begin(&self, admin: Admin, timeout: Duration) -> Result<Answering, String> {
         let changes = |group, change| changed(self.replica(group)?.change_membership(change, timeout));
         match admin {
+            Admin::Slots => {
+                let is_upgraded = self.is_upgraded();
+                self.in_thread(move |cluster| Ok(slots(&*cluster.current_slot_map(is_upgraded)?)))
+            }
+            Admin::Split(at) => {
+                self.require_upgraded()?;
+                self.in_thread(move |cluster| cluster.split(at).map(|group| Said::Number(group.0)))
+            }
+            Admin::Merge(at) => {
+                self.require_upgraded()?;
+                self.in_thread(move |cluster| cluster.merge(at).map(|group| Said::Number(group.0)))
+            }
+            Admin::Move { group, replica, host } => {
+                let pending = self.host.move_replica(GroupId(group), ReplicaId(replica), HostId(host), None, timeout);
+                Ok(Box::pin(async move { Ok(Said::Number(pending.await.map_err(placement_failed)?.replica.0)) }))
+            }
+            Admin::Cursors { group } => Ok(Box::pin(changes::list(self.host.clone(), GroupId(group), timeout))),
+            Admin::Cursor { group, name, action } => {
+                if action == CursorAction::Create {
+                    self.require_upgraded()?;
+                }
+                Ok(Box::pin(changes::run(Arc::clone(&self.cluster), GroupId(group), name, action, timeout)))
+            }
             Admin::Members { group } => {
-                let replica = self.replica(group)?;
+                let Ok(replica) = self.replica(group) else {
+                    let pending = self.host.locate_group(GroupId(group), timeout);
+                    return Ok(Box::pin(async move {
+                        let location = pending.await.map_err(placement_failed)?;
+                        Ok(members(&location.membership, Some(location.leader)))
+                    }));
+                };
                 // A read index makes the answer current on any host.
                 let pending = replica.read_index(timeout).map_err(|error| failed(&error))?;
                 Ok(Box::pin(async move {
                     pending.await.map_err(|error| failed(&error))?;
-                    Ok(Said::List(members(&replica)))
+                    Ok(members(&replica.membership(), replica.leader().map(|leader| leader.replica)))
                 }))
             }
             Admin::Transfer { group, to } => {
@@ -55,7 +87,11 @@ impl KvHost {
             }
             Admin::Remove { group, replica } => changes(group, ConfigChange::new().remove(ReplicaId(replica))),
             Admin::Forget { group } => {
-                let pending = self.host.remove_data(GroupId(group)).map_err(|error| failed(&error))?;
+                let pending = match self.host.remove_data(GroupId(group)) {
+                    // A removed replica deletes its own data.
+                    Err(RequestError::NotHere(group)) if self.is_group(group) => return Ok(ok()),
+                    pending => pending.map_err(|error| failed(&error))?,
+                };
                 Ok(Box::pin(async move {
                     pending.await.map_err(|error| failed(&error))?;
                     Ok(Said::Line("OK".to_owned()))
@@ -66,17 +102,23 @@ impl KvHost {
                 changed(self.replica(group)?.replace_replica(old, new, host, timeout))
             }
             Admin::Join { group, replica, kind } => {
-                let at = usize::try_from(group).ok().and_then(|g| g.checked_sub(1));
-                let at =
-                    at.filter(|at| *at < self.groups.read().len()).ok_or_else(|| format!("ERR no group {group}"))?;
-                let config = GroupConfig { replica: ReplicaId(replica), ..self.config(GroupId(group)) };
-                if kind == Kind::Witness {
-                    self.host.start_witness(ReplicaStart::Join, config).map_err(|error| format!("ERR {error}"))?;
-                } else {
-                    let started = self.host.start_replica(ReplicaStart::Join, config, Kv::default);
-                    self.groups.write()[at] = Some(started.map_err(|error| format!("ERR {error}"))?);
+                let (group, replica) = (GroupId(group), ReplicaId(replica));
+                if !self.is_group(group) {
+                    return Err(format!("ERR no group {group}"));
                 }
-                Ok(at_once(Said::Line("OK".to_owned())))
+                let started = match kind {
+                    Kind::Witness => {
+                        self.host.start_witness(ReplicaStart::Join, self.machines.config(group, replica)).map(drop)
+                    }
+                    _ => self.machines.start(&self.host, ReplicaStart::Join, group, replica),
+                };
+                match started {
+                    // A member that was added first is invited, and starts by itself.
+                    Err(error) if !self.host.replica(group).is_ok_and(|running| running.replica() == replica) => {
+                        Err(format!("ERR {error}"))
+                    }
+                    _ => Ok(ok()),
+                }
             }
             Admin::Snapshot { group, export_to } => {
                 let replica = self.replica(group)?;
@@ -95,21 +137,46 @@ impl KvHost {
             }
             Admin::Finalize => {
                 self.host.finalize_upgrade().map_err(|error| format!("ERR {error}"))?;
-                Ok(at_once(Said::Line("OK".to_owned())))
+                Ok(ok())
             }
             Admin::Tls => Ok(at_once(Said::Line(self.tls_status()))),
             Admin::ReloadTls => {
                 self.reload_tls().map_err(|error| format!("ERR {error}"))?;
-                Ok(at_once(Said::Line("OK".to_owned())))
+                Ok(ok())
             }
             Admin::Store { host } => Ok(at_once(Said::Line(self.store(host)?))),
             Admin::Info { group: Some(group) } => Ok(at_once(Said::Text(self.figures(group)?))),
             Admin::Info { group: None } => {
                 let mut text = String::new();
-                crate::server::Shards::info(self, Some("longboat"), &mut text);
+                self.info(Some("longboat"), &mut text);
                 Ok(at_once(Said::Text(text)))
             }
         }
+    }
+
+    fn is_group(&self, group: GroupId) -> bool {
+        (1..=self.layout.groups.into()).contains(&group.0) || group >= MAP_GROUP
+    }
+
+    /// Keeps splits, merges, cursors and the slot map's group from hosts of release 0.1.0.
+    fn require_upgraded(&self) -> Result<(), String> {
+        if self.is_upgraded() {
+            return Ok(());
+        }
+        let kind =
+            if self.host.hosts().iter().all(|known| known.connected || known.retired) { "ERR" } else { "TRYAGAIN" };
+        Err(format!("{kind} this command needs a finalized upgrade; see LONGBOAT FINALIZE"))
+    }
+
+    /// Runs a command that blocks.
+    fn in_thread(
+        &self,
+        run: impl FnOnce(&Cluster) -> Result<Said, String> + Send + 'static,
+    ) -> Result<Answering, String> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        // The client may have gone.
+        self.cluster.spawn(move |cluster| drop(sender.send(run(cluster))))?;
+        Ok(Box::pin(async { receiver.await.map_err(|_| "UNKNOWN the command's thread panicked".to_owned())? }))
     }
 
     fn tls_status(&self) -> String {
@@ -144,6 +211,10 @@ impl KvHost {
     }
 }
 
+fn ok() -> Answering {
+    at_once(Said::Line("OK".to_owned()))
+}
+
 /// Returns an immediately ready answer.
 fn at_once(said: Said) -> Answering {
     Box::pin(std::future::ready(Ok(said)))
@@ -166,6 +237,30 @@ fn failed(error: &RequestError) -> String {
     format!("{kind} {error}")
 }
 
+fn placement_failed(error: PlacementError) -> String {
+    use PlacementError::{Busy, Closed, Failed, Incomplete, MoveInProgress, NoLeader, Timeout, Unreachable};
+    let kind = match error {
+        Timeout(_) | Closed | Failed { .. } | Incomplete(_) | Busy(_) | NoLeader(_) | Unreachable(_) => "UNKNOWN",
+        MoveInProgress { .. } => "TRYAGAIN",
+        _ => "ERR",
+    };
+    format!("{kind} {error}")
+}
+
+/// The first slot, last slot, group and state of each range.
+fn slots(map: &SlotMap) -> Said {
+    let range = |(slots, group): (std::ops::Range<u16>, GroupId)| {
+        let state = match map.operations().values().find(|operation| operation.involves(group)) {
+            Some(Operation::Split(_)) => "splitting",
+            Some(_) => "merging",
+            None => "stable",
+        };
+        let numbers = [slots.start.into(), u64::from(slots.end) - 1, group.0].map(Said::Number);
+        Said::Array(numbers.into_iter().chain([Said::Text(state.to_owned())]).collect())
+    };
+    Said::Array(map.ranges().map(range).collect())
+}
+
 fn changed(pending: Result<Pending<Changed>, RequestError>) -> Result<Answering, String> {
     let pending = pending.map_err(|error| failed(&error))?;
     Ok(Box::pin(async move {
@@ -174,20 +269,18 @@ fn changed(pending: Result<Pending<Changed>, RequestError>) -> Result<Answering,
     }))
 }
 
-/// A line a member, and one for the membership itself.
-fn members(replica: &Replica) -> Vec<String> {
-    let (leader, membership) = (replica.leader().map(|l| l.replica), replica.membership());
-    let mut lines = vec![head(&membership)];
-    for member in replica.members() {
-        let kind = match member.kind {
+/// A line for the membership itself, and one for each member.
+fn members(membership: &Membership, leader: Option<ReplicaId>) -> Said {
+    let line = |replica| {
+        let kind = match membership.kind(replica)? {
             ReplicaKind::Voter => "voter",
             ReplicaKind::NonVoting => "nonvoting",
             ReplicaKind::Witness => "witness",
         };
-        let leads = if leader == Some(member.replica) { " leader" } else { "" };
-        lines.push(format!("replica {} on host {} {kind}{leads}", member.replica, member.host));
-    }
-    lines
+        let leads = if leader == Some(replica) { " leader" } else { "" };
+        Some(format!("replica {replica} on host {} {kind}{leads}", membership.host_of(replica)?))
+    };
+    Said::List([head(membership)].into_iter().chain(membership.replicas().filter_map(line)).collect())
 }
 
 fn head(membership: &Membership) -> String {

@@ -2,10 +2,11 @@
 //!
 //! The value of `INCR_BY` is the amount in eight bytes. A transaction has an empty key, and its value is a sequence of
 //! steps, each preceded by its length in four bytes. Numbers are little-endian. Release 0.1.0 knows tags 1 to 5.
+//! `RESHARD` has an empty key and a value in the postcard format, as do the results and queries that hosts exchange.
 
-use super::{Command, Query, Step, When};
-use bytes::{BufMut, Bytes, BytesMut};
-use longboat::{Codec, CodecError, Payload};
+use super::{Answer, Command, Output, Query, Step, When};
+use ::bytes::{BufMut, Bytes, BytesMut};
+use longboat::{Codec, CodecError, Payload, Postcard};
 
 const SET: u8 = 1;
 const SET_ABSENT: u8 = 2;
@@ -17,6 +18,7 @@ const TRANSACTION: u8 = 7;
 const GET: u8 = 8;
 const EXISTS: u8 = 9;
 const COUNT: u8 = 10;
+const RESHARD: u8 = 11;
 
 impl Command {
     /// Whether release 0.1.0 can decode this command.
@@ -38,6 +40,10 @@ impl Codec for Command {
                 put(out, TRANSACTION, &[], &[]);
                 steps.iter().for_each(|step| put_step(out, step));
             }
+            Self::Reshard { operation, step } => {
+                put(out, RESHARD, &[], &[]);
+                Postcard((*operation, step.clone())).encode(out);
+            }
         }
     }
 
@@ -45,9 +51,59 @@ impl Codec for Command {
         let bytes = payload.as_slice();
         let command = match bytes {
             [TRANSACTION, 0, 0, 0, 0, steps @ ..] => decode_steps(steps).map(Self::Transaction),
+            [RESHARD, 0, 0, 0, 0, rest @ ..] => {
+                let Postcard((operation, step)) = Postcard::decode(Payload::borrowed(rest))?;
+                Some(Self::Reshard { operation, step })
+            }
             _ => decode_step(bytes).and_then(|step| if let Step::Write(command) = step { Some(command) } else { None }),
         };
         command.ok_or_else(|| CodecError(format!("malformed command of {} bytes", bytes.len())))
+    }
+}
+
+macro_rules! postcard_codec {
+    ($($name:ty),*) => {$(
+        impl Codec for $name {
+            fn encode(&self, out: &mut BytesMut) {
+                Postcard(self.clone()).encode(out);
+            }
+
+            fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
+                Postcard::decode(payload).map(|decoded| decoded.0)
+            }
+        }
+    )*};
+}
+
+postcard_codec!(Output, Query, Answer);
+
+/// Serializes `Bytes` as one block.
+pub(super) mod bytes {
+    use ::bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(in crate::kv) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    pub(in crate::kv) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+        <&[u8]>::deserialize(from).map(Bytes::copy_from_slice)
+    }
+}
+
+pub(super) mod optional_bytes {
+    use ::bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    struct Block(#[serde(with = "super::bytes")] Bytes);
+
+    pub(in crate::kv) fn serialize<S: Serializer>(bytes: &Option<Bytes>, to: S) -> Result<S::Ok, S::Error> {
+        bytes.clone().map(Block).serialize(to)
+    }
+
+    pub(in crate::kv) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Bytes>, D::Error> {
+        Ok(Option::<Block>::deserialize(from)?.map(|block| block.0))
     }
 }
 
@@ -67,6 +123,7 @@ fn put_step(out: &mut BytesMut, step: &Step) {
         Step::Read(Query::Get(key)) => put(out, GET, key, &[]),
         Step::Read(Query::Exists(key)) => put(out, EXISTS, key, &[]),
         Step::Read(Query::Count) => put(out, COUNT, &[], &[]),
+        Step::Read(query) => unreachable!("{query:?} cannot be a step of a transaction"),
     }
     let length = (out.len() - start) as u32;
     out[start - 4..start].copy_from_slice(&length.to_le_bytes());
@@ -138,6 +195,7 @@ mod tests {
         let reads = [Query::Get("k".into()), Query::Exists("".into()), Query::Count].map(Step::Read);
         all.push(Command::Transaction(all.iter().cloned().map(Step::Write).chain(reads).collect()));
         all.push(Command::Transaction(Vec::new()));
+        all.push(Command::Reshard { operation: 7, step: crate::kv::Reshard::Assign(3..9) });
         for command in all {
             let bytes = encode(&command);
             assert_eq!(command.is_understood_by_old_builds(), bytes[0] <= INCR, "{command:?}");
@@ -157,6 +215,7 @@ mod tests {
             &[INCR_BY, 0, 0, 0, 0, 1],
             &[SET, 255, 255, 255, 255],
             &[TRANSACTION, 0, 0, 0, 0, 9, 0, 0, 0],
+            &[RESHARD, 0, 0, 0, 0, 7],
             &nested,
         ] {
             assert_eq!(decode(bad), None, "{bad:?}");

@@ -1,8 +1,9 @@
-//! Parses `LONGBOAT` admin commands, which manage membership, leadership and snapshots from redis-cli.
+//! Parses `LONGBOAT` admin commands, which manage slots, membership, leadership, snapshots and cursors from redis-cli.
 //!
 //! Group IDs start at 1. Any host accepts these commands.
 
 use crate::resp;
+use crate::slots::SLOTS;
 use bytes::Bytes;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -21,6 +22,35 @@ pub enum Kind {
 /// An admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admin {
+    /// Lists the slot ranges and their groups.
+    Slots,
+    /// Makes this slot the first of a range, in a new group.
+    Split(u16),
+    /// Merges the range that this slot starts into the preceding one.
+    Merge(u16),
+    /// Moves a replica to another host.
+    Move {
+        /// The group.
+        group: u64,
+        /// The replica to move.
+        replica: u64,
+        /// Its new host.
+        host: u64,
+    },
+    /// Lists a group's cursors.
+    Cursors {
+        /// The group.
+        group: u64,
+    },
+    /// Uses a cursor of a group's change stream.
+    Cursor {
+        /// The group.
+        group: u64,
+        /// The cursor's name.
+        name: String,
+        /// What to do.
+        action: CursorAction,
+    },
     /// Finalizes a rolling upgrade.
     Finalize,
     /// Returns the state of TLS.
@@ -101,6 +131,24 @@ pub enum Admin {
     },
 }
 
+/// What to do with a cursor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CursorAction {
+    /// Creates it at the end of the stream, unless it exists.
+    Create,
+    /// Advances it to this position.
+    Ack(u64),
+    /// Deletes it.
+    Drop,
+    /// Reads changes, without advancing it.
+    Read {
+        /// The position after which to start, in place of the cursor's.
+        after: Option<u64>,
+        /// The most changes to read.
+        count: usize,
+    },
+}
+
 /// The reply to an admin command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Said {
@@ -110,6 +158,12 @@ pub enum Said {
     List(Vec<String>),
     /// A text of many lines.
     Text(String),
+    /// A number.
+    Number(u64),
+    /// Any bytes.
+    Bytes(Bytes),
+    /// Several replies.
+    Array(Vec<Said>),
 }
 
 /// The answer, when it comes; an error is the text of an error reply.
@@ -121,6 +175,12 @@ impl Said {
         match self {
             Self::Line(line) => resp::write_simple(out, line),
             Self::Text(text) => resp::write_bulk(out, Some(text.as_bytes())),
+            Self::Number(number) => resp::write_integer(out, *number as i64),
+            Self::Bytes(bytes) => resp::write_bulk(out, Some(bytes)),
+            Self::Array(items) => {
+                resp::write_array(out, items.len());
+                items.iter().for_each(|item| item.write(out));
+            }
             Self::List(lines) => {
                 resp::write_array(out, lines.len());
                 lines.iter().for_each(|line| resp::write_bulk(out, Some(line.as_bytes())));
@@ -131,7 +191,13 @@ impl Said {
 
 const USAGE: &str = "ERR LONGBOAT takes MEMBERS g, TRANSFER g to, ADD g id host [NONVOTING|WITNESS], \
                      JOIN g id [WITNESS], REMOVE g id, FORGET g, REPLACE g old new host, SNAPSHOT g, EXPORT g dir, \
-                     STORE host, FINALIZE, TLS [RELOAD], or INFO [g]";
+                     STORE host, FINALIZE, TLS [RELOAD], INFO [g], SLOTS, SPLIT slot, MERGE slot, MOVE g id host, \
+                     CURSOR CREATE g name, CURSOR ACK g name position, CURSOR DROP g name, CURSOR LIST g, \
+                     or CHANGES g name [AFTER position] [COUNT n]";
+
+/// The default and the largest `COUNT` of `CHANGES`.
+const CHANGES_DEFAULT: usize = 1_000;
+const CHANGES_MAX: usize = 10_000;
 
 /// Reads the arguments after `LONGBOAT`.
 ///
@@ -149,7 +215,37 @@ pub(crate) fn interpret(args: &[Bytes]) -> Result<Admin, String> {
         Some(b"WITNESS") => Ok(Kind::Witness),
         Some(_) => Err(USAGE.to_owned()),
     };
+    let slot = || {
+        let slot = u16::try_from(number(0)?).ok().filter(|slot| (1..SLOTS).contains(slot));
+        slot.ok_or_else(|| format!("ERR the slot must be from 1 to {}", SLOTS - 1))
+    };
+    let is = |at: usize, word: &str| rest[at].eq_ignore_ascii_case(word.as_bytes());
+    let cursor = |at: usize, action| -> Result<Admin, String> {
+        Ok(Admin::Cursor { group: number(at)?, name: String::from_utf8_lossy(&rest[at + 1]).into_owned(), action })
+    };
     match (name.to_ascii_uppercase().as_slice(), rest.len()) {
+        (b"SLOTS", 0) => Ok(Admin::Slots),
+        (b"SPLIT", 1) => Ok(Admin::Split(slot()?)),
+        (b"MERGE", 1) => Ok(Admin::Merge(slot()?)),
+        (b"MOVE", 3) => Ok(Admin::Move { group: number(0)?, replica: number(1)?, host: number(2)? }),
+        (b"CURSOR", 2) if is(0, "LIST") => Ok(Admin::Cursors { group: number(1)? }),
+        (b"CURSOR", 3) if is(0, "CREATE") => cursor(1, CursorAction::Create),
+        (b"CURSOR", 3) if is(0, "DROP") => cursor(1, CursorAction::Drop),
+        (b"CURSOR", 4) if is(0, "ACK") => cursor(1, CursorAction::Ack(number(3)?)),
+        (b"CHANGES", 2 | 4 | 6) => {
+            let (mut after, mut count) = (None, CHANGES_DEFAULT);
+            for at in (2..rest.len()).step_by(2) {
+                if is(at, "AFTER") {
+                    after = Some(number(at + 1)?);
+                } else if is(at, "COUNT") {
+                    let asked = usize::try_from(number(at + 1)?).ok().filter(|n| (1..=CHANGES_MAX).contains(n));
+                    count = asked.ok_or_else(|| format!("ERR COUNT must be from 1 to {CHANGES_MAX}"))?;
+                } else {
+                    return Err(USAGE.to_owned());
+                }
+            }
+            cursor(0, CursorAction::Read { after, count })
+        }
         (b"MEMBERS", 1) => Ok(Admin::Members { group: number(0)? }),
         (b"TRANSFER", 2) => Ok(Admin::Transfer { group: number(0)?, to: number(1)? }),
         (b"ADD", 3 | 4) => Ok(Admin::Add { group: number(0)?, replica: number(1)?, host: number(2)?, kind: kind(3)? }),
@@ -197,6 +293,16 @@ mod tests {
         assert_eq!(ask("EXPORT 2 /a"), Ok(Admin::Snapshot { group: 2, export_to: Some("/a".into()) }));
         assert_eq!(ask("store 2"), Ok(Admin::Store { host: 2 }));
         assert_eq!((ask("INFO"), ask("INFO 2")), (Ok(Admin::Info { group: None }), Ok(Admin::Info { group: Some(2) })));
+    }
+
+    #[test]
+    fn slots_and_counts_have_limits() {
+        assert_eq!((ask("split 16383"), ask("MERGE 1")), (Ok(Admin::Split(16_383)), Ok(Admin::Merge(1))));
+        let action = CursorAction::Read { after: Some(9), count: 5 };
+        assert_eq!(ask("CHANGES 2 a count 5 after 9"), Ok(Admin::Cursor { group: 2, name: "a".into(), action }));
+        for line in ["SPLIT 0", "SPLIT 16384", "MERGE 65537", "CHANGES 1 a COUNT 0", "CHANGES 1 a COUNT 10001"] {
+            assert!(ask(line).is_err_and(|error| error.contains("must be from 1 to")), "{line}");
+        }
     }
 
     #[test]

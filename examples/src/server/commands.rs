@@ -1,12 +1,12 @@
-//! Translates commands into per-group tasks, and task results into replies.
+//! Translates commands into tasks, and task results into replies.
 
 use super::admin::{self, Admin, Said};
 use super::transaction::{self, Queued};
 use crate::kv::{Answer, Command, Output, Query, When};
 use crate::resp::{self, KEY_BYTES_MAX, Protocol};
-use crate::slots;
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::collections::BTreeMap;
 
 /// A parsed command.
 #[derive(Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(crate) enum Request {
     /// A report of the server and its groups; of one section if named.
     Info(Option<String>),
     /// Work for groups, and how to reply to its results.
-    Work(Shape, SmallVec<[Task; 1]>),
+    Work(Shape, SmallVec<[Work; 1]>),
     /// Switches the protocol.
     Hello(Protocol),
     Multi,
@@ -26,14 +26,7 @@ pub(crate) enum Request {
     Discard,
 }
 
-/// Work for one group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Task {
-    /// The group, counted from 0.
-    pub(crate) shard: usize,
-    pub(crate) work: Work,
-}
-
+/// A task: one part of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
     Write(Command),
@@ -84,59 +77,43 @@ impl Work {
             Self::Admin(_) => 0,
         }
     }
-}
-
-impl Task {
-    fn write(command: Command, shards: usize) -> Self {
-        Self { shard: slots::shard(command.key().expect("not a transaction"), shards), work: Work::Write(command) }
-    }
-
-    fn get(key: &Bytes, shards: usize) -> Self {
-        Self { shard: slots::shard(key, shards), work: Work::Read(Query::Get(key.clone())) }
-    }
 
     pub(crate) fn is_write(&self) -> bool {
-        matches!(self.work, Work::Write(_))
+        matches!(self, Self::Write(_))
     }
 
     /// The hash of its key; `None` if it may concern any key.
     pub(crate) fn key_hash(&self) -> Option<u64> {
-        let key = match &self.work {
-            Work::Write(command) => command.key(),
-            Work::Read(query) => query.key(),
-            Work::Admin(_) => None,
+        let key = match self {
+            Self::Write(command) => command.key(),
+            Self::Read(query) => query.key(),
+            Self::Admin(_) => None,
         };
         key.map(|key| key_hash(key))
     }
 }
 
 /// Parses a command. Unknown commands produce an error reply.
-pub(crate) fn interpret(args: &[Bytes], shards: usize, protocol: Protocol) -> Request {
+pub(crate) fn interpret(args: &[Bytes], protocol: Protocol) -> Request {
     let Some((name, rest)) = args.split_first() else { return error("ERR empty command") };
     let mut upper = [0; 16];
     let Some(upper) = upper.get_mut(..name.len()) else { return unknown(name) };
     upper.copy_from_slice(name);
     upper.make_ascii_uppercase();
     match (&*upper, rest) {
-        (b"GET", [key]) => keyed(rest, |_| Request::Work(Shape::Value, [Task::get(key, shards)].into())),
-        (b"SET", [key, value, options @ ..]) => set(key, value, options, shards),
-        (b"INCR", [key]) => incr(key, Some(1), shards),
-        (b"DECR", [key]) => incr(key, Some(-1), shards),
-        (b"INCRBY", [key, by]) => incr(key, integer(by), shards),
-        (b"DECRBY", [key, by]) => incr(key, integer(by).and_then(i64::checked_neg), shards),
-        (b"DEL", [_, ..]) => each(Shape::Sum, rest, |key| Task::write(Command::Del { key: key.clone() }, shards)),
-        (b"EXISTS", [_, ..]) => each(Shape::Sum, rest, |key| Task {
-            shard: slots::shard(key, shards),
-            work: Work::Read(Query::Exists(key.clone())),
-        }),
-        (b"MGET", [_, ..]) => each(Shape::Values, rest, |key| Task::get(key, shards)),
-        (b"MSET", [_, _, ..]) if rest.len() % 2 == 0 => set_many(rest, shards),
-        (b"DBSIZE", []) => {
-            let count = |shard| Task { shard, work: Work::Read(Query::Count) };
-            Request::Work(Shape::Sum, (0..shards).map(count).collect())
-        }
+        (b"GET", [key]) => keyed(rest, |_| Request::Work(Shape::Value, [Work::Read(Query::Get(key.clone()))].into())),
+        (b"SET", [key, value, options @ ..]) => set(key, value, options),
+        (b"INCR", [key]) => incr(key, Some(1)),
+        (b"DECR", [key]) => incr(key, Some(-1)),
+        (b"INCRBY", [key, by]) => incr(key, integer(by)),
+        (b"DECRBY", [key, by]) => incr(key, integer(by).and_then(i64::checked_neg)),
+        (b"DEL", [_, ..]) => each(Shape::Sum, rest, |key| Work::Write(Command::Del { key: key.clone() })),
+        (b"EXISTS", [_, ..]) => each(Shape::Sum, rest, |key| Work::Read(Query::Exists(key.clone()))),
+        (b"MGET", [_, ..]) => each(Shape::Values, rest, |key| Work::Read(Query::Get(key.clone()))),
+        (b"MSET", [_, _, ..]) if rest.len() % 2 == 0 => set_many(rest),
+        (b"DBSIZE", []) => Request::Work(Shape::Sum, [Work::Read(Query::Count)].into()),
         (b"LONGBOAT", _) => match admin::interpret(rest) {
-            Ok(admin) => Request::Work(Shape::Said, [Task { shard: 0, work: Work::Admin(admin) }].into()),
+            Ok(admin) => Request::Work(Shape::Said, [Work::Admin(admin)].into()),
             Err(text) => error(&text),
         },
         (b"MULTI", []) => Request::Multi,
@@ -180,9 +157,9 @@ fn integer(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-fn incr(key: &Bytes, by: Option<i64>, shards: usize) -> Request {
+fn incr(key: &Bytes, by: Option<i64>) -> Request {
     let Some(by) = by else { return error(NOT_AN_INTEGER) };
-    each(Shape::Sum, std::slice::from_ref(key), |key| Task::write(Command::Incr { key: key.clone(), by }, shards))
+    each(Shape::Sum, std::slice::from_ref(key), |key| Work::Write(Command::Incr { key: key.clone(), by }))
 }
 
 /// The reply to `HELLO`.
@@ -198,7 +175,7 @@ pub(crate) fn hello(protocol: Protocol) -> Vec<u8> {
     out
 }
 
-fn set(key: &Bytes, value: &Bytes, options: &[Bytes], shards: usize) -> Request {
+fn set(key: &Bytes, value: &Bytes, options: &[Bytes]) -> Request {
     let when = match options {
         [] => When::Always,
         [option] if option.eq_ignore_ascii_case(b"NX") => When::Absent,
@@ -207,22 +184,23 @@ fn set(key: &Bytes, value: &Bytes, options: &[Bytes], shards: usize) -> Request 
     };
     keyed(std::slice::from_ref(key), |_| {
         let command = Command::Set { key: key.clone(), value: value.clone(), when };
-        Request::Work(Shape::Set, [Task::write(command, shards)].into())
+        Request::Work(Shape::Set, [Work::Write(command)].into())
     })
 }
 
-fn set_many(pairs: &[Bytes], shards: usize) -> Request {
+fn set_many(pairs: &[Bytes]) -> Request {
     if pairs.iter().step_by(2).any(|key| key.len() > KEY_BYTES_MAX) {
         return key_too_large();
     }
-    let task = |pair: &[Bytes]| {
-        let (key, value) = (pair[0].clone(), pair[1].clone());
-        Task::write(Command::Set { key, value, when: When::Always }, shards)
+    // Only the last value of a key is written, so that a retry of one task cannot overwrite another.
+    let last: BTreeMap<_, _> = pairs.chunks_exact(2).map(|pair| (&pair[0], &pair[1])).collect();
+    let task = |(key, value): (&Bytes, &Bytes)| {
+        Work::Write(Command::Set { key: key.clone(), value: value.clone(), when: When::Always })
     };
-    Request::Work(Shape::SetMany, pairs.chunks_exact(2).map(task).collect())
+    Request::Work(Shape::SetMany, last.into_iter().map(task).collect())
 }
 
-fn each(shape: Shape, keys: &[Bytes], task: impl Fn(&Bytes) -> Task) -> Request {
+fn each(shape: Shape, keys: &[Bytes], task: impl Fn(&Bytes) -> Work) -> Request {
     keyed(keys, |keys| Request::Work(shape, keys.iter().map(task).collect()))
 }
 
@@ -336,7 +314,7 @@ mod tests {
 
     fn ask(words: &[&'static str]) -> Request {
         let args: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
-        interpret(&args, 64, Protocol::Two)
+        interpret(&args, Protocol::Two)
     }
 
     fn text(request: Request) -> String {
@@ -358,18 +336,7 @@ mod tests {
         assert_eq!(tasks(ask(&["mget", "a", "b", "a"])), 3);
         assert_eq!(tasks(ask(&["MSET", "a", "1", "b", "2"])), 2);
         assert_eq!(tasks(ask(&["Del", "a"])), 1);
-        assert_eq!(tasks(ask(&["dbsize"])), 64);
-    }
-
-    #[test]
-    fn a_key_always_goes_to_the_group_that_owns_it() {
-        let shard = |words| match ask(words) {
-            Request::Work(_, tasks) => tasks[0].shard,
-            other => panic!("{other:?} is no work"),
-        };
-        assert_eq!(shard(&["GET", "foo"]), slots::shard(b"foo", 64));
-        assert_eq!(shard(&["SET", "foo", "1"]), shard(&["GET", "foo"]));
-        assert_eq!(shard(&["EXISTS", "foo"]), shard(&["INCR", "foo"]));
+        assert_eq!(tasks(ask(&["MSET", "a", "1", "a", "2"])), 1);
     }
 
     #[test]
@@ -385,7 +352,7 @@ mod tests {
         for words in [&["GET", ""][..], &["MSET", "", "v"], &["SET", "", "v"]] {
             let mut args: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
             args[1] = long.clone();
-            assert!(text(interpret(&args, 64, Protocol::Two)).starts_with("-ERR key is above the limit"));
+            assert!(text(interpret(&args, Protocol::Two)).starts_with("-ERR key is above the limit"));
         }
     }
 

@@ -1,9 +1,9 @@
 //! One client connection: reads pipelined commands and writes their replies in order.
 //!
 //! Commands on the same key take effect in order. A command waits for an earlier in-flight one on its key, unless both
-//! are reads or both are writes in the same batch.
+//! are reads or both are writes in the same round, which keeps their order.
 
-use super::commands::{Outcome, Request, Shape, Task, error, hello, interpret};
+use super::commands::{Outcome, Request, Shape, Work, error, hello, interpret};
 use super::transaction::Transaction;
 use crate::resp::{self, Protocol};
 use bytes::{Bytes, BytesMut};
@@ -37,7 +37,7 @@ pub(crate) struct Conn {
     /// The number of the oldest.
     first: u64,
     /// A command that waits for others about its keys.
-    held: Option<(Shape, SmallVec<[Task; 1]>)>,
+    held: Option<(Shape, SmallVec<[Work; 1]>)>,
     /// No more commands are taken: the client quit, broke the protocol, or ended its side.
     ending: bool,
     /// The client ended its side; what it sent before is still carried out.
@@ -88,12 +88,10 @@ enum State {
 pub(crate) trait Sink {
     /// The number of the round that is being gathered.
     fn round(&self) -> u64;
-    /// The number of groups.
-    fn shards(&self) -> usize;
     /// Whether every host can decode the task's command.
-    fn may_propose(&self, task: &Task) -> bool;
+    fn may_propose(&self, task: &Work) -> bool;
     /// Takes a task for its group.
-    fn task(&mut self, place: Place, task: Task);
+    fn task(&mut self, place: Place, task: Work);
     /// The report that `INFO` shows.
     fn info(&mut self, section: Option<&str>) -> String;
     /// Counts a command.
@@ -188,7 +186,7 @@ impl Conn {
     fn command(&mut self, args: &[Bytes], sink: &mut impl Sink) {
         sink.command();
         let ok = || Request::Reply(b"+OK\r\n".to_vec());
-        let request = match (interpret(args, sink.shards(), self.protocol), &mut self.transaction) {
+        let request = match (interpret(args, self.protocol), &mut self.transaction) {
             (Request::Multi, None) => {
                 self.transaction = Some(Transaction::default());
                 ok()
@@ -229,7 +227,7 @@ impl Conn {
         self.queue.push_back(Entry { reply: Reply::Ready(reply), protocol: self.protocol, open: 0 });
     }
 
-    fn work(&mut self, shape: Shape, tasks: SmallVec<[Task; 1]>, sink: &mut impl Sink) {
+    fn work(&mut self, shape: Shape, tasks: SmallVec<[Work; 1]>, sink: &mut impl Sink) {
         let round = sink.round();
         if tasks.iter().any(|task| self.must_wait(task, round)) {
             self.held = Some((shape, tasks));
@@ -245,7 +243,7 @@ impl Conn {
     }
 
     /// Whether an earlier command about the same key has to be over first.
-    fn must_wait(&self, task: &Task, round: u64) -> bool {
+    fn must_wait(&self, task: &Work, round: u64) -> bool {
         let (key, write) = (task.key_hash(), task.is_write());
         let in_the_way = |part: &Part| {
             let same_batch = part.write && write && part.round == round;

@@ -1,16 +1,18 @@
 //! Batches the tasks of all connections per group and round, and returns their outcomes.
+//!
+//! A round is routed by one slot map, and a group's writes are sent in order. So the writes of one key in one round keep
+//! their order, also while its slot moves.
 
-use super::Shards;
 use super::admin::{Answering, Said};
-use super::commands::{Task, Work};
+use super::commands::Work;
 use super::conn::Place;
-use crate::kv::{Answer, Command, Output, Query};
-use longboat::{PendingBatch, RequestError};
+use super::{Failure, Results, Shards};
+use crate::kv::{Answer, Command, Output, Query, Step};
+use crate::slot_map::SlotMap;
+use longboat::GroupId;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
-use std::future::Future;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -27,6 +29,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two attempts: a fraction of an election.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+const CROSS_SLOT: &str = "CROSSSLOT the keys of a transaction must be in one group; give them a common {tag}";
+
 /// A connection's slot, and which use of the slot it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnId {
@@ -40,12 +44,11 @@ pub(crate) struct Op<W> {
     pub(crate) conn: ConnId,
     pub(crate) place: Place,
     pub(crate) deadline: Instant,
-    pub(crate) shard: u32,
     pub(crate) work: W,
 }
 
 /// A completed batch and its results.
-pub(crate) type Finished<W, T> = (Vec<Op<W>>, Vec<Result<T, RequestError>>);
+pub(crate) type Finished<W, T> = (Vec<Op<W>>, Vec<Result<T, Failure>>);
 
 /// Completed batches.
 #[derive(Debug, Default)]
@@ -58,7 +61,7 @@ pub(crate) struct Collected {
 
 struct Batch<W, T> {
     ops: Vec<Op<W>>,
-    pending: PendingBatch<T>,
+    results: Results<T>,
 }
 
 enum InFlight {
@@ -67,18 +70,11 @@ enum InFlight {
     Admin(ConnId, Place, Answering, Waker),
 }
 
-#[derive(Debug, Default)]
-struct Open {
-    writes: Vec<Op<Command>>,
-    reads: Vec<Op<Query>>,
-}
-
 pub(crate) struct Rounds<S> {
     pub(crate) shards: Arc<S>,
-    /// Tasks of the round being gathered, per group.
-    open: Vec<Open>,
-    /// The groups that have some.
-    touched: Vec<usize>,
+    /// The tasks of the round being gathered.
+    writes: Vec<Op<Command>>,
+    reads: Vec<Op<Query>>,
     /// The number of the round being gathered.
     pub(crate) number: u64,
     in_flight: Vec<Option<InFlight>>,
@@ -91,11 +87,10 @@ pub(crate) struct Rounds<S> {
 
 impl<S: Shards> Rounds<S> {
     pub(crate) fn new(shards: Arc<S>, waker: mio::Waker) -> Self {
-        let open = (0..shards.count()).map(|_| Open::default()).collect();
         Self {
             shards,
-            open,
-            touched: Vec::new(),
+            writes: Vec::new(),
+            reads: Vec::new(),
             number: 1,
             in_flight: Vec::new(),
             free: Vec::new(),
@@ -111,25 +106,18 @@ impl<S: Shards> Rounds<S> {
     }
 
     /// Adds a task to the round.
-    pub(crate) fn add(&mut self, conn: ConnId, place: Place, task: Task, now: Instant) {
-        let op = Op { conn, place, deadline: now + COMMAND_TIMEOUT, shard: task.shard as u32, work: task.work };
-        self.add_op(op);
+    pub(crate) fn add(&mut self, conn: ConnId, place: Place, work: Work, now: Instant) {
+        self.add_op(Op { conn, place, deadline: now + COMMAND_TIMEOUT, work });
     }
 
-    fn add_op(&mut self, op: Op<Work>) {
-        let Op { conn, place, deadline, shard, work } = op;
-        if let Work::Admin(admin) = work {
-            let answering = self.shards.admin(admin, COMMAND_TIMEOUT);
-            return self.start(|waker| InFlight::Admin(conn, place, answering, waker));
-        }
-        let open = &mut self.open[shard as usize];
-        if open.writes.is_empty() && open.reads.is_empty() {
-            self.touched.push(shard as usize);
-        }
+    fn add_op(&mut self, Op { conn, place, deadline, work }: Op<Work>) {
         match work {
-            Work::Write(work) => open.writes.push(Op { conn, place, deadline, shard, work }),
-            Work::Read(work) => open.reads.push(Op { conn, place, deadline, shard, work }),
-            Work::Admin(_) => unreachable!("begun above"),
+            Work::Write(work) => self.writes.push(Op { conn, place, deadline, work }),
+            Work::Read(work) => self.reads.push(Op { conn, place, deadline, work }),
+            Work::Admin(admin) => {
+                let answering = self.shards.admin(admin, COMMAND_TIMEOUT);
+                self.start(|waker| InFlight::Admin(conn, place, answering, waker));
+            }
         }
     }
 
@@ -154,38 +142,40 @@ impl<S: Shards> Rounds<S> {
 
     /// Ends the round: gives every group its batch of writes and its batch of reads.
     pub(crate) fn send(&mut self) {
-        if self.touched.is_empty() {
+        if self.writes.is_empty() && self.reads.is_empty() {
             return;
         }
         self.number += 1;
-        for shard in mem::take(&mut self.touched) {
-            let Open { writes, reads } = mem::take(&mut self.open[shard]);
-            for ops in split(writes, Command::bytes) {
-                self.send_writes(shard, ops);
-            }
-            for ops in split(reads, |_| 0) {
-                self.send_reads(shard, ops);
-            }
-        }
-    }
-
-    fn send_writes(&mut self, shard: usize, ops: Vec<Op<Command>>) {
-        match self.shards.propose(shard, ops.iter().map(|op| op.work.clone()), ATTEMPT) {
-            Ok(pending) => self.start(|waker| InFlight::Writes(Batch { ops, pending }, waker)),
-            Err(error) => {
-                let results = ops.iter().map(|_| Err(error.clone())).collect();
-                self.collected.writes.push((ops, results));
+        let map = self.shards.slot_map();
+        let mut writes = BTreeMap::<GroupId, Vec<_>>::new();
+        for op in mem::take(&mut self.writes) {
+            match route(&map, &op.work) {
+                Some(group) => writes.entry(group).or_default().push(op),
+                None => {
+                    self.shards.refresh_slot_map();
+                    self.collected.writes.push((vec![op], vec![Err(Failure::Final(CROSS_SLOT.to_owned()))]));
+                }
             }
         }
-    }
-
-    fn send_reads(&mut self, shard: usize, ops: Vec<Op<Query>>) {
-        match self.shards.read(shard, ops.iter().map(|op| op.work.clone()), ATTEMPT) {
-            Ok(pending) => self.start(|waker| InFlight::Reads(Batch { ops, pending }, waker)),
-            Err(error) => {
-                let results = ops.iter().map(|_| Err(error.clone())).collect();
-                self.collected.reads.push((ops, results));
+        for (group, ops) in writes {
+            let commands = ops.iter().map(|op| op.work.clone()).collect();
+            let results = Box::pin(write(Arc::clone(&self.shards), group, commands));
+            self.start(|waker| InFlight::Writes(Batch { ops, results }, waker));
+        }
+        let mut reads = BTreeMap::<GroupId, Vec<_>>::new();
+        for op in mem::take(&mut self.reads) {
+            match op.work.key() {
+                Some(key) => reads.entry(map.owner_of(key)).or_default().push(op),
+                None => {
+                    let results = count(&*self.shards, &map);
+                    self.start(|waker| InFlight::Reads(Batch { ops: vec![op], results }, waker));
+                }
             }
+        }
+        for (group, ops) in reads {
+            let queries: Vec<_> = ops.iter().map(|op| op.work.clone()).collect();
+            let results = read(&*self.shards, group, &queries);
+            self.start(|waker| InFlight::Reads(Batch { ops, results }, waker));
         }
     }
 
@@ -230,30 +220,78 @@ impl<S: Shards> Rounds<S> {
     }
 }
 
-fn poll_batch<W, T: Send + 'static>(batch: &mut Batch<W, T>, waker: &Waker) -> Option<Finished<W, T>> {
-    match Pin::new(&mut batch.pending).poll(&mut Context::from_waker(waker)) {
+fn poll_batch<W, T>(batch: &mut Batch<W, T>, waker: &Waker) -> Option<Finished<W, T>> {
+    match batch.results.as_mut().poll(&mut Context::from_waker(waker)) {
         Poll::Ready(results) => Some((mem::take(&mut batch.ops), results)),
         Poll::Pending => None,
     }
 }
 
-/// Cuts tasks into batches that keep to the limits, in order.
-fn split<W>(ops: Vec<Op<W>>, size: impl Fn(&W) -> usize) -> Vec<Vec<Op<W>>> {
-    let mut batches = Vec::with_capacity(1);
-    let mut batch = Vec::with_capacity(ops.len().min(BATCH_TASKS_MAX));
-    let mut bytes = 0;
-    for op in ops {
-        if !batch.is_empty() && (batch.len() == BATCH_TASKS_MAX || bytes + size(&op.work) > BATCH_BYTES_MAX) {
-            batches.push(mem::take(&mut batch));
-            bytes = 0;
+/// Returns the group of a command, or `None` if a transaction spans several.
+fn route(map: &SlotMap, command: &Command) -> Option<GroupId> {
+    let Command::Transaction(steps) = command else { return command.key().map(|key| map.owner_of(key)) };
+    let group_of = |step: &Step| match step.key() {
+        Some(key) => Some(map.owner_of(key)),
+        None => (map.ranges().count() == 1).then(|| map.owner(0)),
+    };
+    let first = steps.first().map_or(Some(map.owner(0)), group_of)?;
+    steps.iter().all(|step| group_of(step) == Some(first)).then_some(first)
+}
+
+/// Treats the result `moved` as a failure, so that its task is routed again.
+fn unless<T: PartialEq>(moved: &T, result: Result<T, Failure>) -> Result<T, Failure> {
+    match result {
+        Ok(value) if value == *moved => Err(Failure::Transient("the slot is moving to another group".to_owned())),
+        result => result,
+    }
+}
+
+/// Proposes commands in batches that keep to the limits, each after the result of the previous one.
+async fn write<S: Shards>(shards: Arc<S>, group: GroupId, commands: Vec<Command>) -> Vec<Result<Output, Failure>> {
+    let (mut results, mut rest) = (Vec::with_capacity(commands.len()), &commands[..]);
+    while !rest.is_empty() {
+        let mut bytes = 0;
+        let fits = |command: &&Command| {
+            bytes += command.bytes();
+            bytes <= BATCH_BYTES_MAX
+        };
+        let batch;
+        (batch, rest) = rest.split_at(rest.iter().take(BATCH_TASKS_MAX).take_while(fits).count().max(1));
+        let outputs = shards.propose(group, batch, ATTEMPT).await;
+        results.extend(outputs.into_iter().map(|result| unless(&Output::Moved, result)));
+        // A group that is unavailable would cost a timeout per batch.
+        if let Some(failure @ Err(Failure::Transient(_))) = results.last().cloned() {
+            results.resize(commands.len(), failure);
+            break;
         }
-        bytes += size(&op.work);
-        batch.push(op);
     }
-    if !batch.is_empty() {
-        batches.push(batch);
-    }
-    batches
+    results
+}
+
+/// Reads in concurrent batches that keep to the limit.
+fn read(shards: &impl Shards, group: GroupId, queries: &[Query]) -> Results<Answer> {
+    let batches: Vec<_> = queries.chunks(BATCH_TASKS_MAX).map(|batch| shards.read(group, batch, ATTEMPT)).collect();
+    Box::pin(async move {
+        let mut results = Vec::new();
+        for batch in batches {
+            results.extend(batch.await.into_iter().map(|result| unless(&Answer::Moved, result)));
+        }
+        results
+    })
+}
+
+/// Counts all keys. Each group confirms its range, so that no slot is missed or counted twice.
+fn count(shards: &impl Shards, map: &SlotMap) -> Results<Answer> {
+    let counts: Vec<_> = map.ranges().map(|(slots, group)| read(shards, group, &[Query::CountIn(slots)])).collect();
+    Box::pin(async move {
+        let mut total = 0;
+        for count in counts {
+            let results = count.await;
+            let [Ok(Answer::Number(keys))] = results[..] else { return results };
+            total += keys;
+        }
+        vec![Ok(Answer::Number(total))]
+    })
 }
 
 /// The list of completed batches, and the waker of the loop.

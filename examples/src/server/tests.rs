@@ -5,10 +5,8 @@
 use super::admin::Said;
 use super::*;
 use crate::kv::Kv;
-use crate::slots;
 use longboat::driven::Rng;
 use longboat::{Index, StateMachine};
-use longboat_rsm::Completion;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -53,53 +51,45 @@ impl Unruly {
 
     fn run<I: Send + 'static, T: Send + 'static>(
         &self,
-        shard: usize,
+        group: GroupId,
         inputs: Vec<I>,
         mut carry_out: impl FnMut(&mut Kv, I) -> T + Send + 'static,
-    ) -> Result<PendingBatch<T>, RequestError> {
+    ) -> Results<T> {
+        let refused = || Err(Failure::Transient("refused".to_owned()));
         if self.fails(&mut self.seed.lock().unwrap_or_else(PoisonError::into_inner)) {
-            return Err(RequestError::Busy);
+            return Box::pin(std::future::ready(inputs.iter().map(|_| refused()).collect()));
         }
-        let completion = Completion::new();
-        let pending = PendingBatch::new(vec![(Arc::clone(&completion), 0..inputs.len() as u32)]);
+        let (completion, pending) = tokio::sync::oneshot::channel();
         let (machines, failing) = (Arc::clone(&self.machines), self.failing);
         let job: Job = Box::new(move |random| {
             // A batch fails in places: what is between them takes effect.
             let fails = failing > 0 && random.below(failing) == 0;
-            let mut machine = machines[shard].lock().unwrap_or_else(PoisonError::into_inner);
+            let mut machine = machines[group.0 as usize - 1].lock().unwrap_or_else(PoisonError::into_inner);
             let mut result = |input| match fails && random.below(2) == 0 {
-                true => Err(RequestError::Dropped),
+                true => refused(),
                 false => Ok(carry_out(&mut machine, input)),
             };
             let results: Vec<_> = inputs.into_iter().map(&mut result).collect();
-            completion.complete(0, results.into_iter());
+            let _ = completion.send(results);
         });
-        self.jobs.send(job).map_err(|_| RequestError::Stopped)?;
-        Ok(pending)
+        self.jobs.send(job).unwrap();
+        Box::pin(async { pending.await.unwrap() })
     }
 }
 
 impl Shards for Unruly {
-    fn count(&self) -> usize {
-        SHARDS
+    fn slot_map(&self) -> Arc<SlotMap> {
+        Arc::new(SlotMap::initial(SHARDS as u16))
     }
 
-    fn propose(
-        &self,
-        shard: usize,
-        commands: impl ExactSizeIterator<Item = Command>,
-        _: Duration,
-    ) -> Result<PendingBatch<Output>, RequestError> {
-        self.run(shard, commands.collect(), |kv, command| kv.apply(Index(1), command).unwrap())
+    fn refresh_slot_map(&self) {}
+
+    fn propose(&self, group: GroupId, commands: &[Command], _: Duration) -> Results<Output> {
+        self.run(group, commands.to_vec(), |kv, command| kv.apply(Index(1), command).unwrap())
     }
 
-    fn read(
-        &self,
-        shard: usize,
-        queries: impl ExactSizeIterator<Item = Query>,
-        _: Duration,
-    ) -> Result<PendingBatch<Answer>, RequestError> {
-        self.run(shard, queries.collect(), |kv, query| kv.lookup(query).unwrap())
+    fn read(&self, group: GroupId, queries: &[Query], _: Duration) -> Results<Answer> {
+        self.run(group, queries.to_vec(), |kv, query| kv.lookup(query).unwrap())
     }
 
     fn is_upgraded(&self) -> bool {
@@ -346,5 +336,16 @@ fn a_busy_group_is_asked_again() {
     let keys: Vec<_> = (0..200).map(|n| format!("SET key{n} {n}")).collect();
     let keys: Vec<_> = keys.iter().map(String::as_str).collect();
     assert!(ask(&mut client, &keys).iter().all(|reply| reply == "+OK"), "distinct keys can always be tried again");
-    assert!((0..SHARDS).all(|shard| (0..200).any(|n| slots::shard(format!("key{n}").as_bytes(), SHARDS) == shard)));
+}
+
+#[test]
+fn writes_that_need_several_batches_keep_their_order() {
+    let server = serve(Unruly::start(0, 1));
+    let keys: String = (0..200).map(|n| format!(" {{a}}{n} 0")).collect();
+    let commands: Vec<_> = (0..30).map(|n| format!("MSET{keys} {{a}}last {n}")).chain(["GET {a}last".into()]).collect();
+    let mut client = connect(&server);
+    for _ in 0..10 {
+        let replies = ask(&mut client, &commands.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!(replies[30], "29");
+    }
 }

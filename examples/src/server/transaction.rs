@@ -1,6 +1,6 @@
 //! `MULTI` and `EXEC`: queues a connection's commands, and turns them into one log entry of one group.
 
-use super::commands::{Outcome, Request, Shape, Task, Work, error};
+use super::commands::{Outcome, Request, Shape, Work, error};
 use crate::kv::{Command, Output, Step};
 use crate::resp::{self, Protocol};
 
@@ -12,7 +12,7 @@ const BYTES_MAX: usize = 2 << 20;
 /// The commands since `MULTI`.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    tasks: Vec<Task>,
+    tasks: Vec<Work>,
     replies: Vec<Queued>,
     bytes: usize,
     /// A command was refused, so `EXEC` must fail.
@@ -46,7 +46,7 @@ impl Transaction {
                 self.replies.push(Queued::Ready(reply));
             }
             Request::Work(shape, tasks) if shape != Shape::Said => {
-                self.bytes += tasks.iter().map(|task| task.work.bytes()).sum::<usize>();
+                self.bytes += tasks.iter().map(Work::bytes).sum::<usize>();
                 self.replies.push(Queued::Steps(shape, tasks.len()));
                 self.tasks.extend(tasks);
             }
@@ -63,17 +63,13 @@ impl Transaction {
         if self.aborted {
             return error("EXECABORT Transaction discarded because of previous errors.");
         }
-        let shard = self.tasks.first().map_or(0, |task| task.shard);
-        if self.tasks.iter().any(|task| task.shard != shard) {
-            return error("CROSSSLOT the keys of a transaction must be in one group; give them a common {tag}");
-        }
-        let step = |task: Task| match task.work {
+        let step = |task| match task {
             Work::Write(command) => Step::Write(command),
             Work::Read(query) => Step::Read(query),
             Work::Admin(_) => unreachable!("refused when queued"),
         };
         let work = Work::Write(Command::Transaction(self.tasks.into_iter().map(step).collect()));
-        Request::Work(Shape::Transaction(self.replies), [Task { shard, work }].into())
+        Request::Work(Shape::Transaction(self.replies), [work].into())
     }
 }
 

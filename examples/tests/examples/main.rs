@@ -7,5 +7,6 @@ mod disk_kv;
 #[path = "../../../nodehost/tests/hosts/journal.rs"]
 mod journal;
 mod power;
+mod resharding;
 mod sharded_kv;
 mod small;

@@ -22,6 +22,9 @@ fn finalize(old: &str, new: &str) -> Result {
     [old, new, new].into_iter().enumerate().try_for_each(|(host, binary)| cluster.start(host, binary, HOSTS))?;
     cluster.write_and_read(1, 0)?;
     cluster.expect_error(1, &FINALIZE, "host 1 runs an older build")?;
+    for command in ["LONGBOAT SPLIT 7", "LONGBOAT MERGE 8192", "LONGBOAT CURSOR CREATE 1 name"] {
+        cluster.expect_error(1, &command.split(' ').collect::<Vec<_>>(), "needs a finalized upgrade")?;
+    }
     cluster.processes[0] = None;
     cluster.expect_error(1, &FINALIZE, "host 1 is not connected")?;
     println!("new hosts work with an old one, which blocks finalization whether it is up or down");
@@ -62,6 +65,12 @@ fn finalize(old: &str, new: &str) -> Result {
     cluster.write_and_read(0, 2)?;
     cluster.expect_finalized(2)?;
     println!("the refused host returns on the new binary, unfenced");
+
+    for (command, slot) in [("SPLIT", "2048"), ("MERGE", "8192")] {
+        retry(command, || ask(cluster.resp(1), &["LONGBOAT", command, slot]))?;
+    }
+    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
+    println!("groups that the old binary ran split and merge");
     Ok(())
 }
 
@@ -72,11 +81,14 @@ fn extend_peers(creator: &str, old: &str, new: &str) -> Result {
         cluster.write_and_read(0, 0)?;
     }
     (0..HOSTS).try_for_each(|host| cluster.start(host, new, HOSTS))?;
-    for (host, key) in (1..HOSTS).flat_map(|host| (0..KEYS).map(move |key| (host, key.to_string()))) {
-        cluster.expect_error(host, &["GET", &key], "created from other members")?;
+    for host in 1..HOSTS {
+        retry("the empty replicas to stop", || match counter(cluster.resp(host), "groups")? {
+            0 => Ok(()),
+            count => Err(format!("{count} are running").into()),
+        })?;
     }
-    cluster.read(0)?;
-    println!("extending the peers of a host that ran the old binary loses no key, and the new hosts serve nothing");
+    (0..HOSTS).try_for_each(|host| cluster.read(host))?;
+    println!("extending the peers of a host that ran the old binary loses no key, and stops the new hosts' replicas");
     Ok(())
 }
 

@@ -1,0 +1,83 @@
+//! A thread that keeps this host's slot map current and, on the map's leader, finishes abandoned splits and merges.
+
+use super::cluster::Cluster;
+use crate::slot_map::{MAP_GROUP, SlotMap};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+/// The longest and the shortest time between two reads of the slot map.
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// How long an operation is left to the host that began it. Two hosts that run it at once only waste work.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// The thread's handle. Dropping it ends the thread.
+pub(super) struct Watcher {
+    wake: SyncSender<()>,
+}
+
+/// What the map's leader knows about an unfinished operation.
+struct Attempt {
+    not_before: Instant,
+    /// Alive while a thread runs the operation.
+    running: Weak<()>,
+}
+
+impl Watcher {
+    pub(super) fn start(cluster: &Arc<Cluster>) -> io::Result<Self> {
+        let ((wake, woken), cluster) = (mpsc::sync_channel(1), Arc::clone(cluster));
+        std::thread::Builder::new().name("slot-map".into()).spawn(move || watch(&cluster, &woken))?;
+        Ok(Self { wake })
+    }
+
+    /// Has the thread read the slot map soon.
+    pub(super) fn wake(&self) {
+        // A full channel wakes it too.
+        let _ = self.wake.try_send(());
+    }
+}
+
+fn watch(cluster: &Arc<Cluster>, woken: &Receiver<()>) {
+    let (host, mut attempts) = (cluster.host(), BTreeMap::new());
+    loop {
+        let has_map = || cluster.slot_map().version() > 0 || host.has_replica(MAP_GROUP);
+        let is_due = match woken.recv_timeout(INTERVAL_MAX) {
+            Ok(()) => has_map() || host.info().upgrade_finalized,
+            Err(RecvTimeoutError::Timeout) => has_map(),
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        if is_due && let Ok(map) = cluster.fetch_slot_map() {
+            if host.replica(MAP_GROUP).is_ok_and(|replica| replica.is_leader()) {
+                resume(cluster, &map, &mut attempts);
+            } else {
+                attempts.clear();
+            }
+        }
+        std::thread::sleep(INTERVAL_MIN);
+    }
+}
+
+fn resume(cluster: &Arc<Cluster>, map: &SlotMap, attempts: &mut BTreeMap<u64, Attempt>) {
+    attempts.retain(|id, _| map.operations().contains_key(id));
+    let now = Instant::now();
+    for (&id, operation) in map.operations() {
+        let attempt = attempts.entry(id).or_insert(Attempt { not_before: now + GRACE, running: Weak::new() });
+        if now < attempt.not_before || attempt.running.strong_count() > 0 {
+            continue;
+        }
+        let (running, operation) = (Arc::new(()), operation.clone());
+        *attempt = Attempt { not_before: now + GRACE, running: Arc::downgrade(&running) };
+        // Without a thread, the next attempt follows after `GRACE`.
+        let _ = cluster.spawn(move |cluster| {
+            match cluster.finish(id, &operation) {
+                Ok(None) => {}
+                Ok(Some(error)) => tracing::warn!(%error, ?operation, "a split was refused"),
+                Err(error) => tracing::warn!(%error, ?operation, "cannot finish an operation on slots yet"),
+            }
+            drop(running);
+        });
+    }
+}
