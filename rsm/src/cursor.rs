@@ -16,6 +16,7 @@ pub use encoding::check_tables;
 pub(crate) use encoding::{imported_tables, join_tables, split_tables};
 
 use crate::machine::MachineError;
+use crate::split::SplitEntry;
 use bytes::Bytes;
 use longboat_raft::{ControlKind, EntryKind, GroupEpoch, GroupId, Index, Run};
 use parking_lot::Mutex;
@@ -187,19 +188,29 @@ impl Cursors {
         join_tables(Vec::new(), Some(&Self::new(child)))
     }
 
+    /// Notes that the state machine has accepted the split at `index`, whose entry is applied next.
+    pub(crate) fn accept_split(&self, index: Index) {
+        self.0.lock().accept_split(index);
+    }
+
     /// Takes the entries of `run` in `(after, last]`, which the state machine has applied. Of the entries of client
-    /// sessions, it was given only those at the ascending indexes `given`. Returns the result of a cursor update.
+    /// sessions, it was given only those at the ascending indexes `given`. Its storage was at `stored`. Returns
+    /// the result of a cursor update.
     pub(crate) fn applied(
         slot: &mut Option<Self>,
         run: &Run,
         (after, last): (Index, Index),
         given: &[Index],
+        stored: Index,
     ) -> Result<Option<Updated>, MachineError> {
         if let Some((ControlKind::Cursor, body)) = run.control().filter(|_| after < last) {
             return Self::update(slot, last, body).map(Some);
         }
         let Some(cursors) = slot else { return Ok(None) };
         let mut table = cursors.0.lock();
+        if let Some(entry) = SplitEntry::of(run).filter(|_| after < last) {
+            table.split(last, entry, stored >= last);
+        }
         for entry in run.entries().skip_while(|e| e.index <= after).take_while(|e| e.index <= last) {
             let is_given = entry.session.is_none() || given.binary_search(&entry.index).is_ok();
             if entry.kind == EntryKind::Command && is_given && table.is_recording() {

@@ -34,7 +34,7 @@ pub use error::SnapshotError;
 pub use export::{Inspection, export_path, inspect_export, open_export, verify_export};
 pub use format::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, Compression, Content, HEADER_BYTES_MAX, MachineKind, SESSION_TABLE_BYTES_MAX,
-    SnapshotHeader,
+    SnapshotHeader, empty_file_bytes,
 };
 pub use import::StagedImport;
 pub use jobs::SharedMachine;

@@ -5,6 +5,7 @@
 
 pub mod calls;
 pub mod client;
+pub mod change_streams;
 mod cluster;
 pub mod disk_full;
 pub mod leadership;

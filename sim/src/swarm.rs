@@ -203,6 +203,8 @@ pub struct Swarm {
     pub local_permille: u32,
     /// The seed of the clients that work in sessions; 0 for none.
     pub sessions: u64,
+    /// The seed of the change stream consumers, if there are any.
+    pub consumers: Option<u64>,
     /// How long a step of a background job takes at most, in nanoseconds.
     pub job_step_nanos: u64,
     /// How much faster each host's clock goes than the world's, in millionths, or slower; nothing of those that don't drift.
@@ -269,6 +271,7 @@ impl Swarm {
             with_views: BTreeSet::new(),
             local_permille: 0,
             sessions: 0,
+            consumers: None,
             job_step_nanos: 0,
             drift_ppm: BTreeMap::new(),
             varies: false,

@@ -1,6 +1,7 @@
 //! The requests of a simulation run: client traffic and operator actions.
 
 pub mod client;
+pub mod consumers;
 pub(crate) mod import;
 pub mod leadership;
 pub(crate) mod maintenance;

@@ -15,6 +15,7 @@ use crate::faults::data_loss::Loss;
 use crate::runner::timeline;
 use crate::swarm::Swarm;
 use crate::workload::client::{Clients, Outcomes};
+use crate::workload::consumers::Consumers;
 use crate::workload::operator::Desk;
 use crate::workload::sessions::Sessions;
 use longboat_engine::GroupShared;
@@ -83,6 +84,7 @@ pub struct World {
     pub hosts: Vec<SimHost>,
     /// The clients.
     pub clients: Clients,
+    pub(crate) consumers: Consumers,
     pub(crate) plan: FaultPlan,
     pub(crate) desk: Desk,
     pub(crate) loss: Option<Loss>,
@@ -140,6 +142,7 @@ impl World {
             swarm.draw_limits(&mut Rng::new(seed.rotate_left(56) ^ LIMITS));
             swarm.draw_mistakes(breadth);
         }
+        swarm.draw_consumers(seed);
         swarm.draw_leadership(seed);
         swarm.sessions = seed.rotate_left(32) ^ SESSIONS;
         (rng, swarm)
@@ -181,6 +184,7 @@ impl World {
         let plan = FaultPlan::new(rng.fork(), &around.swarm, started);
         let mut world = Self {
             clients: Clients::new(Arc::clone(&around.oracle), sessions),
+            consumers: Consumers::new(&around.swarm, started),
             around,
             hosts,
             plan,
@@ -296,6 +300,7 @@ impl World {
             host.restart_at = host.restart_at.map(|_| now);
         }
         self.busy = false;
+        self.consumers.stop();
         self.desk.settling = Some(now);
         self.clients.expect_progress();
     }
@@ -406,7 +411,7 @@ impl World {
 
     /// When something happens that no worker does.
     fn next(&self) -> Time {
-        let mut next = self.plan.next().min(self.desk.next);
+        let mut next = self.plan.next().min(self.consumers.next).min(self.desk.next);
         if self.busy {
             next = next.min(self.next_request);
         }
@@ -449,6 +454,10 @@ impl World {
             if let Err(what) = oracle.traffic.lock().end_window(now, swarm.hosts, swarm.heartbeat_interval_nanos) {
                 oracle.violate(what);
             }
+        }
+        if self.consumers.next <= now {
+            self.consume(now);
+            self.stir();
         }
         if self.plan.next() <= now {
             self.make_faults(now);

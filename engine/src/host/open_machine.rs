@@ -6,7 +6,7 @@
 use crate::config::FIRST_EPOCH;
 use longboat_logdb::SnapshotRecord;
 use longboat_raft::{GroupEpoch, GroupId, Guard, Index, ReplicaId, SnapshotMeta};
-use longboat_rsm::snapshot::{Content, SnapshotStore};
+use longboat_rsm::snapshot::{Content, SnapshotStore, empty_file_bytes};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, StopSignal, panic_text};
 use std::panic::AssertUnwindSafe;
 
@@ -117,36 +117,36 @@ impl StartPoint {
         }
         let Some(meta) = meta else { return Self { machine, ..Self::default() } };
         let index = meta.pos.index;
-        let mut reader = store.open(group, replica, index);
-        // The cursors are not in the storage, so it cannot resume without the section that holds them.
-        let sessions = match &mut reader {
-            Ok(reader) if reader.header().session_bytes > 0 => reader.sessions(),
-            _ => Ok(Vec::new()),
-        };
-        let header = reader.map(|reader| reader.header().clone());
-        if let Some(error) = header.as_ref().err().filter(|_| machine < index).or(sessions.as_ref().err())
+        let read = store.open(group, replica, index).and_then(|mut reader| {
+            let sessions = if reader.header().session_bytes > 0 { reader.sessions()? } else { Vec::new() };
+            Ok((reader.header().clone(), sessions))
+        });
+        // Cursors are only in the file. Without it, storage with a later entry covers the snapshot if the file was too
+        // small to hold any.
+        let is_empty = newest.is_some_and(|record| record.bytes <= empty_file_bytes(&meta));
+        if let Err(error) = &read
             && !error.is_unusable()
+            && (machine < index || !is_empty)
         {
             // A transient error, such as too many open files, says nothing about the snapshot.
             opened.failed = Some(format!("cannot read the snapshot: {error}"));
             return Self::default();
         }
-        let (needed, is_full) = match &header {
-            Ok(header) => (header.last_command, header.content == Content::Full),
-            // Storage with a later entry covers the snapshot, whatever happened to its file.
-            Err(_) => (index, false),
+        let members = &meta.membership;
+        let is_alone = members.replicas().all(|other| other == replica || members.is_witness(other));
+        let (needed, is_full, sessions) = match &read {
+            Ok((header, sessions)) => (header.last_command, header.content == Content::Full, Some(&sessions[..])),
+            // A replica that has nobody to ask keeps its state rather than its cursors.
+            Err(_) => (index, false, (is_empty || is_alone).then_some(&[][..])),
         };
-        if let Ok(sessions) = &sessions
-            && machine >= needed
-            && !former
-        {
+        if let Some(sessions) = sessions.filter(|_| machine >= needed && !former) {
             return Self::resume(opened, index, needed, sessions);
         }
         if is_full {
             return Self { recover: Some(meta), machine, former, ..Self::default() };
         }
-        let why = header.err().or(sessions.err()).map(|e| e.to_string()).unwrap_or_default();
-        tracing::warn!(%group, %replica, storage = %machine, snapshot = %index, why, "storage is behind the compacted log; requesting a snapshot from the leader");
+        let why = read.err().map(|e| e.to_string()).unwrap_or_default();
+        tracing::warn!(%group, %replica, storage = %machine, snapshot = %index, why, "storage cannot resume at the newest snapshot; requesting one from the leader");
         Self { guard: lost, machine, former, ..Self::default() }
     }
 

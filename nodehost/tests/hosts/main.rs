@@ -3,6 +3,7 @@
 
 mod aliases;
 mod backup;
+mod change_streams;
 mod client;
 mod closing;
 mod cluster;

@@ -3,7 +3,7 @@
 //! Invariants: a group without cursors writes its session table alone, as release 0.1.0 does. Equal tables have equal
 //! encodings, and only valid tables decode.
 
-use super::table::{CHILDREN_MAX, Cursor, Status, Table};
+use super::table::{CHILDREN_MAX, Cursor, Table};
 use super::wire::pb;
 use super::{CURSORS_MAX, Cursors, LAG_BYTES_LIMIT, StreamPosition, is_valid_name};
 use crate::machine::MachineError;
@@ -72,7 +72,7 @@ fn to_message(table: &Table) -> pb::Table {
     });
     let changes = table
         .records()
-        .map(|record| pb::Change { status: record.status as u32, ..pb::Change::of(record.position, &record.kind) });
+        .map(|record| pb::Change { refused: record.is_refused, ..pb::Change::of(record.position, &record.kind) });
     pb::Table { epoch: table.epoch().0, cursors: cursors.collect(), changes: changes.collect() }
 }
 
@@ -92,12 +92,12 @@ fn from_message(message: pb::Table) -> Result<Table, MachineError> {
     }
     let (mut table, mut last) = (Table::with_cursors(epoch, cursors), StreamPosition::default());
     for change in message.changes {
-        let status = [Status::Final, Status::Undecided, Status::Refused].get(change.status as usize).copied();
-        let ((position, kind), status) = change.parse().zip(status).ok_or_else(|| invalid("unknown kind of change"))?;
+        let is_refused = change.refused;
+        let (position, kind) = change.parse().ok_or_else(|| invalid("unknown kind of change"))?;
         if position <= last || position.epoch > epoch {
             return Err(invalid("changes are not in order"));
         }
-        table.push(position, kind, status);
+        table.push(position, kind, is_refused);
         last = position;
     }
     table.enforce_bounds();

@@ -3,6 +3,7 @@
 //! Invariants: positions in the backlog increase. It starts right after the oldest cursor that has not expired.
 
 use super::{CURSORS_MAX, ChangeKind, CursorInfo, PAGE_CHANGES_MAX, Page, Refusal, StreamPosition, Update, Updated};
+use crate::split::SplitEntry;
 use bytes::Bytes;
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use std::collections::{BTreeMap, VecDeque};
@@ -24,20 +25,12 @@ pub(super) struct Cursor {
     pub(super) children: Vec<GroupId>,
 }
 
-/// Whether a change is delivered. A split is recorded at its first entry, but decided by its second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Status {
-    Final = 0,
-    /// Neither it nor any later change is delivered yet.
-    Undecided = 1,
-    Refused = 2,
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) position: StreamPosition,
     pub(super) kind: ChangeKind<Bytes>,
-    pub(super) status: Status,
+    /// A split that the state machine refused, which is never delivered.
+    pub(super) is_refused: bool,
     /// The size of all changes that this process recorded before it.
     offset: u64,
 }
@@ -49,6 +42,12 @@ pub(super) struct Table {
     backlog: VecDeque<Record>,
     /// The offset of the next record.
     end: u64,
+    /// The last split that this replica's state machine has accepted. Not replicated.
+    accepted_split: Index,
+    /// A split whose second entry has not been applied. Until then its child may have no quorum, and an on-disk replica
+    /// that replays it only assumes that it was accepted, so reads stop before it. Not replicated: the second entry may
+    /// never follow a snapshot.
+    open_split: Option<StreamPosition>,
 }
 
 impl Table {
@@ -57,7 +56,7 @@ impl Table {
     }
 
     pub(super) fn with_cursors(epoch: GroupEpoch, cursors: BTreeMap<String, Cursor>) -> Self {
-        Self { epoch, cursors, backlog: VecDeque::new(), end: 0 }
+        Self { epoch, cursors, backlog: VecDeque::new(), end: 0, accepted_split: Index::ZERO, open_split: None }
     }
 
     pub(super) fn epoch(&self) -> GroupEpoch {
@@ -82,23 +81,48 @@ impl Table {
     }
 
     /// Appends a change. Call [`Table::enforce_bounds`] before the next update, read or save.
-    pub(super) fn push(&mut self, position: StreamPosition, kind: ChangeKind<Bytes>, status: Status) {
+    pub(super) fn push(&mut self, position: StreamPosition, kind: ChangeKind<Bytes>, is_refused: bool) {
         let payload = match &kind {
             ChangeKind::Command(bytes) | ChangeKind::Split { argument: bytes, .. } => bytes.len(),
             ChangeKind::NewEpoch => 0,
         };
-        self.backlog.push_back(Record { position, kind, status, offset: self.end });
+        self.backlog.push_back(Record { position, kind, is_refused, offset: self.end });
         self.end += RECORD_BYTES + payload as u64;
     }
 
     pub(super) fn push_command(&mut self, index: Index, command: Bytes) {
-        self.push(StreamPosition::new(self.epoch, index), ChangeKind::Command(command), Status::Final);
+        self.push(StreamPosition::new(self.epoch, index), ChangeKind::Command(command), false);
+    }
+
+    pub(super) fn accept_split(&mut self, index: Index) {
+        self.accepted_split = index;
+    }
+
+    /// Applies an entry of a split, at `index`. `is_stored` says that the state machine's storage has passed it.
+    pub(super) fn split(&mut self, index: Index, entry: SplitEntry, is_stored: bool) {
+        match entry {
+            SplitEntry::Begin(begin) => {
+                let (position, is_accepted) =
+                    (StreamPosition::new(self.epoch, index), is_stored || self.accepted_split == index);
+                self.push(position, ChangeKind::Split { child: begin.child, argument: begin.argument }, !is_accepted);
+                self.open_split = Some(position);
+            }
+            SplitEntry::End { index, accepted } => {
+                let position = StreamPosition::new(self.epoch, index);
+                self.open_split.take_if(|open| *open == position);
+                if let Ok(at) = self.backlog.binary_search_by_key(&position, |record| record.position)
+                    && matches!(self.backlog[at].kind, ChangeKind::Split { .. })
+                {
+                    self.backlog[at].is_refused = !accepted;
+                }
+            }
+        }
     }
 
     /// Continues in `epoch`, after an import of the snapshot at `index`.
     pub(super) fn begin_epoch(&mut self, epoch: GroupEpoch, index: Index) {
         self.epoch = epoch;
-        self.push(StreamPosition::new(epoch, index), ChangeKind::NewEpoch, Status::Final);
+        self.push(StreamPosition::new(epoch, index), ChangeKind::NewEpoch, false);
         self.enforce_bounds();
     }
 
@@ -156,12 +180,12 @@ impl Table {
         }
         let later = self.backlog.range(first_after(&self.backlog, cursor.position)..);
         let passed = later.take_while(|record| record.position <= through);
-        if through > here || passed.clone().any(|record| record.status == Status::Undecided) {
+        if through > here {
             return Err(Refusal::Ahead);
         }
         let children: Vec<GroupId> = passed
-            .filter_map(|record| match (&record.kind, record.status) {
-                (ChangeKind::Split { child, .. }, Status::Final) => Some(*child),
+            .filter_map(|record| match record.kind {
+                ChangeKind::Split { child, .. } if !record.is_refused => Some(child),
                 _ => None,
             })
             .collect();
@@ -198,11 +222,11 @@ impl Table {
         for (at, record) in self.backlog.range(first..).enumerate() {
             let end = self.backlog.get(first + at + 1).map_or(self.end, |next| next.offset);
             let is_full = at > 0 && end - self.backlog[first].offset > PAGE_BYTES_MAX;
-            if is_full || page.changes.len() >= changes_max || record.status == Status::Undecided {
+            if is_full || page.changes.len() >= changes_max || Some(record.position) == self.open_split {
                 return Ok(page);
             }
             page.next = record.position;
-            if record.status == Status::Final {
+            if !record.is_refused {
                 page.changes.push((record.position, record.kind.clone()));
             }
         }

@@ -195,7 +195,7 @@ impl pb::Change {
             ChangeKind::Split { child, argument } => (2, argument.clone(), child.0),
             ChangeKind::NewEpoch => (3, Bytes::new(), 0),
         };
-        Self { position: Some(position.into()), kind, payload, child, status: 0 }
+        Self { position: Some(position.into()), kind, payload, child, refused: false }
     }
 
     pub(super) fn parse(self) -> Option<(StreamPosition, ChangeKind<Bytes>)> {
@@ -295,7 +295,7 @@ pub(super) mod pb {
         pub(crate) payload: Bytes,
         #[prost(uint64, tag = "4")]
         pub(crate) child: u64,
-        #[prost(uint32, tag = "5")]
-        pub(crate) status: u32,
+        #[prost(bool, tag = "5")]
+        pub(crate) refused: bool,
     }
 }

@@ -237,7 +237,7 @@ impl<O: Send + 'static> Applier<O> {
             let last = Index(run.last().0 - commands.entries_left() as u64);
             // Including the skipped entries: cursors follow the log, not the state machine's storage.
             if self.cursors.is_some() || run.is_control() {
-                results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.given)?;
+                results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.given, stored)?;
             }
             Ok(last)
         });
@@ -358,6 +358,11 @@ impl<O: Send + 'static> Applier<O> {
             return Vec::new();
         }
         cursor::join_tables(self.table.as_ref().map(|table| table.encode()).unwrap_or_default(), self.cursors.as_ref())
+    }
+
+    /// Tells the cursors that an in-memory state machine has accepted the split at `index`.
+    pub(super) fn accept_split(&self, index: Index) {
+        self.cursors.iter().for_each(|cursors| cursors.accept_split(index));
     }
 
     pub(super) fn cursors(&self) -> Option<Cursors> {

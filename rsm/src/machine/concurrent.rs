@@ -306,6 +306,7 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
     }
 
     fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+        self.applier.accept_split(split.index());
         self.machine.0.apply_split(split)?;
         self.publish();
         Ok(())

@@ -290,6 +290,7 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+        self.applier.accept_split(split.index());
         self.machine.apply_split(split)
     }
 

@@ -141,6 +141,11 @@ pub(crate) struct Footer {
     pub(crate) whole_crc: u32,
 }
 
+/// The size of a snapshot file at `meta` that holds neither state nor cursors.
+pub fn empty_file_bytes(meta: &SnapshotMeta) -> u64 {
+    (PREFIX_BYTES + FIXED_BODY_BYTES + meta.membership.encode().len() + CRC_BYTES + FOOTER_BYTES) as u64
+}
+
 pub(crate) fn encode_header(header: &SnapshotHeader, block_bytes: usize) -> Result<(Vec<u8>, Layout), SnapshotError> {
     let membership = header.meta.membership.encode();
     let body_bytes = FIXED_BODY_BYTES + membership.len();

@@ -52,6 +52,8 @@ struct Committed {
     chain: u64,
     /// The hash of the state after it, once a replica has stopped there.
     state: Option<u64>,
+    /// The serial number of its command, if that reached the state machine.
+    serial: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -235,12 +237,13 @@ impl Group {
             }
             let before = self.committed.last().map_or(0, |c| c.chain);
             let chain = chain(before, entry.term.0, hash);
-            self.committed.push(Committed { term: entry.term, entry: hash, chain, state: None });
+            self.committed.push(Committed { term: entry.term, entry: hash, chain, state: None, serial: None });
             match entry.kind {
                 EntryKind::Command if self.sessions.applies(entry.index, entry.session) => {
                     let unpacked = packed::unpack(&entry).map_err(|e| e.to_string())?;
                     let serial = serial_of(unpacked.as_deref().unwrap_or(entry.payload))
                         .ok_or("a command without a serial number")?;
+                    self.committed.last_mut().expect("just added").serial = Some(serial);
                     self.listed(serial, entry.term)?;
                 }
                 EntryKind::Config => self.history.applied(entry.index, entry.payload)?,
@@ -312,6 +315,13 @@ impl Oracle {
             g.history = History::new(first);
             Ok(())
         });
+    }
+
+    /// The index and serial number of the first command after `after` that reached the state machine.
+    pub(crate) fn next_command(&self, group: GroupId, after: Index) -> Option<(Index, u64)> {
+        let state = self.state.lock();
+        let later = state.groups.get(&group)?.committed.get(after.0 as usize..)?;
+        (after.0 + 1..).zip(later).find_map(|(index, entry)| Some((Index(index), entry.serial?)))
     }
 
     /// Something that must not happen has happened.

@@ -24,6 +24,7 @@ impl World {
     pub fn converge(&mut self) {
         let healed = self.now();
         self.progress();
+        self.wait_for_consumers();
         if self.around.swarm.operations.is_on() {
             self.come_to_settle(self.now());
         }
@@ -92,6 +93,7 @@ impl World {
             self.comes_to(by, |w| w.clients.open() == 0 && w.differing().or_else(|| w.leftover()).is_none());
         if converged {
             self.compare();
+            self.check_cursors();
         } else if !self.around.oracle.is_violated() {
             let groups: Vec<String> = groups.iter().map(|g| format!("group {}: {}", g.0, self.describe(g.0))).collect();
             let open = || format!("requests never complete: {}; {}", self.clients.describe(), groups.join("; "));

@@ -1,0 +1,20 @@
+//! Cursor tables in snapshots, and change stream requests and responses: each is rejected or decoded.
+#![no_main]
+
+use longboat_rsm::cursor::check_tables;
+use longboat_rsm::cursor::wire::{Request, Response};
+
+/// An empty message of 2 bytes decodes to about 100, and inputs are a few kilobytes.
+const BYTES_MAX: usize = 16 << 20;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    longboat_fuzz::bounded(BYTES_MAX, || {
+        let _ = check_tables(data);
+        if let Some((group, request)) = Request::decode(data) {
+            assert_eq!(Request::decode(&request.encode(group)), Some((group, request)));
+        }
+        if let Some(response) = Response::decode(data.to_vec().into()) {
+            assert_eq!(Response::decode(response.clone().encode()), Some(response));
+        }
+    });
+});
