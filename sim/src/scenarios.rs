@@ -4,8 +4,8 @@
 //! tests and `longboat-sim mutants` run them.
 
 pub mod calls;
-pub mod client;
 pub mod change_streams;
+pub mod client;
 mod cluster;
 pub mod disk_full;
 pub mod leadership;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time that a host has to respond in the first pass over the hosts. It doubles with each attempt that uses it up.
+/// The time that a host has to respond at first. It doubles after each slow failure.
 const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
 /// The most time that one host has to respond.
 const ATTEMPT_MAX: Duration = Duration::from_secs(8);
@@ -169,8 +169,8 @@ impl Route {
         attempts: &mut Attempts,
     ) -> Result<Option<Response>, StreamError> {
         let wait = if let Request::Read(_, read) = request { read.wait } else { Duration::ZERO };
-        let (start, remaining) = (self.host.clock.now(), self.remaining(attempts));
-        let timeout = remaining.min(wait + attempts.patience);
+        let start = self.host.clock.now();
+        let timeout = self.remaining(attempts).min(wait + attempts.patience);
         let reply = self.host.calls.call(host, Service::ChangeStream, request.encode(self.group), timeout).await;
         let (reason, may_have_applied) = match reply.map(Response::decode) {
             Ok(Some(Response::NotHere)) => return Ok(None),
@@ -185,7 +185,7 @@ impl Route {
             attempts.patience = ATTEMPT_MAX.min(2 * attempts.patience);
         }
         // A last attempt that ran out of time says nothing about the group.
-        if timeout < remaining || !self.remaining(attempts).is_zero() || attempts.absent_passes <= ABSENT_PASSES {
+        if !self.remaining(attempts).is_zero() || attempts.absent_passes <= ABSENT_PASSES {
             attempts.absent_passes = 0;
         }
         attempts.last_error = format!("host {host}: {reason}");
