@@ -65,7 +65,7 @@ pub struct Request {
 pub struct Reply {
     /// The replica's history, or zero if the request reached no replica.
     pub history: History,
-    /// The leader's host, if the replica knows it.
+    /// The leader's host, if the replica knows it and has caught up.
     pub leader: Option<HostId>,
     /// One per result, or one failure for the whole request.
     pub outcomes: Outcomes,

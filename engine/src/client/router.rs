@@ -2,18 +2,17 @@
 
 use super::message::{Action, Cause, Failure, Reply, Request};
 use super::route::{Lease, Route};
-use super::server::{Server, decode};
+use super::server::{Server, decode, is_ready};
 use crate::shared::HostShared;
 use crate::shared::calls::Service;
 use ahash::AHashMap;
-use longboat_raft::{GroupEpoch, GroupId, History, HostId, SessionId, Time};
+use longboat_raft::{GroupId, History, HostId, SessionId, Time};
 use longboat_rsm::Pending;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -73,7 +72,8 @@ impl Path {
     /// The host for the next attempt: this one if its replica is ready, else the cached one. If there is none, searches
     /// and returns `None`.
     pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
-        let (own, local_epoch) = (self.host().config.host, self.local_epoch());
+        let own = self.host().config.host;
+        let local_epoch = self.host().group(self.group).filter(|replica| is_ready(replica)).map(|r| r.epoch());
         let (outcome, is_first) = {
             let mut route = self.route.lock();
             if local_epoch.is_some_and(|epoch| epoch >= route.epoch()) && !route.avoids(own, now) {
@@ -93,16 +93,6 @@ impl Path {
             });
         }
         self.within(outcome, timeout, "searching for the group").await.map(|()| None)
-    }
-
-    /// The epoch of the local replica, if it leads, or follows a leader and has caught up since it started.
-    fn local_epoch(&self) -> Option<GroupEpoch> {
-        let replica = self.host().group(self.group).filter(|replica| !replica.witness)?;
-        let (published, (_, leader)) = (&replica.published, replica.leader()?);
-        let caught_up = (1..=published.applied.load(Ordering::Relaxed))
-            .contains(&published.catch_up_to.load(Ordering::Relaxed))
-            && !published.needs_snapshot.load(Ordering::Relaxed);
-        (leader == replica.replica || caught_up).then(|| replica.epoch())
     }
 
     /// Leases a sequence number. If none is free, registers a session at `target` and returns `None`.
@@ -206,8 +196,8 @@ impl Path {
         found.map(drop)
     }
 
-    /// Asks all known hosts for the group. Takes the first replica that has a leader and is not avoided, and otherwise
-    /// the best of all.
+    /// Asks all known hosts for the group. Takes the leader as soon as it answers, unless it is avoided, and otherwise
+    /// the best of all answers.
     async fn ask_all(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
         let host = self.host();
         let hosts: BTreeSet<_> =
@@ -223,11 +213,12 @@ impl Path {
                 ready.map_or(Poll::Pending, Poll::Ready)
             });
             let (at, reply) = first_ready.await;
-            let (host, history, has_leader) = (asked.remove(at).0, reply.history, reply.leader.is_some());
+            let (host, history, leader) = (asked.remove(at).0, reply.history, reply.leader);
             match reply.single() {
                 Ok(_) => {
-                    let rank = (!self.route.lock().avoids(host, self.now()), has_leader);
-                    if rank == (true, true) {
+                    let (route, now) = (self.route.lock(), self.now());
+                    let rank = (!route.avoids(host, now), leader.is_some());
+                    if rank.0 && leader.is_some_and(|leader| leader == host || route.avoids(leader, now)) {
                         return Ok((host, history));
                     }
                     fallback = fallback.max(Some((history.epoch(), rank, host, history.0)));

@@ -14,10 +14,11 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a command without a session waits for a leader before it is refused.
-const LEADER_WAIT: Duration = Duration::from_secs(1);
+/// How long a command without a session waits for a replica to become ready before it is refused.
+const READY_WAIT: Duration = Duration::from_secs(1);
 /// The most that a remote request's timeout is shortened, so that its reply arrives in time.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(250);
 
@@ -137,8 +138,19 @@ async fn run(replica: Arc<GroupShared>, machine: MachineType, request: Request, 
     }
 }
 
+/// Whether the replica leads, or follows a leader and has caught up since it started.
+pub(super) fn is_ready(replica: &GroupShared) -> bool {
+    let published = &replica.published;
+    let has_caught_up = || {
+        let (target, applied) = (&published.catch_up_to, published.applied.load(Ordering::Relaxed));
+        (1..=applied).contains(&target.load(Ordering::Relaxed)) && !published.needs_snapshot.load(Ordering::Relaxed)
+    };
+    !replica.witness && replica.leader().is_some_and(|(_, leader)| leader == replica.replica || has_caught_up())
+}
+
+/// Only a ready replica names its leader, so that a search prefers it.
 fn leader_host(replica: &GroupShared) -> Option<HostId> {
-    let (_, leader) = replica.leader()?;
+    let (_, leader) = replica.leader().filter(|_| is_ready(replica))?;
     if leader == replica.replica { Some(replica.host.config.host) } else { replica.membership.lock().host_of(leader) }
 }
 
@@ -173,11 +185,11 @@ async fn propose<S: RemoteMachine>(
     request: Request,
     mut timeout: Duration,
 ) -> Result<Outcomes, Failure> {
-    if request.session.is_none() && replica.leader().is_none() {
-        // A cut-off replica would hold the command until its deadline. A read can be given up, and still hastens an
-        // election.
+    if request.session.is_none() && !is_ready(replica) {
+        // A cut-off or lagging replica would hold the command until its deadline. A read can be given up, and still
+        // hastens an election.
         let begun = replica.host.clock.now();
-        let read = replica.enqueue_read_index(replica.deadline_after(timeout.min(LEADER_WAIT)));
+        let read = replica.enqueue_read_index(replica.deadline_after(timeout.min(READY_WAIT)));
         read.map_err(Failure::refused)?.await.map_err(Failure::refused)?;
         timeout = timeout.saturating_sub(Duration::from_nanos(replica.host.clock.now().nanos_since(begun)));
     }

@@ -4,7 +4,7 @@
 //! not be, and reads and writes are linearizable.
 
 use super::calls::poll;
-use super::cluster::{Cluster, LEADER, MILLI, SECOND};
+use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::env::network::NetworkFaults;
 use crate::machines::in_memory::{Add, Ledger, Seen, Watched};
 use bytes::BytesMut;
@@ -164,6 +164,27 @@ pub fn stale_hints_do_not_form_a_cycle() {
     let asked = asked.load(Ordering::Relaxed);
     assert!(asked > 0, "the stale route was not used");
     scene.finish(&[("requests to the stale host", asked, 2)]);
+}
+
+/// A replica that is far behind answers the search first, and is local to another client. Neither waits for it.
+pub fn a_lagging_replica_is_passed_over() {
+    let (mut scene, group, lagging) = (Scene::start(1, 2, true), GroupId(2), HostId(2));
+    scene.cluster.stop(lagging);
+    (0..64).for_each(|_| _ = scene.cluster.write(&[group], MIB / 64));
+    let network = &scene.cluster.world.around.network;
+    network.set_bandwidth(LEADER, lagging, MIB / 32);
+    [LEADER, HostId(3)].into_iter().for_each(|host| network.set_bandwidth(host, OUTSIDE, 4096));
+    scene.cluster.restart(lagging);
+    let (local, replica) = (serve(&scene.cluster, lagging), scene.cluster.replica(lagging, group));
+    scene.cluster.wait("the replica knows its leader", |_| replica.leader().is_some());
+    for client in [scene.client.clone(), local] {
+        scene.client = client;
+        let open = scene.begin_write(group, false, TIMEOUT);
+        assert_eq!(scene.complete(open), Ok(()));
+    }
+    assert!(replica.published.applied.load(Ordering::Relaxed) < 64, "the requests waited for the replica");
+    drop(replica);
+    scene.finish(&[]);
 }
 
 /// With a cached route, a write or read takes the group's own round trip and one to its leader.

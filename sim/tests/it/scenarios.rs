@@ -16,6 +16,7 @@ scenario_tests! {
     calls::client_requests_linger_only_under_load,
     client::a_command_whose_reply_is_lost_is_applied_once,
     client::stale_hints_do_not_form_a_cycle,
+    client::a_lagging_replica_is_passed_over,
     client::a_remote_request_costs_one_more_round_trip,
     client::a_replica_refuses_a_newer_epoch_and_a_session_of_another_history,
     client::requests_stay_linearizable_under_random_faults,

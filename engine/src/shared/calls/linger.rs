@@ -27,7 +27,9 @@ impl Linger {
     /// Whether a new request may wait for the next round.
     pub(super) fn admits(&mut self) -> bool {
         self.was_used = true;
-        self.quota.checked_sub(1).map(|left| self.quota = left).is_some()
+        let admits = self.quota > 0;
+        self.quota -= usize::from(admits);
+        admits
     }
 
     /// Called when all requests are taken for sending. Returns when the next round is due, if requests may wait for it.

@@ -116,8 +116,9 @@ impl Calls {
             Ok(service == Service::Client && state.linger.admits())
         };
         match self.with(queue).unwrap_or(Err(CallError::Closed)) {
-            Ok(lingers) if lingers => {}
-            Ok(_) => self.signal(),
+            // It lingers until the next round.
+            Ok(true) => {}
+            Ok(false) => self.signal(),
             Err(error) => fail([caller], error),
         }
         PendingCall(pending)

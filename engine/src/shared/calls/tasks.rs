@@ -14,6 +14,8 @@ use std::task::{Context, Wake, Waker};
 /// Finished tasks are not removed from a shorter list.
 const PRUNE_TASKS_MIN: usize = 64;
 
+type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// The tasks that may be unfinished.
 #[derive(Default)]
 pub(super) struct Tasks {
@@ -37,7 +39,7 @@ impl Tasks {
 }
 
 pub(super) struct Task {
-    future: Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>,
+    future: Mutex<Option<BoxedFuture>>,
     is_queued: AtomicBool,
     calls: Arc<Calls>,
 }
