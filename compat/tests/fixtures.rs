@@ -104,6 +104,21 @@ fn a_store_keeps_its_finalization() -> Result {
 }
 
 #[test]
+fn a_store_of_the_release_takes_no_cursor_until_it_is_finalized() -> Result {
+    let dir = unpack(&Path::new(FIXTURES).join("de78fd6.tar.gz"))?;
+    let (root, id) = (dir.path(), *MACHINES.start());
+    let host = NodeHost::open(host_config(root, 4))?;
+    let _group = start(root, &host, id, ReplicaStart::Restart)?;
+    let cursor = host.cursor(GroupId(id), "feed")?;
+    let create = || cursor.create(longboat::CursorOptions::default(), TIMEOUT).wait();
+    assert_eq!(create(), Err(longboat::StreamError::NotFinalized));
+    assert!(host.cursors(GroupId(id), TIMEOUT).wait()?.is_empty() && !host.info().upgrade_finalized);
+    host.finalize_upgrade()?;
+    assert_eq!(create()?.lag_changes, 0);
+    Ok(())
+}
+
+#[test]
 fn a_store_keeps_its_state_and_sessions_and_takes_more_writes() -> Result {
     for_each_fixture(|root| {
         // Opens the store as it was written, then with new entries behind the old ones, then with new snapshots.

@@ -1,6 +1,7 @@
 //! Change streams on real hosts, for all three kinds of state machine.
 
 mod machines;
+mod splits;
 
 use crate::cluster::{Cluster, PATIENCE, config, members, until};
 use longboat::*;

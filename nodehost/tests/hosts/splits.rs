@@ -1,8 +1,8 @@
 //! Online splits, for each kind of state machine.
 
-mod machines;
+pub(crate) mod machines;
 mod refusals;
-mod shards;
+pub(crate) mod shards;
 
 use crate::cluster::{PATIENCE, members, until};
 use longboat::*;

@@ -52,12 +52,13 @@ pub fn check_tables(section: &[u8]) -> Result<usize, MachineError> {
 pub(crate) fn imported_tables(section: Vec<u8>, epoch: GroupEpoch, index: Index) -> Result<Vec<u8>, MachineError> {
     let (sessions, Some(cursors)) = split_tables(&section)? else { return Ok(section) };
     let before = cursors.0.lock().epoch();
-    if epoch < before {
-        return Err(invalid(&format!("cannot go back from epoch {before} to {epoch}")));
+    // Stream positions would repeat.
+    if epoch <= before {
+        return Err(invalid(&format!(
+            "cannot continue in epoch {epoch}; import the export in an epoch after {before}"
+        )));
     }
-    if epoch > before {
-        cursors.0.lock().begin_epoch(epoch, index);
-    }
+    cursors.0.lock().begin_epoch(epoch, index);
     Ok(join_tables(sessions.to_vec(), Some(&cursors)))
 }
 

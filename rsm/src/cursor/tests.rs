@@ -189,6 +189,7 @@ fn a_restored_table_equals_the_saved_one_and_an_import_adds_an_epoch() {
     replica.commands(0..2);
     restored.machine.restore_sessions(&replica.machine.sessions()).expect("valid");
     assert_eq!(restored.page("feed", None), replica.page("feed", None));
+    assert!(imported_tables(replica.machine.sessions(), EPOCH, Index(3)).is_err());
     let imported = imported_tables(replica.machine.sessions(), GroupEpoch(4), Index(3)).expect("valid");
     restored.machine.restore_sessions(&imported).expect("valid");
     let changes = restored.page("feed", Some(at(70))).expect("a page").changes;
