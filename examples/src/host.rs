@@ -163,7 +163,7 @@ impl KvHost {
         }
         layout.publish(&file, &host);
         let cluster = Arc::new(Cluster::new(host.clone(), &layout)?);
-        let watcher = Watcher::start(&cluster)?;
+        let watcher = Watcher::start(&cluster, file.options.discovery.gossip && !layout.join)?;
         let upgraded = AtomicBool::new(false);
         let kv = Self { host, file, config_path: None, layout, machines, cluster, watcher, upgraded };
         kv.bootstrap()?;
@@ -291,10 +291,13 @@ impl Shards for KvHost {
 
     fn is_upgraded(&self) -> bool {
         if !self.upgraded.load(Ordering::Relaxed) {
-            // Only clusters of several hosts finalize by themselves.
-            let is_alone = self.host.hosts().iter().all(|known| known.host == self.file.host.host_id)
-                && self.layout.members.len() == 1;
-            let upgraded = self.host.info().upgrade_finalized || (is_alone && self.host.finalize_upgrade().is_ok());
+            let upgraded = match self.layout.members.len() {
+                // A host that joined may not know the hosts of release 0.1.0, which do not gossip.
+                0 => self.host.info().upgrade_finalized,
+                // A single host has no rolling upgrade to wait for.
+                1 if self.host.hosts().len() == 1 => self.host.finalize_upgrade().is_ok(),
+                _ => self.host.require_finalized().is_ok(),
+            };
             self.upgraded.fetch_or(upgraded, Ordering::Relaxed);
         }
         self.upgraded.load(Ordering::Relaxed)

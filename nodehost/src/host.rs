@@ -560,6 +560,17 @@ impl NodeHost {
         self.inner.transport.finalize_upgrade(&self.inner.shared.peers.sharing())
     }
 
+    /// Checks that no older build can be in the cluster, before you propose a command that one could not decode. A new
+    /// cluster is finalized on the spot, even if its hosts share no group; that blocks on the disk once.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::NotFinalized`] if a host is not connected, or [`finalize_upgrade`](Self::finalize_upgrade)
+    /// must be called first.
+    pub fn require_finalized(&self) -> Result<(), RequestError> {
+        let _directory_lock = self.starter().ok_or(RequestError::Stopped)?;
+        self.inner.shared.require_finalized()
+    }
+
     /// Returns the last known store ID of a peer, or `None` if it has never connected.
     ///
     /// After a peer loses its data directory, prefer [`repair_replica`](Self::repair_replica), which needs no such

@@ -27,9 +27,10 @@ struct Attempt {
 }
 
 impl Watcher {
-    pub(super) fn start(cluster: &Arc<Cluster>) -> io::Result<Self> {
+    /// With `finalizes`, the thread also finalizes a new cluster, which the hosts that join cannot do.
+    pub(super) fn start(cluster: &Arc<Cluster>, finalizes: bool) -> io::Result<Self> {
         let ((wake, woken), cluster) = (mpsc::sync_channel(1), Arc::clone(cluster));
-        std::thread::Builder::new().name("slot-map".into()).spawn(move || watch(&cluster, &woken))?;
+        std::thread::Builder::new().name("slot-map".into()).spawn(move || watch(&cluster, &woken, finalizes))?;
         Ok(Self { wake })
     }
 
@@ -40,9 +41,10 @@ impl Watcher {
     }
 }
 
-fn watch(cluster: &Arc<Cluster>, woken: &Receiver<()>) {
+fn watch(cluster: &Arc<Cluster>, woken: &Receiver<()>, mut finalizes: bool) {
     let (host, mut attempts) = (cluster.host(), BTreeMap::new());
     loop {
+        finalizes = finalizes && host.require_finalized().is_err();
         let has_map = || cluster.slot_map().version() > 0 || host.has_replica(MAP_GROUP);
         let is_due = match woken.recv_timeout(INTERVAL_MAX) {
             Ok(()) => has_map() || host.info().upgrade_finalized,

@@ -28,11 +28,16 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    fn new(members: u64, flags: &'static str) -> Self {
+    fn start_members(members: u64, flags: &'static str) -> Self {
         let (dir, raft) = (TempDir::new().unwrap(), free_addresses(members + 1));
         let mut cluster = Self { dir, raft, members, flags, hosts: BTreeMap::new() };
         (1..=members).for_each(|id| cluster.start(id));
-        // Increments need a finalized upgrade, as splits do.
+        cluster
+    }
+
+    /// Also waits for finalization, which increments need as splits do.
+    fn new(members: u64, flags: &'static str) -> Self {
+        let cluster = Self::start_members(members, flags);
         for id in 1..=members {
             until("finalization", || cluster.ask(id, "INCRBY probe 0"), |reply| *reply == Reply::Integer(0));
         }
@@ -345,6 +350,14 @@ fn a_split_and_a_merge_outlive_their_host_in_memory() {
 #[test]
 fn a_split_and_a_merge_outlive_their_host_on_disk() {
     finish_interrupted_operations("--on-disk");
+}
+
+#[test]
+fn a_host_that_joins_a_single_one_can_split() {
+    let mut cluster = Cluster::start_members(1, "");
+    cluster.start(2);
+    until("a split", || cluster.ask(2, "LONGBOAT SPLIT 1"), |reply| matches!(reply, Reply::Integer(_)));
+    cluster.assert_has(2, &cluster.fill(1, 1));
 }
 
 #[test]
