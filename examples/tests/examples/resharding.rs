@@ -325,15 +325,24 @@ fn finish_interrupted_operations(flags: &'static str) {
     cluster.start(3);
     until("group 2 to be deleted", || cluster.ask(3, "LONGBOAT INFO 2"), |reply| is_error(reply, "ERR"));
 
-    assert!(matches!(cluster.done(1, "LONGBOAT CURSOR CREATE 1 late"), Reply::Integer(_)));
+    let start = word(cluster.done(1, "LONGBOAT CURSOR CREATE 1 late"));
     keys.extend(under_load(&cluster, [1, 3], || {
         for at in [4096, 12_288, 4096] {
             assert_eq!(cluster.done(2, &format!("LONGBOAT MERGE {at}")), Reply::Integer(1));
         }
     }));
-    let changes = items(items(cluster.done(2, "LONGBOAT CHANGES 1 late COUNT 10000")).remove(2));
-    let merge = changes.into_iter().map(words).find(|change| change[1] == "MERGE").unwrap();
-    assert_eq!(merge[3..], ["4096", "12287"]);
+    let (mut after, mut merged) = (start, Vec::new());
+    loop {
+        let page = items(cluster.done(2, &format!("LONGBOAT CHANGES 1 late AFTER {after}")));
+        let [position, at_end, changes] = page.try_into().unwrap();
+        let merges = items(changes).into_iter().map(words).filter(|change| change[1] == "MERGE");
+        merged.extend(merges.map(|change| change[3..].join(" ")));
+        if at_end == Reply::Integer(1) {
+            break;
+        }
+        after = word(position);
+    }
+    assert_eq!(merged, ["4096 12287", "12288 16383"]);
 
     // A restarted member must not bootstrap the deleted group again.
     cluster.kill_all();
