@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair check test verify plants portable models compat chaos fuzz package lint fmt bench bench-report setup bench-compare
+.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos fuzz package lint fmt bench bench-report setup bench-compare
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -23,6 +23,10 @@ demo: setup ## kill hosts of a 3-host, 64-group cluster under load; check that n
 demo-repair: setup ## lose two of three hosts and restore their groups from exported snapshots
 	@scripts/cargo.sh build --bin demo --bin sharded_kv
 	@$(BIN)/demo --repair --groups 16
+
+demo-scale: setup ## under load, grow 3 hosts to 5, split 16 groups to 64, kill a host in mid-split and decommission another
+	@scripts/cargo.sh build --bin demo_scale --bin sharded_kv --bin longboat
+	@$(BIN)/demo_scale $(ARGS)
 
 check: ## the short loop: format, clippy, tests of the crates changed since BASE, 20 simulator seeds
 	@scripts/check.sh $(BASE)

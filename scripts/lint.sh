@@ -34,6 +34,6 @@ step "rustdoc"
 doc() { RUSTDOCFLAGS="-D warnings" scripts/clippy.sh exec scripts/cargo.sh doc --no-deps "$@"; }
 # Binaries named after a library share its output directory: hence a run of its own for `longboat`, and no --bins.
 doc --bin longboat
-doc --lib --bin={change_stream,chaos,demo,disk_kv,export_import,hello,on_disk,sharded_kv,tls,tokio_tasks}
+doc --lib --bin={change_stream,chaos,demo,demo_scale,disk_kv,export_import,hello,on_disk,sharded_kv,tls,tokio_tasks}
 
 step "lints passed"

@@ -8,5 +8,6 @@ mod disk_kv;
 mod journal;
 mod power;
 mod resharding;
+mod scale;
 mod sharded_kv;
 mod small;

@@ -1,0 +1,159 @@
+//! Up to five `sharded_kv` processes on loopback, with their data and logs in one directory.
+
+use crate::connection::{Connection, integer};
+use longboat::AdminClient;
+use longboat_examples::drivers::process::{Process, check_log, free_addresses};
+use longboat_examples::drivers::programs::{longboat, sibling};
+use longboat_examples::drivers::{DEADLINE, Result, retry};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The hosts that bootstrap the groups.
+pub(crate) const FOUNDERS: [u64; 3] = [1, 2, 3];
+/// The hosts that know only the address of [`SEED`].
+pub(crate) const JOINERS: [u64; 2] = [4, 5];
+/// The host that others join through, and at which `longboat` commands run.
+const SEED: u64 = 1;
+/// Frequent snapshots, so that moves and the change stream meet compacted logs.
+const SNAPSHOT_FLAGS: &str = "--snapshot-entries 500 --compaction-overhead 50";
+
+struct Host {
+    raft: SocketAddr,
+    resp: SocketAddr,
+    process: Option<Process>,
+}
+
+/// The processes. Dropping it kills them.
+pub(crate) struct Cluster {
+    dir: PathBuf,
+    initial_groups: u16,
+    on_disk: bool,
+    hosts: BTreeMap<u64, Host>,
+}
+
+impl Cluster {
+    /// Assigns addresses, and starts no host.
+    pub(crate) fn new(dir: &Path, initial_groups: u16, on_disk: bool) -> Result<Self> {
+        let addresses = free_addresses(2 * (FOUNDERS.len() + JOINERS.len()))?;
+        let hosts = addresses.chunks(2).map(|at| Host { raft: at[0], resp: at[1], process: None });
+        let hosts = FOUNDERS.into_iter().chain(JOINERS).zip(hosts).collect();
+        Ok(Self { dir: dir.to_owned(), initial_groups, on_disk, hosts })
+    }
+
+    /// Starts or restarts hosts, and waits until each serves every group.
+    pub(crate) fn start(&mut self, ids: &[u64]) -> Result {
+        for &id in ids {
+            let mut command = Command::new(sibling("sharded_kv")?);
+            command.args(self.flags(id).split(' ')).current_dir(&self.dir);
+            command.env("RUST_LOG", std::env::var_os("RUST_LOG").unwrap_or_else(|| "info".into()));
+            self.host(id).process = Some(Process::spawn(&mut command, Some(&self.log(id)))?);
+        }
+        ids.iter().try_for_each(|&id| {
+            let mut connection = Connection::new(&[self.address(id)]);
+            self.wait(&format!("host {id} to serve every group"), |_| integer(&connection.ask("DBSIZE")?).map(drop))
+        })
+    }
+
+    fn flags(&self, id: u64) -> String {
+        let Host { raft, resp, .. } = &self.hosts[&id];
+        let common = format!("--host-id {id} --data data-{id} --resp {resp} --insecure {SNAPSHOT_FLAGS}");
+        if JOINERS.contains(&id) {
+            return format!("{common} --listen {raft} --join {}", self.hosts[&SEED].raft);
+        }
+        let peers = FOUNDERS.map(|peer| format!("{peer}={}", self.hosts[&peer].raft)).join(",");
+        let storage = if self.on_disk { " --on-disk" } else { "" };
+        format!("{common} --peers {peers} --gossip --groups {}{storage}", self.initial_groups)
+    }
+
+    /// Kills hosts with SIGKILL, all before any is waited for. Fails if a host had already exited.
+    pub(crate) fn kill(&mut self, ids: &[u64]) -> Result {
+        self.check_running()?;
+        let mut processes: Vec<_> = ids.iter().filter_map(|&id| self.host(id).process.take()).collect();
+        Ok(processes.iter_mut().try_for_each(|process| process.signal(Signal::KILL))?)
+    }
+
+    /// Stops a decommissioned host, which must have no replica left, and deletes its data.
+    pub(crate) fn remove(&mut self, id: u64) -> Result {
+        self.wait(&format!("host {id} to drop its replicas"), |cluster| match cluster.replicas(id)? {
+            replicas if replicas.is_empty() => Ok(()),
+            replicas => Err(format!("it still has {replicas:?}").into()),
+        })?;
+        let status = self.host(id).process.take().ok_or("the host is not running")?.terminate()?;
+        if !status.success() {
+            return Err(format!("host {id} did not shut down cleanly: {status}").into());
+        }
+        Ok(std::fs::remove_dir_all(self.dir.join(format!("data-{id}")))?)
+    }
+
+    /// Runs a `longboat` command that moves replicas, and returns the number of its steps.
+    pub(crate) fn operate(&self, command: &str) -> Result<usize> {
+        let arguments = format!("{command} --data-dir data-{SEED} --json --timeout {}s", DEADLINE.as_secs());
+        let output = longboat(&self.dir, &arguments)?;
+        let report: Value = serde_json::from_str(output.lines().last().unwrap_or_default())?;
+        Ok(report["steps"].as_array().ok_or_else(|| format!("`longboat {command}` printed {output:?}"))?.len())
+    }
+
+    /// Returns the role of each of a host's replicas, by group.
+    pub(crate) fn replicas(&self, id: u64) -> Result<BTreeMap<u64, String>> {
+        let mut replicas = BTreeMap::new();
+        let parse = |row: &Value| Some((row["group"].as_u64()?, row["role"].as_str()?.to_owned()));
+        let note = |rows: Value| replicas.extend(rows.as_array().into_iter().flatten().filter_map(parse));
+        let admin = AdminClient::new(self.dir.join(format!("data-{id}")));
+        admin.request(&json!({ "command": "groups" }), DEADLINE, note)?;
+        Ok(replicas)
+    }
+
+    /// Repeats `attempt` until it succeeds, but fails at once if a host exits.
+    pub(crate) fn wait<T>(&mut self, goal: &str, mut attempt: impl FnMut(&Self) -> Result<T>) -> Result<T> {
+        retry(goal, || match self.check_running() {
+            Ok(()) => attempt(self).map(Ok),
+            Err(error) => Ok(Err(error)),
+        })?
+    }
+
+    /// Fails if a host has exited by itself, or has logged an error or a panic.
+    pub(crate) fn check_health(&mut self) -> Result {
+        let logs = self.hosts.keys().map(|&id| self.log(id));
+        logs.filter(|log| log.exists()).try_for_each(|log| check_log(&log))?;
+        self.check_running()
+    }
+
+    fn check_running(&mut self) -> Result {
+        for (id, host) in &mut self.hosts {
+            if let Some(status) = host.process.as_mut().map_or(Ok(None), Process::exit_status)? {
+                return Err(format!("host {id} exited unexpectedly: {status}").into());
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn running(&self) -> Vec<u64> {
+        self.hosts.iter().filter(|(_, host)| host.process.is_some()).map(|(&id, _)| id).collect()
+    }
+
+    /// Returns a host's address for clients.
+    pub(crate) fn address(&self, id: u64) -> SocketAddr {
+        self.hosts[&id].resp
+    }
+
+    /// Returns the client addresses of all hosts, running or not.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.hosts.values().map(|host| host.resp).collect()
+    }
+
+    pub(crate) fn running_addresses(&self) -> Vec<SocketAddr> {
+        self.running().into_iter().map(|id| self.address(id)).collect()
+    }
+
+    fn host(&mut self, id: u64) -> &mut Host {
+        self.hosts.get_mut(&id).expect("a host of this cluster")
+    }
+
+    fn log(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("host-{id}.log"))
+    }
+}

@@ -1,0 +1,122 @@
+//! Shows that each check of the demo can fail.
+
+#![allow(clippy::unwrap_used)]
+
+use crate::balance::{self, Layout};
+use crate::connection::Connection;
+use crate::consumer::Mirror;
+use crate::slot_map;
+use crate::workload::Workload;
+use longboat_examples::client::Reply;
+use longboat_examples::drivers::process::check_log;
+use longboat_examples::drivers::{Result, retry};
+use longboat_examples::host::{KvHost, Settings};
+use longboat_examples::server::Server;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Starts a server with one host and one group.
+fn server(dir: &Path) -> Server {
+    let host = KvHost::open(&Settings {
+        members: [].into(),
+        host_id: 1,
+        peers: [(1, "127.0.0.1:0".parse().unwrap())].into(),
+        groups: 1,
+        data: dir.join("host"),
+        snapshot_entries: 0,
+        compaction_overhead: 0,
+        election_timeout_ms: 100,
+    });
+    Server::start("127.0.0.1:0".parse().unwrap(), 1, Arc::new(host.unwrap())).unwrap()
+}
+
+#[track_caller]
+fn assert_fails(result: Result, reasons: &[&str]) {
+    let error = result.unwrap_err().to_string();
+    assert!(reasons.iter().all(|reason| error.contains(reason)), "{error}");
+}
+
+fn change(index: i64, words: &str) -> Reply {
+    let words = words.split(' ').map(|word| Reply::Bulk(Some(word.into())));
+    Reply::Array(std::iter::once(Reply::Integer(index)).chain(words).collect())
+}
+
+#[test]
+fn data_changed_behind_the_clients_fails_every_data_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = server(dir.path());
+    let addresses = [server.address()];
+    let workload = Workload::start(&addresses, 2).unwrap();
+    retry("requests", || if workload.completed().iter().all(|&n| n > 100) { Ok(()) } else { Err("too few".into()) })
+        .unwrap();
+    let mut record = workload.stop().unwrap();
+    record.check(&addresses).unwrap();
+
+    let mut connection = Connection::new(&addresses);
+    connection.call("SET key0 7").unwrap();
+    connection.call("SET counter0 1000000").unwrap();
+    let written: Vec<_> = (0..100).flat_map(|n| [format!("w0:{n}"), format!("w1:{n}")]).collect();
+    connection.call(&format!("DEL {}", written.join(" "))).unwrap();
+    let reasons = ["1 keys are not linearizable", "writes were lost", "counter0 is 1000000", "no client sent"];
+    assert_fails(record.check(&addresses), &reasons);
+}
+
+#[test]
+fn a_stream_that_omits_repeats_or_invents_a_change_is_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = server(dir.path());
+    let mut connection = Connection::new(&[server.address()]);
+    connection.call("MSET a x n 1").unwrap();
+    let mut rebuild = |changes: &[(i64, &str)]| {
+        let changes: Vec<_> = changes.iter().map(|&(index, words)| change(index, words)).collect();
+        let mut mirror = Mirror::default();
+        mirror.apply(1, &changes, 9).and_then(|()| mirror.compare(&mut connection))
+    };
+    let (set, increment) = ((1, "SET a x"), (2, "INCRBY n 1"));
+    rebuild(&[set, increment]).unwrap();
+    assert_fails(rebuild(&[set]), &["1 keys were rebuilt, but the server has 2"]);
+    assert_fails(rebuild(&[set, increment, increment]), &["index 2 was delivered after index 2"]);
+    assert_fails(rebuild(&[set, increment, (3, "INCRBY n 1")]), &["n was rebuilt as Some(\"2\")"]);
+    assert_fails(rebuild(&[set, increment, (3, "SET b y")]), &["b was rebuilt", "the server has None"]);
+    assert_fails(rebuild(&[set, increment, (3, "SPLIT 2 8192 16383")]), &["whether group 2 exists"]);
+}
+
+#[test]
+fn an_uneven_or_incomplete_layout_is_detected() {
+    let groups = (1..=40).collect();
+    // Every group is on all of the four hosts but one.
+    let layout = |absent: fn(u64) -> u64| -> Layout {
+        let replicas = |host| (1..=40).filter(move |&group| absent(group) != host);
+        (0..4).map(|host| (host, replicas(host).map(|group| (group, "follower".to_owned())).collect())).collect()
+    };
+    let even = layout(|group| group % 4);
+    balance::check(&even, &groups).unwrap();
+    balance::check(&layout(|group| if group <= 4 { 0 } else { group % 4 }), &groups).unwrap();
+    let uneven = layout(|group| if group <= 5 { 0 } else { group % 4 });
+    assert_fails(balance::check(&uneven, &groups), &["uneven: 0=26 1=32"]);
+
+    let with = |group, role: Option<&str>| {
+        let mut layout = even.clone();
+        let replicas = layout.get_mut(&0).unwrap();
+        replicas.remove(&group);
+        replicas.extend(role.map(|role| (group, role.to_owned())));
+        balance::check(&layout, &groups)
+    };
+    assert_fails(with(1, None), &["group 1 has 2 replicas instead of 3"]);
+    assert_fails(with(1, Some("stopped")), &["group 1 has the role stopped"]);
+    assert_fails(with(4, Some("follower")), &["group 4 has 4 replicas instead of 3"]);
+    assert_fails(with(41, Some("leader")), &["group 41 has 1 replicas instead of 0"]);
+    assert_fails(with(slot_map::GROUP, Some("leader")), &["has 1 replicas instead of 3"]);
+}
+
+#[test]
+fn an_error_or_a_panic_in_a_log_is_detected() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let check = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        check_log(file.path())
+    };
+    check("12:00  WARN peer is unreachable\n").unwrap();
+    assert_fails(check("12:00  INFO started\n12:01 ERROR replica failed\n"), &["replica failed"]);
+    assert_fails(check("thread 'step' panicked at log.rs:1\n"), &["panicked"]);
+}
