@@ -30,6 +30,8 @@ mod pages {
     struct Snapshots;
     #[doc = include_str!("placement.md")]
     struct Placement;
+    #[doc = include_str!("rebalancing.md")]
+    struct Rebalancing;
     #[doc = include_str!("restarts.md")]
     struct Restarts;
     #[doc = include_str!("backup.md")]

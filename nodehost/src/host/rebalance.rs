@@ -18,6 +18,7 @@ impl NodeHost {
     /// Repeat it to resume after an error or a crash. Check [`RebalanceReport::complete`] for groups that were left out.
     ///
     /// `progress` is called about ten times per second, and can cancel. Steps that have started still finish.
+    /// Never make this call inside a state machine or a factory.
     ///
     /// # Errors
     /// Fails without a change if `options` are invalid, or ask for more hosts or zones than there are. Also fails if

@@ -41,6 +41,8 @@ pub struct Executor {
     backoff: Duration,
     /// Since when the work has been finished or impossible.
     settling: Option<Duration>,
+    /// Whether the previous survey found no work.
+    was_done: bool,
     /// What the last survey left to wait for.
     awaited: String,
 }
@@ -60,6 +62,7 @@ impl Executor {
             least_work: usize::MAX,
             backoff: BACKOFF_MIN,
             settling: None,
+            was_done: false,
             awaited: String::new(),
         }
     }
@@ -136,6 +139,7 @@ impl Executor {
         if let Some(host) = self.leaving().filter(|id| !survey.layout.hosts.get(id).is_some_and(|host| host.leaving)) {
             return Err(RebalanceError::Undone(host));
         }
+        let was_done = std::mem::take(&mut self.was_done);
         self.delete_leftovers(&survey);
         self.steps.overlay(&mut survey.layout);
         let plan = match survey.layout.plan_for(self.goal, &self.options.plan) {
@@ -160,12 +164,16 @@ impl Executor {
             };
             return Ok(None);
         }
-        self.finish(survey, plan).await
+        self.was_done = true;
+        self.finish(survey, plan, was_done).await
     }
 
-    async fn finish(&mut self, survey: Survey, plan: Plan) -> Result<Option<(Layout, Plan)>, RebalanceError> {
-        // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
-        let is_first = self.settling.is_none();
+    async fn finish(
+        &mut self,
+        survey: Survey,
+        plan: Plan,
+        was_done: bool,
+    ) -> Result<Option<(Layout, Plan)>, RebalanceError> {
         let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.leftovers.is_empty();
         if !self.has_settled() && !is_clean {
             return Ok(None);
@@ -176,7 +184,8 @@ impl Executor {
             if !down.is_empty() {
                 return self.blocked(RebalanceError::HostsDown { host, down });
             }
-            if is_first || survey.named.contains(&host) {
+            // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
+            if !was_done || survey.named.contains(&host) {
                 self.awaited = format!("a replica that lags still has a member on host {host}");
                 return Ok(None);
             }
