@@ -14,6 +14,7 @@ pub mod mistakes;
 pub mod origins;
 pub mod placement;
 pub mod quiesce;
+pub mod rebalance;
 pub mod replay;
 pub mod resources;
 pub mod scale;

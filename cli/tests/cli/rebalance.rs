@@ -1,11 +1,15 @@
 //! `longboat rebalance`, `decommission` and `repair`.
 
 use crate::cluster::{assert_has, config, json, on, refusal, text, until};
+use crate::terminal::Terminal;
 use crate::{PATIENCE, Sum};
 use longboat::*;
 use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;
+
+/// The host whose factory fails.
+const BROKEN: u64 = 5;
 
 /// Hosts from 1, with a factory and an admin socket.
 #[derive(Default)]
@@ -32,7 +36,8 @@ impl Hosts {
         let (dir, mut options) = (TempDir::new().unwrap(), HostOptions::default());
         options.admin.enabled = true;
         let builder = NodeHost::builder(config(dir.path(), id)).options(options);
-        let host = builder.factory(Factory::new("sum", |_, _| Ok(Sum(0)))).open().unwrap();
+        let build = move |_, _| if id == BROKEN { Err(MachineError::user("no \x1b[2J room")) } else { Ok(Sum(0)) };
+        let host = builder.factory(Factory::new("sum", build)).open().unwrap();
         for (other, _) in &self.0 {
             other.set_peer_address(HostId(id), host.local_address());
             host.set_peer_address(other.info().host, other.local_address());
@@ -61,7 +66,6 @@ fn a_cluster_is_rebalanced_and_a_host_decommissioned() {
     let hosts = Hosts::start();
     let dir = hosts.dir();
     let planned = text(dir, "rebalance --dry-run");
-    println!("{planned}");
     assert_has(&planned, "GROUP  ACTION  REPLICA  FROM  TO  REASON");
     assert_has(&planned, "4     -     up     0       3");
     assert_has(&planned, "steps planned: 3; nothing was changed");
@@ -77,7 +81,6 @@ fn a_cluster_is_rebalanced_and_a_host_decommissioned() {
     assert_eq!(json(dir, "decommission 3 --undo"), json!({ "host": 3, "leaving": false }));
 
     let output = on(dir, "decommission 3");
-    println!("{}", crate::said(&output));
     assert!(output.status.success());
     assert_has(&String::from_utf8_lossy(&output.stderr), "0/3 steps done");
     assert_has(&String::from_utf8_lossy(&output.stdout), "host 3 is retired");
@@ -111,4 +114,33 @@ fn bad_arguments_are_refused() {
     assert_has(&refusal(hosts.dir(), "decommission 1"), "cannot decommission itself");
     assert_has(&refusal(hosts.dir(), "repair 9"), "host 9 is unknown");
     assert_has(&refusal(hosts.dir(), "rebalance --min-zones 2"), "too few zones");
+}
+
+#[test]
+fn a_terminal_shows_a_bar_with_the_escaped_problem_and_an_interrupted_command_is_resumed() {
+    let mut hosts = Hosts::start();
+    hosts.open(BROKEN);
+    let mut terminal = Terminal::run(&["rebalance", "--data-dir", hosts.dir().to_str().unwrap()], 10, 250);
+    terminal.wait_for(&["] ", "steps done, ", "failed to move replica", r"no \u{1b}[2J room"]);
+    terminal.press("\x03");
+    assert!(!terminal.exit_restored().success());
+    assert_has(&text(hosts.dir(), "decommission 5"), "host 5 is retired");
+    until("even hosts", || hosts.replicas() == [3, 3, 3, 3, 0]);
+}
+
+#[test]
+fn the_manual_lists_every_command() {
+    let subcommands = |path: &[&str]| -> Vec<String> {
+        let help = crate::said(&crate::run(&[path, &["-h"]].concat()));
+        let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+        let names = lines.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
+        names.filter(|name| *name != "help").map(str::to_owned).collect()
+    };
+    let (overview, _) = include_str!("../../../docs/cli.md").split_once("\n## ").unwrap();
+    let commands = subcommands(&[]);
+    assert!(commands.iter().any(|command| command == "rebalance"), "{commands:?}");
+    for command in commands {
+        assert_has(overview, &format!("`{command}"));
+        subcommands(&[&command]).iter().for_each(|sub| assert_has(overview, &format!("`{command} {sub}")));
+    }
 }

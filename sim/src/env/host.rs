@@ -19,6 +19,7 @@ use crate::faults::shutdown::{Closing, Midway};
 use crate::machines::in_memory::Watched;
 use crate::machines::on_disk::{self, DiskStorage, WatchedDisk};
 use crate::swarm::Swarm;
+use longboat::driven::PlannerService;
 use longboat_engine::shared::host::HostShared;
 use longboat_engine::{
     Catalog, GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores,
@@ -106,6 +107,8 @@ pub struct SimHost {
     pub replicas: BTreeMap<GroupId, Placed>,
     /// Its state machine factories, from its next start on.
     pub factories: Vec<Arc<dyn MachineFactory>>,
+    /// Whether it answers rebalancing executors, from its next start on.
+    pub(crate) serves_planner: bool,
     lives: u64,
     seed: u64,
     /// What on-disk state machines have stored.
@@ -163,6 +166,7 @@ impl SimHost {
             around,
             replicas,
             factories: Vec::new(),
+            serves_planner: false,
             lives: 0,
             seed,
             cabinets: Mutex::default(),
@@ -240,7 +244,7 @@ impl SimHost {
             Ok(catalog) => catalog,
             Err(error) => return self.not_opened(error.into()),
         };
-        let stores = match PeerStores::open(file) {
+        let stores = match PeerStores::open(file.clone()) {
             Ok(stores) => stores,
             Err(error) => return self.not_opened(error.into()),
         };
@@ -281,6 +285,11 @@ impl SimHost {
                 }
             }
         };
+        if self.serves_planner
+            && let Err(error) = PlannerService::start(&host.shared, file, spawner.clone(), None, Box::new(|_| Ok(())))
+        {
+            return self.not_opened(error);
+        }
         if let Some(catalog) = catalog {
             let hosts = self.around.swarm.hosts;
             host.shared.factories.install(self.factories.clone(), catalog);
