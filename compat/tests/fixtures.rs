@@ -8,12 +8,14 @@ mod machines;
 
 use layout::*;
 use longboat::{
-    ClientSession, GroupId, HostEvent, HostId, Listeners, NodeHost, NodeHostConfig, ReplicaKind, ReplicaStart,
-    SessionId, SnapshotOptions, StartError, SystemEventListener, export_snapshot, inspect_snapshot,
+    ClientSession, Concurrent, Factory, GroupId, HostEvent, HostId, Listeners, NodeHost, NodeHostBuilder,
+    NodeHostConfig, OnDisk, ReplicaId, ReplicaKind, ReplicaStart, SessionId, SnapshotOptions, StartError,
+    SystemEventListener, export_snapshot, inspect_snapshot,
 };
+use machines::{Exclusive, Stored, Viewed};
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -203,6 +205,56 @@ fn a_host_remembers_members_peer_stores_and_fenced_replicas() -> Result {
         assert_eq!(members, [(HostId(1), Voter), (HostId(2), Witness), (HostId(3), Voter), (HostId(5), NonVoting)]);
         Ok([host, witness, wiped].iter().try_for_each(|host| host.close(TIMEOUT))?)
     })
+}
+
+/// Opens a host whose factories adopt the groups of [`MACHINES`] and [`REPLICATED`].
+fn open_with_factories(root: &Path, host: u64) -> Result<NodeHost> {
+    let prefix = root.join(format!("state-{host}")).display().to_string();
+    let file = move |group: GroupId| PathBuf::from(format!("{prefix}-{group}"));
+    let (attachment, storage) = (file.clone(), file.clone());
+    let factories = [
+        Factory::new("exclusive", move |group, _| Ok(Exclusive::new(attachment(group))))
+            .adopts(|group| matches!(group.0, 1..=3 | REPLICATED)),
+        Factory::new("viewed", |_, _| Ok(Concurrent(Viewed::default()))).adopts(|group| matches!(group.0, 4..=6)),
+        Factory::new("stored", move |group, _| Ok(OnDisk(Stored::new(storage(group)))))
+            .adopts(|group| ON_DISK.contains(&group.0))
+            .on_delete(move |group, _| Ok(fs::remove_file(file(group))?)),
+    ];
+    let configured = factories.map(|factory| factory.config(move |group| group_config(group.0, host)));
+    Ok(configured.into_iter().fold(NodeHost::builder(host_config(root, host)), NodeHostBuilder::factory).open()?)
+}
+
+#[test]
+fn stored_and_imported_groups_move_once_a_factory_adopts_them() -> Result {
+    for (from, count) in [(1, IN_JOURNAL.end), (4, IN_ROWS.end)] {
+        let dir = unpack(&Path::new(FIXTURES).join("de78fd6.tar.gz"))?;
+        let root = dir.path();
+        let (old, new) = (open_with_factories(root, from)?, open_with_factories(root, 6)?);
+        connect(&old, &new);
+        let start = |id| (id, new.move_replica(GroupId(id), ReplicaId(from), HostId(6), None, TIMEOUT));
+        for (id, moved) in MACHINES.map(start).collect::<Vec<_>>() {
+            assert!(!moved.wait()?.data_left && !old.has_replica(GroupId(id)), "group {id}");
+            match id {
+                1..=3 => assert_machine(root, &new.group::<Exclusive>(GroupId(id))?, count)?,
+                4..=6 => assert_machine(root, &new.group::<Concurrent<Viewed>>(GroupId(id))?, count)?,
+                _ => assert_machine(root, &new.group::<OnDisk<Stored>>(GroupId(id))?, count)?,
+            }
+        }
+        assert!(ON_DISK.into_iter().all(|id| !root.join(format!("state-{from}-{id}")).exists()));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_replica_that_the_release_fenced_is_repaired() -> Result {
+    let dir = unpack(&Path::new(FIXTURES).join("de78fd6.tar.gz"))?;
+    let open = |id| open_with_factories(dir.path(), id);
+    let (host, witness, wiped) = (open(1)?, open(2)?, open(3)?);
+    [(&host, &witness), (&host, &wiped), (&witness, &wiped)].into_iter().for_each(|(a, b)| connect(a, b));
+    let repaired = wiped.repair_replica(GroupId(REPLICATED), HostId(3), TIMEOUT).wait()?;
+    assert!(repaired.membership.is_voter(repaired.replica) && repaired.membership.removed.contains(&ReplicaId(3)));
+    wiped.group::<Exclusive>(GroupId(REPLICATED))?.assert_commands(2);
+    Ok(())
 }
 
 #[test]

@@ -134,20 +134,21 @@ impl Replace {
 
     /// Ends the request because its replica stops. For the old replica, a removal notice usually means success.
     pub(crate) fn stop(mut self, replica: &Replica, error: &RequestError) {
-        let Some(change) = replica.removed_by().filter(|_| replica.config.replica == self.what.old) else {
+        if replica.removed_by().is_none() || replica.config.replica != self.what.old {
             return self.reply.resolve(Err(error.clone()));
-        };
+        }
         let current = replica.core.membership();
         if is_done(&self.what, current) {
             return self.reply.resolve(Ok(replica.changed()));
         }
-        // The leader stops sending to it when the joint configuration is left, so it may not see that change.
-        let left = current.is_joint().then(|| current.after(&ConfigChange::leave_joint(), change));
+        // It has missed the last changes, so its host asks the group. Should that fail, a joint configuration implies
+        // the result. The ID of the leaving change is unknown, and the older one only fails a conditional change.
+        let left = current.is_joint().then(|| current.after(&ConfigChange::leave_joint(), current.change_id));
         let known = left.filter(|left| is_done(&self.what, left));
-        let known = known.map(|left| Changed { change_id: change, membership: Arc::new(left) });
+        let known = known.map(|left| Changed { change_id: left.change_id, membership: Arc::new(left) });
         match replica.shared.host.placement_events.get() {
             Some(placement) => placement.replaced_itself(replica.config.group, self.what, known, self.reply),
-            None => self.reply.resolve(known.ok_or_else(|| error.clone())),
+            None => self.reply.resolve(Err(error.clone())),
         }
     }
 
