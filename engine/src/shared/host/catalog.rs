@@ -148,7 +148,7 @@ fn decode(bytes: &[u8]) -> Option<Records> {
 mod tests {
     use super::*;
 
-    const FIXTURE: &[u8] = include_bytes!("catalog.fixture");
+    const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/placement-1");
 
     #[test]
     fn the_first_version_is_read_and_written_unchanged() {
