@@ -221,9 +221,11 @@ mod tests {
     #[test]
     fn a_group_has_one_operation_at_a_time_and_repeats_change_nothing() {
         let mut map = SlotMap::default();
-        assert_eq!(run(&mut map, &[Split(5), Initialize(2), Initialize(9), Split(SLOTS), Split(8192), Merge(0)]), []);
+        assert!(
+            run(&mut map, &[Split(5), Initialize(2), Initialize(9), Split(SLOTS), Split(8192), Merge(0)]).is_empty()
+        );
         let [split] = run(&mut map, &[Split(100), Split(100), Split(200), Merge(8192)])[..] else { panic!("{map:?}") };
-        assert_eq!(run(&mut map, &[Commit(split), Commit(split), Cancel(split)]), []);
+        assert!(run(&mut map, &[Commit(split), Commit(split), Cancel(split)]).is_empty());
         assert_eq!(ranges(&map), [(0..100, 1), (100..8192, 1_000_001), (8192..SLOTS, 2)]);
 
         let [merge] = run(&mut map, &[Merge(8192), Merge(100), Split(9000)])[..] else { panic!("{map:?}") };
