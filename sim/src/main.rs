@@ -4,6 +4,7 @@
 
 use clap::{Parser, Subcommand};
 use longboat_raft::{GroupId, sometimes};
+use longboat_sim::model::split;
 use longboat_sim::runner::campaign;
 use longboat_sim::runner::reduce::{Reduction, run_reduced, shrink};
 use longboat_sim::{Totals, Trace, model};
@@ -66,14 +67,17 @@ struct Arguments {
 /// What to do instead of running seeds.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Model-check small groups: explore the states of the production Raft core and check the invariants in each.
+    /// Model-check small groups running the production Raft core, and abstract models of the split protocol.
     Model {
         /// The configuration to check [default: all]
         #[arg(long)]
         config: Option<String>,
-        /// Distinct states to visit per configuration.
+        /// Distinct states to visit per configuration of the Raft core.
         #[arg(long, default_value_t = 1_000_000)]
         states: usize,
+        /// Elections of the child in the split configurations, whose states are all visited.
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
+        elections: u8,
         /// Print a line of JSON for each configuration.
         #[arg(long)]
         json: bool,
@@ -144,8 +148,8 @@ fn plant_bug(_name: &str) -> Result<(), String> {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     match &arguments.command {
-        Some(Command::Model { config, states, json, list, plant }) => {
-            return check_models(config.as_deref(), *states, *json, *list, plant.as_deref());
+        Some(Command::Model { config, states, elections, json, list, plant }) => {
+            return check_models(config.as_deref(), *states, *elections, *json, *list, plant.as_deref());
         }
         Some(Command::Matrix) => {
             print!("{}", longboat_sim::matrix::table::page());
@@ -246,21 +250,30 @@ fn plant_all(only: &[String], in_worlds: bool, budget: Duration, json: bool, pag
 }
 
 /// Walks through one configuration or all.
-fn check_models(config: Option<&str>, states: usize, json: bool, list: bool, plant: Option<&str>) -> ExitCode {
+fn check_models(
+    config: Option<&str>,
+    states: usize,
+    elections: u8,
+    json: bool,
+    list: bool,
+    plant: Option<&str>,
+) -> ExitCode {
     if list {
-        for config in model::all() {
-            println!("{:<18} {}", config.name, config.about);
+        let splits = split::all().into_iter().map(|config| (config.name, config.about));
+        for (name, about) in model::all().iter().map(|config| (config.name, config.about)).chain(splits) {
+            println!("{name:<20} {about}");
         }
         return ExitCode::SUCCESS;
     }
-    let configs = match config.map(model::named) {
-        None => model::all(),
-        Some(Some(config)) => vec![config],
-        Some(None) => {
-            eprintln!("unknown configuration {}: see --list", config.unwrap_or_default());
-            return ExitCode::from(2);
-        }
+    let (configs, splits) = match config {
+        None if plant.is_some() => (model::all(), Vec::new()),
+        None => (model::all(), split::all()),
+        Some(name) => (Vec::from_iter(model::named(name)), Vec::from_iter(split::named(name))),
     };
+    if configs.is_empty() && splits.is_empty() {
+        eprintln!("unknown configuration {}: see --list", config.unwrap_or_default());
+        return ExitCode::from(2);
+    }
     if let Some(Err(error)) = plant.map(plant_bug) {
         eprintln!("{error}");
         return ExitCode::from(2);
@@ -281,7 +294,40 @@ fn check_models(config: Option<&str>, states: usize, json: bool, list: bool, pla
             found.trace.iter().for_each(|line| eprintln!("{line}"));
         }
     }
+    violations += splits.iter().filter(|config| !check_split_model(config, elections, json)).count();
     if (violations > 0) == plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Whether a configuration of the split protocol has no violation, and fails without each rule that it tests.
+fn check_split_model(config: &split::Config, elections: u8, json: bool) -> bool {
+    let (name, begun) = (config.name, Instant::now());
+    let split::Outcome { states, depth, counterexample } = config.check(elections, None);
+    let seconds = begun.elapsed().as_secs_f64();
+    if json {
+        let violation = counterexample.as_ref().map(|found| found.what);
+        let line = serde_json::json!({
+            "config": name, "states": states, "depth": depth, "seconds": seconds, "violation": violation,
+        });
+        println!("{line}");
+    } else {
+        println!("{name}: {states} states, {depth} deep, {seconds:.1} s");
+    }
+    if let Some(found) = counterexample {
+        eprintln!("{name}: {found}");
+        return false;
+    }
+    let mut is_sensitive = true;
+    for (rule, _) in split::RULES.iter().filter(|(_, config)| *config == name) {
+        match config.check(1, Some(*rule)).counterexample {
+            Some(_) if json => {}
+            Some(found) => println!("  without {rule:?}, {found}"),
+            None => {
+                eprintln!("{name}: no counterexample without {rule:?}");
+                is_sensitive = false;
+            }
+        }
+    }
+    is_sensitive
 }
 
 /// Runs the seeds, in parts if a ledger is kept.

@@ -17,6 +17,8 @@
 //! For speed, replicas and packets are interned and a state is a few integers. An action changes one replica, so the
 //! core runs once per pair of replica state and input, and the result is cached.
 //!
+//! [`split`] has separate, abstract models of the split protocol.
+//!
 //! The model must not depend on hosts, workers or the rest of the simulator.
 
 mod act;
@@ -27,6 +29,7 @@ mod forwarded;
 mod hash;
 mod node;
 mod read_checks;
+pub mod split;
 mod state;
 mod trace;
 

@@ -1,6 +1,6 @@
 //! A shallow search of every model configuration. For a deeper one, run `longboat-sim model --states N`.
 
-use longboat_sim::model::{self, Limits};
+use longboat_sim::model::{self, Limits, split};
 
 /// Distinct states of each configuration that every test run walks through.
 const STATES: usize = 300_000;
@@ -26,4 +26,23 @@ fn two_searches_visit_the_same_states() {
     let [a, b] = [(); 2].map(|()| model::explore(&config, Limits { states: 20_000 }));
     let counts = |o: &model::Outcome| (o.states, o.transitions, o.depth, o.replica_states, o.packets, o.runs);
     assert_eq!(counts(&a), counts(&b));
+}
+
+/// `longboat-sim model` checks the larger configurations too.
+#[test]
+fn the_split_protocol_is_safe_and_completes() {
+    for name in ["in-memory", "witness", "used-id", "old-tombstone", "other-store", "refused", "sessions"] {
+        let config = split::named(&format!("split-{name}")).expect("it is one of them");
+        if let Some(found) = config.check(1, None).counterexample {
+            panic!("{name}: {found}");
+        }
+    }
+}
+
+#[test]
+fn every_rule_of_the_split_protocol_is_needed() {
+    for (rule, name) in split::RULES {
+        let outcome = split::named(name).expect("it is one of them").check(1, Some(rule));
+        assert!(outcome.counterexample.is_some(), "{name} has no counterexample without {rule:?}");
+    }
 }

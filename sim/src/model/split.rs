@@ -1,0 +1,170 @@
+//! An exhaustive check of the split protocol, on two abstract models.
+//!
+//! `replicas` models how the replicas of the parent hand a part of their state to the replicas of the child. `sessions`
+//! models clients whose requests cross the split. Every [`Rule`] of the protocol can be switched off, and the search
+//! must then find a counterexample: that shows both that the rule is needed and that the model can see its absence.
+//!
+//! These models contain no production code and use only `std`. The simulator's split runs check the implementation.
+
+mod replicas;
+mod search;
+mod sessions;
+
+pub use search::{Counterexample, Outcome};
+
+use replicas::{Replicas, Setting, Storage};
+use sessions::Sessions;
+
+/// A rule of the split protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// The parent drops the moved state only when the local child is durable at the split index or later.
+    WaitForDurableChild,
+    /// An I/O error while the child is created stops the parent before the drop.
+    StopOnError,
+    /// A local replica with the child's ID and another origin stops the parent before the drop.
+    CheckOrigin,
+    /// An on-disk state machine stores the split index in the same write as the drop.
+    AtomicDrop,
+    /// A child that exists without state is offered the snapshot.
+    OfferToEmptyChild,
+    /// The offer keeps the child's term and vote.
+    KeepVote,
+    /// The offer keeps the log of a child that has state.
+    KeepLog,
+    /// Replaying the split does not create a child replica that has a tombstone.
+    ReplayChecksTombstone,
+    /// Only stores that the entry names create a child replica.
+    ReplayChecksStore,
+    /// An accepted split is held until the child has committed past the split index.
+    WaitForChildCommit,
+    /// During the hold, the parent saves no snapshot that covers the split index.
+    HoldSaves,
+    /// During the hold, the parent streams no state that covers the split index.
+    HoldStreams,
+    /// During the hold, the parent proposes no membership change.
+    HoldMembership,
+    /// Replaying the split renews the hold, even if the stored state is past it.
+    RebuildHold,
+    /// A replica that could propose the end entry may send snapshots before that entry commits.
+    ReleaseWithoutQuorum,
+    /// A witness has no hold: it sends no snapshots, and may never see an end entry.
+    WitnessesDoNotHold,
+    /// A replica whose stored state is past the split infers a refusal only if it would have created the child.
+    InferOnlyIfSeeding,
+    /// A tombstone ends the hold only if it is the child's.
+    CheckTombstoneOrigin,
+    /// The removal of the local child ends the hold.
+    ReleaseOnRemoval,
+    /// Child replicas invite missing members even while the child has no leader.
+    InviteWithoutLeader,
+    /// An invitation does not override a tombstone.
+    InviteChecksTombstone,
+    /// An invitation is only for the store that the membership records.
+    InviteChecksStore,
+    /// The parent keeps all its client sessions, and their results for moved keys.
+    KeepSessions,
+    /// A command is retried at the parent until the parent answers.
+    RetryAtParent,
+    /// A client session is used only in the group that registered it.
+    SessionsDoNotFollow,
+    /// The state machine checks ownership when it applies a command.
+    CheckOwnerInApply,
+    /// The state machine checks ownership in lookups.
+    CheckOwnerInLookup,
+}
+
+/// Every rule, with a configuration that fails without it.
+pub const RULES: [(Rule, &str); 27] = [
+    (Rule::WaitForDurableChild, "split-on-disk"),
+    (Rule::StopOnError, "split-on-disk"),
+    (Rule::CheckOrigin, "split-used-id"),
+    (Rule::AtomicDrop, "split-on-disk"),
+    (Rule::OfferToEmptyChild, "split-in-memory"),
+    (Rule::KeepVote, "split-in-memory"),
+    (Rule::KeepLog, "split-in-memory"),
+    (Rule::ReplayChecksTombstone, "split-child-moves"),
+    (Rule::ReplayChecksStore, "split-wiped-host"),
+    (Rule::WaitForChildCommit, "split-in-memory"),
+    (Rule::HoldSaves, "split-in-memory"),
+    (Rule::HoldStreams, "split-on-disk"),
+    (Rule::HoldMembership, "split-later-member"),
+    (Rule::RebuildHold, "split-on-disk"),
+    (Rule::ReleaseWithoutQuorum, "split-lagging"),
+    (Rule::WitnessesDoNotHold, "split-witness"),
+    (Rule::InferOnlyIfSeeding, "split-other-store"),
+    (Rule::CheckTombstoneOrigin, "split-old-tombstone"),
+    (Rule::ReleaseOnRemoval, "split-child-moves"),
+    (Rule::InviteWithoutLeader, "split-lagging"),
+    (Rule::InviteChecksTombstone, "split-child-moves"),
+    (Rule::InviteChecksStore, "split-wiped-host"),
+    (Rule::KeepSessions, "split-sessions"),
+    (Rule::RetryAtParent, "split-sessions"),
+    (Rule::SessionsDoNotFollow, "split-sessions"),
+    (Rule::CheckOwnerInApply, "split-sessions"),
+    (Rule::CheckOwnerInLookup, "split-sessions"),
+];
+
+/// A configuration of one of the models.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    /// Its name on the command line.
+    pub name: &'static str,
+    /// A one-line description.
+    pub about: &'static str,
+    /// `None` selects the model of client sessions.
+    replicas: Option<(Storage, Setting)>,
+}
+
+/// Every configuration.
+pub fn all() -> Vec<Config> {
+    use {Setting::*, Storage::*};
+    let config = |name, about, replicas| Config { name, about, replicas };
+    vec![
+        config("split-in-memory", "an in-memory parent splits", Some((InMemory, Plain))),
+        config("split-on-disk", "an on-disk parent splits", Some((OnDisk, Plain))),
+        config("split-lagging", "one replica of an on-disk parent needs a snapshot", Some((OnDisk, Lagging))),
+        config("split-witness", "one member is a witness", Some((OnDisk, Witness))),
+        config("split-child-moves", "the child moves away and its replicas are deleted", Some((InMemory, ChildMoves))),
+        config("split-later-member", "a member that is added later replays the split", Some((InMemory, LaterMember))),
+        config(
+            "split-wiped-host",
+            "a wiped host rejoins the parent and replays the split",
+            Some((InMemory, WipedHost)),
+        ),
+        config("split-used-id", "the child's ID belongs to another group", Some((OnDisk, UsedId))),
+        config("split-old-tombstone", "one host has deleted another group with that ID", Some((OnDisk, OldTombstone))),
+        config("split-other-store", "one member does not have the store that is named", Some((OnDisk, OtherStore))),
+        config("split-refused", "the state machine refuses the split", Some((OnDisk, Refused))),
+        config("split-sessions", "retries and reads cross a split", None),
+    ]
+}
+
+/// The configuration with this name.
+pub fn named(name: &str) -> Option<Config> {
+    all().into_iter().find(|config| config.name == name)
+}
+
+impl Config {
+    /// Visits every reachable state in which the child has held at most `elections` elections, or stops at the first
+    /// violation. `without` switches one rule off.
+    pub fn check(&self, elections: u8, without: Option<Rule>) -> Outcome {
+        let rules = Rules { without };
+        match self.replicas {
+            Some((storage, setting)) => search::exhaust(&Replicas::new(storage, setting, elections, rules)),
+            None => search::exhaust(&Sessions::new(rules)),
+        }
+    }
+}
+
+/// The rules in force.
+#[derive(Clone, Copy, Debug)]
+struct Rules {
+    without: Option<Rule>,
+}
+
+impl Rules {
+    fn has(self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+}
