@@ -6,4 +6,5 @@ pub(crate) mod membership;
 pub mod oracle;
 pub mod recorder;
 pub mod shadow;
+pub(crate) mod splits;
 pub(crate) mod traffic;

@@ -18,6 +18,7 @@ pub mod rebalance;
 pub mod replay;
 pub mod resources;
 pub mod scale;
+pub mod splits;
 
 /// Planted bugs, each with the scenario that detects it.
 pub const DETECTORS: &[(&str, fn())] = &[

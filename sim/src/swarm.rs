@@ -4,6 +4,7 @@ pub(crate) mod large;
 
 use crate::env::network::{NetworkFaults, Streams};
 use crate::workload::operator::Operations;
+use crate::workload::splits::SplitPlan;
 use longboat_engine::{EngineConfig, ReplicaConfig};
 use longboat_io::sim::SimDiskConfig;
 use longboat_logdb::{KeyValue, SharedLogConfig};
@@ -195,6 +196,8 @@ pub struct Swarm {
     disk: SimDiskConfig,
     /// What operators do.
     pub operations: Operations,
+    /// The sharded store, if there is one.
+    pub splits: Option<SplitPlan>,
     /// Groups whose state machines have storage of their own, and after how many commands that syncs by itself; 0 for never.
     pub on_disk: BTreeMap<GroupId, u64>,
     /// Groups whose state machines are looked up and saved off views.
@@ -267,6 +270,7 @@ impl Swarm {
             disk: disk(rng),
             quiesce_after_nanos: heartbeat_interval_nanos * *rng.pick(&[0, 3, 10, 50]),
             operations: Operations::default(),
+            splits: None,
             on_disk: BTreeMap::new(),
             with_views: BTreeSet::new(),
             local_permille: 0,

@@ -8,3 +8,4 @@ pub(crate) mod maintenance;
 mod mistakes;
 pub mod operator;
 pub(crate) mod sessions;
+pub mod splits;

@@ -18,6 +18,7 @@ use crate::workload::client::{Clients, Outcomes};
 use crate::workload::consumers::Consumers;
 use crate::workload::operator::Desk;
 use crate::workload::sessions::Sessions;
+use crate::workload::splits::Splits;
 use longboat_engine::GroupShared;
 use longboat_io::Clock;
 use longboat_raft::Rng;
@@ -88,6 +89,7 @@ pub struct World {
     pub(crate) plan: FaultPlan,
     pub(crate) desk: Desk,
     pub(crate) loss: Option<Loss>,
+    pub(crate) splits: Option<Splits>,
     schedule: Rng,
     requests: Rng,
     next_request: Time,
@@ -144,6 +146,9 @@ impl World {
         }
         swarm.draw_consumers(seed);
         swarm.draw_leadership(seed);
+        if attended {
+            swarm.draw_splits(seed);
+        }
         swarm.sessions = seed.rotate_left(32) ^ SESSIONS;
         (rng, swarm)
     }
@@ -179,7 +184,9 @@ impl World {
             Sessions::draw(swarm.sessions, groups)
         };
         let around = Surroundings { swarm: Arc::new(swarm), clock, network, oracle };
-        let hosts = (1..=around.swarm.hosts).map(|id| SimHost::new(HostId(id), rng.next(), around.clone())).collect();
+        let mut hosts: Vec<_> =
+            (1..=around.swarm.hosts).map(|id| SimHost::new(HostId(id), rng.next(), around.clone())).collect();
+        let splits = around.swarm.splits.as_ref().map(|plan| Splits::new(plan, &around, &mut hosts));
         let started = around.clock.now();
         let plan = FaultPlan::new(rng.fork(), &around.swarm, started);
         let mut world = Self {
@@ -190,6 +197,7 @@ impl World {
             plan,
             desk: Desk::new(operators.fork(), &operations, started),
             loss: None,
+            splits,
             schedule: rng.fork(),
             requests: rng.fork(),
             next_request: started,
@@ -404,6 +412,7 @@ impl World {
         self.hosts[id.0 as usize - 1].stop(power, restart_at);
         self.clients.forget(id);
         if power {
+            self.splits.iter().for_each(|splits| splits.lose_power(id));
             // The user did not make the names of their directories durable.
             self.clients.exports.retain(|export| export.host != id);
         }
@@ -419,7 +428,8 @@ impl World {
             Some(life) => life.next(),
             None => h.restart_at,
         });
-        lives.chain(self.around.network.next()).fold(next, Time::min)
+        let splits = self.splits.as_ref().and_then(Splits::next);
+        lives.chain(self.around.network.next()).chain(splits).fold(next, Time::min)
     }
 
     /// Does what is due: deliveries, restarts, faults, requests.
@@ -465,6 +475,9 @@ impl World {
         }
         if self.desk.next <= now {
             self.operate(now);
+            self.stir();
+        }
+        if self.poll_splits(now) {
             self.stir();
         }
         if self.busy && self.next_request <= now {

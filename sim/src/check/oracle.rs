@@ -30,7 +30,7 @@ use bytes::Bytes;
 use longboat_engine::replica::Replica;
 use longboat_engine::{GroupShared, Verdict};
 use longboat_logdb::{GroupState, Seq, Update};
-use longboat_raft::{EntryKind, GroupId, HostId, Index, LogPos, Membership, ReplicaId, Run, Term};
+use longboat_raft::{EntryKind, GroupId, HardState, HostId, Index, LogPos, Membership, ReplicaId, Run, Term};
 use longboat_rsm::{RequestError, packed};
 use longboat_transport::wire;
 use parking_lot::Mutex;
@@ -94,6 +94,8 @@ struct Group {
     straggler: Option<HostId>,
     /// The group has several histories on purpose, and its scenario checks it.
     exempt: bool,
+    /// The group splits. Its entries and memberships are not tracked here, because a child's log has no beginning.
+    splits: bool,
     /// What was known when the group was exported.
     exported: Option<imports::Exported>,
 }
@@ -156,6 +158,9 @@ impl Group {
     /// The hash of the log that a snapshot at `pos` stands for on `host`. A witness is given what is committed, applied by somebody
     /// or not; its log has other sums, and is compared with nobody's.
     fn base_at(&self, host: HostId, pos: LogPos) -> Option<u64> {
+        if self.splits {
+            return Some(0);
+        }
         let for_witness = || {
             let known = self.commits.values().any(|commit| commit.index >= pos.index);
             (self.witnesses.contains(&host) && known && !self.holders(pos).is_empty()).then_some(0)
@@ -165,7 +170,7 @@ impl Group {
 
     fn match_log(&mut self, host: HostId, written: &[(Index, Mark)]) -> Result<(), String> {
         // Without the payloads the log has other sums; and in a history that has ended other entries may be of the same terms.
-        if self.witnesses.contains(&host) || self.straggler == Some(host) {
+        if self.witnesses.contains(&host) || self.straggler == Some(host) || self.splits {
             return Ok(());
         }
         for (index, mark) in written {
@@ -185,7 +190,11 @@ impl Group {
             if change.removes() {
                 self.graves.push(fold.clone());
             }
+            let before = (fold.replica, fold.hard);
             let written = fold.apply(&change, |pos| self.base_at(host, pos)).map_err(|e| format!("host {host} {e}"))?;
+            if self.splits && fold.exists && fold.replica == before.0 && forgets_vote(before.1, fold.hard) {
+                return Err(format!("host {host} replaces {:?} by {:?}", before.1, fold.hard));
+            }
             self.shadows.entry(host).or_default().durable = fold;
             self.match_log(host, &written)?;
         }
@@ -283,6 +292,10 @@ impl Group {
     }
 }
 
+fn forgets_vote(before: HardState, after: HardState) -> bool {
+    after.term < before.term || (after.term == before.term && before.vote.0 != 0 && after.vote != before.vote)
+}
+
 impl Oracle {
     /// What the replica on a host does, if that is of the group's history.
     fn with_replica(&self, group: GroupId, host: HostId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
@@ -302,6 +315,15 @@ impl Oracle {
     /// Leaves the checks of a group with several histories to its scenario.
     pub(crate) fn exempt(&self, group: GroupId) {
         self.state.lock().groups.entry(group).or_default().exempt = true;
+    }
+
+    /// Announces a group that splits, whose log begins after `start`.
+    pub(crate) fn splitting_group(&self, group: GroupId, start: Index) {
+        self.with(group, |g| {
+            g.splits = true;
+            g.tells(Term(0), start);
+            Ok(())
+        });
     }
 
     fn found(&self, state: &mut State, what: String) {

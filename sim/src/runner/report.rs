@@ -67,6 +67,8 @@ pub struct Totals {
     pub operations: u64,
     /// Membership changes in effect.
     pub changes: u64,
+    /// Groups split off.
+    pub splits: u64,
     /// Leaders that were asked for.
     pub transfers: u64,
     /// Replicas whose data was removed.
@@ -105,6 +107,7 @@ impl Totals {
         self.operations += {
             let o = &counts.outcomes;
             self.changes += o.changes;
+            self.splits += o.splits;
             self.transfers += o.transfers;
             self.buried += o.buried;
             self.sessions += o.sessions;
@@ -130,6 +133,7 @@ impl Totals {
             steps,
             operations,
             changes,
+            splits,
             transfers,
             buried,
             sessions,
@@ -149,6 +153,7 @@ impl Totals {
         self.steps += steps;
         self.operations += operations;
         self.changes += changes;
+        self.splits += splits;
         self.transfers += transfers;
         self.buried += buried;
         self.sessions += sessions;
@@ -177,6 +182,7 @@ impl Totals {
             "steps": self.steps,
             "operations": self.operations,
             "changes": self.changes,
+            "splits": self.splits,
             "transfers": self.transfers,
             "buried": self.buried,
             "sessions": self.sessions,

@@ -113,6 +113,8 @@ pub struct Outcomes {
     pub stale_reads: u64,
     /// Membership changes in effect.
     pub changes: u64,
+    /// Groups split off.
+    pub splits: u64,
     /// Leaders that were asked for.
     pub transfers: u64,
     /// Replicas whose data was removed.

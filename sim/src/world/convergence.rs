@@ -25,6 +25,7 @@ impl World {
         let healed = self.now();
         self.progress();
         self.wait_for_consumers();
+        self.converge_splits();
         if self.around.swarm.operations.is_on() {
             self.come_to_settle(self.now());
         }

@@ -6,7 +6,9 @@ use longboat_raft::{Core, HostId, Index, LogPos, Role};
 impl Group {
     /// Looks at a replica whose state machine has applied through `applied`.
     pub(super) fn observe(&mut self, host: HostId, core: &Core, applied: Index) -> Result<(), String> {
-        self.history.observe(host, core.replica(), core.membership())?;
+        if !self.splits {
+            self.history.observe(host, core.replica(), core.membership())?;
+        }
         let commit = core.commit();
         if core.role() == Role::Leader {
             self.observe_leader(core)?;

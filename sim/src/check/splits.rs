@@ -1,0 +1,227 @@
+//! Checks the keys of groups that split:
+//!
+//! - Each key has one owner, and only the owner appends to it.
+//! - Replicas agree on every split's outcome, and have equal state at equal indexes, the child's first state included.
+//! - No acknowledged write is lost, no write is applied twice, and each key's history is linearizable.
+//! - Only accepted splits create groups, and the requester learns the true outcome.
+//!
+//! The [`Oracle`] checks the Raft invariants of these groups, and keeps the first violation.
+
+use crate::check::oracle::Oracle;
+use crate::machines::shard::{Append, KEYS, ROOT};
+use longboat_raft::{GroupId, HostId, Index};
+use longboat_rsm::Split;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The true history of all keys.
+#[derive(Debug)]
+pub(crate) struct SplitOracle {
+    oracle: Arc<Oracle>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    keys: Vec<Key>,
+    serials: BTreeSet<u64>,
+    hashes: BTreeMap<(GroupId, Index), u64>,
+    /// The keys that each committed split moved, or `None` if the state machine refused it.
+    decisions: BTreeMap<(GroupId, Index), Option<Range<u8>>>,
+    /// The index at which each child began.
+    children: BTreeMap<GroupId, Index>,
+    /// Children whose requesters were told that nothing changed.
+    refused: BTreeSet<GroupId>,
+    /// How often each host has dropped each child's keys.
+    drops: BTreeMap<(HostId, GroupId), u64>,
+}
+
+#[derive(Clone, Debug)]
+struct Key {
+    owner: GroupId,
+    /// The serial number of each write, and where it was applied.
+    list: Vec<(u64, GroupId, Index)>,
+    /// The longest list that a completed request has seen.
+    floor: u64,
+}
+
+impl SplitOracle {
+    pub(crate) fn new(oracle: Arc<Oracle>) -> Self {
+        oracle.splitting_group(ROOT, Index::ZERO);
+        let keys = vec![Key { owner: ROOT, list: Vec::new(), floor: 0 }; usize::from(KEYS)];
+        Self { oracle, state: Mutex::new(State { keys, ..State::default() }) }
+    }
+
+    fn check(&self, check: impl FnOnce(&mut State) -> Result<(), String>) {
+        let outcome = check(&mut self.state.lock());
+        outcome.unwrap_or_else(|what| self.violate(what));
+    }
+
+    pub(crate) fn violate(&self, what: String) {
+        self.oracle.violate(format!("split: {what}"));
+    }
+
+    /// A replica appended to a list.
+    pub(crate) fn appended(&self, group: GroupId, index: Index, Append { key, serial }: Append, position: u64) {
+        self.check(|state| {
+            let (known, write) = (&mut state.keys[usize::from(key)], (serial, group, index));
+            match known.list.get(position as usize - 1) {
+                Some(first) if *first == write => Ok(()),
+                Some(first) => Err(format!("position {position} of key {key} is both {first:?} and {write:?}")),
+                None if known.owner != group => Err(format!("group {group} writes key {key} of {}", known.owner)),
+                None if !state.serials.insert(serial) => Err(format!("write {serial} is applied twice")),
+                None => {
+                    known.list.push(write);
+                    Ok(())
+                }
+            }
+        });
+    }
+
+    /// A replica has this state at `index`.
+    pub(crate) fn state(&self, host: HostId, group: GroupId, index: Index, hash: u64) {
+        self.oracle.note(&[host.0, group.0, index.0, hash]);
+        self.check(|state| match *state.hashes.entry((group, index)).or_insert(hash) == hash {
+            true => Ok(()),
+            false => Err(format!("group {group} has another state on host {host} at index {index}")),
+        });
+    }
+
+    /// A replica accepted a committed split that moves these keys, or refused it.
+    pub(crate) fn decided(&self, parent: GroupId, split: &Split, moved: Option<Range<u8>>) {
+        let (child, index) = (split.child(), split.index());
+        self.check(|state| {
+            match state.decisions.insert((parent, index), moved.clone()) {
+                Some(known) if known == moved => return Ok(()),
+                Some(known) => return Err(format!("group {parent} moves both {known:?} and {moved:?} at {index}")),
+                None => {}
+            }
+            let Some(moved) = moved else { return Ok(()) };
+            if state.refused.contains(&child) || state.children.insert(child, index).is_some() {
+                return Err(format!("group {child} is split off, although it exists or its request was refused"));
+            }
+            self.oracle.splitting_group(child, index);
+            for key in &mut state.keys[usize::from(moved.start)..usize::from(moved.end)] {
+                if std::mem::replace(&mut key.owner, child) != parent {
+                    return Err(format!("group {parent} gives away keys that it does not own: {moved:?}"));
+                }
+            }
+            Ok(())
+        });
+    }
+
+    /// A parent replica dropped the keys of `child`.
+    pub(crate) fn dropped(&self, host: HostId, child: GroupId) {
+        *self.state.lock().drops.entry((host, child)).or_default() += 1;
+    }
+
+    /// A factory builds a replica.
+    pub(crate) fn built(&self, host: HostId, group: GroupId) {
+        if !self.groups().contains(&group) {
+            self.violate(format!("host {host} starts group {group}, which no accepted split has created"));
+        }
+    }
+
+    /// The requester of a split learned that it happened at this index, or with `None` that it never will.
+    pub(crate) fn split_ended(&self, child: GroupId, index: Option<Index>) {
+        self.check(|state| {
+            state.refused.extend(index.is_none().then_some(child));
+            match state.children.get(&child).copied() {
+                known if known == index => Ok(()),
+                known => Err(format!("the split of group {child} was reported at {index:?}, but is at {known:?}")),
+            }
+        });
+    }
+
+    /// The length that a request must see if it begins now.
+    pub(crate) fn floor(&self, key: u8) -> u64 {
+        self.state.lock().keys[usize::from(key)].floor
+    }
+
+    /// A write was acknowledged.
+    pub(crate) fn written(&self, Append { key, serial }: Append, position: u64, floor: u64) {
+        self.check(|state| {
+            let known = &mut state.keys[usize::from(key)];
+            known.floor = known.floor.max(position);
+            match known.list.get(position as usize - 1) {
+                Some(write) if write.0 == serial && position > floor => Ok(()),
+                write => Err(format!("write {serial} got position {position} after {floor}, which holds {write:?}")),
+            }
+        });
+    }
+
+    /// A linearizable read saw a list of this length.
+    pub(crate) fn read(&self, key: u8, len: u64, floor: u64) {
+        self.check(|state| {
+            let known = &mut state.keys[usize::from(key)];
+            known.floor = known.floor.max(len);
+            match (floor..=known.list.len() as u64).contains(&len) {
+                true => Ok(()),
+                false => Err(format!("a read of key {key} saw {len} writes, not {floor} to {}", known.list.len())),
+            }
+        });
+    }
+
+    pub(crate) fn owner(&self, key: u8) -> GroupId {
+        self.state.lock().keys[usize::from(key)].owner
+    }
+
+    /// The root and its descendants.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        std::iter::once(ROOT).chain(self.state.lock().children.keys().copied()).collect()
+    }
+
+    pub(crate) fn children(&self) -> usize {
+        self.state.lock().children.len()
+    }
+
+    /// How often a host has dropped the keys of `child`: more than once if it replayed the split, never if it skipped it.
+    pub(crate) fn drops(&self, host: HostId, child: GroupId) -> u64 {
+        self.state.lock().drops.get(&(host, child)).copied().unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHILD: GroupId = GroupId(ROOT.0 + 1);
+    const FIRST: Append = Append { key: 9, serial: 1 };
+    const SECOND: Append = Append { key: 9, serial: 2 };
+
+    /// The violation after one acknowledged write, a split of its key at index 5, and `then`.
+    fn violation(then: impl FnOnce(&SplitOracle)) -> String {
+        let oracle = SplitOracle::new(Arc::default());
+        oracle.appended(ROOT, Index(4), FIRST, 1);
+        oracle.written(FIRST, 1, 0);
+        oracle.decided(ROOT, &Split::new(Index(5), CHILD, vec![8]), Some(8..KEYS));
+        oracle.state(HostId(1), CHILD, Index(5), 7);
+        then(&oracle);
+        oracle.oracle.violation().unwrap_or_default()
+    }
+
+    #[test]
+    fn a_replay_and_a_write_to_the_child_are_accepted() {
+        let replay_and_write = |oracle: &SplitOracle| {
+            oracle.appended(ROOT, Index(4), FIRST, 1);
+            oracle.appended(CHILD, Index(7), SECOND, 2);
+            oracle.split_ended(CHILD, Some(Index(5)));
+        };
+        assert_eq!(violation(replay_and_write), "");
+    }
+
+    #[test]
+    fn each_invariant_is_checked() {
+        assert!(violation(|o| o.appended(ROOT, Index(6), SECOND, 2)).contains("writes key 9"));
+        assert!(violation(|o| o.appended(CHILD, Index(7), FIRST, 2)).contains("applied twice"));
+        assert!(violation(|o| o.appended(CHILD, Index(7), SECOND, 1)).contains("is both"));
+        assert!(violation(|o| o.written(SECOND, 1, 0)).contains("got position 1"));
+        assert!(violation(|o| o.read(9, 0, o.floor(9))).contains("saw 0 writes"));
+        assert!(violation(|o| o.state(HostId(2), CHILD, Index(5), 8)).contains("another state"));
+        assert!(violation(|o| o.decided(ROOT, &Split::new(Index(5), CHILD, vec![8]), None)).contains("moves both"));
+        assert!(violation(|o| o.split_ended(CHILD, None)).contains("was reported"));
+        assert!(violation(|o| o.built(HostId(1), GroupId(CHILD.0 + 1))).contains("no accepted split"));
+    }
+}

@@ -1,0 +1,376 @@
+//! A state machine that can split, in all three kinds: a range of keys, each with a list of serial numbers.
+//!
+//! It reports every change to the [`SplitOracle`]. The on-disk kind loses unsynced changes on power loss.
+
+use crate::check::splits::SplitOracle;
+use crate::hash::Hash64;
+use crate::swarm::Swarm;
+use bytes::{BufMut, BytesMut};
+use longboat_engine::{BuiltReplica, MachineFactory, ReplicaConfig};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId};
+use longboat_rsm::{
+    Codec, CodecError, Commands, Concurrent, ConcurrentMachine, DiskMachine, DynMachine, Machine, MachineError,
+    MachineKind, OnDisk, OutputCodec, Payload, SavePart, Split, SplitRefusal, StateMachine, StopSignal, WitnessMachine,
+};
+use parking_lot::Mutex;
+use std::any::TypeId;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The number of keys.
+pub(crate) const KEYS: u8 = 16;
+/// The group that owns every key at first. Its descendants have higher IDs.
+pub(crate) const ROOT: GroupId = GroupId(1_000);
+/// The factory's name.
+pub(crate) const MACHINE: &str = "shard";
+/// The output of a command for a key that the group does not own. Positions start at 1.
+pub(crate) const NOT_OWNER: u64 = 0;
+/// More than the clients of a run use, so that sessions rarely expire.
+const SESSIONS_MAX: u32 = 32;
+
+/// Appends a serial number to a key's list, and returns its position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Append {
+    pub(crate) key: u8,
+    pub(crate) serial: u64,
+}
+
+impl Codec for Append {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(self.key);
+        out.put_u64_le(self.serial);
+    }
+
+    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
+        let fields = payload.split_first().and_then(|(key, serial)| Some((*key, serial.try_into().ok()?)));
+        let (key, serial) = fields.ok_or_else(|| CodecError(format!("{} bytes", payload.len())))?;
+        Ok(Self { key, serial: u64::from_le_bytes(serial) })
+    }
+}
+
+/// The replicated state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shard {
+    /// The last command or split.
+    applied: Index,
+    /// The keys that the group owns.
+    lists: BTreeMap<u8, Vec<u64>>,
+}
+
+impl Shard {
+    fn len(&self, key: u8) -> Option<u64> {
+        self.lists.get(&key).map(|list| list.len() as u64)
+    }
+
+    /// The keys that move. The argument is the first of them, and each side must keep a key.
+    fn moved(&self, split: &Split) -> Option<Range<u8>> {
+        let (first, last) = (*self.lists.keys().next()?, *self.lists.keys().next_back()?);
+        split.argument().first().filter(|at| first < **at && **at <= last).map(|at| *at..last + 1)
+    }
+
+    /// The parent and the child after a split.
+    fn halves(&self, split: &Split) -> Result<(Self, Self), MachineError> {
+        let moved = self.moved(split).ok_or_else(|| MachineError::user("a refused split is carried out"))?;
+        let (applied, mut lists) = (split.index(), self.lists.clone());
+        let child = Self { applied, lists: lists.split_off(&moved.start) };
+        Ok((Self { applied, lists }, child))
+    }
+
+    fn words(&self) -> Vec<u64> {
+        let mut words = vec![self.applied.0, self.lists.len() as u64];
+        for (key, list) in &self.lists {
+            words.extend([u64::from(*key), list.len() as u64]);
+            words.extend(list);
+        }
+        words
+    }
+
+    fn hash(&self) -> u64 {
+        let mut hash = Hash64::new();
+        for word in self.words() {
+            hash.word(word);
+        }
+        hash.value()
+    }
+
+    /// `ballast` zero bytes follow the state, so that saves and transfers take several steps.
+    fn save(&self, ballast: usize, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        out.write_all(&self.words().into_iter().flat_map(u64::to_le_bytes).collect::<Vec<u8>>())?;
+        Ok(out.write_all(&vec![0; ballast])?)
+    }
+
+    fn read(input: &mut dyn io::Read) -> io::Result<Self> {
+        let mut word = || {
+            let mut bytes = [0; 8];
+            input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+        };
+        let mut shard = Self { applied: Index(word()?), lists: BTreeMap::new() };
+        for _ in 0..word()? {
+            let (key, len) = (word()? as u8, word()?);
+            shard.lists.insert(key, (0..len).map(|_| word()).collect::<io::Result<_>>()?);
+        }
+        io::copy(input, &mut io::sink())?;
+        Ok(shard)
+    }
+}
+
+/// Where a machine keeps its state. Only that of an on-disk machine outlives it.
+#[derive(Debug)]
+pub(crate) struct Storage {
+    current: Shard,
+    durable: Shard,
+}
+
+impl Storage {
+    fn new(group: GroupId) -> Arc<Mutex<Self>> {
+        let lists = (0..KEYS).filter(|_| group == ROOT).map(|key| (key, Vec::new())).collect();
+        let shard = Shard { applied: Index::ZERO, lists };
+        Arc::new(Mutex::new(Self { current: shard.clone(), durable: shard }))
+    }
+
+    fn sync(&mut self) {
+        self.durable = self.current.clone();
+    }
+}
+
+/// The state machine. [`Concurrent`] and [`OnDisk`] select its other two kinds.
+#[derive(Debug)]
+pub(crate) struct ShardMachine {
+    storage: Arc<Mutex<Storage>>,
+    oracle: Arc<SplitOracle>,
+    host: HostId,
+    group: GroupId,
+    settings: ShardSettings,
+}
+
+/// What all machines of a run have in common.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShardSettings {
+    pub(crate) kind: MachineKind,
+    /// The padding of a snapshot, in bytes.
+    pub(crate) ballast: usize,
+    /// Whether each change is durable at once, and so before the writes of the journal.
+    pub(crate) syncs: bool,
+}
+
+impl ShardMachine {
+    fn state(&self) -> Shard {
+        self.storage.lock().current.clone()
+    }
+
+    fn store(&self, shard: Shard) {
+        self.oracle.state(self.host, self.group, shard.applied, shard.hash());
+        let mut storage = self.storage.lock();
+        storage.current = shard;
+        if self.settings.syncs {
+            storage.sync();
+        }
+    }
+
+    fn advance(&self, shard: Shard) -> Result<(), MachineError> {
+        let (stored, index) = (self.storage.lock().current.applied, shard.applied);
+        if index <= stored {
+            return Err(MachineError::user(format!("asked to apply index {index}, but the state is at {stored}")));
+        }
+        self.store(shard);
+        Ok(())
+    }
+
+    fn append(&self, index: Index, command: Append) -> Result<u64, MachineError> {
+        let mut shard = Shard { applied: index, ..self.state() };
+        let mut position = NOT_OWNER;
+        if let Some(list) = shard.lists.get_mut(&command.key) {
+            list.push(command.serial);
+            position = list.len() as u64;
+            self.oracle.appended(self.group, index, command, position);
+        }
+        self.advance(shard).map(|()| position)
+    }
+
+    fn restore(&self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        self.store(Shard::read(input)?);
+        self.storage.lock().sync();
+        Ok(())
+    }
+}
+
+/// The items that the three traits share.
+macro_rules! common_items {
+    () => {
+        type Command = Append;
+        type Output = u64;
+        type Query = u8;
+        /// The length of the key's list, if the group owns the key.
+        type Answer = Option<u64>;
+
+        fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
+            self.restore(input)
+        }
+
+        fn state_hash(&self) -> Option<u64> {
+            Some(self.storage.lock().current.hash())
+        }
+
+        fn check_split(&self, split: &Split) -> Result<(), SplitRefusal> {
+            let moved = self.state().moved(split);
+            self.oracle.decided(self.group, split, moved.clone());
+            moved.map(drop).ok_or_else(|| SplitRefusal::rejected("the key is not inside the range"))
+        }
+
+        fn save_split(&self, split: &Split, out: &mut dyn io::Write) -> Result<(), MachineError> {
+            let (_, child) = self.state().halves(split)?;
+            self.oracle.state(self.host, split.child(), child.applied, child.hash());
+            child.save(self.settings.ballast, out)
+        }
+
+        fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
+            self.oracle.dropped(self.host, split.child());
+            self.advance(self.state().halves(split)?.0)
+        }
+    };
+}
+
+impl StateMachine for ShardMachine {
+    common_items!();
+
+    fn apply(&mut self, index: Index, command: Append) -> Result<u64, MachineError> {
+        self.append(index, command)
+    }
+
+    fn lookup(&self, key: u8) -> Result<Option<u64>, MachineError> {
+        Ok(self.storage.lock().current.len(key))
+    }
+
+    fn save(&self, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        self.state().save(self.settings.ballast, out)
+    }
+
+    fn session_results() -> Option<OutputCodec<u64>> {
+        Some(OutputCodec::new())
+    }
+}
+
+impl ConcurrentMachine for ShardMachine {
+    common_items!();
+    type View = (Shard, usize);
+
+    fn apply(&mut self, index: Index, command: Append) -> Result<u64, MachineError> {
+        self.append(index, command)
+    }
+
+    fn view(&self) -> Self::View {
+        (self.state(), self.settings.ballast)
+    }
+
+    fn lookup((shard, _): &Self::View, key: u8) -> Result<Option<u64>, MachineError> {
+        Ok(shard.len(key))
+    }
+
+    fn save((shard, ballast): &Self::View, out: &mut dyn io::Write) -> Result<(), MachineError> {
+        shard.save(*ballast, out)
+    }
+
+    fn session_results() -> Option<OutputCodec<u64>> {
+        Some(OutputCodec::new())
+    }
+}
+
+impl DiskMachine for ShardMachine {
+    common_items!();
+    type Reader = Arc<Mutex<Storage>>;
+    type View = (Shard, usize);
+
+    fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
+        Ok(self.storage.lock().current.applied)
+    }
+
+    fn reader(&self) -> Self::Reader {
+        Arc::clone(&self.storage)
+    }
+
+    fn lookup(storage: &Self::Reader, key: u8) -> Result<Option<u64>, MachineError> {
+        Ok(storage.lock().current.len(key))
+    }
+
+    fn apply_batch(&mut self, commands: &mut Commands<'_, Append>, outputs: &mut Vec<u64>) -> Result<(), MachineError> {
+        for (index, command) in commands {
+            outputs.push(self.append(index, command)?);
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), MachineError> {
+        self.storage.lock().sync();
+        Ok(())
+    }
+
+    fn prepare(&mut self) -> Result<Self::View, MachineError> {
+        Ok((self.state(), self.settings.ballast))
+    }
+
+    fn save_part((shard, ballast): &mut Self::View, out: &mut dyn io::Write) -> Result<SavePart, MachineError> {
+        shard.save(*ballast, out).map(|()| SavePart::Done)
+    }
+}
+
+/// Builds the machines of one host, and owns the storage of the on-disk ones.
+#[derive(Debug)]
+pub(crate) struct ShardFactory {
+    host: HostId,
+    swarm: Arc<Swarm>,
+    oracle: Arc<SplitOracle>,
+    settings: ShardSettings,
+    storage: Mutex<BTreeMap<(GroupId, ReplicaId), Arc<Mutex<Storage>>>>,
+}
+
+impl ShardFactory {
+    pub(crate) fn new(host: HostId, swarm: Arc<Swarm>, oracle: Arc<SplitOracle>, settings: ShardSettings) -> Self {
+        Self { host, swarm, oracle, settings, storage: Mutex::default() }
+    }
+
+    pub(crate) fn wipe(&self) {
+        self.storage.lock().clear();
+    }
+
+    /// Discards unsynced changes.
+    pub(crate) fn lose_power(&self) {
+        for storage in self.storage.lock().values() {
+            let storage = &mut *storage.lock();
+            storage.current = storage.durable.clone();
+        }
+    }
+}
+
+fn erase<S: Machine>(machine: S) -> (Box<dyn DynMachine>, TypeId) {
+    (machine.into_dyn(), TypeId::of::<S>())
+}
+
+impl MachineFactory for ShardFactory {
+    fn name(&self) -> &str {
+        MACHINE
+    }
+
+    fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String> {
+        self.oracle.built(self.host, group);
+        let (host, settings, mut storage) = (self.host, self.settings, Storage::new(group));
+        if settings.kind == MachineKind::OnDisk {
+            storage = Arc::clone(self.storage.lock().entry((group, replica)).or_insert(storage));
+        }
+        let machine = ShardMachine { storage, oracle: Arc::clone(&self.oracle), host, group, settings };
+        let (machine, machine_type) = match settings.kind {
+            _ if witness => (Box::new(WitnessMachine) as Box<dyn DynMachine>, TypeId::of::<WitnessMachine>()),
+            MachineKind::Exclusive => erase(machine),
+            MachineKind::Concurrent => erase(Concurrent(machine)),
+            MachineKind::OnDisk => erase(OnDisk(machine)),
+        };
+        let config = ReplicaConfig { sessions_max: SESSIONS_MAX, ..self.swarm.replica(group, replica, witness) };
+        Ok(BuiltReplica { config, machine, machine_type })
+    }
+
+    fn delete(&self, group: GroupId, replica: ReplicaId) -> Result<(), String> {
+        self.storage.lock().remove(&(group, replica));
+        Ok(())
+    }
+}

@@ -1,0 +1,208 @@
+//! A sharded store beside the ordinary groups of a run: clients, and an operator who splits groups and moves replicas.
+//!
+//! Both are async tasks, which the world polls at a fixed interval of simulated time. They outlive crashes of hosts.
+//!
+//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that the worlds of
+//! regression seeds stay as they are.
+
+mod client;
+mod context;
+mod convergence;
+mod operator;
+
+pub(crate) use client::Client;
+pub(crate) use context::Context;
+
+use crate::check::splits::SplitOracle;
+use crate::env::host::{SimHost, Surroundings};
+use crate::machines::shard::{ShardFactory, ShardSettings};
+use crate::swarm::{FaultKind, Swarm};
+use crate::workload::operator::Operations;
+use crate::world::World;
+use longboat_raft::{HostId, Rng, Time};
+use longboat_rsm::MachineKind;
+use std::cell::Cell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{self, Waker};
+
+/// The first seed that may split groups.
+pub const FIRST_SEED: u64 = 2_000_000;
+/// One seed in so many does.
+pub const SEED_STRIDE: u64 = 4;
+
+const MILLI: u64 = 1_000_000;
+const SECOND: u64 = 1_000 * MILLI;
+/// The time between two polls of the tasks.
+const POLL_NANOS: u64 = 2 * MILLI;
+/// The limit for a task that the world waits for. It exceeds two abandoned snapshot transfers of 30 s each.
+const TASK_NANOS_MAX: u64 = 90 * SECOND;
+const CLIENTS: usize = 4;
+/// Several, so that their requests race, and so that one lost request does not idle the run.
+const OPERATORS: usize = 4;
+
+/// Faults that destroy data or need the ordinary operator. [`SplitPlan::wipe`] takes their place.
+const EXCLUDED_FAULTS: [FaultKind; 6] = [
+    FaultKind::Wipe,
+    FaultKind::PutBack,
+    FaultKind::Rot,
+    FaultKind::RotSnapshot,
+    FaultKind::LostRead,
+    FaultKind::MachineFails,
+];
+
+/// The sharded store of one run.
+#[derive(Clone, Debug)]
+pub struct SplitPlan {
+    pub(crate) rng: Rng,
+    pub(crate) machines: ShardSettings,
+    /// The mean time between the operator's requests; `None` if a scenario makes them.
+    pub(crate) operate_every_nanos: Option<u64>,
+    /// A host that loses its directory just after so many splits have committed. Its replicas are repaired at the end.
+    pub(crate) wipe: Option<(HostId, usize)>,
+}
+
+impl Swarm {
+    /// Adds a sharded store to some of the high seeds. One ordinary group remains, without an operator.
+    pub(crate) fn draw_splits(&mut self, seed: u64) {
+        if seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE) {
+            return;
+        }
+        let mut rng = Rng::new(seed.rotate_left(20) ^ 0x5B11_7ED5);
+        self.hosts = self.hosts.max(*rng.pick(&[1, 3, 3, 4, 4, 5]));
+        self.groups.truncate(1);
+        (self.operations, self.imports, self.is_long) = (Operations::default(), false, false);
+        // A split takes several round trips and an election.
+        self.timeout_nanos = self.timeout_nanos.max(6 * self.election_timeout_nanos);
+        self.fault_nanos = rng.between(6, 14) * SECOND;
+        self.fault_every_nanos = rng.magnitude(200, 1_500) * MILLI;
+        self.fault_lasts_nanos = rng.magnitude(200, 2_000) * MILLI;
+        self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
+        self.faults.push(*rng.pick(&[
+            FaultKind::Midway,
+            FaultKind::PowerLoss,
+            FaultKind::LittleRoom,
+            FaultKind::NoRoom,
+        ]));
+        let kind = *rng.pick(&[MachineKind::Exclusive, MachineKind::Concurrent, MachineKind::OnDisk]);
+        let machines = ShardSettings { kind, ballast: *rng.pick(&[0, 40_000]), syncs: rng.chance(500) };
+        let operate_every_nanos = Some(rng.magnitude(100, 800) * MILLI);
+        let wipe =
+            (self.hosts >= 3 && rng.chance(300)).then(|| (HostId(rng.between(1, 3)), rng.between(1, 4) as usize));
+        if let Some((wiped, _)) = wipe {
+            self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
+        }
+        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe });
+    }
+}
+
+/// The tasks of a run, and the factories of its hosts.
+pub(crate) struct Splits {
+    pub(crate) context: Context,
+    factories: Vec<Arc<ShardFactory>>,
+    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+    next: Time,
+    /// The wipe that is still to come.
+    wipe: Option<(HostId, usize)>,
+}
+
+impl Splits {
+    /// Registers a factory on each host, before any has started.
+    pub(crate) fn new(plan: &SplitPlan, around: &Surroundings, hosts: &mut [SimHost]) -> Self {
+        let oracle = Arc::new(SplitOracle::new(Arc::clone(&around.oracle)));
+        let register = |host: &mut SimHost| {
+            let factory = ShardFactory::new(host.id, Arc::clone(&around.swarm), Arc::clone(&oracle), plan.machines);
+            let factory = Arc::new(factory);
+            host.factories.push(Arc::clone(&factory) as Arc<_>);
+            factory
+        };
+        let factories = hosts.iter_mut().map(register).collect();
+        let context = Context::new(plan, around, oracle);
+        let mut splits =
+            Self { context: context.clone(), factories, tasks: Vec::new(), next: Time::ZERO, wipe: plan.wipe };
+        for _ in 0..CLIENTS {
+            splits.spawn(Client::new(context.clone()).run());
+        }
+        if let Some(every_nanos) = plan.operate_every_nanos {
+            (0..OPERATORS).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
+        }
+        splits
+    }
+
+    pub(crate) fn spawn(&mut self, task: impl Future<Output = ()> + 'static) {
+        self.tasks.push(Box::pin(task));
+    }
+
+    /// When the tasks are polled next.
+    pub(crate) fn next(&self) -> Option<Time> {
+        (!self.tasks.is_empty()).then_some(self.next)
+    }
+
+    fn poll(&mut self, now: Time, hosts: &[SimHost]) {
+        self.next = now.plus_nanos(POLL_NANOS);
+        self.context.update(hosts);
+        let mut waker = task::Context::from_waker(Waker::noop());
+        self.tasks.retain_mut(|task| task.as_mut().poll(&mut waker).is_pending());
+    }
+
+    pub(crate) fn lose_power(&self, host: HostId) {
+        self.factories[host.0 as usize - 1].lose_power();
+    }
+}
+
+impl World {
+    /// Polls the sharded store's tasks if that is due. Returns whether it was.
+    pub(crate) fn poll_splits(&mut self, now: Time) -> bool {
+        let is_due = |splits: &&mut Splits| splits.next().is_some_and(|next| next <= now);
+        let Some(splits) = self.splits.as_mut().filter(is_due) else { return false };
+        splits.poll(now, &self.hosts);
+        let context = splits.context.clone();
+        let wipe = splits.wipe.take_if(|(_, count)| context.oracle.children() >= *count && !context.is_stopped());
+        context.lines.take().into_iter().for_each(|line| self.say(|_| line));
+        if let Some((host, _)) = wipe {
+            self.plan.strike();
+            self.wipe_shards(host);
+        }
+        true
+    }
+
+    /// Restarts a host with a new store. It must have no replica of an ordinary group.
+    pub(crate) fn wipe_shards(&mut self, id: HostId) {
+        self.say(|_| format!("host {id}: its directory is lost"));
+        self.stop(id, false, 100 * MILLI);
+        let at = id.0 as usize - 1;
+        let seed = !self.hosts[at].store_seed();
+        self.hosts[at].wipe(seed, false);
+        self.splits.iter().for_each(|splits| splits.factories[at].wipe());
+        self.around.oracle.forgot(id);
+    }
+
+    /// Runs until `task` ends. Returns `None` after a violation, or if it takes too long.
+    pub(crate) fn run_task<T: 'static>(&mut self, task: impl Future<Output = T> + 'static) -> Option<T> {
+        let output = Rc::new(Cell::new(None));
+        let sender = Rc::clone(&output);
+        self.splits.as_mut()?.spawn(async move { sender.set(Some(task.await)) });
+        self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), |_| Rc::strong_count(&output) == 1);
+        output.take()
+    }
+
+    /// Stops the sharded store's workload, if there is one, and checks that it converges. The faults must have healed.
+    pub(crate) fn converge_splits(&mut self) {
+        let Some(context) = self.splits.as_ref().map(|splits| splits.context.clone()) else { return };
+        context.stop();
+        let waiting_for = Rc::new(Cell::new(String::new()));
+        if self.run_task(context.clone().converge(Rc::clone(&waiting_for))).is_none() {
+            let describe = |group| format!("group {group}: {}", self.describe(group));
+            let groups: Vec<String> = context.oracle.groups().into_iter().map(describe).collect();
+            let what = format!("no convergence after all faults healed: {}; {}", waiting_for.take(), groups.join("; "));
+            return context.oracle.violate(what);
+        }
+        let is_idle = |world: &Self| world.splits.as_ref().is_some_and(|splits| splits.tasks.is_empty());
+        if !is_idle(self) && !self.run_until(self.now().plus_nanos(TASK_NANOS_MAX), is_idle) {
+            context.oracle.violate("a request never completes".to_owned());
+        }
+        context.update(&[]);
+        context.count_into(&mut self.clients.outcomes);
+    }
+}

@@ -1,0 +1,144 @@
+//! A client of the sharded store. Its routes go stale with each split, and it refreshes one only when a group refuses the
+//! key. It retries a write at the same group until that group answers, and only then follows the key.
+
+use super::{Context, MILLI};
+use crate::machines::shard::{Append, KEYS, NOT_OWNER, ROOT, ShardMachine};
+use longboat_raft::{GroupId, ProposeOptions, SessionCall};
+use longboat_rsm::retry::ClientSession;
+use longboat_rsm::{Concurrent, MachineKind, OnDisk, Pending, RequestError, SessionAnswer};
+use std::collections::BTreeMap;
+
+/// The mean time between two requests.
+const REQUEST_NANOS: u64 = 20 * MILLI;
+/// Answers in 1,000 that are lost on the way to a client with a session.
+const LOST_PERMILLE: u32 = 150;
+/// The mean time until the client notices that. It is long enough for a split.
+const LOST_NANOS: u64 = 100 * MILLI;
+/// Attempts at one group before a write is abandoned.
+const ATTEMPTS_MAX: usize = 30;
+
+pub(crate) struct Client {
+    context: Context,
+    routes: [GroupId; KEYS as usize],
+    sessions: BTreeMap<GroupId, ClientSession>,
+}
+
+impl Client {
+    pub(crate) fn new(context: Context) -> Self {
+        Self { context, routes: [ROOT; KEYS as usize], sessions: BTreeMap::new() }
+    }
+
+    pub(super) async fn run(mut self) {
+        while !self.context.is_stopped() {
+            let key = self.context.rng().below(u64::from(KEYS)) as u8;
+            let reads = self.context.rng().chance(300);
+            let _ = if reads { self.read(key).await } else { self.write(key).await };
+            self.context.pause(REQUEST_NANOS).await;
+        }
+    }
+
+    /// Returns the position of the write, if it was acknowledged.
+    pub(crate) async fn write(&mut self, key: u8) -> Option<u64> {
+        let context = self.context.clone();
+        let (command, floor) = (Append { key, serial: context.fresh_number() }, context.oracle.floor(key));
+        loop {
+            match self.write_to(self.routes[usize::from(key)], command).await? {
+                NOT_OWNER => self.reroute(key)?,
+                position => {
+                    context.oracle.written(command, position, floor);
+                    context.outcomes.borrow_mut().writes += 1;
+                    return Some(position);
+                }
+            }
+        }
+    }
+
+    /// Returns the length of the key's list, if a group answered.
+    pub(crate) async fn read(&mut self, key: u8) -> Option<u64> {
+        let context = self.context.clone();
+        let floor = context.oracle.floor(key);
+        loop {
+            let replica = context.any_replica(self.routes[usize::from(key)])?;
+            let (query, deadline) = (std::iter::once(key), replica.deadline_after(context.timeout()));
+            let request = match context.kind {
+                MachineKind::Exclusive => replica.enqueue_reads::<ShardMachine>(query, deadline),
+                MachineKind::Concurrent => replica.enqueue_reads::<Concurrent<ShardMachine>>(query, deadline),
+                MachineKind::OnDisk => replica.enqueue_reads::<OnDisk<ShardMachine>>(query, deadline),
+            };
+            let request = request.map(|(completion, slots)| Pending::new(completion, slots.start));
+            let Some(len) = context.outcome(&replica, request).await.ok()? else {
+                self.reroute(key)?;
+                continue;
+            };
+            context.oracle.read(key, len, floor);
+            context.outcomes.borrow_mut().reads += 1;
+            return Some(len);
+        }
+    }
+
+    fn reroute(&mut self, key: u8) -> Option<()> {
+        let owner = self.context.oracle.owner(key);
+        if std::mem::replace(&mut self.routes[usize::from(key)], owner) == owner {
+            self.context.oracle.violate(format!("group {owner} refuses key {key}, which it owns"));
+            return None;
+        }
+        Some(())
+    }
+
+    /// Returns the group's answer.
+    async fn write_to(&mut self, group: GroupId, command: Append) -> Option<u64> {
+        let mut session = match self.sessions.remove(&group) {
+            Some(session) => session,
+            None => self.register(group).await?,
+        };
+        let series = session.begin()?;
+        for _ in 0..ATTEMPTS_MAX {
+            let is_lost = !session.is_noop() && self.context.rng().chance(LOST_PERMILLE);
+            match self.send(group, session.call(series), command).await {
+                Ok(_) if is_lost => self.context.pause(LOST_NANOS).await,
+                Ok(output) => {
+                    session.end(series);
+                    self.sessions.insert(group, session);
+                    return Some(output);
+                }
+                Err(RequestError::SessionExpired) => break,
+                Err(error) if session.is_noop() && error.may_have_applied() => break,
+                Err(_) => self.context.pause(REQUEST_NANOS).await,
+            }
+        }
+        None
+    }
+
+    /// On-disk state machines have no sessions, and get a no-op one.
+    pub(crate) async fn register(&self, group: GroupId) -> Option<ClientSession> {
+        if self.context.kind == MachineKind::OnDisk {
+            return Some(ClientSession::noop());
+        }
+        let replica = self.context.any_replica(group)?;
+        let deadline = replica.deadline_after(self.context.timeout());
+        let request = replica.enqueue_session_call::<ShardMachine>(replica.registration().ok()?, deadline);
+        match self.context.outcome(&replica, request).await.ok()? {
+            SessionAnswer::Registered(id) => Some(ClientSession::new(id)),
+            _ => None,
+        }
+    }
+
+    /// Makes one attempt through any replica.
+    pub(crate) async fn send(
+        &self,
+        group: GroupId,
+        call: Option<SessionCall>,
+        command: Append,
+    ) -> Result<u64, RequestError> {
+        let replica = self.context.any_replica(group).ok_or(RequestError::NotHere(group))?;
+        let deadline = replica.deadline_after(self.context.timeout());
+        let (completion, slots) = match call {
+            Some(call) => replica.enqueue_in_session::<ShardMachine>(call, &command, deadline)?,
+            None => replica
+                .enqueue::<ShardMachine>(std::iter::once(command), ProposeOptions::default(), deadline)?
+                .pop()
+                .expect("one command, one part"),
+        };
+        self.context.outcome(&replica, Ok(Pending::new(completion, slots.start))).await
+    }
+}

@@ -1,0 +1,166 @@
+//! What the tasks of the sharded store share: the running hosts, the clock, a generator and the checker.
+
+use super::SplitPlan;
+use crate::check::splits::SplitOracle;
+use crate::env::clock::SimClock;
+use crate::env::host::{SimHost, Surroundings};
+use crate::machines::shard::ROOT;
+use crate::workload::client::Outcomes;
+use longboat_engine::{GroupShared, Placement};
+
+use longboat_engine::shared::host::HostShared;
+use longboat_io::Clock;
+use longboat_raft::{GroupId, HostId, Rng};
+use longboat_rsm::{MachineKind, Pending, RequestError};
+use std::cell::{Cell, RefCell, RefMut};
+use std::future::poll_fn;
+use std::ops::Deref;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+/// A handle that every task owns.
+#[derive(Clone)]
+pub(crate) struct Context(Rc<Shared>);
+
+pub(crate) struct Shared {
+    pub(crate) oracle: Arc<SplitOracle>,
+    pub(super) kind: MachineKind,
+    pub(super) host_count: u64,
+    /// The host that may lose its directory.
+    pub(super) wiped: Option<HostId>,
+    pub(super) outcomes: RefCell<Outcomes>,
+    /// Lines for the timeline.
+    pub(super) lines: RefCell<Vec<String>>,
+    clock: Arc<SimClock>,
+    timeout_nanos: u64,
+    rng: RefCell<Rng>,
+    hosts: RefCell<Vec<RunningHost>>,
+    last_number: Cell<u64>,
+    is_stopped: Cell<bool>,
+}
+
+/// One incarnation of a host.
+#[derive(Clone)]
+pub(crate) struct RunningHost {
+    pub(crate) shared: Arc<HostShared>,
+    pub(crate) placement: Arc<Placement>,
+}
+
+impl Deref for Context {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.0
+    }
+}
+
+impl Context {
+    pub(super) fn new(plan: &SplitPlan, around: &Surroundings, oracle: Arc<SplitOracle>) -> Self {
+        Self(Rc::new(Shared {
+            oracle,
+            kind: plan.machines.kind,
+            host_count: around.swarm.hosts,
+            wiped: plan.wipe.map(|(host, _)| host),
+            outcomes: RefCell::default(),
+            lines: RefCell::default(),
+            clock: Arc::clone(&around.clock),
+            timeout_nanos: around.swarm.timeout_nanos,
+            rng: RefCell::new(plan.rng.clone()),
+            hosts: RefCell::default(),
+            last_number: Cell::new(ROOT.0),
+            is_stopped: Cell::new(false),
+        }))
+    }
+
+    /// Notes which hosts run.
+    pub(super) fn update(&self, hosts: &[SimHost]) {
+        let running = hosts.iter().filter_map(|host| host.life.as_ref()).filter(|life| life.closing.is_none());
+        let handles = running
+            .map(|life| RunningHost { shared: Arc::clone(&life.host.shared), placement: life.host.placement.clone() });
+        self.hosts.replace(handles.collect());
+    }
+
+    /// Makes the clients and the operator stop after their current requests.
+    pub(crate) fn stop(&self) {
+        self.is_stopped.set(true);
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped.get()
+    }
+
+    pub(super) fn count_into(&self, total: &mut Outcomes) {
+        let own = self.outcomes.take();
+        total.writes += own.writes;
+        total.reads += own.reads;
+        total.changes += own.changes;
+        total.splits += own.splits;
+    }
+
+    pub(super) fn say(&self, line: String) {
+        self.lines.borrow_mut().push(line);
+    }
+
+    pub(super) fn rng(&self) -> RefMut<'_, Rng> {
+        self.rng.borrow_mut()
+    }
+
+    pub(super) fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
+        (!items.is_empty()).then(|| self.rng().pick(items).clone())
+    }
+
+    /// An unused serial number or group ID.
+    pub(crate) fn fresh_number(&self) -> u64 {
+        self.last_number.set(self.last_number.get() + 1);
+        self.last_number.get()
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_nanos(self.timeout_nanos / 2 + self.rng().below(self.timeout_nanos))
+    }
+
+    pub(super) fn hosts(&self) -> Vec<RunningHost> {
+        self.hosts.borrow().clone()
+    }
+
+    pub(crate) fn host(&self, id: HostId) -> Option<RunningHost> {
+        self.hosts().into_iter().find(|host| host.shared.config.host == id)
+    }
+
+    /// The running replicas of a group, witnesses included.
+    pub(super) fn replicas(&self, group: GroupId) -> Vec<Arc<GroupShared>> {
+        self.hosts.borrow().iter().filter_map(|host| host.shared.group(group)).collect()
+    }
+
+    pub(super) fn any_replica(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+        self.pick(&self.replicas(group).into_iter().filter(|replica| !replica.witness).collect::<Vec<_>>())
+    }
+
+    /// Sleeps for `mean_nanos` on average.
+    pub(crate) async fn pause(&self, mean_nanos: u64) {
+        let until = self.clock.now().plus_nanos(1 + self.rng().below(2 * mean_nanos));
+        poll_fn(|_| if self.clock.now() < until { Poll::Pending } else { Poll::Ready(()) }).await;
+    }
+
+    /// Waits for a request that was made on `host`. Returns `None` if the host stops first.
+    pub(crate) async fn on<T>(&self, host: &Arc<HostShared>, request: impl Future<Output = T>) -> Option<T> {
+        let mut request = pin!(request);
+        poll_fn(|waker| match self.hosts.borrow().iter().any(|running| Arc::ptr_eq(&running.shared, host)) {
+            true => request.as_mut().poll(waker).map(Some),
+            false => Poll::Ready(None),
+        })
+        .await
+    }
+
+    /// Waits for a request to a replica.
+    pub(crate) async fn outcome<T: Send + 'static>(
+        &self,
+        replica: &GroupShared,
+        request: Result<Pending<T>, RequestError>,
+    ) -> Result<T, RequestError> {
+        self.on(&replica.host, request?).await.unwrap_or(Err(RequestError::OutcomeUnknown))
+    }
+}

@@ -1,0 +1,76 @@
+//! The liveness check of the sharded store. Once the faults have healed, every key can be written and read, every member
+//! of every group runs with the same state, and no split still holds back snapshots.
+
+use super::{Client, Context, MILLI};
+use crate::machines::shard::KEYS;
+use crate::workload::client::applied_here;
+use longboat_raft::GroupId;
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// The mean time between two checks.
+const RETRY_NANOS: u64 = 200 * MILLI;
+
+impl Context {
+    /// Returns once the store has converged. Until then, `waiting_for` says what is missing.
+    pub(super) async fn converge(self, waiting_for: Rc<Cell<String>>) {
+        self.pause(RETRY_NANOS).await;
+        self.hosts().iter().for_each(|host| drop(host.placement.resume()));
+        while let Err(what) = self.check_store().await {
+            waiting_for.set(what);
+            self.pause(RETRY_NANOS).await;
+        }
+        self.outcomes.borrow_mut().splits = self.oracle.children() as u64;
+    }
+
+    async fn check_store(&self) -> Result<(), String> {
+        if let (Some(wiped), Some(host)) = (self.wiped, self.pick(&self.hosts())) {
+            for group in self.oracle.groups() {
+                // This fails if the host has no member. Any other failure leaves a member that does not run.
+                self.on(&host.shared, host.placement.repair_replica(group, wiped, self.timeout())).await;
+            }
+        }
+        let mut client = Client::new(self.clone());
+        for key in 0..KEYS {
+            let failed = || format!("key {key} of group {} is unavailable", self.oracle.owner(key));
+            client.write(key).await.ok_or_else(failed)?;
+            client.read(key).await.ok_or_else(failed)?;
+        }
+        self.pause(RETRY_NANOS).await;
+        let groups = self.oracle.groups();
+        for group in &groups {
+            self.check_group(*group).await.map_err(|what| format!("group {group}: {what}"))?;
+        }
+        if groups == self.oracle.groups() { Ok(()) } else { Err("groups still split".to_owned()) }
+    }
+
+    async fn check_group(&self, group: GroupId) -> Result<(), String> {
+        let host = self.pick(&self.hosts()).ok_or("no host runs")?;
+        let located = self.on(&host.shared, host.placement.locate_group(group, self.timeout())).await;
+        let members = located.ok_or("a host stopped")?.map_err(|error| error.to_string())?.membership;
+        if members.is_joint() || !members.promotions.is_empty() {
+            return Err(format!("a membership change is in progress: {members:?}"));
+        }
+        let replicas = self.replicas(group);
+        if let Some(missing) = members.replicas().find(|id| replicas.iter().all(|replica| replica.replica != *id)) {
+            return Err(format!("member {missing} does not run"));
+        }
+        // A removed replica that knows none of the current members cannot learn of its removal.
+        if let Some(removed) = replicas.iter().find(|replica| !members.contains(replica.replica)) {
+            let request = host.placement.remove_replica(group, removed.replica, None, self.timeout());
+            let outcome = self.on(&host.shared, request).await;
+            return Err(format!("removed replica {} still runs; removing it again gave {outcome:?}", removed.replica));
+        }
+        let full = || replicas.iter().filter(|replica| !replica.witness);
+        let states: Vec<_> =
+            full().map(|replica| (applied_here(replica), replica.machine.lock().state_hash())).collect();
+        if states.iter().any(|state| *state != states[0]) {
+            return Err(format!("the replicas differ: {states:?}"));
+        }
+        for replica in full() {
+            let saved = self.snapshot(replica).await;
+            saved.map_err(|error| format!("replica {} saves no snapshot: {error}", replica.replica))?;
+        }
+        Ok(())
+    }
+}

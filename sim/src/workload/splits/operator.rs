@@ -1,0 +1,111 @@
+//! The operator of the sharded store: creates the root group, splits groups, changes their members and saves snapshots.
+//!
+//! Invariant: it removes no voter without a replacement, so every group can make progress once the faults heal.
+
+use super::{Context, MILLI};
+use crate::machines::shard::{KEYS, MACHINE, ROOT};
+use longboat_engine::{GroupShared, NewGroup, PlacementError, SnapshotOptions};
+use longboat_raft::{GroupId, HostId, ReplicaKind};
+use longboat_rsm::{RequestError, SplitDone};
+use std::sync::Arc;
+
+/// The root's voters, if there are as many hosts.
+const VOTERS: u64 = 3;
+/// The mean time between attempts to create the root.
+const RETRY_NANOS: u64 = 50 * MILLI;
+
+impl Context {
+    pub(super) async fn operate(self, every_nanos: u64) {
+        let voters = (1..=self.host_count.min(VOTERS)).map(HostId);
+        self.create(NewGroup::new(ROOT, MACHINE, voters)).await;
+        while !self.is_stopped() {
+            self.operate_once().await;
+            self.pause(every_nanos).await;
+        }
+    }
+
+    /// Returns once the group exists.
+    pub(crate) async fn create(&self, group: NewGroup) {
+        loop {
+            if let Some(host) = self.pick(&self.hosts()) {
+                let outcome = self.on(&host.shared, host.placement.create_group(group.clone(), self.timeout())).await;
+                self.say(format!("group {ROOT}: its creation gave {outcome:?}"));
+                if let Some(Ok(_) | Err(PlacementError::GroupExists { .. })) = outcome {
+                    return;
+                }
+            }
+            self.pause(RETRY_NANOS).await;
+        }
+    }
+
+    async fn operate_once(&self) -> Option<()> {
+        let key = self.rng().below(u64::from(KEYS)) as u8;
+        let is_stale = self.rng().chance(200);
+        let group = if is_stale { self.pick(&self.oracle.groups())? } else { self.oracle.owner(key) };
+        let replica = self.any_replica(group)?;
+        let choice = self.rng().below(10);
+        match choice {
+            0..5 => self.split(&replica, GroupId(self.fresh_number()), key).await.map(drop).ok(),
+            5..8 => self.change_members(&replica).await,
+            8 => self.snapshot(&replica).await.ok(),
+            // A disk fault may have kept replicas from starting.
+            _ => self.pick(&self.hosts()).map(|host| drop(host.placement.resume())),
+        }
+    }
+
+    /// Moves the keys from `key` on to `child`.
+    pub(crate) async fn split(
+        &self,
+        parent: &Arc<GroupShared>,
+        child: GroupId,
+        key: u8,
+    ) -> Result<SplitDone, RequestError> {
+        let outcome = self.outcome(parent, parent.split(child, MACHINE, &[key], self.timeout())).await;
+        self.say(format!("group {}: the split of group {child} at key {key} gave {outcome:?}", parent.group));
+        match &outcome {
+            Ok(done) => self.oracle.split_ended(child, Some(done.index)),
+            Err(error) if !error.may_have_applied() => self.oracle.split_ended(child, None),
+            Err(_) => {}
+        }
+        outcome
+    }
+
+    /// Saves a snapshot and compacts the whole log.
+    pub(crate) async fn snapshot(&self, replica: &GroupShared) -> Result<(), RequestError> {
+        let options = SnapshotOptions::default().with_compaction_overhead(0);
+        let request = replica.enqueue_snapshot(options, replica.deadline_after(self.timeout()));
+        self.outcome(replica, request).await.map(drop)
+    }
+
+    async fn change_members(&self, replica: &GroupShared) -> Option<()> {
+        let (group, members) = (replica.group, Arc::clone(&replica.membership.lock()));
+        let (host, after, timeout) = (self.pick(&self.hosts())?, Some(members.change_id), self.timeout());
+        let is_free = |id: &HostId| members.hosts.values().all(|member| member.host != *id);
+        let free = self.pick(&(1..=self.host_count).map(HostId).filter(is_free).collect::<Vec<_>>());
+        let adds = self.rng().chance(400);
+        let request = match free {
+            Some(to) if adds => {
+                // After the loss of a leader, a witness that has its last entry may block every election.
+                let kind = if members.voters.len() > 1 && self.wiped.is_none() {
+                    ReplicaKind::Witness
+                } else {
+                    ReplicaKind::Voter
+                };
+                host.placement.add_replica(group, to, self.pick(&[kind, ReplicaKind::NonVoting])?, after, timeout)
+            }
+            Some(to) => {
+                let old = self.pick(&members.replicas().collect::<Vec<_>>())?;
+                host.placement.move_replica(group, old, to, after, timeout)
+            }
+            None => {
+                let spare: Vec<_> = members.learners.iter().chain(&members.witnesses).copied().collect();
+                host.placement.remove_replica(group, self.pick(&spare)?, after, timeout)
+            }
+        };
+        let outcome = self.on(&host.shared, request).await?;
+        self.say(format!("group {group}: a membership change gave {outcome:?}"));
+        outcome.ok()?;
+        self.outcomes.borrow_mut().changes += 1;
+        Some(())
+    }
+}
