@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::load::{self, Load};
 use longboat_examples::client::{Client, Reply};
+use longboat_examples::drivers::writes::{self, Load};
 use longboat_examples::host::{KvHost, Settings};
 use longboat_examples::server::Server;
 use std::sync::Arc;
@@ -29,11 +29,11 @@ fn a_write_that_is_gone_or_changed_is_counted_as_lost() {
         std::thread::yield_now();
     }
     let written = load.finish();
-    assert!(load::count(&written) >= 600);
-    assert_eq!(load::count_lost(&written, &addresses), Ok(0));
+    assert!(writes::count(&written) >= 600);
+    assert_eq!(writes::count_lost(&written, &addresses), Ok(0));
 
     let mut client = Client::connect(server.address(), Duration::from_secs(15)).unwrap();
     assert_eq!(client.ask(&[b"DEL", b"x0:0"]).unwrap(), Reply::Integer(1));
     assert_eq!(client.ask(&[b"SET", b"x1:1", b"other", b"XX"]).unwrap(), Reply::Simple("OK".to_owned()));
-    assert_eq!(load::count_lost(&written, &addresses), Ok(2));
+    assert_eq!(writes::count_lost(&written, &addresses), Ok(2));
 }

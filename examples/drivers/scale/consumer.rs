@@ -5,7 +5,7 @@
 use crate::connection::{Connection, array, integer, text, unexpected};
 use crate::slot_map;
 use longboat_examples::client::Reply;
-use longboat_examples::drivers::Result;
+use longboat_examples::drivers::{Result, retry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -62,7 +62,10 @@ impl Consumer {
     /// Reads the streams to their ends, and fails unless the result equals the server's data. Writes must have
     /// stopped. Returns a summary.
     pub(crate) fn check(&mut self) -> Result<String> {
-        while !self.poll()? {}
+        retry("the ends of the change streams", || match self.poll() {
+            Ok(false) => Err("a stream has not reached its end".into()),
+            outcome => Ok(outcome),
+        })??;
         self.mirror.compare(&mut self.connection)?;
         let Mirror { data, positions, changes } = &self.mirror;
         Ok(format!("{} keys from {changes} changes in {} groups", data.len(), positions.len()))
