@@ -8,6 +8,7 @@ use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
 use longboat_engine::PeerFile;
+use longboat_io::NamedDisk;
 use longboat_logdb::{CustomBackend, SharedLog};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::sync::Arc;
@@ -100,7 +101,7 @@ impl NodeHostBuilder {
     /// See [`import_snapshots`](crate::import_snapshots).
     pub fn import_snapshots(&self, imports: impl IntoIterator<Item = Import>) -> Result<Vec<Imported>, ImportError> {
         self.config.validate()?;
-        let disk = self.storage.disk(&self.config);
+        let disk = NamedDisk::wrap(&self.storage.disk(&self.config));
         let opened = SharedLog::open(Arc::clone(&disk), self.storage.log_config(&self.config))?;
         let snapshots = SnapshotStore::new(Arc::clone(&disk), self.config.data_dir.join("snapshots"));
         import_into(opened, &snapshots, &disk, self.config.host_id, imports)

@@ -79,6 +79,8 @@ fn groups_are_exported_together() {
     let cluster = Cluster::start(3, 0);
     for g in 1..=3 {
         cluster.put(0, g, 10 + g);
+        // An export has what the local replica has applied.
+        cluster.group(1, g).read_index(PATIENCE).unwrap().wait().unwrap();
     }
     let target = TempDir::new().unwrap();
     let outcomes = cluster.host(1).export_groups((1..=4).map(GroupId), target.path(), PATIENCE);

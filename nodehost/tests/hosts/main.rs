@@ -37,6 +37,7 @@ mod placement;
 mod planner;
 mod probe;
 mod rebalance;
+mod queues;
 mod reclaim;
 mod refusals;
 mod replication;

@@ -173,6 +173,10 @@ fn exports_are_real_files_and_can_be_imported() {
     let export = root.path().read_dir().unwrap().next().unwrap().unwrap().path();
     assert_eq!(inspect_snapshot(&export).unwrap().group, GroupId(1));
     let import = Import::new(export, ReplicaId(1), InitialMembers::voters([(ReplicaId(1), HostId(1))]));
+    let file = root.path().join("file");
+    std::fs::write(&file, "").unwrap();
+    let refused = builder(&file.join("data"), 1).import_snapshots([import.clone()]).unwrap_err().to_string();
+    assert!(refused.contains(file.to_str().unwrap()), "{refused}");
     in_memory(&fs, &new, 1).import_snapshots([import]).unwrap();
     assert_eq!(append(in_memory(&fs.after_power_loss(), &new, 1), 2), [1, 2]);
 }

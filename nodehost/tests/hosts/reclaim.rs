@@ -9,7 +9,7 @@ use tempfile::TempDir;
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Discards its commands.
-struct Sink;
+pub(crate) struct Sink;
 
 impl StateMachine for Sink {
     type Command = Vec<u8>;
