@@ -25,7 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(100);
 
 #[test]
-fn a_silent_replica_takes_little_of_the_heap() {
+fn quiesced_replica_uses_little_heap() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = ClusterConfig {
         dir: dir.path().to_path_buf(),

@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_member_is_named() {
+    fn malformed_member_is_named_in_the_error() {
         for wrong in ["", "1", "1=", "=1", "0=1", "1=0", "1=1:leader", "1=1,,2=2", "a=1"] {
             assert!(parse(wrong).is_err_and(|e| e.contains("is not ID=HOST")), "{wrong}");
         }

@@ -46,7 +46,7 @@ fn stale_reads_are_found() {
 #[test]
 fn storage_that_is_not_synced_is_found() {
     plant::set(Some("storage-not-synced"));
-    let outcome = std::panic::catch_unwind(power::storage_that_loses_power_lacks_nothing_and_is_given_nothing_twice);
+    let outcome = std::panic::catch_unwind(power::power_loss_neither_loses_nor_repeats_commands);
     plant::set(None);
     assert!(outcome.is_err(), "the power failure test missed storage-not-synced");
 }

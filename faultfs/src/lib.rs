@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_survives_and_what_was_not_does_not() {
+    fn only_synced_data_survives() {
         let (dir, fs, db) = begun();
         db.put(b"unsynced", b"1").expect("written");
         assert!(fs.changes() > 5);
@@ -139,7 +139,7 @@ mod tests {
 
     /// A write-ahead log that ends anywhere in what was written to it since its last sync.
     #[test]
-    fn with_a_seed_a_part_of_what_was_not_synced_survives() {
+    fn with_a_seed_some_unsynced_data_survives() {
         let survivors = |seed: u32| {
             let (dir, fs, db) = begun();
             (0..100_u8).for_each(|n| db.put([n], b"1").expect("written"));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn power_that_is_gone_after_some_changes_fails_all_later_ones() {
+    fn power_loss_fails_all_later_changes() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let fs = PowerFs::new();
         let db = open(&fs, dir.path());

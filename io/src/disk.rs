@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_errors_of_the_disk_say_that_bytes_are_lost() {
+    fn only_media_errors_indicate_lost_data() {
         for lost in [Errno::IO, Errno::BADMSG] {
             assert!(is_lost_on_disk(&io::Error::from_raw_os_error(lost.raw_os_error())), "{lost}");
         }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_says_that_bytes_are_lost_if_it_ends_with_the_systems_words_for_that() {
+    fn message_ending_in_a_media_error_indicates_lost_data() {
         let message = |errno| format!("While reading /some/file: {}", system_text(errno));
         for lost in DATA_LOSS {
             assert!(says_lost_on_disk(&message(*lost)), "{}", message(*lost));

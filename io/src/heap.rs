@@ -18,7 +18,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_for_which_huge_pages_are_preferred_holds_what_is_put_there() {
+    fn huge_page_advice_preserves_contents() {
         let mut bytes: Vec<u8> = Vec::with_capacity(3 * HUGE_PAGE_BYTES);
         prefer_huge_pages(bytes.spare_capacity_mut());
         prefer_huge_pages(&bytes.spare_capacity_mut()[5..6]);
@@ -30,7 +30,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_free_below_what_is_used_goes_back() {
+    fn free_memory_below_used_memory_is_returned() {
         const BLOCK: usize = 8 << 10;
         let mut blocks: Vec<_> = (0..8 << 10).map(|i| vec![i as u8; BLOCK]).collect();
         // The allocator trims the top of a heap and empty heaps by itself, so keep blocks throughout.

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_panics_is_dropped_and_the_pool_goes_on() {
+    fn panicking_job_is_dropped_and_the_pool_continues() {
         let spawner = RayonSpawner::new("test", 1).expect("a thread");
         let dropped = Arc::new(AtomicUsize::new(0));
         for _ in 0..3 {
@@ -307,7 +307,7 @@ mod tests {
 
     /// Two threads, and six steps that hang: four are replaced, two hold the pool until they return.
     #[test]
-    fn steps_that_hang_hold_up_nobody_while_there_are_spares() {
+    fn stalled_steps_block_no_job_while_there_are_spares() {
         let spawner = RayonSpawner::new("test", 2).expect("threads");
         let gate = Arc::<(StdMutex<bool>, Condvar)>::default();
         let mut held = Vec::new();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_is_in_a_step_when_its_pool_closes_goes_after_that_step() {
+    fn running_job_is_dropped_after_its_step_when_the_pool_closes() {
         let spawner = RayonSpawner::new("test", 1).expect("a thread");
         let (progress, gate) = (Arc::<Progress>::default(), Arc::<(StdMutex<bool>, Condvar)>::default());
         spawner.spawn(Box::new(Endless(Hangs(Arc::clone(&progress), Arc::clone(&gate)))));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_behind_what_hangs_can_be_let_go_of() {
+    fn jobs_queued_behind_a_stall_can_be_dropped() {
         let spawner = RayonSpawner::new("test", 1).expect("a thread");
         let (progress, gate) = (Arc::<Progress>::default(), Arc::<(StdMutex<bool>, Condvar)>::default());
         spawner.spawn(Box::new(Hangs(Arc::clone(&progress), Arc::clone(&gate))));

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_paid_is_due_after_as_long_as_the_limit_says() {
+    fn delay_follows_the_rate_limit() {
         let throttle = Throttle::new(1 << 20);
         let from = Instant::now();
         throttle.pay(1 << 18);

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_replica_that_nobody_knows_nothing_else_stays_known() {
+    fn unknown_replica_keeps_no_other_state() {
         let known = |replica| {
             let mut f = Folded::new(GroupId(1));
             let begun = Bootstrap { replica: ReplicaId(3), epoch: GroupEpoch(2), ..Bootstrap::default() };

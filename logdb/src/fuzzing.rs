@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_nobody_changed_opens_with_all_that_it_has() {
+    fn unmodified_store_opens_with_all_its_data() {
         let disk = store().fork();
         segments(&disk).iter().for_each(|path| disk.damage(path, make_sums).expect("it was listed"));
         let opened = SharedLog::open(disk.process(), config(2)).expect("the sums are those that were there");

@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_that_was_compacted_to_its_end_goes_when_its_segment_is_sealed() {
+    fn fully_compacted_span_is_dropped_when_its_segment_is_sealed() {
         let (mut index, mut summaries) = (LogIndex::default(), Summaries::default());
         index.slot_or_insert(GroupId(7));
         begin(&mut index, 1);

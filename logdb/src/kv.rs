@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_flushed_is_gone_when_the_store_is_dropped() {
+    fn unflushed_writes_are_lost_when_the_store_is_dropped() {
         for open in STORES {
             let dir = tempfile::tempdir().expect("a temporary directory");
             let kv = open(dir.path());

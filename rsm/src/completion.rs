@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_returns_what_another_thread_completes() {
+    fn wait_returns_a_result_completed_by_another_thread() {
         let (pending, completion) = Pending::<u32>::single();
         let other = std::thread::spawn(move || completion.complete(0, [Ok(7)].into_iter()));
         assert_eq!(pending.wait(), Ok(7));

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_taken_is_sent_to_another_host() {
+    fn refused_request_is_retried_on_another_host() {
         let failed = RequestError::HostFailed("a disk".to_owned());
         let mut attempts = Attempts::without_session();
         assert!(matches!(attempts.refused(&failed), NextStep::Retry { .. }));

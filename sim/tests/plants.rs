@@ -40,7 +40,7 @@ fn every_planted_bug_is_caught_within_a_hundred_worlds() {
 }
 
 #[test]
-fn every_planted_bug_of_silence_of_full_disks_and_of_replays_is_caught_by_its_scenario() {
+fn planted_bugs_of_quiescence_full_disks_and_replays_are_caught_by_their_scenarios() {
     let _alone = PLANTING.lock();
     std::panic::set_hook(Box::new(|_| {}));
     let missed: Vec<&str> = DETECTORS

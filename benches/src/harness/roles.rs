@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_sums_what_its_threads_used_in_the_interval() {
+    fn role_sums_the_cpu_time_of_its_threads() {
         let second = rustix::param::clock_ticks_per_second();
         let thread = |id, user_s: u64, system_s: u64| {
             let stat =

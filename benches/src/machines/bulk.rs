@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_recovers_from_what_it_saved_and_from_nothing_else() {
+    fn state_recovers_only_from_its_own_snapshot() {
         let bulk = Bulk { bytes: 600 << 10, count: 7 };
         let mut file = Vec::new();
         bulk.save(&mut file).expect("a vector takes all");

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_doubled_or_out_of_order_shows_in_the_link() {
+    fn chain_detects_lost_duplicated_and_reordered_commands() {
         let good = chain(&[5, 6, 7]).lookup(3).expect("never fails");
         for other in [&[5, 7][..], &[5, 6, 6, 7], &[6, 5, 7]] {
             assert_ne!(chain(other).lookup(3).expect("never fails"), good, "{other:?}");

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_leaves_out_what_a_run_has_nothing_of() {
+    fn table_omits_figures_that_a_run_lacks() {
         let text = table(&[outcome("throughput", r#"{"proposals_per_s":12345.6,"reads_per_s":0.0,"p99_us":1.25}"#)]);
         assert_eq!(text.trim_end(), format!("{:<40} proposals/s 12346, p99 us 1.250", "t"));
     }

@@ -92,7 +92,7 @@ fn nothing_names_a_machine() {
 }
 
 #[test]
-fn every_module_says_what_it_is() {
+fn every_module_has_a_doc_comment() {
     check(&[".rs"], "a module opens with //!", |text| {
         if text.contains("#[test]") && text.starts_with("use super::") {
             return Vec::new(); // the tests of a module, in a file of their own

@@ -16,6 +16,6 @@ fn a_large_command_is_sent_once() {
 }
 
 #[test]
-fn a_returning_host_is_sent_what_it_missed_once() {
+fn returning_host_receives_missed_entries_once() {
     assert_sent_once(Case::CatchUp, Options { total_mib: Some(10), groups: Some(40), ..Options::default() });
 }

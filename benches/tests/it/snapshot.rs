@@ -5,7 +5,7 @@ use std::process::Command;
 /// A process may have a third of what its one state takes, stacks of its threads and all: it saves it, sends it to a second host
 /// and recovers it there. The state machine checks every byte.
 #[test]
-fn a_state_goes_through_a_process_that_has_no_room_for_it() {
+fn state_larger_than_memory_is_streamed() {
     let dir = tempfile::tempdir_in(".").expect("a directory on a disk");
     let limited = ["snapshot", "--groups", "1", "--bytes", "512M", "--memory-limit", "192M", "--json", "--dir"];
     let done = Command::new(env!("CARGO_BIN_EXE_longboat-bench")).args(limited).arg(dir.path()).output();

@@ -77,7 +77,7 @@ fn skipped_groups_fail_the_backup_and_the_restore_unless_they_are_allowed() {
 }
 
 #[test]
-fn an_offline_export_warns_when_the_log_goes_past_the_snapshot() {
+fn offline_export_warns_when_the_log_extends_past_the_snapshot() {
     let (data, to) = (made(), TempDir::new().unwrap());
     let (data_dir, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());
     let export =

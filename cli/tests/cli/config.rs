@@ -51,7 +51,7 @@ fn configurations_of_the_corpus_are_taken_or_refused() {
 }
 
 #[test]
-fn whatever_a_configuration_says_it_is_refused_or_checked() {
+fn arbitrary_configuration_is_rejected_or_validated() {
     let seed = std::env::var("CONFIG_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or_else(std::process::id);
     println!("replay: CONFIG_SEED={seed} cargo test --release -p longboat-cli --test cli config");
     let mut rng = longboat::driven::Rng::new(seed.into());

@@ -97,7 +97,7 @@ fn export(data: &Path, to: &Path) -> PathBuf {
 }
 
 #[test]
-fn a_snapshot_is_exported_looked_at_checked_and_imported_elsewhere() {
+fn snapshot_is_exported_inspected_verified_and_imported_elsewhere() {
     let (data, to, other) = (made(), TempDir::new().unwrap(), TempDir::new().unwrap());
     let dir = export(data.path(), to.path());
     let dir = dir.to_str().unwrap();
@@ -149,7 +149,7 @@ fn a_directory_that_is_no_host_s_is_refused_and_left_as_it_was() {
 }
 
 #[test]
-fn damage_and_mistakes_are_refused_and_named() {
+fn corruption_and_mistakes_are_refused_with_their_cause() {
     let (data, to) = (made(), TempDir::new().unwrap());
     let dir = export(data.path(), to.path());
     let into = TempDir::new().unwrap();

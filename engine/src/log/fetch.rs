@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_entries_is_told_when_their_reader_is_gone() {
+    fn dropped_reader_fails_its_pending_fetch() {
         let (_, told, job) = reading(0);
         drop(job);
         assert_eq!(told.try_recv(), Ok(false));

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_asked_for_something_is_told_at_once() {
+    fn commit_index_is_sent_at_once_to_a_host_with_a_pending_request() {
         let mut outbox = Outbox::default();
         outbox.expedite(Time(10), HOST);
         outbox.push(HOST, GroupId(1), HISTORY, &commit(5));

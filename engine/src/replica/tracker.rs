@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_handed_over_is_not_said_to_be_dropped_with_the_rest_of_its_chunk() {
+    fn proposed_entries_are_not_reported_dropped_with_the_rest_of_their_chunk() {
         let mut tracker = Tracker::default();
         let (old, results) = ticket(1, 2, 1000);
         tracker.appended(old, Term(2), Index(10));
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_snapshot_skipped_has_an_unknown_outcome() {
+    fn entries_skipped_by_a_snapshot_have_an_unknown_outcome() {
         let mut tracker = Tracker::default();
         let (local, l) = ticket(1, 1, 1000);
         let (forwarded, f) = ticket(2, 1, 1000);

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_retry_delay_doubles_up_to_a_limit_and_is_forgotten() {
+    fn retry_delay_doubles_up_to_a_limit_and_resets() {
         let (mut shortages, mut now) = (Shortages::new(1), 0);
         for (pause, delay) in [(0, 1), (0, 2), (0, 4), (0, 8), (0, 16), (0, 16), (16, 1)] {
             shortages.record((), 7, Time(now + pause));

@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_queued_twice_and_no_reason_is_lost() {
+    fn no_replica_is_queued_twice_and_no_reason_is_lost() {
         let at = |slot: u32| SlotRef { slot, generation: 1 };
         let as_of = |count| Starts { incarnation: 1, count };
         let mut queue = Queue::default();

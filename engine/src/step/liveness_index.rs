@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leads_here_and_what_follows_there_have_equal_sums() {
+    fn leader_and_follower_hosts_compute_equal_sums() {
         let (here, there) = (PeerTable::default(), PeerTable::default());
         let (mut led, mut followed) = (LivenessIndex::default(), LivenessIndex::default());
         for group in 1..50 {

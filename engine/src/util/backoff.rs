@@ -56,7 +56,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_goes_on_failing_is_given_up() {
+    fn repeated_failures_exhaust_the_backoff() {
         let (mut backoff, clock, mut tries) = (Backoff::default(), ManualClock::default(), 1);
         while backoff.failed(clock.now()) {
             assert!(backoff.is_waiting(clock.now()));

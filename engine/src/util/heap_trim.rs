@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_goes_back_once_after_many_fell_silent() {
+    fn heap_is_trimmed_once_after_many_replicas_quiesce() {
         let mut give_back = HeapTrim::default();
         let due: Vec<bool> = [(400, 3_000), (2_900, 3_000), (3_000, 3_000), (3_000, 3_000), (3_000, 3_000)]
             .map(|(silent, all)| give_back.is_due(silent, all))

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_holds_over_time_and_lets_no_more_through_after_a_pause() {
+    fn rate_limit_holds_over_time_and_allows_no_burst_after_a_pause() {
         let rate_limit = RateLimit::new(100 << 20);
         let second = |rate_limit: &RateLimit, from: u64| -> usize {
             let steps = (0..100_000u64).map(|i| Time(from + i * 10_000));
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn transfers_share_a_limit_alike_whoever_asks_first() {
+    fn transfers_share_a_limit_equally_regardless_of_order() {
         let rate_limit = RateLimit::new(100 << 20);
         let mut chunks = [0; 3];
         for now in (0..100_000).map(|i| Time(1_000_000_000 + i * 10_000)) {

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_sleep_loses_nothing() {
+    fn long_pause_loses_no_timer() {
         let mut wheel = TimingWheel::new(ms(0));
         for slot in 0..100 {
             wheel.schedule(slot, ms(u64::from(slot) * 100 + 1));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn next_looks_around_the_whole_wheel() {
+    fn next_deadline_scans_the_whole_wheel() {
         for start in [0u64, 1, 63, 64, 4000, 4095, 5000] {
             for ahead in [1u64, 2, 63, 64, 65, 4000, 4095] {
                 let mut wheel = TimingWheel::new(ms(start));

@@ -37,7 +37,7 @@ fn in_memory() -> Trio {
 }
 
 #[test]
-fn a_follower_gets_a_snapshot_that_has_the_damaged_entry() {
+fn follower_gets_a_snapshot_that_covers_the_corrupt_entry() {
     let mut trio = in_memory();
     let leader = trio.leader();
     // There is a snapshot, of before the damage.
@@ -53,7 +53,7 @@ fn a_follower_gets_a_snapshot_that_has_the_damaged_entry() {
 }
 
 #[test]
-fn a_replica_that_needs_the_damaged_entry_goes_on_from_its_leaders_state() {
+fn replica_that_needs_a_corrupt_entry_recovers_from_the_leader() {
     let mut trio = in_memory();
     let leader = trio.leader();
     trio.put_on(leader, 0..VALUES);
@@ -82,7 +82,7 @@ fn uncompacted() -> (Trio, u64, u64) {
 
 /// Seed 466 of the simulator: the leader's snapshot was older than the one that was lost, and the log went as if that were there.
 #[test]
-fn the_log_behind_an_older_snapshot_stays_when_that_takes_a_damaged_ones_place() {
+fn log_is_retained_when_an_older_snapshot_replaces_a_corrupt_one() {
     let (mut trio, leader, hit) = uncompacted();
     trio.until_values(hit, 0..10);
     trio.save(hit).unwrap();
@@ -103,7 +103,7 @@ fn the_log_behind_an_older_snapshot_stays_when_that_takes_a_damaged_ones_place()
 
 /// Seed 2194 of the simulator: somebody had sent it again, who did not lead any more when it had come.
 #[test]
-fn a_copy_of_a_lost_snapshot_goes_when_an_older_one_takes_its_place() {
+fn copy_of_a_lost_snapshot_is_deleted_when_an_older_one_replaces_it() {
     let (mut trio, leader, hit) = uncompacted();
     let older = trio.save(leader).unwrap();
     trio.put_on(leader, 10..30);
@@ -126,7 +126,7 @@ fn a_copy_of_a_lost_snapshot_goes_when_an_older_one_takes_its_place() {
 }
 
 #[test]
-fn a_replica_that_nobody_can_help_stops() {
+fn replica_without_a_recovery_source_stops() {
     let mut trio = Trio::down(1, |_| {});
     (trio.in_memory, trio.short) = (true, true);
     trio.bootstrap();

@@ -227,7 +227,7 @@ fn a_proposal_that_did_not_leave_ends_at_once() {
 }
 
 #[test]
-fn what_a_deposed_leader_appended_ends_with_the_next_leaders_first_entry() {
+fn proposals_of_a_deposed_leader_resolve_at_the_next_leaders_first_entry() {
     let mut led = Led::new();
     let (before, old) = (led.term(), led.term().1.0);
     led.follower = old;
@@ -268,7 +268,7 @@ fn a_lost_change_ends_although_its_leader_stays() {
 }
 
 #[test]
-fn nothing_is_asked_while_completions_come_in_time() {
+fn no_query_is_sent_while_completions_arrive_in_time() {
     let mut led = Led::new();
     let kept = led.keep(is_question);
     let mut open: Vec<Pending<usize>> = Vec::new();
@@ -282,7 +282,7 @@ fn nothing_is_asked_while_completions_come_in_time() {
 }
 
 #[test]
-fn a_question_or_an_answer_that_is_lost_is_asked_for_again() {
+fn lost_query_or_response_is_retried() {
     for lost in [is_question as fn(&Body) -> bool, is_answer] {
         let mut led = Led::new();
         let forwards = led.keep(is_forward);

@@ -137,7 +137,7 @@ fn a_second_request_is_busy_while_one_waits() {
 }
 
 #[test]
-fn a_witness_is_asked_for_no_snapshot() {
+fn witness_refuses_snapshot_requests() {
     let dir = TempDir::new().unwrap();
     let alone = Alone::open(dir.path());
     let config = ReplicaConfig { witness: true, ..Alone::config(2) };
@@ -194,7 +194,7 @@ fn an_export_leaves_record_and_log_alone() {
 }
 
 #[test]
-fn a_log_shorter_than_what_is_kept_stays_whole() {
+fn log_shorter_than_the_overhead_is_not_compacted() {
     let mut led = Led::new(|config| config.compaction_overhead = 100);
     led.put(0..3);
     led.saved();
@@ -205,7 +205,7 @@ fn a_log_shorter_than_what_is_kept_stays_whole() {
 }
 
 #[test]
-fn the_log_goes_no_further_than_its_snapshot() {
+fn log_is_not_compacted_past_its_snapshot() {
     let mut led = Led::new(|config| config.compaction_overhead = 100);
     led.put(0..10);
     let (asked, index) = (Index(1000), led.applied());
@@ -292,7 +292,7 @@ fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
 }
 
 #[test]
-fn nothing_is_asked_of_a_machine_without_state() {
+fn machine_without_state_is_not_called() {
     let mut led = Led::new(|_| {});
     led.put(0..10);
     let index = led.saved();

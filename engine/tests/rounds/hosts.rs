@@ -159,7 +159,7 @@ fn a_host_is_not_suspected_for_a_time_in_which_nothing_was_shared() {
 
 /// Its clock was once ahead, and the numbers of its lives with it.
 #[test]
-fn a_host_that_lost_its_directory_is_heard_whatever_its_clock_says() {
+fn wiped_host_is_accepted_regardless_of_its_clock() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.connect_as(2, StoreId(20), 1000);
@@ -227,7 +227,7 @@ fn a_message_of_another_history_is_dropped() {
 }
 
 #[test]
-fn a_replica_that_joins_takes_the_epoch_of_the_first_who_speaks_to_it() {
+fn joining_replica_adopts_the_epoch_of_its_first_message() {
     alone(|mut lone| {
         let shared = lone.start(1, Start::Join).expect("starts");
         let hear = |lone: &mut Alone, epoch: u64, term| {
@@ -288,7 +288,7 @@ fn silent_follower(lone: &mut Alone) -> GroupEpoch {
 }
 
 #[test]
-fn only_a_replicas_own_host_is_believed_that_it_has_stopped() {
+fn stop_notice_is_accepted_only_from_the_replicas_host() {
     alone(|mut lone| {
         let epoch = silent_follower(&mut lone);
         let silent = |lone: &Alone| lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1;
@@ -344,7 +344,7 @@ fn is_silent(lone: &Alone) -> bool {
 /// Seed 1510 of the simulator: a leader was awake when it heard of its learner's start, so nobody was woken; it fell silent without the
 /// learner, which knew no member whom it could have asked.
 #[test]
-fn a_leader_does_not_fall_silent_for_good_without_a_member_that_was_started_meanwhile() {
+fn leader_wakes_for_a_member_that_started_while_it_quiesced() {
     alone(|mut lone| {
         let epoch = leader_without_its_learner(&mut lone);
         let asks = |said: &[HostMessage]| said.iter().any(|m| matches!(m, HostMessage::Digest(_)));
@@ -375,7 +375,7 @@ fn a_leader_does_not_fall_silent_for_good_without_a_member_that_was_started_mean
 
 /// An import was cut short, or broken off as the others came back: its replica has nothing, and its epoch is the next.
 #[test]
-fn who_knows_no_members_ends_no_history() {
+fn replica_without_a_membership_supersedes_no_epoch() {
     alone(|mut lone| {
         let shared = lone.start(1, Start::Join).expect("starts");
         lone.hear(2, GroupEpoch(2), 2, 5, heartbeat());
@@ -390,7 +390,7 @@ fn who_knows_no_members_ends_no_history() {
 }
 
 #[test]
-fn only_a_members_host_is_believed_that_a_history_has_ended() {
+fn end_of_an_epoch_is_accepted_only_from_a_members_host() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         let gone = |epoch: u64| gone(GroupEpoch(epoch), 1, 0);

@@ -198,7 +198,7 @@ fn a_save_that_writes_now_and_then_does_not_hang() {
 
 /// It moves on after it was told to hang, and hangs again.
 #[test]
-fn a_save_that_goes_on_may_hang_again() {
+fn resumed_save_can_stall_again() {
     let stage = Stage::new();
     stage.jobs.replaces(Replaced::Yes);
     stage.hook(0, |stage| {
@@ -239,7 +239,7 @@ fn when_all_threads_hang_no_save_begins() {
 
 /// A recovery that hangs is told, too.
 #[test]
-fn a_recovery_that_hangs_is_told_and_goes_on() {
+fn stalled_recovery_is_reported_and_continues() {
     let stage = Stage::new();
     stage.jobs.replaces(Replaced::Yes);
     stage.put(0, 20);

@@ -154,7 +154,7 @@ fn a_stream_that_hangs_gives_its_places_to_others() {
 }
 
 #[test]
-fn nobody_waits_for_a_stopped_replica_whose_view_hangs() {
+fn stopped_replica_with_a_stalled_view_blocks_no_other() {
     let stage = Stage::new(|config| config.snapshot_sends_max = 1);
     let starter = Arc::clone(&stage.trio.lock().one(1).host.starter);
     let (again, storage) = (Arc::clone(&starter), Arc::clone(&stage.trio.lock().one(1).storage));

@@ -397,8 +397,8 @@ fn seeds(hosts: u64, test: &str) -> u64 {
 }
 
 #[test]
-fn any_interleaving_on_one_host_ends_with_what_was_acknowledged() {
-    seeds(1, "any_interleaving_on_one_host_ends_with_what_was_acknowledged");
+fn any_interleaving_on_one_host_keeps_acknowledged_writes() {
+    seeds(1, "any_interleaving_on_one_host_keeps_acknowledged_writes");
 }
 
 #[test]

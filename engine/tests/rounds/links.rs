@@ -201,7 +201,7 @@ fn large_commands_delay_another_group_by_one_entry() {
 }
 
 #[test]
-fn catching_up_fills_the_link_and_lets_other_groups_pass() {
+fn catch_up_fills_the_link_without_starving_other_groups() {
     for other_bytes in [10, 20 << 10] {
         let mut c = Cluster::new(25);
         c.link.lock().is_down = true;

@@ -13,7 +13,7 @@ pub fn log_goes_on_from_a_snapshot(led: &Led, kept: u32, context: &str) {
 }
 
 #[test]
-fn without_automatic_compaction_the_log_goes_when_that_is_asked_for() {
+fn without_automatic_compaction_the_log_is_compacted_on_request() {
     let mut led = Led::new(|config| (config.auto_compaction, config.compaction_overhead) = (false, 4));
     led.put(0..20);
     assert_eq!(led.log(LogRequest::Info).unwrap().held_by, LogHold::NoSnapshot);

@@ -55,7 +55,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[test]
-fn more_than_a_queue_holds_is_not_said_to_be_worth_another_try() {
+fn batch_larger_than_the_queue_is_not_retryable() {
     let dir = tempfile::tempdir().expect("a directory");
     let alone = Alone::open(dir.path());
     let shared = alone.start_machine(Alone::config(1), voters(1), list::List::default());
@@ -101,7 +101,7 @@ fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
 /// Whoever asks a second time hears of the same end, and not before it: until the tombstone is durable a power loss brings
 /// the data back.
 #[test]
-fn a_removal_that_is_asked_for_again_ends_when_the_first_one_does() {
+fn repeated_removal_resolves_with_the_first() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     let shared = alone.start(1, voters(1)).expect("starts");

@@ -63,7 +63,7 @@ fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
 /// When all is applied that a host is full of, no worker hears of it, and a host that refuses everybody may have nothing that
 /// would give its workers a round.
 #[test]
-fn who_is_refused_for_want_of_memory_has_the_worker_look_for_some() {
+fn refusal_for_memory_makes_the_worker_reclaim_some() {
     let mut crowd = Crowd::new(8);
     let mut taken = 0;
     // Nothing is applied meanwhile.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// It led, was cut off with many entries, and led again behind a leader that had cut them off.
 #[test]
-fn a_command_that_a_snapshot_covers_is_not_said_to_be_dropped() {
+fn command_covered_by_a_snapshot_is_not_reported_dropped() {
     let mut tracker = Tracker::default();
     let mut appended = |sequence, term, index| {
         let results = Completion::<u32>::new();

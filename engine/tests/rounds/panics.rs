@@ -98,7 +98,7 @@ fn a_batch_of_which_one_command_can_not_be_written_leaves_nothing() {
 }
 
 #[test]
-fn who_waits_for_a_worker_that_panics_is_told() {
+fn worker_panic_fails_pending_requests() {
     let dir = TempDir::new().unwrap();
     let (clock, jobs) = (Arc::new(TestClock(AtomicU64::new(1000 * MILLI))), Arc::new(Jobs::default()));
     let (wire, config) = (Arc::new(Wire::default()), Alone::engine());

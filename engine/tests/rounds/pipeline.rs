@@ -35,7 +35,7 @@ fn a_replica_that_has_applied_nothing_saves_nothing() {
 
 /// Seed 13315 of the simulator: the next life pinned an entry that its store did not have any more.
 #[test]
-fn a_replica_that_stops_while_log_goes_is_started_without_it() {
+fn replica_stopped_during_compaction_restarts_with_the_compacted_log() {
     let mut trio = Trio::new(0, |_| {});
     trio.put(0..30);
     trio.one(1).writer_stands = true;
@@ -58,7 +58,7 @@ fn a_replica_that_stops_while_log_goes_is_started_without_it() {
 }
 
 #[test]
-fn a_request_says_in_one_way_what_of_the_log_stays() {
+fn snapshot_request_sets_log_retention_in_only_one_way() {
     let mut led = Led::new(|_| {});
     led.put(0..10);
     let both = SnapshotOptions::default().with_compaction_overhead(1).with_compaction_index(Index(3));
@@ -106,7 +106,7 @@ fn a_save_beside_another_is_ignored() {
 
 /// One state machine is saved as it was, behind its applies; the other waits for its save.
 #[test]
-fn a_host_that_ends_with_saves_under_way_is_let_go_of() {
+fn host_closed_during_saves_is_freed() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     let config = |group| ReplicaConfig { group: GroupId(group), ..Alone::config(1) };
@@ -238,7 +238,7 @@ fn all_workers_learn_that_the_disk_has_room() {
 
 /// It lives through any number of members, and need not know the one that leads now.
 #[test]
-fn a_replica_that_has_heard_many_strangers_hears_another() {
+fn replica_accepts_a_new_sender_after_many_unknown_ones() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).unwrap();

@@ -42,7 +42,7 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
 
 /// All were on one connection that broke.
 #[test]
-fn reads_that_were_lost_together_are_soon_asked_again() {
+fn reads_lost_together_are_retried_promptly() {
     const READS: u64 = 6;
     let dir = tempfile::tempdir().unwrap();
     let mut alone = Alone::open(dir.path());

@@ -38,7 +38,7 @@ fn a_quarantined_replica_is_not_started() {
 }
 
 #[test]
-fn a_replica_that_nobody_knows_is_not_removed() {
+fn unknown_replica_is_not_removed() {
     let dir = TempDir::new().unwrap();
     let alone = quarantined(&dir, REPLICA_NOT_KNOWN);
     let refused = alone.start(1, voters(3)).expect_err("it may be the one that was here");
@@ -94,7 +94,7 @@ fn has_forgotten_nothing(dir: &TempDir, config: EngineConfig) {
 
 /// It was stopped, and can't be started again, as its storage is still in use.
 #[test]
-fn a_stopped_replica_whose_state_machine_hangs_lets_the_journal_go_on() {
+fn stopped_replica_with_a_stalled_machine_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();
     // Of two apply workers only the first has rounds here.
     let mut alone = Alone::open_set(dir.path(), short(2));
@@ -112,7 +112,7 @@ fn a_stopped_replica_whose_state_machine_hangs_lets_the_journal_go_on() {
 
 /// Its vote and its entries, which may not be committed, are written again, so that the segment with them may be used anew.
 #[test]
-fn a_replica_that_was_told_what_can_not_be_lets_the_journal_go_on() {
+fn replica_stopped_by_a_protocol_violation_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open_set(dir.path(), short(1));
     alone.start(1, voters(3)).unwrap();

@@ -221,7 +221,7 @@ fn rounds(worker: &mut ApplyWorker, stage: &Stage) {
 
 /// A call in each of five groups hangs, each found by the spare of the one before.
 #[test]
-fn beyond_four_the_others_wait_and_it_is_told() {
+fn fifth_stall_blocks_other_groups_and_is_reported() {
     fn hang(stage: &Arc<Stage>, group: usize, last: Arc<Mutex<Vec<ApplyWorker>>>) {
         stage.hook(group, move |stage| match stage.spare_in_time() {
             Some(mut spare) => {

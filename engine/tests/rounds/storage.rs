@@ -138,7 +138,7 @@ fn storage_that_is_ahead_of_the_log_is_not_exported() {
 }
 
 #[test]
-fn a_snapshot_asks_for_no_command_after_it() {
+fn snapshot_needs_no_later_command() {
     let (mut trio, applied) = ahead(50);
     assert_eq!(trio.save(2), Ok(applied));
     // A power loss takes what was not synced, none of which the snapshot stands for.
@@ -194,7 +194,7 @@ fn a_snapshot_without_files_brings_no_state_back() {
 }
 
 #[test]
-fn who_waits_for_an_index_is_not_told_of_state_that_is_lost() {
+fn wait_applied_does_not_resolve_on_lost_state() {
     let (mut trio, index) = lost();
     let deadline = trio.clock.now().plus_nanos(60_000 * MILLI);
     let waits = trio.one(2).shared.enqueue_wait(index, deadline).unwrap();

@@ -25,7 +25,7 @@ fn term(alone: &Alone) -> Term {
 
 /// A host that was wiped is not believed in what it says for its former replicas, nor after a restart of this one; others are.
 #[test]
-fn a_wiped_host_is_not_believed() {
+fn wiped_host_is_fenced() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -58,7 +58,7 @@ fn a_wiped_host_is_not_believed() {
 
 /// After an import no membership says which stores its members have: the first one that a host shows is its members'. They need not speak.
 #[test]
-fn an_imported_member_is_believed_from_one_store() {
+fn imported_member_is_trusted_from_one_store() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.connect(2, BEFORE);
@@ -104,7 +104,7 @@ fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
 
 /// A replica that joined a wiped host under an id of its own is heard.
 #[test]
-fn a_replica_that_is_new_on_a_wiped_host_is_believed() {
+fn new_replica_on_a_wiped_host_is_trusted() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.connect(2, BEFORE);
@@ -120,7 +120,7 @@ fn a_replica_that_is_new_on_a_wiped_host_is_believed() {
 
 /// A wiped host is not believed either in what it says for a group that was quarantined here when it came back.
 #[test]
-fn a_wiped_host_is_not_believed_by_a_group_that_was_quarantined() {
+fn wiped_host_is_fenced_by_a_group_that_was_quarantined() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -147,7 +147,7 @@ fn a_wiped_host_is_not_believed_by_a_group_that_was_quarantined() {
 
 /// Nothing else is wrong with the directory: with the byte as it was the host opens.
 #[test]
-fn a_host_is_not_opened_with_a_damaged_byte_in_peers_or_openings() {
+fn host_refuses_to_open_with_a_corrupt_peers_or_openings_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -183,7 +183,7 @@ fn told(alone: &Alone) -> Vec<HostEvent> {
 /// A host that starts anew is not heard before it has said that its store has all that it had; nor is one that says that it
 /// has not, or whose process was put back with its memory.
 #[test]
-fn a_host_that_was_rolled_back_is_not_believed() {
+fn rolled_back_host_is_fenced() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -236,7 +236,7 @@ fn a_host_that_was_rolled_back_is_not_believed() {
 /// What a host says before it has shown its store is heard once it has: a forwarded proposal would not be said again. Of what it
 /// said in a former life nothing is.
 #[test]
-fn what_a_restarted_host_says_is_held_until_it_is_believed() {
+fn frames_of_a_restarted_host_are_held_until_it_is_verified() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");
@@ -269,7 +269,7 @@ fn what_a_restarted_host_says_is_held_until_it_is_believed() {
 
 /// What is known of another host's store outlives a restart of this one.
 #[test]
-fn what_a_host_had_is_remembered() {
+fn former_stores_of_a_host_are_remembered() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(3)).expect("starts");

@@ -61,7 +61,7 @@ fn received_and_not_told() -> (Trio, Index, Vec<Command>) {
 }
 
 #[test]
-fn a_snapshot_that_came_for_a_stopped_replica_goes() {
+fn snapshot_received_for_a_stopped_replica_is_deleted() {
     let (mut trio, index, commands) = received_and_not_told();
     let two = trio.one(2);
     assert!(two.host.starter.stop(GROUP));
@@ -103,7 +103,7 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
 }
 
 #[test]
-fn a_snapshot_that_is_not_believed_goes() {
+fn rejected_snapshot_is_deleted() {
     let (mut trio, index, mut commands) = received_and_not_told();
     trio.wires.filter(|_| None);
     for command in &mut commands {

@@ -149,7 +149,7 @@ fn one_view_is_sent_at_a_time() {
 }
 
 #[test]
-fn a_machine_that_is_not_ready_is_asked_again() {
+fn machine_that_is_not_ready_is_retried() {
     let (mut trio, _) = led(1);
     trio.one(1).storage.lock().fails = 2;
     trio.join(2);
@@ -159,7 +159,7 @@ fn a_machine_that_is_not_ready_is_asked_again() {
 
 /// A receiver without room is asked by empty chunks, and sent the same bytes when it has some.
 #[test]
-fn a_receiver_without_room_is_asked_again() {
+fn receiver_without_capacity_is_retried() {
     let (mut trio, _) = led(1);
     let asked = Arc::new(Mutex::new(Vec::new()));
     let keeps = Arc::clone(&asked);
@@ -205,7 +205,7 @@ fn a_receiver_that_is_slow_is_sent_nothing_twice() {
 
 /// Who has waited for room for long makes place for another, and comes back.
 #[test]
-fn a_place_is_not_held_for_ever_by_who_waits_for_room() {
+fn transfer_waiting_for_capacity_releases_its_permit() {
     let (mut trio, _) = led(1);
     trio.wires.filter(move |frame| match decoded(&frame) {
         Some(chunk) => Some(answered(&frame, &chunk, ChunkOutcome::Busy)),
@@ -235,7 +235,7 @@ fn after_a_stream() -> (Trio, Frame, Index) {
 }
 
 #[test]
-fn a_stream_of_what_is_here_already_is_refused() {
+fn stream_of_an_existing_snapshot_is_refused() {
     let (mut trio, frame, _) = after_a_stream();
     trio.pass(100);
     assert!(trio.one(2).host.shared.transfers.list().is_empty());
@@ -271,7 +271,7 @@ fn a_stream_of_an_older_snapshot_does_not_replace_a_newer_one() {
 }
 
 #[test]
-fn a_file_that_is_not_what_was_announced_is_refused() {
+fn file_that_differs_from_its_announcement_is_refused() {
     let (mut trio, _) = led(1);
     let changed = AtomicUsize::new(0);
     trio.wires.filter(move |frame| match decoded(&frame) {
@@ -388,7 +388,7 @@ fn snapshots_that_no_record_names_go_at_the_start() {
 }
 
 #[test]
-fn a_snapshot_whose_removal_a_power_loss_has_undone_goes_at_the_start() {
+fn snapshot_restored_by_a_power_loss_is_deleted_at_startup() {
     let mut trio = Trio::new(0, |config| config.compaction_overhead = 1000);
     trio.put(0..10);
     let older = trio.save(1).unwrap();
@@ -468,7 +468,7 @@ fn requests_end_at_their_deadline_while_the_disk_hangs() {
 
 /// Nothing is applied meanwhile, so that no other snapshot would be due.
 #[test]
-fn a_damaged_snapshot_is_replaced_when_it_is_to_be_sent() {
+fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     let mut trio = Trio::down(2, |_| {});
     trio.in_memory = true;
     trio.begin();
@@ -517,7 +517,7 @@ fn a_replica_that_stops_while_it_recovers_has_not_failed() {
 }
 
 #[test]
-fn a_transfer_tells_how_far_it_is() {
+fn transfer_reports_its_progress() {
     let mut trio = Trio::new(1, |_| {});
     // Of four kilobytes each: more than the bytes between two events.
     trio.put(0..4500);
@@ -563,7 +563,7 @@ fn a_broken_connection_costs_only_time() {
 /// With the sum that its chunk had, so that the frame is none; and with one that is right, as if the sender had read it so: then only the
 /// file's own sums tell.
 #[test]
-fn a_snapshot_that_rots_on_its_way_is_sent_again() {
+fn snapshot_corrupted_in_transit_is_sent_again() {
     for is_summed in [false, true] {
         let (mut trio, _) = led(1);
         let count = AtomicUsize::new(0);

@@ -53,7 +53,7 @@ fn filled() -> Trio {
 }
 
 #[test]
-fn replicas_are_compared_at_the_check_whatever_comes_after_it() {
+fn replicas_are_compared_at_the_check_index_despite_later_writes() {
     let mut trio = filled();
     for (round, asked) in (1..=3).enumerate() {
         let before = trio.values(asked);
@@ -122,7 +122,7 @@ fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
 }
 
 #[test]
-fn what_is_known_at_the_deadline_is_given() {
+fn partial_report_is_returned_at_the_deadline() {
     let mut trio = filled();
     let leader = trio.leader();
     let (lags, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -143,7 +143,7 @@ fn what_is_known_at_the_deadline_is_given() {
 }
 
 #[test]
-fn a_replica_that_a_snapshot_brought_past_the_check_says_so() {
+fn replica_that_skipped_the_check_by_snapshot_reports_it() {
     let mut trio = filled();
     let leader = trio.leader();
     let third = leader % 3 + 1;
@@ -162,7 +162,7 @@ fn a_replica_that_a_snapshot_brought_past_the_check_says_so() {
 }
 
 #[test]
-fn questions_and_answers_that_are_lost_are_asked_again() {
+fn lost_queries_and_responses_are_retried() {
     let mut trio = filled();
     let leader = trio.leader();
     let mut seen = 0;
@@ -177,7 +177,7 @@ fn questions_and_answers_that_are_lost_are_asked_again() {
 }
 
 #[test]
-fn a_silent_replica_keeps_no_notes() {
+fn quiesced_replica_keeps_no_hashes() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut lone = Alone::open(dir.path());
     let config = ReplicaConfig { quiesce_after_nanos: 200 * MILLI, ..Alone::config(1) };

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_register_shows_is_taken() {
+    fn linearizable_history_is_accepted() {
         let fine: &[&[Operation]] = &[
             &[],
             &[read(ABSENT, 1, 2), write(1, 3, 4), read(1, 5, 6)],
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_register_shows_is_found() {
+    fn non_linearizable_history_is_detected() {
         let wrong: &[(&str, &[Operation])] = &[
             ("lost", &[write(1, 1, 2), read(ABSENT, 3, 4)]),
             ("stale", &[write(1, 1, 2), write(2, 3, 4), read(1, 5, 6)]),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[test]
-fn a_write_that_is_gone_or_changed_is_counted_as_lost() {
+fn missing_or_changed_write_counts_as_lost() {
     let dir = tempfile::tempdir().unwrap();
     let host = KvHost::open(&Settings {
         members: [].into(),

@@ -294,7 +294,7 @@ mod tests {
     use longboat::Index;
 
     #[test]
-    fn a_refusal_that_passes_says_so_and_one_that_stays_does_too() {
+    fn refusals_distinguish_transient_from_permanent() {
         let r = ReplicaId(4);
         let refused = |why| failed(&RequestError::ConfigRefused(why));
         let transfer = |why| failed(&RequestError::TransferFailed(why));

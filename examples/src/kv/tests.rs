@@ -35,7 +35,7 @@ fn set_keeps_to_its_condition() {
 }
 
 #[test]
-fn incr_counts_from_zero_and_refuses_what_is_no_number() {
+fn incr_counts_from_zero_and_refuses_non_numbers() {
     let mut kv = Kv::default();
     let incr = || Command::Incr { key: "n".into(), by: 1 };
     assert_eq!(apply(&mut kv, incr()), Output::Number(1));
@@ -80,7 +80,7 @@ fn a_recovered_map_equals_the_saved_one_and_replaces_all() {
 }
 
 #[test]
-fn whatever_a_host_takes_is_recovered() {
+fn every_accepted_value_is_recovered() {
     let large = Bytes::from(vec![7; 15 << 20]);
     let mut kv = Kv::default();
     apply(&mut kv, Command::Set { key: large.clone(), value: "1".into(), when: When::Always });

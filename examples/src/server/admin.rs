@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_is_read_whatever_its_case() {
+    fn requests_are_case_insensitive() {
         assert_eq!(ask("members 3"), Ok(Admin::Members { group: 3 }));
         assert_eq!(ask("TRANSFER 3 2"), Ok(Admin::Transfer { group: 3, to: 2 }));
         let add = |kind| Ok(Admin::Add { group: 1, replica: 4, host: 5, kind });
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_told_what_there_is() {
+    fn unknown_request_lists_the_valid_ones() {
         for line in ["", "GO", "MEMBERS", "ADD 1 2", "ADD 1 2 3 LEADER", "REPLACE 1 2 3"] {
             assert_eq!(ask(line), Err(USAGE.to_owned()), "{line}");
         }

@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_supported_is_an_error() {
+    fn unsupported_command_is_an_error() {
         assert!(text(ask(&["FLUSHALL"])).starts_with("-ERR unknown command 'FLUSHALL'"));
         assert!(text(ask(&["a-name-that-is-longer-than-any"])).starts_with("-ERR unknown command"));
         assert!(text(ask(&["GET"])).starts_with("-ERR wrong number of arguments for 'get'"));

@@ -193,7 +193,7 @@ fn hello_changes_only_later_replies() {
 }
 
 #[test]
-fn what_an_operator_asks_is_answered_in_its_place() {
+fn admin_replies_keep_pipeline_order() {
     let server = serve(Unruly::start(0, 1));
     let mut client = connect(&server);
     let commands =
@@ -237,7 +237,7 @@ fn commands_before_the_end_of_input_are_carried_out() {
 }
 
 #[test]
-fn quit_ends_the_connection_after_what_came_before() {
+fn quit_closes_the_connection_after_earlier_replies() {
     let server = serve(Unruly::start(0, 1));
     let mut client = connect(&server);
     client.get_mut().write_all(b"SET a 1\r\nQUIT\r\nPING\r\n").unwrap();
@@ -330,7 +330,7 @@ fn effects_keep_the_order_of_a_connection_though_batches_fail_in_part() {
 }
 
 #[test]
-fn a_busy_group_is_asked_again() {
+fn busy_group_is_retried() {
     let server = serve(Unruly::start(2, 7));
     let mut client = connect(&server);
     let keys: Vec<_> = (0..200).map(|n| format!("SET key{n} {n}")).collect();

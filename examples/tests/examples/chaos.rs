@@ -21,7 +21,7 @@ fn the_runbooks_lose_no_write() {
 
 /// Its replicas are replaced under new IDs while the clients run.
 #[test]
-fn a_host_that_loses_its_directory_is_given_all_that_it_had() {
+fn wiped_host_gets_all_its_replicas_back() {
     let said = chaos(&["--minutes", "0.1", "--seed", "11", "--only", "losses"]);
     assert!(said.contains("host's replicas replaced"), "{said}");
 }

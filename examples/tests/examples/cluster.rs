@@ -161,7 +161,7 @@ fn any_host_serves_any_key_and_all_of_it_is_there_after_a_restart() {
 }
 
 #[test]
-fn a_host_with_a_damaged_group_serves_the_others() {
+fn host_with_a_corrupt_group_serves_the_others() {
     let mut cluster = Cluster::start();
     // Too few for a snapshot in any group.
     for n in 0..100 {

@@ -61,7 +61,7 @@ fn killed_at_any_moment_it_loses_nothing_and_applies_nothing_twice() {
 }
 
 #[test]
-fn what_was_set_is_there_after_a_restart() {
+fn values_survive_a_restart() {
     let data = TempDir::new().unwrap();
     assert!(disk_kv(data.path()).args(["set", "7", "seven"]).status().unwrap().success());
     let output = disk_kv(data.path()).args(["get", "7"]).output().unwrap();
@@ -92,7 +92,7 @@ fn states(dir: &Path) -> usize {
 }
 
 #[test]
-fn a_state_that_another_has_replaced_goes_with_its_last_reader() {
+fn replaced_state_is_deleted_with_its_last_reader() {
     let dir = TempDir::new().unwrap();
     let mut kv = DiskKv::new(dir.path());
     assert_eq!(kv.open(&StopSignal::default()).unwrap(), Index::ZERO);
@@ -121,6 +121,6 @@ fn the_largest_value_that_a_host_takes_is_recovered() {
 }
 
 #[test]
-fn storage_that_loses_power_lacks_nothing_and_is_given_nothing_twice() {
-    power::storage_that_loses_power_lacks_nothing_and_is_given_nothing_twice();
+fn power_loss_neither_loses_nor_repeats_commands() {
+    power::power_loss_neither_loses_nor_repeats_commands();
 }

@@ -86,7 +86,7 @@ fn check(group: &Kv, power: &PowerFs, acknowledged: &BTreeSet<u64>, context: &st
     assert!(twice.is_empty(), "{context}: applied more than once: {twice:?}");
 }
 
-pub fn storage_that_loses_power_lacks_nothing_and_is_given_nothing_twice() {
+pub fn power_loss_neither_loses_nor_repeats_commands() {
     // The losses are made up, so the directory may well be in memory: its syncs cost nothing there.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let power = PowerFs::new();

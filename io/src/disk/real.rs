@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_of_a_coming_sync_changes_nothing_of_the_file() {
+    fn writeback_hint_does_not_change_the_file() {
         let dir = tempfile::tempdir_in(".").expect("a temporary directory on a disk");
         let mut file = RealDisk.create(&dir.path().join("f")).expect("created");
         file.write_all_at(&[7; 10_000], 0).expect("written");

@@ -143,7 +143,7 @@ mod tests {
 
     /// Writes, reads, clears and takes over, as bytes in a row do.
     #[test]
-    fn pages_hold_what_a_row_of_bytes_holds() {
+    fn pages_behave_like_a_byte_vector() {
         let mut rng = longboat_raft::Rng::new(7);
         let mut draw = |below: usize| rng.below(below as u64) as usize;
         let (mut pages, mut rows) = ([Pages::default(), Pages::default()], [Vec::new(), Vec::new()]);

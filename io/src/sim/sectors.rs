@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_went_in_comes_out_once_and_in_order() {
+    fn items_come_out_once_and_in_order() {
         let mut set = Sectors::default();
         set.insert(60..70);
         set.insert(62..64);

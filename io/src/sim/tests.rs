@@ -52,7 +52,7 @@ fn a_submitted_write_completes_at_its_time_and_is_durable_then() {
 }
 
 #[test]
-fn a_write_whose_file_was_closed_keeps_nobody_waiting() {
+fn write_to_a_closed_file_blocks_no_other() {
     let disk = disk(1);
     let mut left = file(&disk, 4096);
     left.submit_write_sync(0, &[b"left"]);
@@ -164,7 +164,7 @@ fn a_failed_sync_is_reported_once_and_its_pages_are_lost_at_a_power_loss() {
 }
 
 #[test]
-fn a_worn_sector_is_read_by_nobody_until_it_was_written_again() {
+fn bad_sector_is_unreadable_until_rewritten() {
     let read = |file: &dyn DiskFile, at| file.read_exact_at(&mut [0; 512], at).map_err(|e| e.raw_os_error());
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..64 {
@@ -260,7 +260,7 @@ fn equal_seeds_and_calls_leave_equal_disks() {
 }
 
 #[test]
-fn at_the_limit_of_open_files_what_needs_one_more_fails_and_changes_nothing() {
+fn opening_past_the_descriptor_limit_fails_without_changes() {
     let disk = disk(1);
     let mut open = file(&disk, 4096);
     let process = disk.process();

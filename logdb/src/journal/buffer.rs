@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_aligned_however_often_the_buffer_is_used() {
+    fn reused_buffer_stays_aligned() {
         let mut buffer = WriteBuffer::default();
         for len in [1, 5000, 100, 1 << 20, 4096, LARGE_BYTES, 0, 5 << 20, 2 << 20, 6 << 20] {
             let out = buffer.start(len);

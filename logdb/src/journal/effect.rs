@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn effects_read_back_as_they_were_written_and_are_as_long_as_they_say() {
+    fn effects_round_trip_and_report_their_length() {
         for effect in life() {
             let mut bytes = Vec::new();
             Summary::new(effect.clone()).encode(&mut Arena::default().open(), &mut bytes);

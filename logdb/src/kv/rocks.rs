@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_can_not_read_is_damaged_and_what_fails_for_the_moment_is_not() {
+    fn media_errors_are_corruption_and_transient_errors_are_not() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(dir.path().join("LOCK")).expect("made");
         // EIO; then ENOMEM, EACCES, EMFILE and ENOSPC.
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_flush_stays_failed_though_the_cause_is_gone() {
+    fn failed_flush_stays_failed_after_the_cause_ends() {
         let parent = tempfile::tempdir().expect("a temporary directory");
         let (dir, away) = (parent.path().join("kv"), parent.path().join("away"));
         let kv = RocksKv::open(&dir, None, RocksLimits::default()).expect("opens");

@@ -69,7 +69,7 @@ fn find(bytes: &[u8], wanted: &[u8]) -> usize {
 }
 
 #[test]
-fn what_is_kept_stays_where_it_is_and_can_be_read_from_there() {
+fn archived_entries_are_read_in_place() {
     for mut host in [
         Box::new(SimHost::new(1).keeping()) as Box<dyn Host>,
         Box::new(RealHost::new(longboat_logdb::KeyValue::RocksDb).keeping()),
@@ -113,7 +113,7 @@ fn an_archived_segment_is_free_as_soon_as_nothing_in_it_is_kept() {
 }
 
 #[test]
-fn a_part_of_a_span_that_goes_leaves_the_rest_where_it_is() {
+fn partial_compaction_leaves_the_rest_of_a_span_in_place() {
     let (mut host, mut log) = archived();
     for to in [2, 3, 4, 9, 17, 33] {
         compact(&mut host, &mut *log, 1, 60, to);
@@ -128,7 +128,7 @@ fn a_part_of_a_span_that_goes_leaves_the_rest_where_it_is() {
 }
 
 #[test]
-fn what_is_left_of_nearly_empty_segments_becomes_rows() {
+fn nearly_empty_segments_become_rows() {
     let (mut host, mut log) = archived();
     compact(&mut host, &mut *log, 1, 60, 59);
     look(&mut *log);
@@ -153,7 +153,7 @@ fn remnants_of_several_rows_are_moved_to_the_last() {
 }
 
 #[test]
-fn a_move_that_is_dropped_half_way_goes_on_where_it_was() {
+fn interrupted_move_resumes() {
     for steps in [5, 6, 7] {
         scenarios::several_rows_are_moved(Some(steps));
     }
@@ -194,7 +194,7 @@ fn a_group_that_was_removed_and_made_anew_has_none_of_its_old_entries() {
 }
 
 #[test]
-fn a_leaders_snapshot_lets_go_of_what_is_archived() {
+fn installed_snapshot_releases_archived_entries() {
     let (mut host, mut log) = archived();
     for group in [1, 2] {
         write(&mut host, &mut *log, vec![snapshot(group, hard(2, 0, 500), pos(2, 500), true)]);
@@ -208,7 +208,7 @@ fn a_leaders_snapshot_lets_go_of_what_is_archived() {
 }
 
 #[test]
-fn a_damaged_frame_of_an_archived_segment_refuses_its_group_and_nobody_else() {
+fn corrupt_frame_of_an_archived_segment_affects_only_its_group() {
     let (mut host, mut log) = archived();
     let disk = host.disk.clone();
     let first = segments(&disk)[0].clone();
@@ -238,7 +238,7 @@ fn a_damaged_frame_of_an_archived_segment_refuses_its_group_and_nobody_else() {
 }
 
 #[test]
-fn a_damaged_list_of_an_archived_segment_is_never_believed() {
+fn corrupt_list_of_an_archived_segment_is_never_used() {
     let (mut host, log) = archived();
     drop(log);
     let disk = host.disk.clone();
@@ -258,7 +258,7 @@ fn a_damaged_list_of_an_archived_segment_is_never_believed() {
 }
 
 #[test]
-fn a_damaged_list_leads_to_no_entry_that_was_overwritten() {
+fn corrupt_list_never_yields_an_overwritten_entry() {
     let mut host = SimHost::new(1).keeping();
     let (mut log, _, _) = host.open().expect("opens");
     let (old, new) = (vec![b'o'; 3000], vec![b'n'; 3000]);
@@ -292,7 +292,7 @@ fn a_damaged_list_leads_to_no_entry_that_was_overwritten() {
 }
 
 #[test]
-fn an_archived_segment_that_is_missing_or_has_a_damaged_header_or_footer_is_refused() {
+fn an_archived_segment_that_is_missing_or_has_a_corrupt_header_or_footer_is_refused() {
     let (host, log) = archived();
     drop(log);
     host.disk.kill();
@@ -335,7 +335,7 @@ fn of_an_archived_segment_the_disk_may_lose_frames_and_neither_header_nor_footer
 }
 
 #[test]
-fn an_entry_that_can_not_be_read_when_it_is_settled_keeps_its_segment_and_fails_nobody() {
+fn unreadable_entry_keeps_its_segment_and_does_not_fail_the_checkpoint() {
     let mut host = SimHost::new(1);
     let (mut log, _, _) = host.open().expect("opens");
     let disk = host.disk.clone();
@@ -374,7 +374,7 @@ fn small_spans_become_rows_and_large_ones_stay() {
 }
 
 #[test]
-fn while_no_file_can_be_made_the_last_ones_are_kept_for_what_must_go_on() {
+fn last_spare_files_are_reserved_while_none_can_be_created() {
     let mut host = SimHost::new(1);
     let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");

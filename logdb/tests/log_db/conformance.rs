@@ -54,7 +54,7 @@ fn batches_become_durable_in_order_and_are_there_after_reopening() {
 }
 
 #[test]
-fn an_empty_batch_is_durable_with_what_was_submitted_before_it() {
+fn empty_batch_is_durable_with_the_batches_before_it() {
     each(|host| {
         let (mut log, _, _) = host.open().expect("opens");
         let empty = log.submit(Vec::new());
@@ -234,7 +234,7 @@ fn reads_are_bounded_by_bytes_and_yield_at_least_one_entry() {
 }
 
 #[test]
-fn only_what_is_durable_is_read() {
+fn only_durable_data_is_read() {
     each(|host| {
         if !host.has_journal() {
             return;

@@ -16,7 +16,7 @@ fn every_byte_of_a_journal_is_refused_or_quarantines_the_groups_that_it_belongs_
 }
 
 #[test]
-fn a_quarantined_group_stays_so_wherever_the_journal_goes_and_all_others_are_whole() {
+fn quarantine_survives_journal_recycling_and_spares_other_groups() {
     let quarantined = rot_and_go_on(0..150);
     assert!(quarantined > 30, "only {quarantined} groups were hit where it matters");
 }
@@ -28,7 +28,7 @@ fn a_quarantine_survives_a_crash_at_every_moment() {
 }
 
 #[test]
-fn a_lost_block_costs_its_groups_or_where_nobody_knows_whose_it_was_the_host() {
+fn lost_block_costs_its_groups_or_the_host_if_they_are_unknown() {
     every_block_is_lost();
 }
 
@@ -38,7 +38,7 @@ fn a_last_record_without_one_of_its_blocks_is_not_dropped_as_torn_wherever_the_m
 }
 
 #[test]
-fn blocks_that_nobody_needs_may_all_be_lost_and_are_written_over() {
+fn unused_blocks_can_be_lost_and_are_overwritten() {
     let mut host = one_group(vec![vec![bootstrap(1, 4)], vec![append(1, hard(1, 0, 0), 1, &[b"old"])]], &[]);
     let [used, free] = ["/host/journal/00000001.seg", "/host/journal/00000002.seg"].map(Path::new);
     // Behind the three records only the block stays in which the next one would begin.
@@ -70,12 +70,12 @@ fn a_disk_that_can_read_little_of_a_segment_is_refused_for_that_and_not_as_corru
 }
 
 #[test]
-fn the_replica_of_a_damaged_frame_is_known_only_where_no_damaged_frame_can_have_begun_it() {
+fn the_replica_of_a_corrupt_frame_is_known_only_where_no_corrupt_frame_can_have_begun_it() {
     who_was_here();
 }
 
 #[test]
-fn a_replica_that_is_begun_anew_after_the_damage_is_whole() {
+fn replica_recreated_after_corruption_is_intact() {
     let again = [vec![removal(1, 4)], vec![bootstrap(1, 5)], vec![append(1, hard(2, 0, 0), 1, &[b"new"])]];
     let batches = [vec![bootstrap(1, 4)], vec![append(1, hard(1, 0, 0), 1, &[b"old"])]];
     let mut host = one_group(batches.into_iter().chain(again).collect(), &[1]);
@@ -132,7 +132,7 @@ fn copy(from: &Path, to: &Path) {
 /// RocksDB has checksums of its own. The host is refused, or the entries in a damaged block are, and nothing is ever read as
 /// anything else than what was written.
 #[test]
-fn what_rots_in_rocksdb_is_never_believed() {
+fn corrupt_rocksdb_data_is_never_used() {
     const ENTRIES: u64 = 60;
     let payload = |i: u64| i.to_le_bytes().repeat(700);
     let mut host = RealHost::new(KeyValue::RocksDb);

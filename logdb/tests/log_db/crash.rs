@@ -118,7 +118,7 @@ fn a_full_disk_fails_the_store_with_its_reason_when_a_segment_can_not_be_made() 
 }
 
 #[test]
-fn a_full_disk_gathers_no_files_and_is_not_asked_at_every_look() {
+fn full_disk_accumulates_no_files_and_is_retried_with_backoff() {
     let mut host = SimHost::new(1);
     let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");
@@ -139,7 +139,7 @@ fn a_full_disk_gathers_no_files_and_is_not_asked_at_every_look() {
 }
 
 #[test]
-fn files_that_were_never_used_are_removed_at_opening_and_not_given_space() {
+fn unused_files_are_removed_at_opening_and_not_preallocated() {
     let mut host = SimHost::new(1);
     let disk = host.disk.clone();
     drop(host.open().expect("opens"));
@@ -174,7 +174,7 @@ fn closing_a_store_that_failed_still_ends_its_jobs() {
 }
 
 #[test]
-fn a_file_beyond_the_bound_that_can_not_be_removed_fails_nobody() {
+fn failure_to_remove_a_surplus_file_is_not_fatal() {
     let mut host = SimHost::new(4);
     let disk = host.disk.clone();
     let (mut log, _, _) = host.open().expect("opens");

@@ -22,12 +22,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_simulated_disk_holds_what_the_model_holds(steps in steps(1..300), seed in any::<u64>()) {
+    fn simulated_disk_matches_the_model(steps in steps(1..300), seed in any::<u64>()) {
         agree(&mut SimHost::new(seed), &steps)?;
     }
 
     #[test]
-    fn a_simulated_disk_with_archived_segments_holds_what_the_model_holds(steps in steps(1..500), seed in any::<u64>()) {
+    fn simulated_disk_with_archived_segments_matches_the_model(steps in steps(1..500), seed in any::<u64>()) {
         agree(&mut SimHost::tiny(seed).keeping(), &steps)?;
     }
 }
@@ -36,17 +36,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 6, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_real_disk_with_rocksdb_holds_what_the_model_holds(steps in steps(100..300)) {
+    fn real_disk_with_rocksdb_matches_the_model(steps in steps(100..300)) {
         agree(&mut RealHost::new(KeyValue::RocksDb), &steps)?;
     }
 
     #[test]
-    fn a_real_disk_with_archived_segments_holds_what_the_model_holds(steps in steps(100..500)) {
+    fn real_disk_with_archived_segments_matches_the_model(steps in steps(100..500)) {
         agree(&mut RealHost::new(KeyValue::RocksDb).keeping(), &steps)?;
     }
 
     #[test]
-    fn a_real_disk_with_rows_in_memory_holds_what_the_model_holds(steps in steps(100..300)) {
+    fn real_disk_with_rows_in_memory_matches_the_model(steps in steps(100..300)) {
         agree(&mut RealHost::new(KeyValue::Memory), &steps)?;
     }
 }

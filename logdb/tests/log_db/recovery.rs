@@ -78,7 +78,7 @@ fn goes_on(mut host: SimHost, i: u64, writes: u64) {
 /// Of a footer only the front gets to the disk. Of the next one in its place, which has the same list and goes on in another use, all but
 /// the front does.
 #[test]
-fn the_front_of_a_torn_footer_never_goes_with_a_later_list() {
+fn start_of_a_torn_footer_is_never_combined_with_a_later_list() {
     const SECTOR: usize = 512;
     let mut host = SimHost::new(1);
     let (disk, path) = (host.disk.clone(), Path::new("/host/journal/00000001.seg"));
@@ -264,7 +264,7 @@ fn a_snapshot_that_arrives_after_a_removal_brings_nothing_back() {
 }
 
 #[test]
-fn a_damaged_footer_is_noticed_before_its_segment_is_settled() {
+fn corrupt_footer_is_detected_before_its_segment_is_checkpointed() {
     let mut host = SimHost::new(1);
     let (mut log, _, _) = host.open().expect("opens");
     let disk = host.disk.clone();

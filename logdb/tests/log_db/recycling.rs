@@ -17,7 +17,7 @@ fn votes_survive_any_number_of_recyclings() {
 }
 
 #[test]
-fn what_was_overwritten_before_it_was_settled_stays_so() {
+fn entries_overwritten_before_a_checkpoint_stay_overwritten() {
     overwrite_then_recycle();
 }
 
@@ -52,7 +52,7 @@ fn committed_entries_survive_their_segments() {
 }
 
 #[test]
-fn an_uncommitted_tail_is_reported_and_lets_go_once_it_is_sealed_again() {
+fn uncommitted_tail_is_reported_and_unpins_once_rewritten() {
     let mut host = SimHost::new(3);
     let (mut log, _, _) = host.open().expect("opens");
     let mut driver_model = crate::model::ModelGroups::new();
@@ -84,7 +84,7 @@ fn an_uncommitted_tail_is_reported_and_lets_go_once_it_is_sealed_again() {
 }
 
 #[test]
-fn a_pinned_journal_grows_past_its_bound_and_says_so_rather_than_stop() {
+fn pinned_journal_grows_past_its_bound_and_reports_it() {
     let mut host = SimHost::new(4);
     let (mut log, _, _) = host.open().expect("opens");
     write(&mut host, &mut *log, vec![append(1, hard(1, 0, 0), 1, &[b"never committed"])]);

@@ -105,7 +105,7 @@ fn a_configuration_out_of_its_limits_is_refused_by_name() {
 }
 
 #[test]
-fn a_torn_last_record_is_dropped_and_the_log_goes_on() {
+fn torn_last_record_is_dropped_and_the_log_continues() {
     for damaged_byte in [0, 5, 20, 70, 100, 150] {
         let (mut host, disk, segment) = three_records();
         flip(&disk, &segment, 3 * 4096 + damaged_byte);
@@ -119,7 +119,7 @@ fn a_torn_last_record_is_dropped_and_the_log_goes_on() {
 }
 
 #[test]
-fn damage_of_a_header_or_a_directory_in_the_middle_is_refused() {
+fn corrupt_header_or_directory_in_the_middle_is_refused() {
     for record in [1, 2] {
         for damaged_byte in [0, 5, 20, 70] {
             let (mut host, disk, segment) = three_records();
@@ -131,7 +131,7 @@ fn damage_of_a_header_or_a_directory_in_the_middle_is_refused() {
 }
 
 #[test]
-fn after_a_rest_damage_of_the_last_record_is_noticed_too() {
+fn corrupt_last_record_is_detected_after_an_idle_period() {
     let (mut host, disk, segment) = three_records();
     let (mut log, _, _) = host.open().expect("opens");
     log.idle().expect("nothing fails");
@@ -166,7 +166,7 @@ fn several_segments() -> (SimHost, SimDisk) {
 }
 
 #[test]
-fn a_segment_that_is_missing_or_has_a_damaged_header_is_refused() {
+fn a_segment_that_is_missing_or_has_a_corrupt_header_is_refused() {
     let (host, disk) = several_segments();
     for segment in segments(&disk) {
         let in_use = disk.contents(&segment).expect("there")[..8] == *b"LONGBJNL";
@@ -189,7 +189,7 @@ fn a_segment_that_is_missing_or_has_a_damaged_header_is_refused() {
 }
 
 #[test]
-fn a_damaged_footer_is_refused() {
+fn a_corrupt_footer_is_refused() {
     let (mut host, disk) = several_segments();
     let segment = segments(&disk).into_iter().find(|p| disk.contents(p).expect("there").starts_with(b"LONGBJNL"));
     let segment = segment.expect("one is in use");

@@ -32,7 +32,7 @@ fn poll(log: &mut dyn LogDb) -> Vec<GroupId> {
 }
 
 #[test]
-fn a_checkpoint_waits_for_space_and_archives_what_it_cannot_copy() {
+fn checkpoint_waits_for_space_and_archives_segments_it_cannot_copy() {
     let (host, mut log) = filled(60, 60);
     let segments = log.stats().segments;
     host.disk.fill_to(0);

@@ -215,7 +215,7 @@ fn a_state_is_streamed_and_io_errors_are_kept() {
 }
 
 #[test]
-fn types_that_ask_for_borrowed_strings_are_recovered() {
+fn types_that_deserialize_borrowed_strings_are_recovered() {
     #[derive(Debug, PartialEq, Serialize)]
     struct Name(String);
     impl<'de> Deserialize<'de> for Name {

@@ -127,7 +127,7 @@ fn commands_are_compressed_where_they_are_proposed_and_read_everywhere() {
 }
 
 #[test]
-fn what_is_compressed_takes_less_of_the_journal_and_is_limited_by_what_it_was() {
+fn compression_shrinks_the_journal_and_the_limit_applies_before_it() {
     let cluster = cluster();
     put(&cluster, 0, &blob(1, 10));
     let before: Vec<u64> = (0..3).map(|i| cluster.host(i).info().log.journal_bytes_written).collect();

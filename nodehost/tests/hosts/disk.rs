@@ -224,7 +224,7 @@ impl Disks {
 }
 
 #[test]
-fn an_on_disk_machine_goes_on_from_its_storage_and_its_snapshots_hold_no_state() {
+fn on_disk_machine_resumes_from_its_storage_and_its_snapshots_hold_no_state() {
     let mut disks = Disks::start(1, 0);
     disks.put(0, 1, 0..500);
     disks.put(0, 1, 500..510);
@@ -342,7 +342,7 @@ fn storage_that_can_not_be_opened_stops_its_replica_and_no_other() {
 }
 
 #[test]
-fn a_stopped_replica_lets_go_of_its_storage_before_it_can_be_started_again() {
+fn stopped_replica_closes_its_storage_before_it_can_restart() {
     let mut disks = Disks::start(1, 0);
     disks.put(0, 1, 0..5);
     let host = disks.hosts[2].clone().unwrap();
@@ -406,7 +406,7 @@ fn host_config(disks: &Disks, i: usize) -> NodeHostConfig {
 }
 
 #[test]
-fn a_closed_host_has_let_go_of_all_storage() {
+fn closed_host_has_closed_all_storage() {
     for threads in [Threads::Separate, Threads::Compact] {
         let mut disks = Disks::start_with(threads, 3, 0);
         (1..=3).for_each(|g| disks.put(0, g, 0..5));

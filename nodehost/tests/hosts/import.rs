@@ -45,7 +45,7 @@ fn put(cluster: &Cluster, i: usize, group: u64, value: u64) {
 }
 
 #[test]
-fn groups_that_lost_their_quorum_go_on_from_an_import_and_refuse_who_comes_back() {
+fn groups_without_a_quorum_resume_from_an_import_and_refuse_old_replicas() {
     let mut cluster = Cluster::start(2, 0);
     let mut session = until("a session", || cluster.group(0, 1).register_session(PATIENCE).unwrap().wait().ok());
     let series = session.begin().unwrap();

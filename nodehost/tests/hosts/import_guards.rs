@@ -144,7 +144,7 @@ fn a_replica_keeps_its_host() {
 }
 
 #[test]
-fn an_import_goes_on_in_a_later_epoch() {
+fn import_starts_a_later_epoch() {
     let left = Left::new();
     let asked = left.import(1, Left::members()).in_epoch(GroupEpoch(1));
     let error = left.refused(vec![asked]);
@@ -158,7 +158,7 @@ fn an_import_goes_on_in_a_later_epoch() {
 
 /// Its own snapshot of the first group, at the very place of the export, is what the host goes on from.
 #[test]
-fn a_damaged_export_keeps_all_others_out() {
+fn one_corrupt_export_rejects_the_whole_import() {
     let left = Left::new();
     let file = left.exports[1].join("snapshot.bin");
     let mut bytes = std::fs::read(&file).unwrap();

@@ -33,7 +33,7 @@ fn leadership_is_handed_over_at_the_leader_and_at_a_follower() {
 }
 
 #[test]
-fn a_target_that_can_not_lead_is_refused_by_name_also_when_asked_at_a_follower() {
+fn target_that_cannot_lead_is_refused_by_name_also_at_a_follower() {
     let cluster = Cluster::start(1, 0);
     let leader = cluster.leader(1);
     for at in [leader, (leader + 1) % 3] {
@@ -43,7 +43,7 @@ fn a_target_that_can_not_lead_is_refused_by_name_also_when_asked_at_a_follower()
 }
 
 #[test]
-fn a_target_that_is_down_is_given_up_and_the_leader_goes_on() {
+fn transfer_to_a_down_target_is_abandoned_and_the_leader_continues() {
     let mut cluster = Cluster::start(1, 0);
     cluster.put(0, 1, 1);
     let leader = cluster.leader(1);
@@ -95,7 +95,7 @@ fn the_preferred_replica_comes_to_lead() {
 }
 
 #[test]
-fn a_proposal_that_is_not_to_be_forwarded_is_refused_by_who_does_not_lead() {
+fn follower_refuses_a_proposal_that_forbids_forwarding() {
     let cluster = Cluster::start(1, 0);
     cluster.put(0, 1, 1);
     let leader = cluster.leader(1);
@@ -147,7 +147,7 @@ fn a_read_index_serves_local_reads_at_every_replica() {
 }
 
 #[test]
-fn who_waits_for_an_index_hears_when_it_is_applied() {
+fn wait_applied_resolves_when_the_index_is_applied() {
     let cluster = Cluster::start(1, 0);
     cluster.put(0, 1, 1);
     let group = cluster.group(2, 1);
@@ -187,7 +187,7 @@ impl SystemEventListener for Heard {
 }
 
 #[test]
-fn listeners_hear_of_leaders_members_and_the_life_of_replicas() {
+fn listeners_receive_leader_membership_and_replica_events() {
     let dir = tempfile::TempDir::new().unwrap();
     let heard = Arc::new(Heard::default());
     let listeners = Listeners { raft: Some(heard.clone()), system: Some(heard.clone()) };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 #[test]
-fn every_replica_is_listed_and_resumed_as_what_it_was() {
+fn every_replica_is_listed_and_resumed_with_its_kind() {
     let mut cluster = Cluster::start(5, 0);
     let extra = cluster.add_host();
     for g in 1..=5 {
@@ -61,7 +61,7 @@ fn every_replica_is_listed_and_resumed_as_what_it_was() {
 }
 
 #[test]
-fn who_has_no_leader_is_not_ready_and_named() {
+fn wait_ready_names_groups_without_a_leader() {
     let mut cluster = Cluster::start(2, 0);
     for g in 1..=2 {
         cluster.put(0, g, g);

@@ -168,7 +168,7 @@ fn several_members_change_at_once_and_the_joint_configuration_is_left() {
 }
 
 #[test]
-fn a_member_that_has_caught_up_is_promoted_if_asked() {
+fn caught_up_member_is_promoted_on_request() {
     let mut cluster = Cluster::start(1, 0);
     (0..50).for_each(|v| assert!(cluster.put(0, 1, v) > 0));
     let new = cluster.add_host();
@@ -180,7 +180,7 @@ fn a_member_that_has_caught_up_is_promoted_if_asked() {
 }
 
 #[test]
-fn a_replica_is_replaced_under_load_although_whoever_asked_for_it_has_died() {
+fn replacement_completes_under_load_after_the_requesting_host_dies() {
     let mut cluster = Cluster::start(1, 50);
     (0..20).for_each(|v| assert!(cluster.put(0, 1, v) > 0));
     let new = cluster.add_host();

@@ -96,7 +96,7 @@ fn fill<M: Machine<Command = u64>>(group: &Group<M>) -> (Vec<Pending<M::Output>>
 }
 
 #[test]
-fn a_full_queue_says_busy_at_once() {
+fn full_queue_returns_busy_at_once() {
     let dir = TempDir::new().unwrap();
     let host = NodeHost::open(NodeHostConfig { queue_entries_max: 10, ..config(&dir, 1) }).unwrap();
     // Two of three members are nowhere: no leader will ever take what is queued.
@@ -107,7 +107,7 @@ fn a_full_queue_says_busy_at_once() {
 }
 
 #[test]
-fn a_group_that_is_asked_for_too_much_says_busy_and_others_do_not_notice() {
+fn overloaded_group_returns_busy_without_affecting_others() {
     let hall = Hall::<Counter>::open_set(Threads::Auto, Listeners::default(), |config| config.queue_entries_max = 10);
     hall.add_one(1..=3);
     // The leader's state machine is slow: what is proposed meanwhile waits.
@@ -125,7 +125,7 @@ fn a_group_that_is_asked_for_too_much_says_busy_and_others_do_not_notice() {
 }
 
 #[test]
-fn a_follower_that_is_asked_for_too_much_says_busy_and_nobody_else_notices() {
+fn overloaded_follower_returns_busy_without_affecting_others() {
     let cluster = Cluster::start_with(2, |config| NodeHostConfig { queue_entries_max: 10, ..config });
     cluster.put(0, 1, 1);
     let leader = cluster.leader(1);
@@ -139,7 +139,7 @@ fn a_follower_that_is_asked_for_too_much_says_busy_and_nobody_else_notices() {
 }
 
 #[test]
-fn a_host_whose_memory_is_full_of_log_says_busy_until_it_is_applied() {
+fn host_at_its_log_memory_limit_returns_busy_until_entries_are_applied() {
     let mut cluster = Cluster::start_with(1, |config| NodeHostConfig { log_memory_bytes_max: 1 << 20, ..config });
     cluster.put(0, 1, 1);
     let leader = cluster.leader(1);

@@ -5,7 +5,7 @@ use longboat::*;
 use std::time::Duration;
 
 #[test]
-fn what_is_proposed_at_any_replica_is_read_at_every_replica() {
+fn write_at_any_replica_is_read_at_every_replica() {
     let cluster = Cluster::start(4, 0);
     for group in 1..=4 {
         for (i, value) in (0..3).zip(10..) {
@@ -31,7 +31,7 @@ fn a_batch_keeps_its_order_and_completes_as_one() {
 }
 
 #[test]
-fn a_group_goes_on_without_one_host_and_the_host_catches_up() {
+fn group_continues_without_one_host_and_the_host_catches_up() {
     let mut cluster = Cluster::start(3, 0);
     (1..=3).for_each(|g| assert_eq!(cluster.put(0, g, 1), 1));
     let down = cluster.leader(2);
@@ -63,7 +63,7 @@ fn all_hosts_restarted_have_all_that_was_acknowledged() {
 }
 
 #[test]
-fn without_a_quorum_requests_time_out_and_say_where_they_died() {
+fn without_a_quorum_requests_time_out_and_report_their_stage() {
     let mut cluster = Cluster::start(1, 0);
     cluster.put(0, 1, 1);
     let alone = cluster.leader(1);
@@ -111,7 +111,7 @@ fn close_resolves_every_pending_request() {
 }
 
 #[test]
-fn a_replica_that_is_stopped_and_started_again_goes_on_where_it_was() {
+fn restarted_replica_resumes_its_state() {
     let cluster = Cluster::start(2, 20);
     let host = cluster.hosts[0].as_ref().unwrap();
     for round in 0..5u64 {

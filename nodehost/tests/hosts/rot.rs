@@ -20,7 +20,7 @@ impl SystemEventListener for Seen {
 }
 
 #[test]
-fn a_group_with_damage_in_the_journal_is_quarantined_and_replaced_and_the_others_go_on() {
+fn group_with_journal_corruption_is_quarantined_and_replaced_while_others_continue() {
     let mut cluster = Cluster::start(3, 0);
     for value in 0..20 {
         (1..=3).for_each(|group| assert!(cluster.put(0, group, value) > 0));

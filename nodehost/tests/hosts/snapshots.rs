@@ -100,7 +100,7 @@ fn snapshot_requests_that_make_no_sense_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_replica_whose_only_snapshot_is_damaged_asks_the_leader_for_one() {
+fn replica_whose_only_snapshot_is_corrupt_requests_one_from_the_leader() {
     let mut cluster = Cluster::start(1, 0);
     let batch = cluster.group(0, 1).propose_batch((0..100u64).collect::<Vec<_>>(), PATIENCE).unwrap();
     assert!(batch.wait().into_iter().all(|r| r.is_ok()));

@@ -84,7 +84,7 @@ fn a_fenced_member_cannot_be_promoted() {
 }
 
 #[test]
-fn a_wiped_host_elects_nobody_and_comes_back_under_new_replica_ids() {
+fn wiped_host_cannot_vote_and_returns_under_new_replica_ids() {
     let mut cluster = Cluster::start(1, 0);
     (0..20).for_each(|v| assert!(cluster.put(0, 1, v) > 0));
     // Host 3 misses what hosts 1 and 2 commit; then host 2 forgets it, while nobody leads.
@@ -119,7 +119,7 @@ fn a_wiped_host_elects_nobody_and_comes_back_under_new_replica_ids() {
 
 /// Nobody tells it that a store was replaced: it never saw the one that was lost.
 #[test]
-fn a_host_that_never_met_the_lost_store_can_be_asked_for_the_new_replica() {
+fn replacement_can_be_requested_at_a_host_that_never_met_the_lost_store() {
     let mut cluster = Cluster::start(1, 0);
     assert!(cluster.put(0, 1, 1) > 0);
     cluster.close(1);

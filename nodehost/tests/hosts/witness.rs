@@ -67,7 +67,7 @@ fn a_witness_never_leads_and_answers_nothing() {
 }
 
 #[test]
-fn a_witness_is_not_compared_and_is_asked_for_nothing() {
+fn witness_is_not_compared_and_refuses_requests() {
     let (cluster, witness) = with_witness(0);
     put(&cluster, 0, 1);
     assert!(matches!(witness.verify(PATIENCE), Err(RequestError::LookupFailed(_))));
@@ -80,7 +80,7 @@ fn a_witness_is_not_compared_and_is_asked_for_nothing() {
 }
 
 #[test]
-fn a_witness_keeps_no_commands_and_lets_its_log_go() {
+fn witness_stores_no_commands_and_compacts_its_log() {
     let (mut cluster, witness) = with_witness(20);
     (0..200).for_each(|v| assert!(put(&cluster, 0, v) > 0));
     until("a short log at the witness", || (witness.info().first_index.0 > 100).then_some(()));

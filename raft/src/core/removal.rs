@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_nobody_left_and_that_was_not_told_keeps_nothing_of_it() {
+    fn replica_without_removals_keeps_no_removal_state() {
         assert!(Removal::default().is_emptied());
         assert!(!Removal { notified: true, ..Removal::default() }.is_emptied());
         assert!(!Removal { leaving: vec![ReplicaId(1)], ..Removal::default() }.is_emptied());

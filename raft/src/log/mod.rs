@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn evicted_entries_need_a_fetch_and_compacted_ones_are_gone() {
+    fn evicted_entries_need_a_fetch_and_compacted_ones_are_unavailable() {
         let mut log = log(&[(1, 4), (1, 4), (2, 4)]);
         log.evict(Index(8), 0);
         assert_eq!(log.entries(Index(3), Index(12), usize::MAX), Slice::Cold { hi: Index(8) });
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_evicted_than_the_bound_asks_for() {
+    fn eviction_stops_at_the_bound() {
         let mut log = log(&[(1, 4), (1, 4), (2, 4)]);
         let one = run(1, 1, 4).encoded_len();
         log.evict(Index(12), 2 * one);

@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_moves_a_member_and_adds_nobody() {
+    fn update_moves_a_member_and_adds_none() {
         let update = |replica| Change {
             kind: ChangeKind::Update,
             replica: ReplicaId(replica),

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_of_a_learner_is_part_of_the_membership() {
+    fn pending_promotion_of_a_learner_is_part_of_the_membership() {
         let (old, new) = (ReplicaId(1), ReplicaId(4));
         let replace = ConfigChange::replace(old, new, member(40));
         let m = three().after(&replace, Index(5));

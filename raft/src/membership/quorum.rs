@@ -112,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_majority_index_is_what_counting_says(reached in prop::collection::vec(0u64..12, 0..9)) {
+        fn majority_index_matches_counting(reached in prop::collection::vec(0u64..12, 0..9)) {
             let got = majority_index(reached.iter().map(|r| Index(*r)));
             prop_assert_eq!(got, Index(naive_index(&reached)));
         }

@@ -37,7 +37,7 @@ fn two_leaders_of_one_term_are_a_violation() {
 }
 
 #[test]
-fn a_leader_that_rewrites_what_it_sent_is_a_violation() {
+fn leader_that_rewrites_sent_entries_is_a_violation() {
     let expected = Violation::LeaderRewroteLog { from: id(1), index: Index(3), term: Term(2) };
     assert_eq!(violation(append(1, 2, 2, pos(1, 2), 0, &[run(2, 3, &["x"])])), Some(expected));
 }
@@ -67,7 +67,7 @@ fn overwriting_a_committed_entry_is_refused() {
 }
 
 #[test]
-fn what_makes_no_sense_is_dropped_and_counted() {
+fn invalid_messages_are_dropped_and_counted() {
     let gap = [run(2, 4, &["x"]), run(2, 6, &["y"])];
     let falling = [run(2, 4, &["x"]), run(1, 5, &["y"])];
     let nonsense = [
@@ -150,7 +150,7 @@ fn requests_of_unknown_replicas_are_dropped() {
 }
 
 #[test]
-fn what_a_leader_of_a_lower_term_says_is_dropped() {
+fn messages_from_a_leader_of_a_lower_term_are_dropped() {
     let mut c = follower();
     let meta = SnapshotMeta { pos: pos(1, 9), membership: voters(&[1, 2, 3]) };
     let bodies = [
@@ -204,7 +204,7 @@ fn answers_about_entries_before_the_first_change_nothing() {
 }
 
 #[test]
-fn an_append_before_the_first_entry_is_answered_with_what_is_committed() {
+fn append_before_the_first_entry_is_answered_with_the_commit_index() {
     let mut c = follower();
     c.core(2).applied(Index(2));
     c.core(2).compact(Index(2));
@@ -271,7 +271,7 @@ fn a_witness_takes_no_payload() {
 }
 
 #[test]
-fn who_has_a_state_machine_takes_no_run_without_its_payloads() {
+fn full_replica_rejects_a_run_without_payloads() {
     let stripped = run(2, 4, &["payload"]).strip();
     are_dropped(&mut follower(), 2, vec![append(1, 2, 2, pos(1, 3), 3, &[stripped])]);
 }

@@ -70,7 +70,7 @@ fn a_change_that_a_snapshot_covers_is_not_in_effect_beside_it() {
 
 /// Known bug: election with a committed but unapplied config.
 #[test]
-fn nobody_campaigns_before_a_committed_change_is_in_effect() {
+fn no_campaign_before_a_committed_change_takes_effect() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.node(2).slow_disk = true;
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[change_run(1, 1, &add(4))]));
@@ -195,7 +195,7 @@ fn a_removed_replica_is_never_counted_again() {
 
 /// Known bug: removing the leader of two strands the other.
 #[test]
-fn the_other_of_two_is_not_stranded_when_its_leader_goes() {
+fn remaining_voter_of_two_is_not_stranded_when_its_leader_leaves() {
     let mut c = Cluster::with(&[1, 2], |config| config.step_down_on_removal = true);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
@@ -225,7 +225,7 @@ fn two_acknowledgements_of_five_commit_nothing() {
 
 /// Known bug: seeing a higher vote counted as granting it.
 #[test]
-fn a_vote_of_another_term_elects_nobody() {
+fn vote_of_another_term_is_not_counted() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
     let now = c.now;
     c.core(1).campaign(now);
@@ -273,7 +273,7 @@ fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
 
 /// Known bug: the leader's own unflushed entry counted.
 #[test]
-fn a_leader_counts_only_what_it_has_written() {
+fn leader_counts_only_its_durable_entries() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.node(1).slow_disk = true;
@@ -291,7 +291,7 @@ fn a_leader_counts_only_what_it_has_written() {
 
 /// Known bug: a read error at the leader yields an append without its predecessor.
 #[test]
-fn no_append_goes_without_its_predecessor() {
+fn no_append_is_sent_without_its_predecessor() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
     c.elect(1);
     c.isolate(3);
@@ -324,7 +324,7 @@ fn no_append_goes_without_its_predecessor() {
 
 /// Known bug: a higher-term non-voter unseats the leader.
 #[test]
-fn a_non_voter_of_a_later_term_unseats_nobody() {
+fn non_voter_of_a_later_term_does_not_depose_the_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.auto_snapshots = true;
     c.elect(1);
@@ -378,7 +378,7 @@ fn a_new_leader_serves_no_read_before_it_has_committed() {
 
 /// Known bug: a retried ReadIndex reuses its context.
 #[test]
-fn an_answer_to_a_read_given_up_answers_no_other() {
+fn response_to_an_abandoned_read_resolves_no_other() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -467,7 +467,7 @@ fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
 ///
 /// 1 has the newer log, 2 the later term. Nobody else is there: 2 can't win, and 1 only in a term that it has to learn.
 #[test]
-fn the_only_one_who_can_win_learns_the_term_to_win_in() {
+fn only_electable_replica_learns_the_current_term() {
     for check_quorum in [false, true] {
         let members = [1, 2, 3];
         let mut c = Cluster::new(&[]);
@@ -486,7 +486,7 @@ fn the_only_one_who_can_win_learns_the_term_to_win_in() {
 
 /// Seed 8076. 2 has no state, so that it does not campaign, and has heard of a candidate of term 5 that is no more.
 #[test]
-fn who_may_not_campaign_tells_its_leader_of_a_later_term() {
+fn replica_that_cannot_campaign_reports_a_later_term_to_its_leader() {
     let mut c = Cluster::with(&[1, 2, 3], |c| (c.pre_vote, c.check_quorum) = (false, false));
     c.elect(1);
     c.write(1, &["a"]);
@@ -502,7 +502,7 @@ fn who_may_not_campaign_tells_its_leader_of_a_later_term() {
 
 /// Known bug: a removed node returns with a higher term.
 #[test]
-fn a_removed_replica_that_returns_with_a_later_term_disturbs_nobody() {
+fn removed_replica_with_a_later_term_does_not_disrupt_the_group() {
     let mut c = Cluster::new(&[1, 2, 3, 4]);
     c.elect(1);
     c.isolate(4);
@@ -519,7 +519,7 @@ fn a_removed_replica_that_returns_with_a_later_term_disturbs_nobody() {
 
 /// Known bug: a laggard and an up-to-date witness elect somebody.
 #[test]
-fn a_laggard_and_an_up_to_date_witness_elect_nobody() {
+fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
     let mut c = Cluster::new(&[]);
     let membership = Membership { witnesses: [id(3)].into(), ..voters(&[1, 2, 3]) };
     for n in [1, 2, 3] {

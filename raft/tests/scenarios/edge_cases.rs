@@ -11,7 +11,7 @@ fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {
 }
 
 #[test]
-fn a_round_that_takes_a_whole_election_timeout_promotes_nobody() {
+fn catch_up_round_of_a_whole_election_timeout_does_not_promote() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.join(4, |_| {});
@@ -32,7 +32,7 @@ fn a_round_that_takes_a_whole_election_timeout_promotes_nobody() {
 }
 
 #[test]
-fn attempts_to_hand_over_are_forgotten_only_after_a_longer_wait_than_any_of_them_causes() {
+fn transfer_attempts_reset_only_after_the_longest_backoff() {
     for (late, timeouts) in [(0, 4), (1, 2)] {
         let mut c = Cluster::with(&[1, 2, 3], |config| config.preferred = Some(id(3)));
         c.lost = |m| m.body == Body::TimeoutNow;
@@ -58,7 +58,7 @@ fn attempts_to_hand_over_are_forgotten_only_after_a_longer_wait_than_any_of_them
 }
 
 #[test]
-fn whoever_is_to_lead_can_be_changed_while_the_group_runs() {
+fn preferred_leader_can_change_while_the_group_runs() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.pass(5 * ELECTION);
@@ -72,7 +72,7 @@ fn whoever_is_to_lead_can_be_changed_while_the_group_runs() {
 }
 
 #[test]
-fn a_follower_that_has_stopped_makes_nobody_doubt_the_leader() {
+fn stopped_follower_does_not_cause_an_election() {
     let mut c = silent_group(&[1, 2, 3]);
     let now = c.now;
     c.core(2).replica_gone(now, id(3));
@@ -81,7 +81,7 @@ fn a_follower_that_has_stopped_makes_nobody_doubt_the_leader() {
 }
 
 #[test]
-fn a_removed_learner_that_missed_its_farewell_asks_for_it() {
+fn removed_learner_that_missed_its_notice_requests_it() {
     let tune = |config: &mut CoreConfig| {
         (config.see_off_removed, config.step_down_on_removal) = (true, true);
         (config.pre_vote, config.check_quorum) = (true, true);
@@ -102,7 +102,7 @@ fn a_removed_learner_that_missed_its_farewell_asks_for_it() {
 }
 
 #[test]
-fn a_snapshot_that_is_wanted_is_asked_for_once_until_it_is_sent() {
+fn needed_snapshot_is_requested_once_until_it_is_sent() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(3);
@@ -121,7 +121,7 @@ fn a_change_that_is_refused_gives_nothing_back_to_propose_again() {
 }
 
 #[test]
-fn what_a_replica_is_and_whom_it_follows_is_told_when_it_changes() {
+fn role_and_leader_changes_are_reported() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let leads = Event::LeaderChanged { leader: Some(id(1)), term: Term(1) };

@@ -29,14 +29,14 @@ fn a_group_elects_a_leader_and_replicates() {
 }
 
 #[test]
-fn somebody_leads_soon_when_only_time_passes() {
+fn leader_is_elected_when_only_time_passes() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
     c.pass(20 * ELECTION);
     assert_eq!(c.leaders().len(), 1);
 }
 
 #[test]
-fn a_leader_that_is_heard_keeps_its_term() {
+fn reachable_leader_keeps_its_term() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.pass(50 * ELECTION);
@@ -54,7 +54,7 @@ fn a_replica_alone_elects_itself_once_its_vote_is_durable() {
 }
 
 #[test]
-fn one_vote_is_given_in_a_term_and_repeated_when_asked_again() {
+fn one_vote_is_granted_per_term_and_repeated_on_request() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(ask(1, 3, 5, LogPos::ZERO));
     assert_eq!(answer(&mut c), (5, YES));
@@ -75,7 +75,7 @@ fn a_vote_survives_a_restart() {
 }
 
 #[test]
-fn a_vote_goes_only_to_a_log_at_least_as_new() {
+fn vote_is_granted_only_to_a_log_at_least_as_new() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(1, &[1, 2, 3], 3, 0, &[run(2, 1, &["a"]), run(3, 2, &["b"])]);
     for (last, expected) in [(pos(3, 1), NO), (pos(2, 9), NO), (pos(3, 2), YES)] {
@@ -97,7 +97,7 @@ fn a_vote_in_an_earlier_term_is_not_answered() {
 }
 
 #[test]
-fn nobody_is_voted_for_in_a_term_that_has_a_leader() {
+fn no_vote_is_granted_in_a_term_that_has_a_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 3, 5, LogPos::ZERO, 0, &[]));
     c.net.clear();
@@ -106,7 +106,7 @@ fn nobody_is_voted_for_in_a_term_that_has_a_leader() {
 }
 
 #[test]
-fn a_split_vote_elects_nobody_and_time_decides() {
+fn split_vote_is_resolved_by_a_timeout() {
     let mut c = Cluster::new(&[1, 2]);
     let now = c.now;
     for n in [1, 2] {
@@ -143,7 +143,7 @@ fn a_candidate_that_a_majority_refuses_is_a_follower_again() {
 }
 
 #[test]
-fn an_answer_is_counted_once_whoever_repeats_it() {
+fn duplicate_vote_response_is_counted_once() {
     let mut c = Cluster::new(&[1, 2, 3, 4, 5]);
     let now = c.now;
     c.core(1).campaign(now);
@@ -169,7 +169,7 @@ fn a_vote_of_a_later_term_is_no_vote() {
 }
 
 #[test]
-fn a_leader_that_hears_of_a_later_term_steps_down() {
+fn leader_steps_down_on_a_later_term() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.give(message(2, 1, 9, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
@@ -177,7 +177,7 @@ fn a_leader_that_hears_of_a_later_term_steps_down() {
 }
 
 #[test]
-fn a_pre_candidate_that_is_behind_disturbs_nobody() {
+fn lagging_pre_candidate_does_not_disrupt_the_group() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.pre_vote = true);
     c.elect(1);
     c.isolate(3);
@@ -234,7 +234,7 @@ fn a_leader_that_half_of_the_group_answers_stays_with_check_quorum() {
 }
 
 #[test]
-fn who_hears_its_leader_helps_no_disruptor_with_check_quorum() {
+fn with_check_quorum_a_follower_with_a_leader_rejects_disruptors() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
     c.elect(1);
     c.give(ask(3, 2, 9, pos(8, 99)));
@@ -254,7 +254,7 @@ fn a_forgotten_leader_does_not_keep_a_vote_back() {
 }
 
 #[test]
-fn an_old_leader_learns_of_the_term_that_it_cannot_be_asked_about() {
+fn old_leader_learns_of_a_later_term() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.pre_vote = true);
     c.elect(1);
     c.isolate(1);
@@ -279,7 +279,7 @@ fn leadership_is_handed_over_at_once_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_transfer_that_is_not_answered_is_given_up() {
+fn unanswered_transfer_is_abandoned() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(3);
@@ -296,7 +296,7 @@ fn a_transfer_that_is_not_answered_is_given_up() {
 }
 
 #[test]
-fn a_transfer_is_given_up_for_another_when_its_owner_says_so() {
+fn new_transfer_supersedes_a_pending_one_on_request() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(3);
@@ -316,7 +316,7 @@ fn a_transfer_is_given_up_for_another_when_its_owner_says_so() {
 }
 
 #[test]
-fn leadership_is_not_handed_to_who_does_not_vote() {
+fn leadership_is_not_transferred_to_a_non_voter() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let now = c.now;
@@ -351,7 +351,7 @@ fn another_replica_may_be_preferred_from_now_on() {
 }
 
 #[test]
-fn roles_and_leaders_are_told_when_they_change_and_only_then() {
+fn roles_and_leaders_are_reported_only_on_change() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let term = Term(1);
@@ -386,7 +386,7 @@ fn equal_inputs_give_equal_replicas() {
 }
 
 #[test]
-fn followers_tell_a_deadline_and_it_moves_when_the_leader_is_heard() {
+fn follower_deadline_moves_with_each_message_from_the_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let before = c.core(2).deadline();
     assert!(before >= Time(ELECTION) && before < Time(2 * ELECTION + 2));

@@ -123,7 +123,7 @@ fn a_probe_is_not_repeated_for_an_answer_that_confirms_a_read() {
 }
 
 #[test]
-fn a_member_that_has_room_again_is_sent_to_as_soon_as_it_says_so() {
+fn replication_resumes_as_soon_as_a_member_reports_capacity() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.give(message(3, 1, 1, Body::AppendPaused { matched: Index(1) }));
@@ -151,7 +151,7 @@ fn a_full_window_whose_appends_were_all_lost_opens_again() {
 }
 
 #[test]
-fn a_lost_commit_index_is_told_by_the_next_heartbeat() {
+fn lost_commit_index_is_repeated_by_the_next_heartbeat() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.propose(1, &["a"]).unwrap();
@@ -212,7 +212,7 @@ fn evicted() -> Cluster {
 }
 
 #[test]
-fn what_left_memory_is_fetched_for_a_member_that_needs_it() {
+fn evicted_entries_are_fetched_for_a_member_that_needs_them() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
@@ -227,7 +227,7 @@ fn what_left_memory_is_fetched_for_a_member_that_needs_it() {
 }
 
 #[test]
-fn each_of_two_members_is_sent_what_was_fetched_for_it() {
+fn each_of_two_members_receives_its_own_fetched_entries() {
     let mut c = Cluster::with(&[1, 2, 3, 4, 5], |config| config.log_cache_bytes_max = 0);
     c.elect(1);
     for away in [4, 5] {
@@ -251,7 +251,7 @@ fn each_of_two_members_is_sent_what_was_fetched_for_it() {
 }
 
 #[test]
-fn a_member_is_sent_no_snapshot_that_ends_before_what_is_damaged() {
+fn no_snapshot_is_sent_that_ends_before_a_corrupt_entry() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
@@ -262,7 +262,7 @@ fn a_member_is_sent_no_snapshot_that_ends_before_what_is_damaged() {
 }
 
 #[test]
-fn what_was_compacted_while_it_was_fetched_needs_a_snapshot() {
+fn entries_compacted_during_a_fetch_need_a_snapshot() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
@@ -273,7 +273,7 @@ fn what_was_compacted_while_it_was_fetched_needs_a_snapshot() {
 }
 
 #[test]
-fn an_answer_to_a_read_that_nobody_waits_for_is_ignored() {
+fn response_to_an_unknown_read_is_ignored() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
     let fetch = c.node(1).fetches.pop().expect("a cold read");
@@ -295,7 +295,7 @@ fn fetched_entries_of_another_log_are_not_sent() {
 }
 
 #[test]
-fn only_what_is_durable_and_applied_leaves_memory() {
+fn only_durable_and_applied_entries_are_evicted() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
     c.elect(1);
     c.node(1).slow_disk = true;
@@ -306,7 +306,7 @@ fn only_what_is_durable_and_applied_leaves_memory() {
 }
 
 #[test]
-fn a_restart_without_entries_in_memory_reads_what_it_has_to_apply() {
+fn restart_without_cached_entries_fetches_those_to_apply() {
     let mut c = Cluster::new(&[]);
     let runs = [run(1, 1, &["a", "b"]), run(1, 3, &["c"])];
     let hard_state = HardState { term: Term(1), vote: ReplicaId::ZERO, commit: Index(3) };
@@ -355,7 +355,7 @@ fn a_member_to_which_entries_flow_needs_no_heartbeat_and_gets_one_when_they_stop
 }
 
 #[test]
-fn what_is_under_way_to_a_member_is_counted_until_it_answers() {
+fn entries_count_as_in_flight_until_the_member_responds() {
     let mut c = Cluster::with(&[1, 2, 3], |_| {});
     c.elect(1);
     c.isolate(2);
@@ -533,7 +533,7 @@ fn a_leader_on_a_full_host_takes_changes_and_no_proposals() {
 }
 
 #[test]
-fn one_round_sends_no_more_than_its_bounds_and_starves_nobody() {
+fn round_sends_within_its_bounds_and_starves_no_member() {
     let mut c = Cluster::with(&[1, 2, 3], |config| {
         config.append_bytes_max = 500;
         (config.peer_round_bytes_max, config.round_bytes_max) = (1000, 1500);
@@ -563,7 +563,7 @@ fn one_round_sends_no_more_than_its_bounds_and_starves_nobody() {
 }
 
 #[test]
-fn the_bound_of_what_is_not_applied_is_a_setting() {
+fn bound_on_unapplied_entries_is_configurable() {
     let mut c =
         Cluster::with(&[1, 2, 3], |config| (config.unapplied_bytes_max, config.log_cache_bytes_max) = (1000, 0));
     c.elect(1);

@@ -41,7 +41,7 @@ fn led() -> Cluster {
 }
 
 #[test]
-fn what_was_lost_is_said_to_be_closed_and_never_appended_later() {
+fn lost_forward_is_reported_closed_and_never_appended_later() {
     let mut c = led();
     c.propose(3, &["a", "b"]).unwrap();
     c.end_round(3);
@@ -63,7 +63,7 @@ fn what_was_lost_is_said_to_be_closed_and_never_appended_later() {
 }
 
 #[test]
-fn what_is_in_the_log_lies_before_the_end_that_is_named() {
+fn appended_forward_precedes_the_reported_end() {
     let mut c = led();
     // The leader's entries are not committed yet: its followers hear nothing.
     c.propose(3, &["a"]).unwrap();
@@ -162,7 +162,7 @@ fn a_leader_that_restarts_takes_nothing_of_its_term() {
 }
 
 #[test]
-fn who_leads_or_knows_no_leader_has_nobody_to_ask() {
+fn leader_or_leaderless_replica_sends_no_query() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let now = c.now;
     assert!(!c.core(3).close_forwards(now, forwards(1, 0)));

@@ -55,7 +55,7 @@ fn a_witness_does_not_help_out() {
 }
 
 #[test]
-fn so_many_removed_replicas_are_told_without_having_asked_and_no_more() {
+fn unsolicited_removal_notices_are_bounded() {
     const TOLD_MAX: u64 = 64;
     let mut c = Cluster::with(&[1], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.elect(1);
@@ -82,7 +82,7 @@ fn so_many_removed_replicas_are_told_without_having_asked_and_no_more() {
 
 /// After 0, 1, 2, 4 and so on up to 64 heartbeats, and a new term is no reason to begin again.
 #[test]
-fn a_removed_replica_that_does_not_answer_is_told_eight_times() {
+fn unresponsive_removed_replica_is_notified_eight_times() {
     let mut c = Cluster::with(&[1], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.elect(1);
     c.change_through(1, ConfigChange::add_learner(id(2), Member::default()));
@@ -109,7 +109,7 @@ fn a_removed_replica_that_does_not_answer_is_told_eight_times() {
 }
 
 #[test]
-fn only_another_member_can_be_gone() {
+fn only_another_member_can_be_marked_as_stopped() {
     let mut c = silent_group(&[1, 2, 3]);
     let now = c.now;
     for replica in [id(1), id(9)] {
@@ -121,7 +121,7 @@ fn only_another_member_can_be_gone() {
 }
 
 #[test]
-fn a_group_that_prefers_who_can_never_lead_falls_silent() {
+fn group_whose_preferred_leader_can_never_lead_quiesces() {
     // A witness is a voter all the same, and 9 is nobody.
     for preferred in [3, 9] {
         let mut c = crate::witnesses::with_witness(|config| {
@@ -153,7 +153,7 @@ fn a_group_whose_preferred_replica_is_still_to_lead_stays_awake() {
 }
 
 #[test]
-fn a_replica_that_was_silent_writes_nothing_to_be_so_again_after_a_restart() {
+fn quiesced_replica_quiesces_again_after_a_restart_without_a_write() {
     let mut c = silent_group(&[1, 2, 3]);
     c.restart(2);
     c.node(2).slow_disk = true;
@@ -164,7 +164,7 @@ fn a_replica_that_was_silent_writes_nothing_to_be_so_again_after_a_restart() {
 }
 
 #[test]
-fn an_answer_about_silence_that_nobody_asked_for_is_counted_and_dropped() {
+fn unsolicited_quiesce_response_is_counted_and_dropped() {
     let mut c = silent_group(&[1, 2, 3]);
     let term = c.core(2).term().0;
     for n in 1..=2 {
@@ -196,7 +196,7 @@ fn open_reads_are_counted_and_bounded() {
 }
 
 #[test]
-fn a_core_that_has_nothing_to_say_says_so() {
+fn idle_core_reports_no_output() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -209,7 +209,7 @@ fn a_core_that_has_nothing_to_say_says_so() {
 
 /// The slower of two followers answers when the faster one's answer has committed, and told, all that there is.
 #[test]
-fn an_acknowledgement_after_which_nothing_is_due_asks_for_no_visit() {
+fn acknowledgement_without_effect_needs_no_visit() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.propose(1, &["a"]).unwrap();
@@ -224,7 +224,7 @@ fn an_acknowledgement_after_which_nothing_is_due_asks_for_no_visit() {
 
 /// It could do nothing with it: it takes no more of the index than what it has of the leader's log.
 #[test]
-fn a_commit_index_is_told_to_nobody_who_was_not_sent_more() {
+fn commit_index_is_not_sent_past_a_members_entries() {
     let mut c = Cluster::with(&[1, 2, 3, 4, 5], |config| config.round_bytes_max = 1);
     c.elect(1);
     c.propose(1, &["a"]).unwrap();
@@ -248,7 +248,7 @@ fn a_commit_index_is_told_to_nobody_who_was_not_sent_more() {
 
 /// Groups of one host with equal settings have them in memory once.
 #[test]
-fn what_is_equal_is_shared_and_nothing_else() {
+fn only_equal_values_are_shared() {
     let mut c = Cluster::with(&[1, 2, 3], |_| {});
     let other =
         Cluster::with(&[1, 2, 3, 4], |config| config.heartbeat_interval_nanos += 1).nodes.remove(&1).unwrap().core;
@@ -278,7 +278,7 @@ fn a_full_window_stays_full_while_only_heartbeats_are_answered() {
 }
 
 #[test]
-fn leadership_is_left_to_a_voter_and_to_nobody_else() {
+fn leadership_is_left_only_to_a_voter() {
     let mut c =
         Cluster::with(&[1, 2, 3], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.elect(1);
@@ -318,7 +318,7 @@ fn a_leader_whose_disk_hangs_stays_with_witnesses_that_are_a_majority() {
 }
 
 #[test]
-fn whatever_number_a_group_is_spread_by_its_voters_take_turns() {
+fn voters_take_turns_for_any_spread_value() {
     for spread in [0, 1, 2, u64::MAX - 1, u64::MAX] {
         let mut c = Cluster::with(&[1, 2, 3], |config| (config.pre_vote, config.check_quorum) = (true, true));
         let mut deadlines = Vec::new();
@@ -353,7 +353,7 @@ fn turns_to_start_early_are_apart_and_their_beginnings_spread() {
 }
 
 #[test]
-fn nobody_starts_early_who_could_disturb_a_leader() {
+fn no_early_campaign_can_disrupt_a_leader() {
     for (pre_vote, check_quorum) in [(true, false), (false, true), (false, false)] {
         let mut c = Cluster::with(&[1, 2, 3], |c| (c.pre_vote, c.check_quorum) = (pre_vote, check_quorum));
         let before = c.core(1).deadline();

@@ -120,7 +120,7 @@ fn an_append_with_a_change_carries_the_commit_of_the_one_before() {
 }
 
 #[test]
-fn nobody_campaigns_with_a_committed_change_not_in_effect() {
+fn no_campaign_with_an_unapplied_committed_change() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let mut chunk = RunBuilder::new();
     chunk.push(EntryKind::Config, 0, &add(4).encode());
@@ -159,7 +159,7 @@ fn the_commit_index_that_survives_power_loss_keeps_an_old_majority_from_electing
 }
 
 #[test]
-fn a_removed_leader_leads_until_its_followers_know_and_steps_down_if_asked_to() {
+fn removed_leader_leads_until_its_followers_know_and_steps_down_if_configured() {
     for step_down in [false, true] {
         let mut c = Cluster::with(&[1, 2, 3], |config| config.step_down_on_removal = step_down);
         c.elect(1);
@@ -401,7 +401,7 @@ fn changes_that_cannot_be_made_are_refused_with_their_reason() {
 }
 
 #[test]
-fn a_change_at_a_follower_goes_to_the_leader() {
+fn change_at_a_follower_is_forwarded_to_the_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     assert_eq!(c.change(2, ConfigChange::remove(id(3))).unwrap(), Proposed::Forwarded { to: id(1) });

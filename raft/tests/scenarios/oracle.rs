@@ -50,7 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_vote_is_won_and_lost_when_counting_says_so(
+    fn vote_outcome_matches_counting(
         membership in any_voters(),
         answers in prop::collection::vec((2u64..9, any::<bool>()), 0..14),
     ) {
@@ -74,7 +74,7 @@ proptest! {
     }
 
     #[test]
-    fn what_majorities_have_is_committed_and_nothing_else(
+    fn only_entries_on_a_majority_are_committed(
         membership in any_voters(),
         steps in prop::collection::vec((2u64..9, 0u64..12, any::<bool>()), 1..30),
     ) {

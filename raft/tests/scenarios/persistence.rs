@@ -29,7 +29,7 @@ fn followers_may_commit_before_the_leader_has_written() {
 }
 
 #[test]
-fn stepping_goes_on_while_a_write_is_under_way() {
+fn stepping_continues_during_a_write() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.node(2).slow_disk = true;
@@ -84,7 +84,7 @@ fn after_a_restart_entries_through_the_saved_commit_are_applied_again() {
 }
 
 #[test]
-fn what_was_not_durable_is_forgotten_and_sent_again() {
+fn entries_that_were_not_durable_are_lost_and_resent() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.node(2).slow_disk = true;
@@ -97,7 +97,7 @@ fn what_was_not_durable_is_forgotten_and_sent_again() {
 }
 
 #[test]
-fn a_cut_tail_reaches_the_disk_with_what_replaces_it() {
+fn truncation_is_persisted_with_the_replacing_entries() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(2, &[1, 2, 3], 1, 0, &[run(1, 1, &["a", "b", "c"])]);
     c.give(append(3, 2, 2, pos(1, 1), 0, &[run(2, 2, &["x"])]));
@@ -159,7 +159,7 @@ fn leaders_messages_and_heartbeat_answers_do_not_wait() {
 }
 
 #[test]
-fn a_group_with_nothing_to_say_puts_nothing_out() {
+fn idle_group_produces_no_output() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -206,7 +206,7 @@ fn an_append_is_acknowledged_when_it_is_durable() {
 }
 
 #[test]
-fn a_vote_is_given_when_it_is_durable() {
+fn vote_is_sent_once_it_is_durable() {
     let mut c = follower();
     let ask = Body::RequestVote { pre: false, transfer: false, last: pos(1, 9) };
     c.give(message(3, 2, 2, ask));
@@ -230,7 +230,7 @@ fn a_repeated_append_waits_for_the_first() {
 }
 
 #[test]
-fn a_vote_is_asked_for_when_the_own_one_is_durable() {
+fn votes_are_requested_once_the_own_vote_is_durable() {
     let mut c = follower();
     c.campaign(2);
     assert!(c.net.is_empty(), "asked before the candidate's term is on the disk");

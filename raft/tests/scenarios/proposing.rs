@@ -4,7 +4,7 @@ use crate::cluster::*;
 use longboat_raft::*;
 
 #[test]
-fn a_leader_says_where_a_proposal_went() {
+fn leader_reports_the_index_of_a_proposal() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let got = c.propose(1, &["a", "b"]).unwrap();
@@ -41,7 +41,7 @@ fn a_proposal_at_a_follower_is_appended_by_the_leader_with_its_origin() {
 }
 
 #[test]
-fn who_does_not_lead_refuses_what_is_forwarded_to_it() {
+fn non_leader_refuses_forwarded_proposals() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.propose(3, &["a", "b"]).unwrap();
@@ -67,7 +67,7 @@ fn a_stranger_forwards_nothing() {
 }
 
 #[test]
-fn what_was_forwarded_in_an_earlier_term_is_refused() {
+fn forward_from_an_earlier_term_is_refused() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let run = commands(&["late"]).seal(c.core(1).term(), Index(0), Origin::default());

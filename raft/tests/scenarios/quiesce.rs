@@ -51,7 +51,7 @@ pub fn until_asked(c: &mut Cluster) {
 }
 
 #[test]
-fn an_idle_group_falls_silent_and_wants_nothing_any_more() {
+fn idle_group_quiesces_and_sets_no_deadline() {
     let mut c = silent_group(&[1, 2, 3]);
     for n in 1..=3 {
         assert_eq!(c.core(n).deadline(), NEVER);
@@ -67,7 +67,7 @@ fn an_idle_group_falls_silent_and_wants_nothing_any_more() {
 }
 
 #[test]
-fn a_group_that_is_told_never_to_stays_awake() {
+fn group_with_quiescence_disabled_stays_awake() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.pass(100 * ELECTION);
@@ -75,7 +75,7 @@ fn a_group_that_is_told_never_to_stays_awake() {
 }
 
 #[test]
-fn a_follower_that_is_told_never_to_keeps_its_group_awake() {
+fn follower_with_quiescence_disabled_keeps_its_group_awake() {
     let mut c =
         Cluster::with(&[1, 2, 3], |config| config.quiesce_after_nanos = if config.replica.0 < 3 { IDLE } else { 0 });
     c.elect(1);
@@ -102,7 +102,7 @@ fn a_group_that_is_used_is_not_idle() {
 }
 
 #[test]
-fn a_replica_alone_falls_silent_too() {
+fn single_replica_quiesces() {
     let mut c = silent_group(&[1]);
     c.write(1, &["b"]);
     assert_eq!(c.node(1).payloads(), ["a", "b"]);
@@ -174,7 +174,7 @@ fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
 }
 
 #[test]
-fn a_lost_question_is_asked_again() {
+fn lost_quiesce_request_is_retried() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     c.net.retain(|m| m.to != id(3));
@@ -187,7 +187,7 @@ fn a_lost_question_is_asked_again() {
 }
 
 #[test]
-fn a_lost_answer_leaves_nobody_behind() {
+fn lost_quiesce_response_strands_no_replica() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     let questions: Vec<Message> = c.net.drain(..).collect();
@@ -205,7 +205,7 @@ fn a_lost_answer_leaves_nobody_behind() {
 }
 
 #[test]
-fn a_late_question_silences_nobody_for_long() {
+fn late_quiesce_request_has_no_lasting_effect() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     let late = question(&c, 3);
@@ -250,7 +250,7 @@ fn an_answer_to_an_earlier_round_does_not_count() {
 }
 
 #[test]
-fn a_repeated_question_and_a_repeated_answer_wake_nobody() {
+fn duplicate_quiesce_messages_wake_no_replica() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     let asked = question(&c, 3);
@@ -262,7 +262,7 @@ fn a_repeated_question_and_a_repeated_answer_wake_nobody() {
 }
 
 #[test]
-fn a_follower_that_campaigns_without_asking_does_not_fall_silent_either() {
+fn follower_that_campaigns_without_pre_vote_does_not_quiesce() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.quiesce_after_nanos = IDLE);
     c.elect(1);
     until_asked(&mut c);
@@ -275,7 +275,7 @@ fn a_follower_that_campaigns_without_asking_does_not_fall_silent_either() {
 }
 
 #[test]
-fn a_leader_that_is_deposed_while_it_asks_waits_for_its_successor() {
+fn leader_deposed_during_a_quiesce_round_waits_for_its_successor() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     c.net.clear();
@@ -320,7 +320,7 @@ fn a_refusal_ends_the_round() {
 }
 
 #[test]
-fn whatever_happens_while_it_asks_ends_the_round() {
+fn any_activity_aborts_a_quiesce_round() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     let to_two = question(&c, 2);
@@ -332,7 +332,7 @@ fn whatever_happens_while_it_asks_ends_the_round() {
 }
 
 #[test]
-fn a_leader_with_a_follower_behind_does_not_ask() {
+fn leader_with_a_lagging_follower_starts_no_quiesce_round() {
     let mut c = idle_group(&[1, 2, 3]);
     c.isolate(3);
     c.write(1, &["b"]);
@@ -368,7 +368,7 @@ fn members_on_suspected_hosts_are_left_out_and_listed() {
 }
 
 #[test]
-fn without_a_majority_nobody_falls_silent() {
+fn group_without_a_majority_does_not_quiesce() {
     let mut c = idle_group(&[1, 2, 3]);
     let now = c.now;
     c.core(1).set_suspected(now, id(2), true);
@@ -378,7 +378,7 @@ fn without_a_majority_nobody_falls_silent() {
 }
 
 #[test]
-fn a_group_does_without_a_replica_that_has_stopped_until_it_is_heard_of() {
+fn group_skips_a_stopped_replica_until_it_returns() {
     let mut c = silent_group(&[1, 2, 3]);
     c.isolate(3);
     let now = c.now;
@@ -424,7 +424,7 @@ fn a_restarted_replica_is_awake_and_wakes_the_others() {
 }
 
 #[test]
-fn a_silent_group_that_loses_power_knows_what_is_committed() {
+fn quiesced_group_keeps_its_commit_index_after_a_power_loss() {
     let mut c = silent_group(&[1, 2, 3]);
     (1..=3).for_each(|n| c.restart(n));
     for n in 1..=3 {
@@ -433,7 +433,7 @@ fn a_silent_group_that_loses_power_knows_what_is_committed() {
 }
 
 #[test]
-fn learners_fall_silent_with_their_group() {
+fn learners_quiesce_with_their_group() {
     let mut c = idle_group(&[1, 2, 3]);
     let tuned = CoreConfig { replica: id(4), seed: 4, ..c.configs[&1].clone() };
     c.add(tuned, Disk::default());
@@ -462,7 +462,7 @@ fn a_question_of_an_earlier_term_is_answered_with_the_term() {
 }
 
 #[test]
-fn a_leader_of_a_joint_configuration_does_not_ask() {
+fn leader_of_a_joint_configuration_starts_no_quiesce_round() {
     let mut c = idle_group(&[1, 2, 3]);
     let mut change = ConfigChange::remove(id(3));
     change.transition = Transition::JointExplicit;
@@ -477,13 +477,13 @@ fn a_leader_of_a_joint_configuration_does_not_ask() {
 }
 
 #[test]
-fn what_a_silent_replica_does_not_need_leaves_memory() {
+fn quiesced_replica_frees_its_buffers() {
     let mut c = silent_group(&[1, 2, 3]);
     assert!((1..=3).all(|n| c.core(n).cached_bytes() == 0));
 }
 
 #[test]
-fn leadership_goes_to_the_preferred_replica_before_the_group_falls_silent() {
+fn leadership_moves_to_the_preferred_replica_before_quiescing() {
     let mut c = Cluster::with(&[1, 2, 3], |config| {
         config.quiesce_after_nanos = IDLE;
         config.preferred = Some(id(2));
@@ -495,7 +495,7 @@ fn leadership_goes_to_the_preferred_replica_before_the_group_falls_silent() {
 }
 
 #[test]
-fn a_learner_is_promoted_before_the_group_falls_silent() {
+fn learner_is_promoted_before_quiescing() {
     let mut c = idle_group(&[1, 2, 3]);
     let tuned = CoreConfig { replica: id(4), seed: 4, ..c.configs[&1].clone() };
     c.add(tuned, Disk::default());
@@ -528,7 +528,7 @@ fn followers_of_a_suspected_leader_elect_another_at_once() {
 }
 
 #[test]
-fn nobody_is_silent_before_its_commit_index_is_durable() {
+fn no_replica_quiesces_before_its_commit_index_is_durable() {
     let mut c = idle_group(&[1, 2, 3]);
     (1..=3).for_each(|n| c.node(n).slow_disk = true);
     for _ in 0..20 {
@@ -568,7 +568,7 @@ fn a_follower_that_campaigns_takes_its_agreement_back() {
 }
 
 #[test]
-fn nobody_is_silent_with_another_log_than_the_leaders() {
+fn no_replica_quiesces_with_a_log_that_differs_from_the_leaders() {
     let mut c = idle_group(&[1, 2, 3]);
     c.isolate(3);
     c.write(1, &["b"]);
@@ -588,7 +588,7 @@ fn nobody_is_silent_with_another_log_than_the_leaders() {
 
 /// Its leader may not know that it lacks anything, and a silent one would tell nobody.
 #[test]
-fn who_waits_for_its_state_does_not_fall_silent() {
+fn replica_waiting_for_its_state_does_not_quiesce() {
     let mut c = idle_group(&[1, 2, 3]);
     until_asked(&mut c);
     let question = question(&c, 2);

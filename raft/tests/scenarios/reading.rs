@@ -76,7 +76,7 @@ fn all_reads_of_a_round_share_one_round_of_heartbeats() {
 
 /// Seed 5448 of the simulator: the read waited for ever, and the group never fell silent.
 #[test]
-fn a_read_does_not_wait_for_a_member_that_is_gone() {
+fn read_does_not_wait_for_a_stopped_member() {
     let mut c = Cluster::new(&[1, 2]);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(2))).unwrap();
@@ -155,7 +155,7 @@ fn a_non_voting_member_reads_too() {
 }
 
 #[test]
-fn without_a_leader_a_read_is_to_be_asked_again() {
+fn read_without_a_leader_must_be_retried() {
     let mut c = Cluster::new(&[1, 2, 3]);
     read(&mut c, 2, 1);
     c.end_round(2);

@@ -33,7 +33,7 @@ fn a_replica_without_a_snapshot_does_not_campaign() {
 
 /// A leader whose entries flow to a member sends it no heartbeats.
 #[test]
-fn who_lost_its_state_asks_for_it_though_only_entries_come() {
+fn replica_with_lost_state_requests_a_snapshot_despite_appends() {
     let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
     for (index, text) in [(4, "c"), (5, "d")] {
         c.give(append(1, 2, 1, pos(1, index - 1), 3, &[run(1, index, &[text])]));
@@ -100,7 +100,7 @@ fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
 
 /// The disk of node 2, which begins anew with nothing in memory, has the first entry and then one that is damaged.
 #[test]
-fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
+fn entries_after_a_corrupt_one_wait_for_a_snapshot_that_covers_it() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -133,7 +133,7 @@ fn what_comes_after_a_damaged_entry_waits_for_a_snapshot_that_has_it() {
 }
 
 #[test]
-fn a_replica_without_a_snapshot_asks_and_goes_on_from_the_leaders() {
+fn replica_without_a_snapshot_recovers_from_the_leaders() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.auto_snapshots = true;
     c.elect(1);

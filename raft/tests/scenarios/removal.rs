@@ -64,7 +64,7 @@ fn a_removed_replica_may_go_when_a_majority_knows() {
 }
 
 #[test]
-fn a_replica_is_replaced_in_one_change_by_whoever_leads() {
+fn replica_is_replaced_in_one_change_under_any_leader() {
     let mut c = Cluster::with(&[1, 2, 3], sees_off);
     c.elect(1);
     c.join(4, sees_off);
@@ -116,7 +116,7 @@ fn a_removed_learner_ends_its_promotion() {
 }
 
 #[test]
-fn a_lost_farewell_is_asked_for() {
+fn lost_removal_notice_is_requested() {
     let mut c = Cluster::with(&[1, 2, 3], sees_off);
     c.elect(1);
     c.lost = |m| matches!(m.body, Body::Removed { .. });
@@ -131,7 +131,7 @@ fn a_lost_farewell_is_asked_for() {
 }
 
 #[test]
-fn a_member_is_not_told_to_go_by_somebody_who_knows_less() {
+fn member_ignores_a_removal_notice_from_a_stale_sender() {
     let mut c = Cluster::with(&[1, 2, 3], sees_off);
     c.elect(1);
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
@@ -141,7 +141,7 @@ fn a_member_is_not_told_to_go_by_somebody_who_knows_less() {
 }
 
 #[test]
-fn a_candidate_that_is_told_to_go_stops_campaigning() {
+fn removed_candidate_stops_campaigning() {
     let mut c = Cluster::with(&[1, 2, 3], |config| {
         sees_off(config);
         config.pre_vote = false;

@@ -79,7 +79,7 @@ fn a_conflicting_tail_is_cut_and_replaced() {
 }
 
 #[test]
-fn an_old_append_does_not_cut_what_came_after_it() {
+fn stale_append_does_not_truncate_later_entries() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let old = append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a"])]);
     c.give(old.clone());
@@ -89,7 +89,7 @@ fn an_old_append_does_not_cut_what_came_after_it() {
 }
 
 #[test]
-fn an_append_that_overlaps_adds_only_what_is_new() {
+fn overlapping_append_adds_only_new_entries() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(2, &[1, 2, 3], 1, 0, &log(&[(1, 3)]));
     c.give(append(1, 2, 2, pos(1, 1), 0, &[run(1, 2, &["1.2", "1.3", "1.4"]), run(2, 5, &["x"])]));
@@ -138,7 +138,7 @@ fn a_commit_index_that_overtakes_its_append_is_remembered() {
 }
 
 #[test]
-fn what_one_leader_said_of_its_commit_is_not_believed_of_another() {
+fn commit_index_of_one_leader_is_not_applied_to_anothers_log() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(message(1, 2, 1, Body::Commit { commit: Index(2) }));
     c.give(append(3, 2, 2, LogPos::ZERO, 0, &[run(2, 1, &["x", "y"])]));

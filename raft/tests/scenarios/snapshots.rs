@@ -70,7 +70,7 @@ fn a_member_that_does_not_answer_gets_no_snapshot() {
 }
 
 #[test]
-fn after_a_failed_snapshot_the_member_is_probed_and_asked_for_again() {
+fn failed_snapshot_is_followed_by_a_probe_and_a_new_request() {
     let mut c = behind();
     c.pass(HEARTBEAT);
     c.core(1).snapshot_sending(id(3), pos(1, 12));
@@ -233,7 +233,7 @@ fn a_snapshot_brings_the_joint_part_and_a_leader_leaves_it() {
 }
 
 #[test]
-fn compaction_keeps_the_place_of_the_last_entry_gone() {
+fn compaction_keeps_the_term_and_index_of_the_last_removed_entry() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a", "b"]);

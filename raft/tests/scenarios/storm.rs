@@ -263,6 +263,6 @@ fn promises_hold_while_members_of_all_kinds_come_and_go() {
 }
 
 #[test]
-fn promises_hold_while_replicas_lose_parts_of_what_they_had() {
+fn invariants_hold_while_replicas_lose_part_of_their_data() {
     seeds(150, Weather::Losses);
 }

@@ -24,7 +24,7 @@ fn with_a_witness() -> Cluster {
 /// The leader was cut off long enough to step down. The witness, which can't campaign, has asked meanwhile whether it may
 /// go, and each time its election timeout began anew.
 #[test]
-fn a_leader_that_is_not_heard_is_not_waited_for_by_one_that_cannot_campaign() {
+fn replica_that_cannot_campaign_does_not_wait_for_an_unreachable_leader() {
     let mut c = with_a_witness();
     c.elect(1);
     c.write(1, &["a"]);
@@ -88,7 +88,7 @@ fn a_leader_whose_state_machine_hangs_hands_over() {
 }
 
 #[test]
-fn leadership_goes_past_those_whose_state_machines_hang_as_well() {
+fn leadership_skips_replicas_with_stalled_state_machines() {
     let mut c = Cluster::with(&[1, 2, 3, 4, 5], careful);
     c.elect(1);
     c.write(1, &["a"]);
@@ -103,7 +103,7 @@ fn leadership_goes_past_those_whose_state_machines_hang_as_well() {
 }
 
 #[test]
-fn a_leader_whose_disk_is_slow_and_not_hung_goes_on_leading() {
+fn leader_with_a_slow_disk_keeps_leading() {
     let mut c = three();
     c.node(1).slow_disk = true;
     for text in ["b", "c", "d", "e"] {
@@ -116,7 +116,7 @@ fn a_leader_whose_disk_is_slow_and_not_hung_goes_on_leading() {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_stays_where_nobody_could_be_elected_without_it() {
+fn leader_with_a_stalled_disk_stays_if_no_other_could_be_elected() {
     for others in [&[][..], &[2], &[2, 3]] {
         let members: Vec<u64> = [&[1], others].concat();
         let mut c = Cluster::with(&members, careful);
@@ -170,7 +170,7 @@ fn a_replica_whose_disk_hangs_does_not_campaign() {
 }
 
 #[test]
-fn a_question_for_an_index_that_was_given_up_takes_no_room() {
+fn abandoned_read_index_request_frees_its_slot() {
     let mut c = three();
     let (now, asked) = (c.now, 1..=1000);
     for n in [1, 2] {
@@ -190,7 +190,7 @@ fn a_question_for_an_index_that_was_given_up_takes_no_room() {
 }
 
 #[test]
-fn rounds_of_reads_that_nobody_confirms_are_bounded_and_lose_nothing() {
+fn unconfirmed_read_rounds_are_bounded_and_lose_no_read() {
     let mut c = Cluster::with(&[1, 2, 3], |_| {});
     c.elect(1);
     let now = c.now;
@@ -212,7 +212,7 @@ fn at(host: u64, store: u128) -> Member {
 }
 
 #[test]
-fn a_promotion_leaves_what_is_recorded_of_the_member() {
+fn promotion_keeps_the_members_record() {
     let learner = id(4);
     let with = voters(&[1, 2, 3]).after(&ConfigChange::add_learner(learner, at(4, 44)), Index(1));
     // Who asks may know the host and not the store, or nothing at all, as the leader that promotes by itself.
@@ -229,7 +229,7 @@ fn a_promotion_leaves_what_is_recorded_of_the_member() {
 
 /// Of a disk that is done with a write only those are told who do something then.
 #[test]
-fn only_who_does_something_with_it_awaits_its_disk() {
+fn replica_waits_for_its_disk_only_when_it_needs_to() {
     let mut c = three();
     c.pass(ELECTION / 2);
     for n in [1, 2, 3] {
@@ -251,7 +251,7 @@ fn only_who_does_something_with_it_awaits_its_disk() {
 
 /// One that has just started asks early, since others may start as well.
 #[test]
-fn who_asks_early_asks_less_and_less_often() {
+fn early_campaigns_back_off() {
     let mut c = Cluster::with(&[1, 2, 3], careful);
     c.core(1).set_election_timeout(MS);
     c.lost = |_| true;
@@ -269,7 +269,7 @@ fn who_asks_early_asks_less_and_less_often() {
 
 /// A host steps all that came at once before it looks at what came of it.
 #[test]
-fn who_is_left_alone_by_its_leader_leads_without_it() {
+fn last_remaining_voter_leads_after_its_leader_leaves() {
     let mut c = Cluster::with(&[1, 2], |config| {
         careful(config);
         config.step_down_on_removal = true;

@@ -58,7 +58,7 @@ fn handing_over_to_the_preferred_backs_off() {
 }
 
 #[test]
-fn a_transfer_to_a_replica_too_far_behind_says_so() {
+fn transfer_to_a_lagging_replica_reports_the_cause() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(3);
@@ -85,7 +85,7 @@ fn a_transfer_whose_target_is_removed_ends() {
 }
 
 #[test]
-fn a_transfer_that_somebody_else_wins_is_not_done() {
+fn transfer_won_by_another_replica_fails() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.lost = |m| m.body == Body::TimeoutNow;

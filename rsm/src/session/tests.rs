@@ -118,7 +118,7 @@ fn a_retry_is_answered_with_the_first_result_and_not_applied() {
 }
 
 #[test]
-fn what_a_client_acknowledged_is_refused_and_not_kept() {
+fn acknowledged_series_is_refused_and_its_result_dropped() {
     let mut machine = Typed::new(List::default());
     apply(&mut machine, 1, &[Entry::Register(4), command(1, 1, 50), command(1, 2, 51)]);
     let acknowledges = Entry::Command { session: 1, series: 3, responded_to: 2, command: 52 };
@@ -194,7 +194,7 @@ fn results_that_take_too_much_memory_evict_the_oldest_sessions() {
 }
 
 #[test]
-fn a_machine_that_does_not_say_how_results_are_kept_has_no_sessions() {
+fn machine_without_an_output_codec_has_no_sessions() {
     struct Plain(Typed<Without>);
     #[derive(Debug, Default)]
     struct Without(Vec<u64>);
@@ -227,7 +227,7 @@ fn a_machine_that_does_not_say_how_results_are_kept_has_no_sessions() {
 }
 
 #[test]
-fn damaged_tables_are_refused() {
+fn corrupt_tables_are_refused() {
     let mut machine = Typed::new(List::default());
     apply(&mut machine, 1, &[Entry::Register(3), Entry::Register(3), command(1, 1, 5), command(2, 4, 6)]);
     let good = machine.sessions();

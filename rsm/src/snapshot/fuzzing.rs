@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_all_its_sums_made_right_is_read_to_its_end() {
+    fn input_with_repaired_checksums_is_read_to_its_end() {
         for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
             let bytes = without_sums(compression);
             let whole = with_sums(bytes.clone());

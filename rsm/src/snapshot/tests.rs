@@ -486,7 +486,7 @@ fn chunks_that_are_repeated_overlap_or_leave_a_gap() {
 }
 
 #[test]
-fn a_receiver_refuses_what_was_not_announced_and_leaves_nothing() {
+fn receiver_refuses_unannounced_data_and_leaves_no_files() {
     let dir = TempDir::new().unwrap();
     let store = real_store(&dir);
     save(&store, 5, state(1000));
@@ -510,7 +510,7 @@ fn a_receiver_refuses_what_was_not_announced_and_leaves_nothing() {
 }
 
 #[test]
-fn publishing_over_a_whole_snapshot_keeps_it_and_over_a_damaged_one_replaces_it() {
+fn publishing_keeps_an_intact_snapshot_and_replaces_a_corrupt_one() {
     let dir = TempDir::new().unwrap();
     let store = real_store(&dir);
     save(&store, 5, state(1000));

@@ -100,7 +100,7 @@ fn a_retry_in_an_evicted_session_is_refused() {
 }
 
 #[test]
-fn a_group_keeps_no_more_sessions_than_it_was_told() {
+fn group_keeps_at_most_its_session_limit() {
     let machine = shared(List::default());
     let mut machine = machine.lock();
     apply(&mut **machine, 1, &[Entry::Register(5); 5]);
@@ -198,7 +198,7 @@ impl Wake for LooksAtOnce {
 }
 
 #[test]
-fn who_was_told_of_a_result_finds_its_effect() {
+fn effect_is_visible_once_its_result_is_delivered() {
     let machine = shared(Concurrent(Versions::default()));
     let mut machine = machine.lock();
     let client = Arc::new(LooksAtOnce { lookups: machine.lookups().unwrap(), seen: Mutex::default() });
@@ -295,7 +295,7 @@ fn a_stop_ends_a_save_at_the_next_block() {
 
 /// It may open the storage again that the view has open.
 #[test]
-fn who_hears_that_a_state_is_saved_finds_no_view_of_it() {
+fn view_is_dropped_before_the_save_is_reported() {
     let dir = TempDir::new().unwrap();
     let disk = Arc::<Mutex<Stored>>::default();
     let machine = opened(&disk, false);
@@ -341,7 +341,7 @@ fn damaged(dir: &TempDir) {
 }
 
 #[test]
-fn a_damaged_block_is_not_recovered() {
+fn a_corrupt_block_is_not_recovered() {
     let dir = TempDir::new().unwrap();
     damaged(&dir);
     let refused = recover(&store(&dir), &shared(List::default()), 3);
@@ -351,7 +351,7 @@ fn a_damaged_block_is_not_recovered() {
 /// Seed 2746 of the simulator: a flipped bit in the version of a snapshot stopped its replica, where any other would have made it ask
 /// its leader.
 #[test]
-fn a_damaged_header_is_damage_and_a_later_version_is_none() {
+fn corrupt_header_is_distinguished_from_a_later_version() {
     let dir = TempDir::new().unwrap();
     save(&store(&dir), &shared(List(vec![9])), 3, Content::Full);
     let good = std::fs::read(snapshot_file(&dir, 3)).unwrap();
@@ -380,7 +380,7 @@ fn a_damaged_header_is_damage_and_a_later_version_is_none() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_set_aside() {
+fn a_corrupt_snapshot_is_set_aside() {
     let dir = TempDir::new().unwrap();
     save(&store(&dir), &shared(List(vec![9])), 2, Content::Full);
     damaged(&dir);
@@ -393,7 +393,7 @@ fn a_damaged_snapshot_is_set_aside() {
 
 /// A replica is stopped while its snapshot gets its name, and is started and saves again before that save has noticed.
 #[test]
-fn a_save_of_an_earlier_life_leaves_what_a_later_one_has_saved() {
+fn save_of_an_earlier_incarnation_keeps_a_later_ones_snapshot() {
     let dir = TempDir::new().unwrap();
     let store = store(&dir);
     let job = |stop: &Arc<AtomicBool>| {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tempfile::TempDir;
 
 #[test]
-fn each_kind_says_which_it_is() {
+fn each_machine_reports_its_kind() {
     assert_eq!(List::default().into_dyn().kind(), MachineKind::Exclusive);
     assert_eq!(Concurrent(Versions::default()).into_dyn().kind(), MachineKind::Concurrent);
     assert_eq!(OnDisk(Shelf::default()).into_dyn().kind(), MachineKind::OnDisk);
@@ -18,7 +18,7 @@ fn each_kind_says_which_it_is() {
 }
 
 #[test]
-fn a_concurrent_machine_is_looked_up_and_saved_while_commands_are_applied() {
+fn concurrent_machine_serves_lookups_and_saves_while_applying() {
     let dir = TempDir::new().unwrap();
     let machine = shared(Concurrent(Versions::default()));
     let lookups = machine.lock().lookups().unwrap();
@@ -176,7 +176,7 @@ fn a_batch_is_taken_whole_with_one_result_for_each_command() {
 }
 
 #[test]
-fn a_command_that_can_not_be_decoded_ends_the_run_behind_what_was_applied() {
+fn undecodable_command_ends_the_run_after_the_applied_ones() {
     let machine = shared(List::default());
     let mut builder = longboat_raft::RunBuilder::new();
     for payload in [&50u64.to_le_bytes()[..], b"short", &51u64.to_le_bytes()[..]] {

@@ -61,7 +61,7 @@ fn lookups_keep_their_reader_when_a_recovery_fails() {
 }
 
 #[test]
-fn storage_whose_recovery_failed_goes_on_only_from_a_full_snapshot() {
+fn storage_whose_recovery_failed_resumes_only_from_a_full_snapshot() {
     let dir = TempDir::new().unwrap();
     let machine = half_recovered(&dir, on_disk);
     // Not even from one that asks for no command: the storage may have some, and would be given them again.

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_knows_is_what_the_log_says_whoever_comes_first() {
+    fn membership_matches_the_log_in_any_order_of_observation() {
         let change = ConfigChange::add_voter(ReplicaId(4), member(4));
         let mut history = three();
         let next = history.last().after(&change, Index(7));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_replica_starts_again_with_is_compared_again() {
+    fn membership_is_compared_again_after_a_restart() {
         let mut history = three();
         let first = history.last().clone();
         let other = Membership { learners: [ReplicaId(9)].into(), ..first.clone() };

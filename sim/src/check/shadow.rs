@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_may_recover_what_was_on_its_way_but_nothing_less_than_what_was_durable() {
+    fn store_recovers_at_least_its_durable_data() {
         let mut s = shadow(&[update(1, 1, 3), update(1, 4, 2)]);
         durable(&mut s, 2);
         let earlier = state(&s.durable);
@@ -368,7 +368,7 @@ mod tests {
 
     /// The durable log has the index that is acknowledged, and another entry there.
     #[test]
-    fn what_is_on_its_way_does_not_count_for_what_it_overwrites() {
+    fn pending_write_does_not_count_for_the_entries_it_overwrites() {
         let cut = |term, first| Update { cut_tail: Some(Index(first)), ..update(term, first, 1) };
         let mut s = shadow(&[update(1, 1, 3), cut(3, 2)]);
         durable(&mut s, 2);

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_s_clock_drifts_jumps_on_and_never_goes_back() {
+    fn host_clock_drifts_and_jumps_but_never_goes_back() {
         let world = SimClock::new();
         let clock = HostClock::new(Arc::clone(&world), 50_000);
         assert_eq!(clock.now(), Time(1_050_000_000));

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_view_shows_nothing_of_what_comes_after_it() {
+    fn view_excludes_later_commands() {
         let mut board = ConcurrentList::new(10);
         (1..=3).for_each(|serial| drop(board.apply(Index(serial), Add { serial, padding: 0 })));
         let view = board.view();

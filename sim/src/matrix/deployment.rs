@@ -56,7 +56,7 @@ pub(super) const FAULTS: &[(&str, &str, &[&str])] = &[
     (
         "catch-up over a slow link",
         "Entries are sent once, at 80 % of the link's rate or more, and other groups continue.",
-        &["a_returning_host_is_sent_what_it_missed_once", "catching_up_fills_the_link_and_lets_other_groups_pass"],
+        &["returning_host_receives_missed_entries_once", "catch_up_fills_the_link_without_starving_other_groups"],
     ),
     (
         "frames dropped by the transport",
@@ -127,7 +127,7 @@ pub(super) const FAULTS: &[(&str, &str, &[&str])] = &[
     (
         "no space for a checkpoint",
         "The checkpoint waits, and the store does not fail.",
-        &["a_checkpoint_waits_for_space_and_archives_what_it_cannot_copy"],
+        &["checkpoint_waits_for_space_and_archives_segments_it_cannot_copy"],
     ),
     (
         "incoming snapshot larger than the free space",

@@ -12,7 +12,7 @@ pub const PLACES: [&str; 6] =
     ["leader", "follower", "joining", "quiesced", "saving a snapshot", "during a membership change"];
 /// How the names of the simulated scenarios end, in that order.
 const ENDINGS: [&str; 6] =
-    ["the_leader", "a_follower", "a_joining_replica", "a_silent_host", "a_saving_host", "the_leader_of_a_change"];
+    ["the_leader", "a_follower", "a_joining_replica", "a_quiesced_host", "a_saving_host", "the_leader_of_a_change"];
 /// What is required of the group there, whatever hits the host.
 const GROUPS: [&str; 6] = [
     "its groups commit under any leader",
@@ -109,7 +109,7 @@ fn of_the_store() -> Vec<Row> {
         .not(QUIESCED, "Not a separate case: it writes nothing."),
         struck(
             Fault::Rot, "bit rot in the middle of the journal",
-            "a_rotten_journal",
+            "a_corrupt_journal",
             "opens with the affected groups quarantined until they are replaced under new IDs, or refuses to open if \
              the directory is corrupt",
         )
@@ -118,13 +118,13 @@ fn of_the_store() -> Vec<Row> {
             "bit rot in the checkpointed log",
             "The replica keeps voting and acknowledging; its state machine recovers from a leader's snapshot that \
              covers the corrupt entry.",
-            "a_replica_that_needs_the_damaged_entry_goes_on_from_its_leaders_state",
+            "replica_that_needs_a_corrupt_entry_recovers_from_the_leader",
         )
         .but(
             0,
             "A follower that needs the corrupt entry receives a snapshot that covers it; the leader saves one if \
              necessary.",
-            "a_follower_gets_a_snapshot_that_has_the_damaged_entry",
+            "follower_gets_a_snapshot_that_covers_the_corrupt_entry",
         )
         .not(JOINING, "Same as a lagging follower: the leader reads the entries that it needs.")
         .not(QUIESCED, "Not a separate case: such entries are read when a replica starts or a follower lags, and both wake the group.")
@@ -134,13 +134,13 @@ fn of_the_store() -> Vec<Row> {
         anywhere(
             "corrupt `peers` or `openings` file",
             "The host refuses to open: it needs these files to fence peers and to detect a rolled-back directory.",
-            "a_host_is_not_opened_with_a_damaged_byte_in_peers_or_openings",
+            "host_refuses_to_open_with_a_corrupt_peers_or_openings_file",
         ),
         anywhere(
             "bit rot in RocksDB's files",
             "Corrupt data is never used: the host refuses to open or stops if the data is essential; otherwise reads \
              fail as for any corrupt checkpointed entry.",
-            "what_rots_in_rocksdb_is_never_believed",
+            "corrupt_rocksdb_data_is_never_used",
         ),
         struck(
             Fault::Wiped, "wiped directory, same host id",
@@ -218,13 +218,13 @@ fn of_snapshots() -> Vec<Row> {
         struck(
             Fault::RotSnapshot,
             "bit rot in a snapshot",
-            "a_rotten_snapshot",
+            "a_corrupt_snapshot",
             "sets the file aside at startup, and recovers from an older snapshot and the log, or from the leader",
         )
         .but(
             JOINING,
             "The incoming snapshot is verified before it is installed, and requested again.",
-            "a_snapshot_that_rots_on_its_way_is_sent_again",
+            "snapshot_corrupted_in_transit_is_sent_again",
         ),
         anywhere(
             "EIO on reading a snapshot",
@@ -249,7 +249,7 @@ fn of_snapshots() -> Vec<Row> {
         .but(
             JOINING,
             "Chunks are staged until all have arrived and are durable.",
-            "a_receiver_refuses_what_was_not_announced_and_leaves_nothing",
+            "receiver_refuses_unannounced_data_and_leaves_no_files",
         )
         .not(QUIESCED, "Not a separate case: a replica that saves, sends or receives a snapshot is awake."),
         anywhere(
@@ -357,12 +357,12 @@ fn of_users() -> Vec<Row> {
         anywhere(
             "proposals past one group's limits",
             "They are refused immediately with `Busy`; other groups are unaffected.",
-            "a_group_that_is_asked_for_too_much_says_busy_and_others_do_not_notice",
+            "overloaded_group_returns_busy_without_affecting_others",
         )
         .but(
             1,
             "They are refused before they are forwarded; the leader and other groups are unaffected.",
-            "a_follower_that_is_asked_for_too_much_says_busy_and_nobody_else_notices",
+            "overloaded_follower_returns_busy_without_affecting_others",
         )
         .not(JOINING, "A replica accepts no proposals until it has joined.")
         .not(QUIESCED, "A proposal wakes the group, so the leader or follower case applies."),
@@ -445,7 +445,7 @@ fn read_sources(dir: &Path, out: &mut String) {
 
 #[cfg(test)]
 #[test]
-fn a_function_that_nobody_runs_is_no_test() {
+fn function_without_a_test_attribute_is_not_a_test() {
     let sources = "#[test]\nfn one() {}\n#[test]\n#[ignore = \"slow\"]\nfn two() {}\nfn three() {}\n    (\"a bug\", four),\nfn four() {}\n";
     assert_eq!(
         ["one", "two", "three", "four", "five"].map(|name| is_run(sources, name)),

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_is_gone_on_from() {
+    fn campaign_resumes_from_its_ledger() {
         let dir = tempfile::tempdir().expect("a directory");
         let ledger = dir.path().join("ledger");
         let resume = |ledger: &Path, seeds: &Range<u64>| resume(ledger, seeds, "abc");

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failure_does_not_need_is_taken_away() {
+    fn shrinking_removes_everything_a_failure_does_not_need() {
         // It fails wherever a process may be killed and there are two hosts.
         let world = |reductions: &[Reduction]| {
             let mut swarm = World::drawn(9, false).1;

@@ -209,7 +209,7 @@ mod tests {
     use crate::workload::client::Outcomes;
 
     #[test]
-    fn parts_of_a_campaign_come_to_what_the_whole_does() {
+    fn parts_of_a_campaign_add_up_to_the_whole() {
         let reports = [3, 5, 8].map(|n| {
             let outcomes = Outcomes {
                 changes: n,

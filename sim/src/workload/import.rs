@@ -342,7 +342,7 @@ mod tests {
     use crate::world::Trace;
 
     #[test]
-    fn an_imported_group_goes_on_under_faults_and_after_them() {
+    fn imported_group_makes_progress_during_and_after_faults() {
         for seed in 1..=4 {
             let mut rng = Rng::new(seed);
             let mut swarm = Swarm::quiet(&mut rng, 2);

@@ -5,7 +5,7 @@ use longboat_sim::matrix::Place::*;
 use longboat_sim::matrix::{strike, table};
 
 #[test]
-fn the_page_is_what_the_table_says() {
+fn page_matches_the_table() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fault-matrix.md");
     let found = std::fs::read_to_string(page).expect("the page is there");
     assert!(found == table::page(), "docs/fault-matrix.md is out of date: `longboat-sim matrix` prints it");
@@ -24,7 +24,7 @@ fn every_planted_bug_has_a_row_in_its_page() {
 }
 
 #[test]
-fn every_cell_says_what_is_required_and_names_a_test_that_exists() {
+fn every_cell_states_a_requirement_and_names_an_existing_test() {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     assert_eq!(table::missing(std::path::Path::new(root)), Vec::<String>::new());
 }
@@ -45,7 +45,7 @@ fn a_killed_process_at_a_joining_replica() {
 }
 
 #[test]
-fn a_killed_process_at_a_silent_host() {
+fn a_killed_process_at_a_quiesced_host() {
     strike(Kill, Quiesced);
 }
 
@@ -85,27 +85,27 @@ fn a_torn_tail_at_the_leader_of_a_change() {
 }
 
 #[test]
-fn a_rotten_journal_at_the_leader() {
+fn a_corrupt_journal_at_the_leader() {
     strike(Rot, Leader);
 }
 
 #[test]
-fn a_rotten_journal_at_a_follower() {
+fn a_corrupt_journal_at_a_follower() {
     strike(Rot, Follower);
 }
 
 #[test]
-fn a_rotten_journal_at_a_silent_host() {
+fn a_corrupt_journal_at_a_quiesced_host() {
     strike(Rot, Quiesced);
 }
 
 #[test]
-fn a_rotten_journal_at_a_saving_host() {
+fn a_corrupt_journal_at_a_saving_host() {
     strike(Rot, Snapshotting);
 }
 
 #[test]
-fn a_rotten_journal_at_the_leader_of_a_change() {
+fn a_corrupt_journal_at_the_leader_of_a_change() {
     strike(Rot, Change);
 }
 
@@ -120,7 +120,7 @@ fn a_wiped_directory_at_a_follower() {
 }
 
 #[test]
-fn a_wiped_directory_at_a_silent_host() {
+fn a_wiped_directory_at_a_quiesced_host() {
     strike(Wiped, Quiesced);
 }
 
@@ -145,7 +145,7 @@ fn a_directory_put_back_at_a_follower() {
 }
 
 #[test]
-fn a_directory_put_back_at_a_silent_host() {
+fn a_directory_put_back_at_a_quiesced_host() {
     strike(PutBack, Quiesced);
 }
 
@@ -175,7 +175,7 @@ fn a_failed_sync_at_a_joining_replica() {
 }
 
 #[test]
-fn a_failed_sync_at_a_silent_host() {
+fn a_failed_sync_at_a_quiesced_host() {
     strike(FailedSync, Quiesced);
 }
 
@@ -205,7 +205,7 @@ fn a_nearly_full_disk_at_a_joining_replica() {
 }
 
 #[test]
-fn a_nearly_full_disk_at_a_silent_host() {
+fn a_nearly_full_disk_at_a_quiesced_host() {
     strike(LittleRoom, Quiesced);
 }
 
@@ -235,7 +235,7 @@ fn a_full_disk_at_a_joining_replica() {
 }
 
 #[test]
-fn a_full_disk_at_a_silent_host() {
+fn a_full_disk_at_a_quiesced_host() {
     strike(NoRoom, Quiesced);
 }
 
@@ -265,7 +265,7 @@ fn too_many_open_files_at_a_joining_replica() {
 }
 
 #[test]
-fn too_many_open_files_at_a_silent_host() {
+fn too_many_open_files_at_a_quiesced_host() {
     strike(NoHandles, Quiesced);
 }
 
@@ -295,7 +295,7 @@ fn a_read_only_disk_at_a_joining_replica() {
 }
 
 #[test]
-fn a_read_only_disk_at_a_silent_host() {
+fn a_read_only_disk_at_a_quiesced_host() {
     strike(ReadOnly, Quiesced);
 }
 
@@ -325,7 +325,7 @@ fn a_hanging_sync_at_a_joining_replica() {
 }
 
 #[test]
-fn a_hanging_sync_at_a_silent_host() {
+fn a_hanging_sync_at_a_quiesced_host() {
     strike(Stall, Quiesced);
 }
 
@@ -355,7 +355,7 @@ fn a_clock_that_jumps_on_at_a_joining_replica() {
 }
 
 #[test]
-fn a_clock_that_jumps_on_at_a_silent_host() {
+fn a_clock_that_jumps_on_at_a_quiesced_host() {
     strike(ClockForward, Quiesced);
 }
 
@@ -385,7 +385,7 @@ fn a_clock_that_is_set_back_at_a_joining_replica() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_at_a_silent_host() {
+fn a_clock_that_is_set_back_at_a_quiesced_host() {
     strike(ClockBack, Quiesced);
 }
 
@@ -415,7 +415,7 @@ fn a_stopped_process_at_a_joining_replica() {
 }
 
 #[test]
-fn a_stopped_process_at_a_silent_host() {
+fn a_stopped_process_at_a_quiesced_host() {
     strike(Suspended, Quiesced);
 }
 
@@ -445,7 +445,7 @@ fn a_partition_at_a_joining_replica() {
 }
 
 #[test]
-fn a_partition_at_a_silent_host() {
+fn a_partition_at_a_quiesced_host() {
     strike(CutOff, Quiesced);
 }
 
@@ -475,7 +475,7 @@ fn a_one_way_cut_from_at_a_joining_replica() {
 }
 
 #[test]
-fn a_one_way_cut_from_at_a_silent_host() {
+fn a_one_way_cut_from_at_a_quiesced_host() {
     strike(Unheard, Quiesced);
 }
 
@@ -505,7 +505,7 @@ fn a_one_way_cut_to_at_a_joining_replica() {
 }
 
 #[test]
-fn a_one_way_cut_to_at_a_silent_host() {
+fn a_one_way_cut_to_at_a_quiesced_host() {
     strike(Deaf, Quiesced);
 }
 
@@ -535,7 +535,7 @@ fn a_flapping_partition_at_a_joining_replica() {
 }
 
 #[test]
-fn a_flapping_partition_at_a_silent_host() {
+fn a_flapping_partition_at_a_quiesced_host() {
     strike(Flapping, Quiesced);
 }
 
@@ -565,7 +565,7 @@ fn a_slow_link_at_a_joining_replica() {
 }
 
 #[test]
-fn a_slow_link_at_a_silent_host() {
+fn a_slow_link_at_a_quiesced_host() {
     strike(SlowLink, Quiesced);
 }
 
@@ -595,7 +595,7 @@ fn broken_connections_at_a_joining_replica() {
 }
 
 #[test]
-fn broken_connections_at_a_silent_host() {
+fn broken_connections_at_a_quiesced_host() {
     strike(Resets, Quiesced);
 }
 
@@ -610,27 +610,27 @@ fn broken_connections_at_the_leader_of_a_change() {
 }
 
 #[test]
-fn a_rotten_snapshot_at_the_leader() {
+fn a_corrupt_snapshot_at_the_leader() {
     strike(RotSnapshot, Leader);
 }
 
 #[test]
-fn a_rotten_snapshot_at_a_follower() {
+fn a_corrupt_snapshot_at_a_follower() {
     strike(RotSnapshot, Follower);
 }
 
 #[test]
-fn a_rotten_snapshot_at_a_silent_host() {
+fn a_corrupt_snapshot_at_a_quiesced_host() {
     strike(RotSnapshot, Quiesced);
 }
 
 #[test]
-fn a_rotten_snapshot_at_a_saving_host() {
+fn a_corrupt_snapshot_at_a_saving_host() {
     strike(RotSnapshot, Snapshotting);
 }
 
 #[test]
-fn a_rotten_snapshot_at_the_leader_of_a_change() {
+fn a_corrupt_snapshot_at_the_leader_of_a_change() {
     strike(RotSnapshot, Change);
 }
 

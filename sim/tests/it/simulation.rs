@@ -29,24 +29,24 @@ fn judge(report: Report, way: &str) -> Report {
 }
 
 #[test]
-fn a_follower_that_asked_for_a_transfer_is_told_the_term_of_the_new_leader() {
+fn follower_that_requested_a_transfer_learns_the_new_leaders_term() {
     live_attended(152);
 }
 
 #[test]
-fn a_witness_that_hears_no_leader_helps_to_elect_one() {
+fn witness_without_a_leader_helps_to_elect_one() {
     live_attended(112);
 }
 
 #[test]
-fn whoever_asks_again_for_a_removal_hears_of_its_end_and_not_before() {
+fn repeated_removal_resolves_only_when_the_removal_ends() {
     live_attended(426);
     live_attended(67);
 }
 
 /// Its only process is stopped shortly before faults end, for longer than any group may take to make progress after that.
 #[test]
-fn a_process_that_is_stopped_goes_on_at_the_latest_when_faults_end() {
+fn paused_process_resumes_when_faults_end() {
     judge(run(3030, Trace::default()), "");
 }
 
@@ -57,7 +57,7 @@ fn a_replica_that_stops_as_it_is_to_write_its_newest_words_again_keeps_no_segmen
 }
 
 #[test]
-fn a_snapshot_ends_what_an_earlier_term_proposed_behind_it() {
+fn snapshot_resolves_proposals_of_earlier_terms() {
     judge(run(3739, Trace::default()), "");
 }
 
@@ -82,7 +82,7 @@ fn an_export_on_a_disk_that_is_read_only_by_now_can_be_read() {
 /// What was on its way of the host's former life, on a store that it had lost, was taken for its newest one, since its clock was set back
 /// in between.
 #[test]
-fn a_life_on_a_new_store_is_the_newest_whatever_the_clock_says() {
+fn incarnation_on_a_new_store_is_newest_regardless_of_the_clock() {
     judge(run(18669, Trace::default()), "");
 }
 
@@ -132,7 +132,7 @@ fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
 
 /// Without pre-vote its elections would have said so.
 #[test]
-fn a_replica_without_state_tells_its_leader_of_a_later_term() {
+fn replica_without_state_reports_a_later_term_to_its_leader() {
     judge(run(8076, Trace::default()), "");
 }
 
@@ -194,12 +194,12 @@ fn the_others_go_on_committing_while_one_hosts_fsync_hangs_for_a_minute() {
 // What the simulator has found. Each of these seeds failed before the fault that it is named after was mended.
 
 #[test]
-fn a_write_is_not_said_never_to_be_applied_while_its_chunk_may_still_be_proposed() {
+fn write_is_not_reported_as_unapplied_while_its_chunk_may_still_be_proposed() {
     live(3);
 }
 
 #[test]
-fn what_waits_behind_a_chunk_without_a_leader_is_not_forgotten_when_that_times_out() {
+fn requests_behind_a_leaderless_chunk_survive_its_timeout() {
     live(4);
 }
 
@@ -219,7 +219,7 @@ fn a_published_snapshot_is_there_after_a_power_loss() {
 }
 
 #[test]
-fn a_witness_is_given_a_snapshot_of_what_is_committed_though_nobody_has_applied_it() {
+fn witness_gets_a_snapshot_of_committed_but_unapplied_entries() {
     let without = [
         "narrow",
         "without=KillThenPowerLoss",

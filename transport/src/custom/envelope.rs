@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_1_frame_is_read_and_any_damage_is_detected() {
+    fn the_version_1_frame_is_read_and_any_corruption_is_detected() {
         let frame = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/corpus/envelope/v1")).expect("the fixture");
         let from = Identity { deployment_id: 7, host: HostId(1), store: StoreId(9), incarnation: 5 };
         let (envelope, body) =

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_1_file_is_read_and_any_damage_is_detected() {
+    fn the_version_1_file_is_read_and_any_corruption_is_detected() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus/gossip/hosts-v1");
         let file = std::fs::read(path).expect("the fixture");
         let table = Table::from_file(&file).expect("valid");

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_learn_who_the_other_is() {
+    fn both_sides_learn_the_peers_identity() {
         let (one, two) = (config(1), config(2));
         let mut wire = sent(&Hello::new(&one, Lane::Bulk, HostId(2)));
         let asked = Hello::take(&mut wire).expect("valid").expect("whole");

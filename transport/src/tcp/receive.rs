@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_that_is_shed_keeps_what_has_arrived_of_a_frame() {
+    fn released_buffer_keeps_a_partial_frame() {
         let (mut far, near) = pair();
         far.write_all(b"head").expect("room in the socket");
         let mut buffer = ReceiveBuffer::new();

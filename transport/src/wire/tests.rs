@@ -243,7 +243,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_frames_never_panic(
+    fn corrupt_frames_never_panic(
         sent in vec(any_incoming(), 1..6), flips in vec((any::<usize>(), 0u8..8), 1..4), cut in proptest::option::of(any::<usize>())
     ) {
         let mut bytes = frame_of(&sent).to_vec();
@@ -267,7 +267,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_chunk_data_is_noticed(mut chunk in any_chunk(), at in any::<usize>(), bit in 0u8..8) {
+    fn corrupt_chunk_data_is_noticed(mut chunk in any_chunk(), at in any::<usize>(), bit in 0u8..8) {
         chunk.data = Bytes::from([&chunk.data[..], b"x"].concat());
         let mut bytes = whole(&chunk.encode()).to_vec();
         let data_at = bytes.len() - chunk.data.len();
@@ -335,7 +335,7 @@ fn a_builder_reports_that_it_is_full_and_starts_anew() {
 }
 
 #[test]
-fn a_builder_uses_its_buffer_again_once_the_frame_is_gone() {
+fn builder_reuses_its_buffer_once_the_frame_is_dropped() {
     let mut builder = FrameBuilder::new();
     let mut places = std::collections::BTreeSet::new();
     for _ in 0..50 {

@@ -109,7 +109,7 @@ fn frames_of_a_full_lane_arrive_in_order() {
 }
 
 #[test]
-fn a_full_queue_drops_and_counts_and_what_was_taken_arrives() {
+fn full_queue_drops_and_counts_frames_and_delivers_accepted_ones() {
     let (_registry, mut one, mut two) = pair();
     deliver(&mut one, &mut two, Lane::Snapshot, b"first");
     two.seen.frames.clear();

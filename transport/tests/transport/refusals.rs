@@ -128,7 +128,7 @@ fn leaving_after_a_whole_frame_is_no_offence() {
 }
 
 #[test]
-fn who_says_nothing_is_closed_after_the_deadline() {
+fn idle_connection_is_closed_at_the_handshake_deadline() {
     let registry = Arc::new(StaticRegistry::default());
     let mut host = Host::start_with(TcpConfig { handshake_ms_max: 1, ..config(1) }, &registry);
     is_thrown_out(&mut host, "the deadline", b"");
@@ -136,7 +136,7 @@ fn who_says_nothing_is_closed_after_the_deadline() {
 }
 
 #[test]
-fn many_silent_strangers_do_not_keep_a_host_out() {
+fn many_idle_connections_do_not_lock_a_host_out() {
     let (_registry, mut one, mut two) = pair();
     let strangers: Vec<_> = (0..100).map(|_| Stranger::connect(two.transport.local_address())).collect();
     deliver(&mut one, &mut two, Lane::Control, b"let me in");

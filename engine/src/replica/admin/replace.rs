@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_request_goes_on_and_a_contradicting_one_is_refused() {
+    fn repeated_request_continues_and_a_conflicting_one_is_refused() {
         let four = ReplicaId(4);
         assert_eq!(judge(&what(3, 4, 4), &three()), Decision::ToPropose);
         assert_eq!(judge(&what(9, 4, 4), &three()), Decision::Refused(ChangeError::NotAVoter(ReplicaId(9))));

@@ -162,7 +162,7 @@ mod tests {
     const TO: ReplicaId = ReplicaId(2);
 
     #[test]
-    fn log_is_kept_for_who_is_sent_a_snapshot_until_it_goes_on_or_there_is_too_much() {
+    fn log_is_retained_for_a_snapshot_receiver_up_to_a_bound() {
         let mut sending = OutgoingSnapshots::default();
         let has = |index| move |_: ReplicaId| Some(Index(index));
         sending.logged(5);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_get_equal_bytes_whatever_the_size_of_their_entries() {
+    fn groups_get_equal_bytes_regardless_of_entry_size() {
         let mut queue = AppendQueue::default();
         let mut groups = [20 << 10, 200 << 10, 256 << 10, 4 << 20].map(|bytes| (position(0), bytes, 0));
         let mut in_flight = std::collections::VecDeque::new();

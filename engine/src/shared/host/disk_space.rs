@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_refused_below_a_bound_is_taken_again_well_above_it() {
+    fn disk_space_thresholds_have_hysteresis() {
         let space = DiskSpace::new(1000);
         assert!(!space.note(Time::ZERO, 1000) && space.refuses_commands().is_none());
         assert!(space.note(Time::ZERO, 999) && space.level() == DiskLevel::Low);

@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_on_a_host_with_its_former_store_is_fenced_and_nobody_else() {
+    fn only_replicas_of_the_former_store_are_fenced() {
         let dir = tempfile::tempdir().expect("a directory");
         let stores = stores(dir.path());
         let first = members(&[(1, 1, StoreId::ZERO), (2, 2, StoreId::ZERO), (3, 3, StoreId::ZERO)]);
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_has_left_of_the_next_table_goes_when_the_host_starts() {
+    fn temporary_table_left_by_a_crash_is_removed_at_startup() {
         let dir = tempfile::tempdir().expect("a directory");
         let next = dir.path().join(format!("{FILE}.tmp"));
         std::fs::write(&next, "half of").expect("written");
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_kept_and_damage_is_noticed() {
+    fn table_persists_and_corruption_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut table = BTreeMap::new();
         table.insert(

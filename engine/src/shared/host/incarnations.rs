@@ -199,14 +199,14 @@ mod tests {
     }
 
     #[test]
-    fn incarnations_grow_whatever_the_clock_says() {
+    fn incarnations_increase_regardless_of_the_clock() {
         let dir = tempfile::tempdir().expect("a directory");
         let incarnation = |clock| begin(dir.path(), clock, 0).expect("opens").incarnation();
         assert_eq!([500, 500, 20, 900].map(incarnation), [500, 501, 502, 900]);
     }
 
     #[test]
-    fn a_store_follows_from_what_it_was_and_from_nothing_else() {
+    fn store_continues_only_its_own_history() {
         let dir = tempfile::tempdir().expect("a directory");
         begin(dir.path(), 10, 0).expect("opens");
         begin(dir.path(), 20, 100).expect("opens");
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_openings_are_forgotten_and_a_marked_directory_is_not_opened() {
+    fn oldest_openings_are_evicted_and_a_marked_directory_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         let many: Vec<Incarnation> =
             (1..=INCARNATIONS_MAX as u64).map(|n| Incarnation { incarnation: n, began_at: n }).collect();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed() {
+    fn corruption_is_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         begin(dir.path(), 10, 0).expect("opens");
         let bytes = std::fs::read(dir.path().join(FILE)).expect("read");
@@ -258,7 +258,7 @@ mod tests {
 
     /// The highest number would wrap to 0, and an earlier incarnation's number would be reused.
     #[test]
-    fn a_list_whose_numbers_do_not_grow_is_damaged() {
+    fn non_increasing_list_is_corrupt() {
         let dir = tempfile::tempdir().expect("a directory");
         for numbers in [&[5, 5][..], &[6, 5], &[u64::MAX]] {
             let list: Vec<Incarnation> = numbers.iter().map(|n| Incarnation { incarnation: *n, began_at: 0 }).collect();

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_refused_beyond_a_bound_is_taken_again_well_below_it() {
+    fn memory_limit_has_hysteresis() {
         let memory = LogMemory::new(1000);
         let said = |memory: &LogMemory| (memory.refuses_proposals(), memory.refuses_appends());
         memory.add(1000);

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_depend_on_what_is_silent_and_not_on_the_way_there() {
+    fn sums_depend_only_on_the_current_set_of_replicas() {
         let (one, other) = (QuiesceSums::default(), QuiesceSums::default());
         (1..100).for_each(|g| one.add(&silent(g)));
         (1..200).rev().for_each(|g| other.add(&silent(g)));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_two_hosts_may_differ_in_is_in_the_hash() {
+    fn hash_covers_every_field_that_hosts_can_disagree_on() {
         let base = silent(1);
         let others = [
             QuiescedGroup { group: GroupId(2), ..base },

@@ -109,7 +109,7 @@ fn failed_state_machine_is_named_until_its_replica_restarts() {
 }
 
 #[test]
-fn log_that_is_not_compacted_names_what_holds_it() {
+fn uncompacted_log_is_diagnosed_with_its_cause() {
     let node = Node::new();
     let config = GroupConfig { disable_auto_compaction: true, ..node.config() };
     let group = node.host.start_replica(bootstrap(&[&node]), config, List::default).unwrap();
@@ -180,7 +180,7 @@ fn member_is_stopped_then_unreachable_then_fenced() {
 }
 
 #[test]
-fn replica_that_nobody_added_has_not_joined() {
+fn replica_that_was_never_added_has_not_joined() {
     let node = Node::new();
     node.start(ReplicaStart::Join);
     node.expect(Problem::NotJoined, "no leader has contacted it");

@@ -61,7 +61,7 @@ fn a_crashed_host_restarts_into_its_partition_and_then_installs_a_snapshot() {
 }
 
 #[test]
-fn on_disk_groups_keep_acknowledged_commands_when_every_host_goes_down() {
+fn on_disk_groups_keep_acknowledged_commands_when_every_host_crashes() {
     let machine = |storage: &testing::Storage| match storage.group() {
         GROUP => Stored::simulated(storage, Bug::None),
         _ => Stored::real(storage, Bug::None),

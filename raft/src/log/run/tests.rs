@@ -12,7 +12,7 @@ fn three() -> Run {
 }
 
 #[test]
-fn decoding_returns_what_was_sealed() {
+fn sealed_run_round_trips() {
     let run = three();
     let mut bytes = BytesMut::new();
     run.encode(&mut bytes);
@@ -60,7 +60,7 @@ fn small_runs_take_no_memory_of_their_own() {
 
 /// Whoever writes a payload may fill another chunk meanwhile, write more than is allowed, or panic.
 #[test]
-fn a_first_payload_is_written_whatever_its_writer_does_besides() {
+fn first_payload_is_kept_regardless_of_how_it_is_written() {
     for bytes in [5, 21, 22, 300, 10_000] {
         let payload = vec![9; bytes];
         let mut b = RunBuilder::new();
@@ -124,7 +124,7 @@ fn a_chunk_that_expects_more_does_not_move_while_that_comes() {
 }
 
 #[test]
-fn runs_of_every_length_read_back_and_equal_what_they_were_read_from() {
+fn runs_of_every_length_round_trip() {
     for (entries, bytes) in
         (1..=40).flat_map(|n| [(n, 0), (n, 1), (n, 16), (n, 29), (n, 61)]).chain([(1, 5000), (70, 40)])
     {
@@ -206,7 +206,7 @@ fn sessions_follow_their_entries_through_slices_and_rebasing() {
 }
 
 #[test]
-fn a_chunk_that_is_cut_back_forgets_the_sessions_of_what_it_lost() {
+fn truncated_chunk_drops_the_sessions_of_removed_entries() {
     let mut b = RunBuilder::new();
     for series in 1..=3 {
         b.push_session_with(call(series), series, 100, |out| out.put_slice(b"four")).expect("short");
@@ -219,7 +219,7 @@ fn a_chunk_that_is_cut_back_forgets_the_sessions_of_what_it_lost() {
 }
 
 #[test]
-fn each_call_of_a_session_comes_back_as_what_it_was() {
+fn every_session_call_round_trips() {
     let close = SessionCall::Close { session: crate::SessionId(40) };
     for call in [call(5), SessionCall::Register { sessions_max: 9, history: 2 }, close] {
         let mut b = RunBuilder::new();
@@ -250,7 +250,7 @@ fn coded() -> Run {
 }
 
 #[test]
-fn the_codec_of_a_payload_goes_with_it_wherever_the_run_goes() {
+fn payload_codec_is_preserved_by_every_run_operation() {
     let run = coded();
     let mut bytes = BytesMut::new();
     run.encode(&mut bytes);
@@ -266,7 +266,7 @@ fn the_codec_of_a_payload_goes_with_it_wherever_the_run_goes() {
 }
 
 #[test]
-fn a_codec_that_nobody_knows_is_refused_and_so_is_one_of_what_is_no_command() {
+fn unknown_codec_and_codec_on_a_non_command_are_refused() {
     let forged = |at: usize, value: u8| {
         let mut bytes = BytesMut::new();
         coded().encode(&mut bytes);
@@ -370,7 +370,7 @@ fn every_truncation_is_noticed() {
 }
 
 #[test]
-fn lengths_say_what_is_encoded() {
+fn reported_lengths_match_the_encoding() {
     for run in [three(), with_sessions()] {
         let mut bytes = BytesMut::new();
         run.encode(&mut bytes);

@@ -297,7 +297,7 @@ fn forged(header: &SnapshotHeader, blocks: &[Block<'_>]) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_block_may_decompress_to_is_capped() {
+fn decompressed_block_size_is_capped() {
     let dir = TempDir::new().unwrap();
     let store = real_store(&dir);
     let small = zstd::bulk::compress(&dull(BLOCK_BYTES), 1).unwrap();
@@ -362,7 +362,7 @@ fn sections_in_the_wrong_order_or_of_the_wrong_length_are_refused() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_set_aside_and_the_next_older_one_used() {
+fn a_corrupt_snapshot_is_set_aside_and_the_next_older_one_used() {
     let dir = TempDir::new().unwrap();
     let store = real_store(&dir);
     for index in [3, 5, 9] {

@@ -28,7 +28,7 @@ fn an_export_has_a_directory_of_its_own_and_leaves_the_store_alone() {
 }
 
 #[test]
-fn an_inspection_tells_what_is_in_an_export() {
+fn inspection_reports_the_contents_of_an_export() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let parts = Parts { sessions: Vec::new(), ..rich(&dir) };
     let state_bytes = parts.state.len() + parts.files.iter().map(|f| f.1.len() + 16 + f.2.len()).sum::<usize>();
@@ -126,7 +126,7 @@ fn one_failing_call_fails_the_export_and_leaves_nothing() {
 }
 
 #[test]
-fn recovering_reads_what_an_export_holds() {
+fn recovery_reads_the_contents_of_an_export() {
     let (dir, to) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let path = exported(&dir, &to);
     // What an import does with the file: it becomes a snapshot of the store.

@@ -120,7 +120,7 @@ fn the_first_snapshot_of_a_group_survives_a_power_loss_with_all_its_directories(
 }
 
 #[test]
-fn a_temporary_snapshot_that_a_read_only_disk_has_kept_goes_when_the_next_one_is_made() {
+fn temporary_snapshot_left_by_a_read_only_disk_is_deleted_by_the_next_save() {
     let disk = new_disk(1);
     let store = store_on(&disk);
     let begin = |index| IncomingSnapshot::begin(&store, REPLICA, key(index, &[1; 1000]));

@@ -173,7 +173,7 @@ fn a_term_has_one_leader() {
 }
 
 #[test]
-fn a_leader_has_what_was_committed_and_commits_by_counting_in_its_own_term() {
+fn leader_has_all_committed_entries_and_commits_only_in_its_own_term() {
     let second = |entries| {
         move |t: &mut Told| {
             t.hears_of_commit(1, 1);
@@ -187,7 +187,7 @@ fn a_leader_has_what_was_committed_and_commits_by_counting_in_its_own_term() {
 }
 
 #[test]
-fn nobody_takes_for_committed_or_applies_what_no_leader_has_committed() {
+fn no_replica_commits_or_applies_an_entry_before_a_leader() {
     is_fine(|t| {
         t.hears_of_commit(1, 1);
         t.sees(&follower(1, with_log(1, 1, 1)), 1);
@@ -210,7 +210,7 @@ fn logs_with_an_equal_place_are_equal_through_it() {
 }
 
 #[test]
-fn a_log_has_no_gap_and_lets_go_of_what_it_has_alone() {
+fn log_has_no_gap_and_compacts_only_entries_that_it_has() {
     let then = |update: Update| {
         move |t: &mut Told| {
             t.writes(1, appends(1, 1, &[7, 8]));
@@ -225,7 +225,7 @@ fn a_log_has_no_gap_and_lets_go_of_what_it_has_alone() {
 }
 
 #[test]
-fn a_snapshot_is_installed_of_what_is_committed() {
+fn installed_snapshot_covers_only_committed_entries() {
     is_fine(|t| {
         t.has_list(&[7, 8]);
         t.writes(3, installs(1, pos(1, 2)));
@@ -237,7 +237,7 @@ fn a_snapshot_is_installed_of_what_is_committed() {
 }
 
 #[test]
-fn what_is_applied_is_durable_at_a_majority_and_here() {
+fn applied_entry_is_durable_locally_and_on_a_majority() {
     let written_on = |hosts: &'static [u64]| {
         move |t: &mut Told| {
             t.proposes(&[7]);
@@ -300,7 +300,7 @@ fn state_is_equal_at_an_equal_index() {
 }
 
 #[test]
-fn votes_and_terms_are_durable_before_anybody_hears_of_them() {
+fn votes_and_terms_are_durable_before_they_are_sent() {
     let campaign = || Body::RequestVote { pre: false, transfer: false, last: LogPos::ZERO };
     let vote = |granted| Body::VoteResponse { pre: false, granted };
     let rejection = || Body::AppendRejected { rejected: Index(1), hint: LogPos::ZERO };
@@ -330,7 +330,7 @@ fn votes_and_terms_are_durable_before_anybody_hears_of_them() {
 }
 
 #[test]
-fn what_is_acknowledged_is_durable() {
+fn acknowledged_entries_are_durable() {
     let acks = || [Body::AppendAccepted { matched: Index(2) }, Body::AppendPaused { matched: Index(2) }];
     for ack in acks() {
         is_fine(|t| {
@@ -349,7 +349,7 @@ fn what_is_acknowledged_is_durable() {
 
 /// The log is as long as what is acknowledged; but its end is another one, and what takes its place is on the way.
 #[test]
-fn what_is_about_to_be_overwritten_is_not_acknowledged_for_what_overwrites_it() {
+fn overwritten_entry_does_not_acknowledge_its_replacement() {
     let pending = |update: Update, term, matched| {
         move |t: &mut Told| {
             t.writes(1, appends(1, 1, &[7, 8]));
@@ -376,7 +376,7 @@ fn kept() -> GroupState {
 }
 
 #[test]
-fn a_store_recovers_what_was_durable() {
+fn store_recovers_its_durable_data() {
     let finds = |found: Option<GroupState>| {
         move |t: &mut Told| {
             t.writes(1, appends(1, 1, &[7, 8]));
@@ -397,7 +397,7 @@ fn a_store_recovers_what_was_durable() {
 }
 
 #[test]
-fn a_write_is_applied_once_if_somebody_proposed_it() {
+fn only_proposed_writes_are_applied_and_only_once() {
     is_fine(|t| t.has_list(&[7, 8]));
     is_violated("write 7 is applied twice", |t| t.has_list(&[7, 7]));
     is_violated("nobody proposed it", |t| {
@@ -430,7 +430,7 @@ fn a_write_that_was_refused_is_never_applied() {
 }
 
 #[test]
-fn a_write_is_acknowledged_where_it_is_and_after_what_was_seen_before_it() {
+fn write_is_acknowledged_at_its_index_and_after_earlier_observations() {
     let done = |serial, position| {
         move |t: &mut Told| {
             t.has_list(&[7, 8]);
@@ -447,7 +447,7 @@ fn a_write_is_acknowledged_where_it_is_and_after_what_was_seen_before_it() {
 }
 
 #[test]
-fn a_read_sees_what_was_seen_before_it_and_nothing_that_is_not_there() {
+fn read_sees_all_earlier_observations_and_only_committed_writes() {
     let reads = |count| {
         move |t: &mut Told| {
             t.has_list(&[7, 8]);
@@ -494,7 +494,7 @@ fn every_replica_knows_the_members_that_the_log_gives_in_each_of_its_lives() {
 }
 
 #[test]
-fn what_is_said_of_a_change_of_members_is_so() {
+fn membership_change_results_match_the_log() {
     let (one, nine) = ([ReplicaId(1)], [ReplicaId(9)]);
     is_fine(|t| t.oracle.change_done(GROUP, &members_of(1..=3), &one, &[]));
     is_violated("adds [9]", |t| t.oracle.change_done(GROUP, &members_of(1..=3), &nine, &[]));
@@ -504,7 +504,7 @@ fn what_is_said_of_a_change_of_members_is_so() {
 }
 
 #[test]
-fn whoever_is_said_to_lead_after_a_transfer_leads() {
+fn successful_transfer_leaves_the_target_leading() {
     let told = |id| {
         move |t: &mut Told| {
             t.sees(&leader(1, with_log(1, 0, 0)), 0);
@@ -532,7 +532,7 @@ fn imported(id: u64, epoch: u64, at: LogPos) -> (HostId, GroupState) {
 }
 
 #[test]
-fn an_import_takes_all_to_the_export_and_what_came_after_it_is_gone() {
+fn import_resets_all_replicas_to_the_export() {
     let import = |epoch, at| {
         move |t: &mut Told| {
             t.has_list(&[7, 8]);

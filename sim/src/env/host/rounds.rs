@@ -263,7 +263,7 @@ mod tests {
     use longboat_raft::HostId;
 
     #[test]
-    fn a_word_to_a_worker_that_the_driver_does_not_know_of_is_found() {
+    fn unnoticed_worker_wakeup_is_detected() {
         let mut world = World::new(1, Trace::default());
         let until = world.now().plus_nanos(100_000_000);
         world.run_until(until, |_| false);

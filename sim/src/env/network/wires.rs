@@ -493,7 +493,7 @@ mod tests {
     const THERE: HostId = HostId(2);
 
     #[test]
-    fn whoever_writes_to_an_end_that_has_given_up_is_told() {
+    fn write_to_a_closed_end_fails() {
         let network = Network::new(Rng::new(1), NetworkFaults::default(), SimClock::new(), Arc::new(Oracle::default()));
         let net = &mut *network.net.lock();
         net.wires.streams = Streams { window_bytes: 8, garble_permille: 0 };

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_reported_as_written_arrives_through_a_socket_that_fills_in_mid_record() {
+    fn written_bytes_arrive_through_a_socket_that_fills_in_mid_record() {
         for room in [7, 100, 5_000, 16_406, 1 << 20] {
             let (client, server, far) = connected(room);
             for len in [1, 2, 78, 79, 16_384, 16_385, BATCH_BYTES_MAX + 1] {
