@@ -18,7 +18,12 @@ fn commands_larger_than_every_queue_are_replicated() {
     queues.receive_queue_bytes_max = 1 << 20;
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
     let hosts = [1, 2, 3].map(|id| {
-        let config = NodeHostConfig { payload_bytes_max: 2 << 20, ..config(&dirs[id - 1], id as u64) };
+        let config = NodeHostConfig {
+            payload_bytes_max: 2 << 20,
+            journal_segment_bytes: 8 << 20,
+            journal_bytes_max: 128 << 20,
+            ..config(&dirs[id - 1], id as u64)
+        };
         NodeHost::builder(config).options(options.clone()).open().unwrap()
     });
     for host in &hosts {
