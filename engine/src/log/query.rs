@@ -46,17 +46,15 @@ impl QueryJob {
             let shared = || run.shared_payload(entry.payload_offset..entry.payload_offset + entry.payload.len());
             let unpacked = if run.is_stripped() { Ok(None) } else { packed::unpack(&entry) };
             let unreadable = |e| RequestError::LogUnreadable { group: self.shared.group, reason: format!("{e}") };
-            let payload = match entry.session {
-                Some(SessionCall::Register { .. } | SessionCall::Close { .. }) => LogEntry::session_payload(),
-                _ => unpacked.map_err(unreadable)?.unwrap_or_else(shared),
-            };
+            let payload = unpacked.map_err(unreadable)?.unwrap_or_else(shared);
+            let session = matches!(entry.session, Some(SessionCall::Register { .. } | SessionCall::Close { .. }));
             let (entries, bytes) = (self.found.entries.len(), self.bytes + payload.len());
             if entries >= self.limits.entries || (entries > 0 && bytes > self.limits.bytes) {
                 return Ok(false);
             }
             self.bytes = bytes;
             let (index, term, kind) = (entry.index, entry.term, entry.kind);
-            self.found.entries.push(LogEntry { index, term, kind, payload });
+            self.found.entries.push(LogEntry { index, term, kind, payload, session });
             self.found.next = index.next();
         }
         Ok(true)

@@ -35,27 +35,20 @@ pub struct LogEntry {
     pub kind: EntryKind,
     /// The encoded command or membership change. Witnesses do not store command payloads.
     pub payload: Bytes,
+    pub(crate) session: bool,
 }
-
-/// The empty payload of a session entry points into the middle of this array, which tells it from an empty command.
-static SESSION_MARKER: [u8; 2] = [0; 2];
 
 impl LogEntry {
     /// Whether the entry registers or closes a client session. Such an entry has the kind [`EntryKind::Command`] and
     /// an empty payload, but is not a command of the state machine.
     pub fn is_session(&self) -> bool {
-        self.payload.as_ptr() == SESSION_MARKER[1..].as_ptr()
+        self.session
     }
 
     /// Whether the entry holds a command of the state machine. The log also has retries and commands of expired
     /// sessions, which were not applied; a change stream leaves those out.
     pub fn is_command(&self) -> bool {
         self.kind == EntryKind::Command && !self.is_session()
-    }
-
-    /// The payload of an entry that registers or closes a session.
-    pub(crate) fn session_payload() -> Bytes {
-        Bytes::from_static(&SESSION_MARKER[1..1])
     }
 }
 
