@@ -19,7 +19,7 @@ pub(crate) const JOINERS: [u64; 2] = [4, 5];
 /// The host that others join through, and at which `longboat` commands run.
 const SEED: u64 = 1;
 /// Frequent snapshots, so that moves and the change stream meet compacted logs.
-const SNAPSHOT_FLAGS: &str = "--snapshot-entries 500 --compaction-overhead 50";
+const SNAPSHOT_FLAGS: &str = "--snapshot-entries 100 --compaction-overhead 10";
 
 struct Host {
     raft: SocketAddr,

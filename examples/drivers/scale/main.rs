@@ -46,6 +46,8 @@ const KILLED: u64 = 2;
 const DECOMMISSIONED: u64 = 3;
 /// The factor by which splits increase the number of groups.
 const GROWTH: usize = 4;
+/// The requests that each kind of client completes after every step, per initial group: enough for a snapshot.
+const REQUESTS_PER_GROUP: u64 = 100;
 
 fn main() -> ExitCode {
     let options = Options::parse();
@@ -80,32 +82,33 @@ fn run(options: &Options, dir: &Path, start: Instant) -> Result {
 }
 
 fn scale(options: &Options, cluster: &mut Cluster, say: &dyn Fn(&str)) -> Result {
+    let requests = REQUESTS_PER_GROUP * u64::from(options.groups);
     cluster.start(&cluster::FOUNDERS)?;
     let workload = Workload::start(&cluster.addresses(), options.clients)?;
     say(&format!("3 hosts serve {} groups; clients and a change stream consumer are running", options.groups));
-    workload.await_progress(cluster)?;
+    workload.await_progress(cluster, requests)?;
 
     cluster.start(&cluster::JOINERS)?;
     say("hosts 4 and 5 joined");
-    workload.await_progress(cluster)?;
+    workload.await_progress(cluster, requests)?;
     let moves = cluster.operate("rebalance")?;
     say(&format!("longboat rebalance: {moves} moves; replicas by host: {}", balance::await_even(cluster)?));
-    workload.await_progress(cluster)?;
+    workload.await_progress(cluster, requests)?;
 
     splits::split_and_kill(cluster, GROWTH * usize::from(options.groups), KILLED, say)?;
-    workload.await_progress(cluster)?;
+    workload.await_progress(cluster, requests)?;
 
     let moves = cluster.operate(&format!("decommission {DECOMMISSIONED}"))?;
     cluster.remove(DECOMMISSIONED)?;
     let replicas = balance::await_even(cluster)?;
     say(&format!("longboat decommission {DECOMMISSIONED}: {moves} moves; replicas by host: {replicas}"));
-    workload.await_progress(cluster)?;
+    workload.await_progress(cluster, requests)?;
 
     let hosts = cluster.running();
     cluster.kill(&hosts)?;
     cluster.start(&hosts)?;
     say("killed and restarted all hosts");
-    workload.await_progress(cluster)?;
+    workload.await_progress(cluster, requests)?;
 
     let mut record = workload.stop()?;
     say("reading everything back\n");

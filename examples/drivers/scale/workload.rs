@@ -13,8 +13,6 @@ use std::time::{Duration, Instant};
 
 /// The clients that write unique keys. They do not pause, so a few are enough.
 const WRITERS: usize = 2;
-/// The requests that each kind of client must complete after every step.
-const REQUESTS_PER_STEP: u64 = 500;
 const INCREMENT_INTERVAL: Duration = Duration::from_millis(1);
 const CONSUMER_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -49,13 +47,13 @@ impl Workload {
         })
     }
 
-    /// Spreads the clients over the running hosts, and waits until they are served. Without this a cluster that
-    /// serves nothing would pass every check.
-    pub(crate) fn await_progress(&self, cluster: &mut Cluster) -> Result {
+    /// Spreads the clients over the running hosts, and waits until each kind has completed `requests` more.
+    /// Without this a cluster that serves nothing would pass every check.
+    pub(crate) fn await_progress(&self, cluster: &mut Cluster, requests: u64) -> Result {
         self.registers.reconnect();
         let before = self.completed();
         cluster.wait("the clients to make progress", |_| {
-            if self.completed().iter().zip(before).any(|(now, before)| now - before < REQUESTS_PER_STEP) {
+            if self.completed().iter().zip(before).any(|(now, before)| now - before < requests) {
                 return Err("too few requests succeeded".into());
             }
             Ok(())
