@@ -113,7 +113,7 @@ impl Layout {
             if !in_scope {
                 continue;
             }
-            match Draft::new(id, group, goal, options, &mut hosts) {
+            match Draft::prepare(id, group, goal, options, &mut hosts) {
                 Ok(draft::Outcome::Draft(draft)) => drafts.push(draft),
                 Ok(draft::Outcome::Pending) => plan.pending.push(id),
                 Ok(draft::Outcome::Unchanged) => {}

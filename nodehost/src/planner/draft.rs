@@ -61,7 +61,7 @@ pub(super) fn place(
 
 impl<'a> Draft<'a> {
     /// Makes every change but those for balance, and updates the load of `hosts` unless it fails.
-    pub(super) fn new(
+    pub(super) fn prepare(
         id: GroupId,
         group: &'a GroupLayout,
         goal: Goal,
