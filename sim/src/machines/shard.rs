@@ -138,7 +138,7 @@ impl Storage {
 /// The state machine. [`Concurrent`] and [`OnDisk`] select its other two kinds.
 #[derive(Debug)]
 pub(crate) struct ShardMachine {
-    storage: Arc<Mutex<Storage>>,
+    storage: SharedStorage,
     oracle: Arc<SplitOracle>,
     host: HostId,
     group: GroupId,
@@ -279,7 +279,7 @@ impl ConcurrentMachine for ShardMachine {
 
 impl DiskMachine for ShardMachine {
     common_items!();
-    type Reader = Arc<Mutex<Storage>>;
+    type Reader = SharedStorage;
     type View = (Shard, usize);
 
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
@@ -315,6 +315,8 @@ impl DiskMachine for ShardMachine {
     }
 }
 
+type SharedStorage = Arc<Mutex<Storage>>;
+
 /// Builds the machines of one host, and owns the storage of the on-disk ones.
 #[derive(Debug)]
 pub(crate) struct ShardFactory {
@@ -322,7 +324,7 @@ pub(crate) struct ShardFactory {
     swarm: Arc<Swarm>,
     oracle: Arc<SplitOracle>,
     settings: ShardSettings,
-    storage: Mutex<BTreeMap<(GroupId, ReplicaId), Arc<Mutex<Storage>>>>,
+    storage: Mutex<BTreeMap<(GroupId, ReplicaId), SharedStorage>>,
 }
 
 impl ShardFactory {
