@@ -210,6 +210,8 @@ impl Cursors {
         let mut table = cursors.0.lock();
         if let Some(entry) = SplitEntry::of(run).filter(|_| after < last) {
             table.split(last, entry, stored >= last);
+        } else if run.has_config() {
+            table.close_split();
         }
         for entry in run.entries().skip_while(|e| e.index <= after).take_while(|e| e.index <= last) {
             let is_given = entry.session.is_none() || given.binary_search(&entry.index).is_ok();

@@ -119,6 +119,11 @@ impl Table {
         }
     }
 
+    /// Applies a membership change. It follows only a settled split, whose second entry no replica proposes after it.
+    pub(super) fn close_split(&mut self) {
+        self.open_split = None;
+    }
+
     /// Continues in `epoch`, after an import of the snapshot at `index`.
     pub(super) fn begin_epoch(&mut self, epoch: GroupEpoch, index: Index) {
         self.epoch = epoch;

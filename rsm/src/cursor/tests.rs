@@ -251,6 +251,17 @@ fn a_split_is_delivered_at_its_index_once_it_has_ended_and_only_if_accepted() {
 }
 
 #[test]
+fn a_membership_change_ends_a_split_that_has_no_second_entry() {
+    let mut replica = Replica::new();
+    replica.create("feed", 9).expect("created");
+    replica.begin_split(5, true);
+    replica.commands([1]);
+    assert_eq!(replica.indexes("feed"), Ok(vec![]));
+    replica.apply(|chunk| chunk.push(EntryKind::Config, 0, b"change"));
+    assert_eq!(replica.indexes("feed"), Ok(vec![2, 3]));
+}
+
+#[test]
 fn a_child_inherits_each_cursor_at_the_split_without_the_backlog() {
     let (mut parent, mut child) = (Replica::new(), Replica::new());
     parent.create("expired", 1).expect("created");
