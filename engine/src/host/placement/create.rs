@@ -7,7 +7,7 @@ use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement, Survey};
 use super::protocol::{Ask, Invitation};
 use super::{Placement, PlacementError, Result};
-use longboat_raft::{GroupId, HostId, Member, Membership, ReplicaId, ReplicaKind};
+use longboat_raft::{GroupId, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,20 +78,24 @@ impl NewGroup {
             return Err(PlacementError::GroupDeleted(group));
         }
         let replicas = answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
+        // A child of a split, or an imported group, may have the same members but has another history.
+        let history = first_history(&self.first_members(|_| Ok(StoreId::default()))?);
         let membership = match replicas.max_by_key(|(_, r)| (r.epoch, r.membership.change_id, !r.is_blank())) {
-            Some((host, r)) if r.machine.as_ref() != Some(&self.machine) || !self.has_members_of(&r.membership) => {
+            Some((host, r))
+                if r.machine.as_ref() != Some(&self.machine)
+                    || r.history() != history
+                    || !self.has_members_of(&r.membership) =>
+            {
                 return Err(PlacementError::GroupExists { group, host });
             }
-            Some((_, r)) if !r.membership.change_id.is_zero() || r.history() != first_history(&r.membership) => {
-                return Ok((r.membership.clone(), Vec::new()));
-            }
+            Some((_, r)) if !r.membership.change_id.is_zero() => return Ok((r.membership.clone(), Vec::new())),
             Some((_, r)) => r.membership.clone(),
             None if answers().any(|(_, answer)| !answer.tombstones.is_empty()) => {
                 return Err(PlacementError::GroupDeleted(group));
             }
             None => match answers().find(|(_, answer)| answer.is_reserved) {
                 Some((host, _)) => return Err(PlacementError::Busy(host)),
-                None => self.first_members(survey)?,
+                None => self.first_members(|host| Ok(survey[&host].as_ref().map_err(Clone::clone)?.store))?,
             },
         };
         let mut missing = Vec::new();
@@ -110,11 +114,10 @@ impl NewGroup {
         Ok((membership, missing))
     }
 
-    fn first_members(&self, survey: &Survey) -> Result<Membership> {
+    fn first_members(&self, store_of: impl Fn(HostId) -> Result<StoreId>) -> Result<Membership> {
         let mut membership = Membership::default();
         for (replica, &(host, kind)) in (1..).map(ReplicaId).zip(&self.members) {
-            let store = survey[&host].as_ref().map_err(Clone::clone)?.store;
-            membership.hosts.insert(replica, Member { host, store });
+            membership.hosts.insert(replica, Member { host, store: store_of(host)? });
             match kind {
                 ReplicaKind::Voter => membership.voters.insert(replica),
                 ReplicaKind::NonVoting => membership.learners.insert(replica),

@@ -91,3 +91,18 @@ fn concurrent() {
 fn on_disk() {
     follows_splits::<OnDisk<Filed>>();
 }
+
+#[test]
+fn deleted_child_is_reported() {
+    let shards = Shards::<Counters>::start();
+    let cursor = shards.host(0).cursor(PARENT, "mirror").unwrap();
+    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    until("a split", || shards.split(0, PARENT, GroupId(2), 50).ok());
+    shards.host(0).delete_group(GroupId(2), PATIENCE).wait().unwrap();
+
+    let mut stream = cursor.changes::<u64>(std::time::Duration::from_secs(1)).follow_splits();
+    let mut next =
+        || until("an item", || stream.next().filter(|item| !matches!(item, Err(StreamError::Timeout { .. }))));
+    assert!(matches!(next(), Ok(Change { kind: ChangeKind::Split { child: GroupId(2), .. }, .. })));
+    assert!(matches!(next(), Err(StreamError::UnknownGroup(GroupId(2)))));
+}

@@ -135,3 +135,11 @@ fn a_split_needs_a_finalized_upgrade_and_a_lone_replica_then_splits() {
     shards.split(0, PARENT, CHILD, 50).unwrap();
     shards.expect(0, CHILD, 50..KEYS, &[]);
 }
+
+#[test]
+fn a_child_cannot_be_created_as_a_new_group() {
+    let shards = with_counts::<Counters>();
+    shards.split(0, PARENT, CHILD, 50).unwrap();
+    let created = shards.host(0).create_group(NewGroup::new(CHILD, TYPE, [1, 2, 3].map(HostId)), PATIENCE).wait();
+    assert!(matches!(created, Err(PlacementError::GroupExists { group: CHILD, .. })), "{created:?}");
+}
