@@ -309,6 +309,9 @@ impl Starter {
         let shared_config = self.host.interner.config(core.shared_config());
         core.share(&membership, &shared_config);
         core.start_early(mix(0, group.0, 0));
+        if new && snapshot.is_some() {
+            core.await_restored_state();
+        }
         let snapshot_entries = config.snapshot_entries;
         let incarnation = self.new_incarnation(seed);
         let first_sequence = (incarnation >> 16) + 1;

@@ -458,7 +458,7 @@ impl Core {
     }
 
     fn save_commit(&mut self) {
-        self.quiesce.save_commit =
+        self.quiesce.save_commit |=
             self.quiesce.sealed_commit != self.commit && !plant::is("quiesce-before-commit-durable");
     }
 

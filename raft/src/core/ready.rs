@@ -232,6 +232,12 @@ impl Core {
         self.durability.is_dirty(self.log.last().index, self.ballot())
     }
 
+    /// Declares that the state it was restored from is still being written. The next output then has a batch, so held
+    /// messages wait for that write too.
+    pub fn await_restored_state(&mut self) {
+        self.quiesce.save_commit = true;
+    }
+
     /// Seals what was accepted into a batch, with the messages that wait for it.
     fn seal(&mut self, install: Option<crate::SnapshotMeta>, out: &mut Output) {
         #[cfg(feature = "plant")]

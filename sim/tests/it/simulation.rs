@@ -122,6 +122,12 @@ fn a_change_held_during_a_transfer_is_checked_when_it_is_released() {
     judge(run(1_007_416, Trace::default()), "");
 }
 
+/// The leader's snapshot arrives just after the child of a split has started from its own.
+#[test]
+fn replica_started_from_a_snapshot_acknowledges_it_only_once_it_is_durable() {
+    judge(run(2_000_216, Trace::default()), "");
+}
+
 /// The late messages are an append of an older term, an empty append, a vote response and a snapshot.
 #[test]
 fn a_delegated_follower_that_a_late_message_wakes_quiesces_again() {
