@@ -94,7 +94,7 @@ mod tests {
     use bytes::Bytes;
 
     /// A cursor entry in the format of feature level 1. Never regenerate it.
-    const FIXTURE: &[u8] = include_bytes!("control-1.run");
+    const FIXTURE: &[u8] = include_bytes!("control-1.bin");
 
     fn seal(chunk: &mut RunBuilder) -> Run {
         chunk.seal(Term(3), Index(10), Origin { replica: ReplicaId(2), start: 5 })
