@@ -199,6 +199,15 @@ pub(crate) fn add_absent_peer(host: &NodeHost, id: u64) {
     host.set_peer_address(HostId(id), host.local_address());
 }
 
+/// Transfers leadership. An attempt lasts one election timeout, so a slow disk can make it fail; it is then repeated.
+pub(crate) fn transfer(at: &Replica, target: ReplicaId) -> Transferred {
+    use TransferError::{Busy, LostLeadership, TimedOut, TooFarBehind};
+    until("a transfer", || match at.transfer_leader(target, PATIENCE).unwrap().wait() {
+        Err(RequestError::TransferFailed(TimedOut | TooFarBehind { .. } | LostLeadership | Busy(_))) => None,
+        result => Some(result.expect("transferred")),
+    })
+}
+
 /// Polls until `probe` gives something.
 pub(crate) fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();

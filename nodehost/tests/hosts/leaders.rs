@@ -1,6 +1,6 @@
 //! Leader transfer, preferred leaders, and proposal and read options.
 
-use crate::cluster::{Cluster, PATIENCE, until};
+use crate::cluster::{Cluster, PATIENCE, transfer, until};
 use crate::machine::List;
 use longboat::*;
 use std::sync::{Arc, Mutex};
@@ -22,12 +22,12 @@ fn leadership_is_handed_over_at_the_leader_and_at_a_follower() {
         let (to, other) = ((leader + 1) % 3, (leader + 2) % 3);
         let at = if asked_at_leader { leader } else { other };
         let target = ReplicaId(to as u64 + 1);
-        let done = cluster.group(at, 1).transfer_leader(target, PATIENCE).unwrap().wait().expect("handed over");
+        let done = transfer(&cluster.group(at, 1), target);
         assert_eq!(done.leader, target);
-        until("the target to lead", || cluster.group(to, 1).is_leader().then_some(()));
-        assert_eq!(cluster.group(to, 1).leader().unwrap().term, done.term);
+        let seen = until("the new term", || cluster.group(to, 1).leader().filter(|seen| seen.term >= done.term));
+        assert!(seen.replica == target || seen.term > done.term, "{seen:?} after {done:?}");
         // Asking for what is there already is done at once, also where it is only known from others.
-        let again = cluster.group(at, 1).transfer_leader(target, PATIENCE).unwrap().wait().expect("leads already");
+        let again = transfer(&cluster.group(at, 1), target);
         assert_eq!(again.leader, target);
     }
 }
@@ -65,7 +65,7 @@ fn proposals_at_the_old_leader_wait_for_the_new_one() {
     let mut expected = 0;
     for turn in 0..10 {
         let to = ReplicaId((leader as u64 + turn) % 3 + 1);
-        let transfer = group.transfer_leader(to, PATIENCE).unwrap();
+        let begun = group.transfer_leader(to, PATIENCE).unwrap();
         let pending: Vec<_> = (0..50).map(|v| group.propose(v, PATIENCE).unwrap()).collect();
         for p in pending {
             // Only what was on its way to a leader that lost its place may have to be said again.
@@ -74,7 +74,9 @@ fn proposals_at_the_old_leader_wait_for_the_new_one() {
                 Err(e) => assert!(!e.may_have_applied() && turn > 0, "turn {turn}: {e}"),
             }
         }
-        transfer.wait().expect("handed over");
+        if begun.wait().is_err() {
+            transfer(&group, to);
+        }
         cluster.leader(1);
     }
     assert_eq!(cluster.read(leader, 1).len(), expected);

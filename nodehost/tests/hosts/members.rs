@@ -1,6 +1,6 @@
 //! Adding, promoting, removing and replacing members, through to deleting their data.
 
-use crate::cluster::{Cluster, PATIENCE, add_absent_peer, until};
+use crate::cluster::{Cluster, PATIENCE, add_absent_peer, transfer, until};
 use crate::machine::List;
 use longboat::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,7 +64,7 @@ fn a_member_lives_from_its_addition_to_the_deletion_of_its_data() {
     let promoted = changed(follower.promote(ReplicaId(4), PATIENCE));
     assert_eq!(promoted.membership.kind(ReplicaId(4)), Some(Voter));
     await_voters(&cluster, 1, &[1, 2, 3, 4]);
-    joined.transfer_leader(ReplicaId(1), PATIENCE).unwrap().wait().expect("handed over");
+    transfer(&joined, ReplicaId(1));
 
     let gone = changed(cluster.group(0, 1).remove(ReplicaId(4), PATIENCE));
     assert!(gone.membership.removed.contains(&ReplicaId(4)));
