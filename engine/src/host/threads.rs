@@ -78,7 +78,11 @@ fn spawn_writer<L: LogDb>(
                 *closed.lock() = Some(writer.close(clock.now()));
                 return;
             }
+            let pause = writer.take_pause();
             if !work.again {
+                if pause.is_some() {
+                    std::thread::sleep(until(&*clock, pause));
+                }
                 own.park(until(&*clock, work.next));
             }
         }

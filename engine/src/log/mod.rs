@@ -6,4 +6,5 @@ pub(crate) mod pipeline;
 pub(crate) mod query;
 pub(crate) mod reclaim;
 pub(crate) mod rewrite;
+mod sync_pace;
 pub mod writer;

@@ -8,6 +8,7 @@
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
 use crate::log::inbox::WriterInbox;
 use crate::log::rewrite::RewriteJob;
+use crate::log::sync_pace::{SyncPace, Synced};
 use crate::net::outbox::OutFrame;
 use crate::shared::{HostShared, reason};
 use crate::util::{HeapTrim, Work, Worker};
@@ -54,8 +55,8 @@ pub struct SealedBatch {
 struct Waiting {
     seq: Seq,
     since: Time,
-    /// Whether it has updates.
-    writes: bool,
+    updates: usize,
+    bytes: u64,
     worker: Option<usize>,
     worker_seq: u64,
     held: Vec<OutFrame>,
@@ -74,6 +75,7 @@ pub struct LogWriter<L: LogDb> {
     last_submit: Time,
     /// When the last measured sync ended.
     last_sync: Time,
+    pace: SyncPace,
     stated: bool,
     next_housekeeping: Time,
     next_look: Time,
@@ -104,6 +106,7 @@ impl<L: LogDb> LogWriter<L> {
             submitted: Seq(0),
             last_submit: Time::ZERO,
             last_sync: Time::ZERO,
+            pace: SyncPace::default(),
             stated: true,
             next_housekeeping: Time::ZERO,
             next_look: Time::ZERO,
@@ -119,8 +122,8 @@ impl<L: LogDb> LogWriter<L> {
         let any = !self.taken.is_empty();
         for batch in self.taken.drain(..) {
             // A batch without updates waits for the preceding ones.
-            let writes = !batch.updates.is_empty();
-            if writes {
+            let updates = batch.updates.len();
+            if updates > 0 {
                 // Published first, because submitting the write may block.
                 let since = self.waiting.front().map_or(now, |w| w.since);
                 self.host.peers.writing_since.store(since.0.max(1), Ordering::Relaxed);
@@ -131,7 +134,8 @@ impl<L: LogDb> LogWriter<L> {
             let mut waiting = Waiting {
                 seq: self.submitted,
                 since: now,
-                writes,
+                updates,
+                bytes: batch.bytes,
                 worker: batch.worker,
                 worker_seq: batch.seq,
                 held: batch.held,
@@ -153,13 +157,20 @@ impl<L: LogDb> LogWriter<L> {
     /// Records the sync that made the batches through `through` durable, if any wait. It began when the first of them
     /// was submitted, or when the previous sync ended.
     fn measure_sync(&mut self, through: Seq) {
-        if self.host.metrics.is_recording()
-            && let Some(first) = self.waiting.iter().take_while(|w| w.seq <= through).find(|w| w.writes)
-        {
-            let began = first.since.max(self.last_sync);
-            self.last_sync = self.host.clock.now();
-            self.host.metrics.record_fsync(self.last_sync.nanos_since(began));
+        let written = self.waiting.iter().take_while(|w| w.seq <= through).filter(|w| w.updates > 0);
+        let Some(first) = written.clone().next() else { return };
+        let (began, ended) = (first.since.max(self.last_sync), self.host.clock.now());
+        let (updates, bytes) = written.fold((0, 0), |(updates, bytes), w| (updates + w.updates, bytes + w.bytes));
+        self.last_sync = ended;
+        self.pace.record(Synced { began, ended, updates, bytes });
+        if self.host.metrics.is_recording() {
+            self.host.metrics.record_fsync(ended.nanos_since(began));
         }
+    }
+
+    /// The time until which the writer's thread should sleep after this round, whatever is submitted meanwhile.
+    pub(crate) fn take_pause(&mut self) -> Option<Time> {
+        self.pace.take_next()
     }
 
     /// Releases the durable batches, and wakes each worker at most once.

@@ -1,0 +1,103 @@
+//! Spaces out small journal writes while the machine is throttled.
+//!
+//! A quota on CPU time or I/O operations stops a machine for the rest of its period, which is typically 10 to 20 ms in
+//! every 100. Thousands of small syncs per second can exhaust such a quota. Fewer and larger ones stay below it, and
+//! cost each request far less than a stall does.
+//!
+//! Invariant: there is no delay unless syncs stall more than once a second, and none for a single sequential writer.
+
+use longboat_raft::Time;
+
+/// The duration from which a small write has stalled.
+const STALL_NANOS: u64 = 6_000_000;
+/// The size below which a write is small: its cost hardly depends on its size.
+const SMALL_BYTES: u64 = 32 << 10;
+/// Each stall lengthens the interval by a step, and each second shortens it by one.
+const STEP_NANOS: u64 = 250_000;
+const DECAY_NANOS: u64 = 1_000_000_000;
+const INTERVAL_NANOS_MAX: u64 = 2_000_000;
+
+/// A completed write and sync.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Synced {
+    pub(super) began: Time,
+    pub(super) ended: Time,
+    pub(super) updates: usize,
+    pub(super) bytes: u64,
+}
+
+/// The minimum interval between the starts of small writes.
+#[derive(Debug, Default)]
+pub(super) struct SyncPace {
+    interval_nanos: u64,
+    decayed_at: Time,
+    next: Option<Time>,
+}
+
+impl SyncPace {
+    pub(super) fn record(&mut self, sync: Synced) {
+        let periods = sync.ended.nanos_since(self.decayed_at) / DECAY_NANOS;
+        self.decayed_at = self.decayed_at.plus_nanos(periods * DECAY_NANOS);
+        self.interval_nanos = self.interval_nanos.saturating_sub(periods * STEP_NANOS);
+        let is_small = sync.bytes < SMALL_BYTES;
+        if is_small && sync.ended.nanos_since(sync.began) >= STALL_NANOS {
+            self.interval_nanos = (self.interval_nanos + STEP_NANOS).min(INTERVAL_NANOS_MAX);
+        }
+        // Waiting merges writes only if there are concurrent writers.
+        let waits = is_small && sync.updates > 1 && self.interval_nanos > STEP_NANOS;
+        self.next = waits.then(|| sync.began.plus_nanos(self.interval_nanos));
+    }
+
+    /// The earliest time for the next write, once after each sync.
+    pub(super) fn take_next(&mut self) -> Option<Time> {
+        self.next.take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: u64 = 1_000_000;
+
+    /// Records a sync, and returns the interval that must follow its start.
+    fn interval(pace: &mut SyncPace, at_ms: u64, took_ms: u64, updates: usize, bytes: u64) -> Option<u64> {
+        let began = Time(at_ms * MS);
+        pace.record(Synced { began, ended: began.plus_nanos(took_ms * MS), updates, bytes });
+        pace.take_next().map(|next| next.nanos_since(began))
+    }
+
+    fn throttled() -> SyncPace {
+        let mut pace = SyncPace::default();
+        for at_ms in (0..2000).step_by(100) {
+            interval(&mut pace, at_ms, 18, 6, 2000);
+        }
+        pace
+    }
+
+    #[test]
+    fn frequent_stalls_space_out_writes_until_they_end() {
+        let mut pace = throttled();
+        assert_eq!(interval(&mut pace, 1950, 0, 6, 2000), Some(INTERVAL_NANOS_MAX));
+        assert_eq!(pace.take_next(), None);
+        assert_eq!(interval(&mut pace, 5000, 0, 6, 2000), Some(MS));
+        assert_eq!(interval(&mut pace, 8000, 0, 6, 2000), None);
+    }
+
+    #[test]
+    fn occasional_stalls_and_slow_large_writes_cause_no_delay() {
+        let mut pace = SyncPace::default();
+        for second in 0..60 {
+            assert_eq!(interval(&mut pace, second * 1000, 18, 6, 2000), None);
+            assert_eq!(interval(&mut pace, second * 1000 + 100, 50, 6, 4 << 20), None);
+            assert_eq!(interval(&mut pace, second * 1000 + 200, 0, 6, 2000), None);
+        }
+    }
+
+    #[test]
+    fn a_sequential_writer_and_large_writes_never_wait() {
+        let mut pace = throttled();
+        assert_eq!(interval(&mut pace, 1950, 0, 1, 200), None);
+        assert_eq!(interval(&mut pace, 1951, 0, 6, SMALL_BYTES), None);
+    }
+}
