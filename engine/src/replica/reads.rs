@@ -85,6 +85,11 @@ impl Replica {
         })
     }
 
+    /// Whether reads wait for a reply.
+    pub(crate) fn has_unconfirmed_reads(&self) -> bool {
+        !self.waiting.asked.is_empty()
+    }
+
     /// Handles a host's reply to the exchanges through `answered`. `agrees` is whether its sum equals this host's. Returns
     /// whether that decided any reads.
     pub(crate) fn on_read_reply(&mut self, now: Time, from: HostId, answered: u64, agrees: bool) -> bool {

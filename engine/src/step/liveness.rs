@@ -146,6 +146,8 @@ impl StepWorker {
         let agrees = self.host.peers.known(from).is_some_and(|peer| peer.led.total().sum == followed);
         loop {
             let answered = std::iter::from_fn(|| self.cx.outbound.read_checks.next_answered(from, number));
+            // Another host's reply has usually completed the quorum already.
+            let answered = answered.filter(|at| self.table.get(at.slot).is_some_and(Replica::has_unconfirmed_reads));
             let answered: SmallVec<[SlotRef; PREFETCH_AHEAD]> = answered.take(PREFETCH_AHEAD).collect();
             if answered.is_empty() {
                 return;
