@@ -3,6 +3,7 @@
 //! A file is reused only when no reader holds it. The pool's lock is never held during I/O.
 
 use crate::SharedLogConfig;
+use crate::journal::format::padded;
 use crate::journal::segment::SegmentFile;
 use longboat_io::SharedDisk;
 use longboat_io::descriptors::DescriptorReserve;
@@ -28,6 +29,12 @@ const POLLS_UNTIL_PREPARE: u32 = 100;
 /// Descriptors set aside for new files: enough for a journal with the default settings to reach its limit.
 const RESERVED_DESCRIPTORS: usize = 24;
 
+/// The fewest bytes that a job zero-fills, unless segments are small, and the most.
+const FILL_BYTES_MIN: u64 = 256 << 10;
+const FILL_BYTES_MAX: u64 = 1 << 20;
+/// Polls without a record after which the writer is idle.
+const IDLE_POLLS: u32 = 5;
+
 /// The journal's free files and its disk usage.
 #[derive(Debug)]
 pub(crate) struct FilePool {
@@ -45,8 +52,10 @@ pub(crate) struct FilePool {
     space_low: AtomicBool,
     /// Moving average of the record size.
     record_bytes: AtomicU64,
-    /// Bytes of records since the last call of [`FilePool::take_written_bytes`].
+    /// Bytes of records that zero-filling has not kept pace with yet.
     written_bytes: AtomicU64,
+    /// Restarted by each record.
+    polls_until_idle: Countdown,
 }
 
 /// The files of the journal.
@@ -74,6 +83,7 @@ impl FilePool {
             starved: AtomicBool::new(false),
             space_low: AtomicBool::new(false),
             record_bytes: AtomicU64::new(0),
+            polls_until_idle: Countdown::default(),
             written_bytes: AtomicU64::new(0),
         }
     }
@@ -193,11 +203,22 @@ impl FilePool {
         // The writer is the only one that changes it.
         self.record_bytes.store((before * (WINDOW - 1) + bytes) / WINDOW, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.polls_until_idle.set(IDLE_POLLS);
     }
 
-    /// The bytes of records since the last call.
-    pub(crate) fn take_written_bytes(&self) -> u64 {
-        self.written_bytes.swap(0, Ordering::Relaxed)
+    /// Counts one poll, and returns the bytes to zero-fill in it: a quarter more than the writer has written, once that
+    /// is worth a job, or the maximum if the writer is idle.
+    pub(crate) fn take_fill_bytes(&self) -> u64 {
+        if self.polls_until_idle.tick() {
+            return FILL_BYTES_MAX;
+        }
+        let written = self.written_bytes.load(Ordering::Relaxed);
+        let bytes = padded(written + written / 4);
+        if bytes < FILL_BYTES_MIN.min(self.segment_bytes / 8) {
+            return 0;
+        }
+        self.written_bytes.store(0, Ordering::Relaxed);
+        bytes.min(FILL_BYTES_MAX)
     }
 
     /// Whether zero-filling is worthwhile and a file can be taken for it, leaving another one free.

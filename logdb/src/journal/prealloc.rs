@@ -5,8 +5,8 @@
 //! flushes data. Files are therefore zero-filled with direct writes and one commit per file.
 //!
 //! A sync of the journal waits for all the zeros that the device has accepted before it. Filling a file at full speed
-//! therefore stalls the writer for tens of milliseconds, many times. Instead, each poll for background work fills a
-//! little more than the writer has written since the previous one.
+//! therefore stalls the writer for tens of milliseconds, many times. Instead, each job fills a little more than the
+//! writer has written since the previous one.
 //!
 //! Files are not filled while records are large: the few commits per file cost little, and zeros would be half of all
 //! bytes written.
@@ -24,10 +24,6 @@ use longboat_io::{Job, JobState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The fewest and the most bytes that a job fills. It fills the most if the writer is idle.
-const FILL_BYTES_MIN: u64 = 64 << 10;
-const FILL_BYTES_MAX: u64 = 1 << 20;
-
 /// Makes a file if one is wanted, and fills a part of one.
 pub(crate) struct PreallocJob {
     shared: Arc<Shared>,
@@ -42,15 +38,13 @@ pub(crate) struct PreallocJob {
 /// backoff after a failed attempt.
 pub(crate) fn job(shared: &Arc<Shared>) -> Option<PreallocJob> {
     let (pool, ballast) = (&shared.pool, shared.space.wants_ballast());
-    let due = (pool.may_prepare() && (pool.wants_file() || pool.wants_trim())) || pool.has_unfilled() || ballast;
+    let due = (pool.may_prepare() && (pool.wants_file() || pool.wants_trim())) || ballast;
     // Only the writer's thread sets it.
     if shared.prealloc_running.load(Ordering::Acquire) {
         return None;
     }
-    let fill_bytes = match pool.take_written_bytes() {
-        0 => FILL_BYTES_MAX,
-        written => padded(written + written / 4).clamp(FILL_BYTES_MIN, FILL_BYTES_MAX),
-    };
+    let fill_bytes = pool.take_fill_bytes();
+    let due = due || (fill_bytes > 0 && pool.has_unfilled());
     shared.prealloc_running.store(due, Ordering::Release);
     due.then(|| PreallocJob { shared: Arc::clone(shared), file: None, fill_bytes, ballast })
 }
@@ -68,7 +62,7 @@ impl Job for PreallocJob {
         if std::mem::take(&mut self.ballast) {
             self.shared.space.restore_ballast();
         }
-        if self.file.is_none() {
+        if self.file.is_none() && self.fill_bytes > 0 {
             self.file = self.shared.pool.take_unfilled();
         }
         let Some(file) = &mut self.file else { return JobState::Done };

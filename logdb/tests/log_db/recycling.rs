@@ -156,9 +156,9 @@ fn zeros_are_written_at_the_pace_of_the_records() {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&[1; 100_000]])]);
         jobs += u32::from(housekeep(&mut *log));
     }
-    // Filling each file at once would take five jobs.
+    // Filling each file at once would take five jobs, and filling after each record a hundred.
     let stats = log.stats();
-    assert!(jobs > 60 && stats.segments >= 5 && stats.unfilled_segments == 0, "{jobs} jobs, {stats:?}");
+    assert!((25..60).contains(&jobs) && stats.segments >= 5 && stats.unfilled_segments == 0, "{jobs} jobs, {stats:?}");
 }
 
 #[test]
