@@ -4,7 +4,7 @@ use super::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use super::hello::{Greeting, Hello, HelloError};
 use super::receive::{ReceiveBuffer, Received};
 use super::sockets::Connection;
-use super::stall::{RECEIPT_BYTES, RECEIPT_INTERVAL, RECEIPT_LEVEL, RENEWAL_REQUEST};
+use super::stall::{RECEIPT_BYTES, RECEIPT_LEVEL, RENEWAL_REQUEST};
 use super::tls::{self, Credentials, Refusal, Session};
 use super::token;
 use super::upgrade::Upgrade;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How much one connection may read per poll, in bytes, before the others have their turn; a read that is under way is finished.
 const READ_BYTES_PER_POLL: usize = 1 << 20;
@@ -178,7 +178,7 @@ impl Inbound {
     }
 
     /// Reports the bytes read so far to the peer. Returns whether a receipt is still owed.
-    pub(super) fn send_receipt(&mut self, now: Instant) -> Result<bool, CloseReason> {
+    pub(super) fn send_receipt(&mut self, now: Instant, interval: Duration) -> Result<bool, CloseReason> {
         let read = self.delivered + self.buffer.bytes.len() as u64;
         if read == self.receipt || !matches!(self.phase, Phase::Open(peer) if peer.level >= RECEIPT_LEVEL) {
             return Ok(false);
@@ -186,7 +186,7 @@ impl Inbound {
         if self.next_receipt.is_some_and(|at| now < at) {
             return Ok(true);
         }
-        (self.receipt, self.next_receipt) = (read, Some(now + RECEIPT_INTERVAL));
+        (self.receipt, self.next_receipt) = (read, Some(now + interval));
         match self.socket.write(&[IoSlice::new(&read.to_le_bytes())]) {
             Ok(..RECEIPT_BYTES) => Err(CloseReason::Receipts),
             // A broken connection is closed by reading, after its remaining frames.

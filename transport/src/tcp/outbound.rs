@@ -33,8 +33,9 @@ const VECTORS_MAX: usize = 1024;
 /// A shorter-lived connection counts as a failed attempt, which prevents a reconnect loop.
 const LIVED: Duration = Duration::from_secs(1);
 
-/// How long a renewal holds frames back for the peer's last receipt, before it gives them up. Well below an election.
-const DRAIN: Duration = Duration::from_millis(250);
+/// How long a renewal holds frames back for the peer's last receipt, before it gives them up. A receipt may be two
+/// of its intervals late.
+const DRAIN: Duration = Duration::from_millis(500);
 
 /// The outbound connections to one host.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use super::hello::{Greeting, Hello, HelloError, Process};
 use super::inbound::{CloseReason, Inbound, Inbounds, Phase, Read};
 use super::outbound::{Change, Peer};
 use super::sockets::{Connection, Event, EventFlags, Listener};
-use super::stall::RECEIPT_INTERVAL;
+use super::stall::receipt_interval;
 use super::tls::{Direction, Refusal};
 use super::token::{self, Token};
 use crate::counters::bump;
@@ -100,7 +100,7 @@ impl Poller {
     pub(super) fn check_connections(&mut self, shared: &Shared) {
         let now = shared.sockets.now();
         // With a very short election timeout, a delayed receipt would look like a stall.
-        if self.checked.is_some_and(|at| now < at + RECEIPT_INTERVAL / 2) {
+        if self.checked.is_some_and(|at| now < at + receipt_interval(self.verified.len()) / 2) {
             return;
         }
         self.checked = Some(now);
@@ -270,9 +270,10 @@ impl Poller {
     }
 
     fn send_receipt(&mut self, shared: &Shared, now: Instant, slot: usize) {
-        match self.inbound.occupant(slot).send_receipt(now) {
+        let interval = receipt_interval(self.verified.len());
+        match self.inbound.occupant(slot).send_receipt(now, interval) {
             Ok(false) => {}
-            Ok(true) => self.receipts_due = self.receipts_due.or(Some(now + RECEIPT_INTERVAL)),
+            Ok(true) => self.receipts_due = self.receipts_due.or(Some(now + interval)),
             Err(why) => self.close(shared, slot, &why),
         }
     }

@@ -14,12 +14,16 @@ pub(super) const RECEIPT_LEVEL: u32 = 1;
 pub(super) const RECEIPT_BYTES: usize = 8;
 /// Sent over TLS in place of a receipt, to ask for a new connection. No real receipt is zero.
 pub(super) const RENEWAL_REQUEST: u64 = 0;
-/// The minimum interval between a connection's receipts, and the longest delay of one.
-pub(super) const RECEIPT_INTERVAL: Duration = Duration::from_millis(50);
 /// Checks without progress before a probe. The redial follows about two election timeouts after the hang.
 const STALLED_CHECKS: u32 = 7;
 /// How often that number doubles for a link that delivers in bursts, and so stalls again after each redial.
 const DOUBLINGS_MAX: u32 = 3;
+
+/// The minimum interval between a connection's receipts, and the longest delay of one. It grows with the number of
+/// peers, or a host with many would send as many receipts as frames.
+pub(super) fn receipt_interval(peers: usize) -> Duration {
+    Duration::from_millis((10 * peers as u64).clamp(50, 200))
+}
 
 /// The result of a check, in order of urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,6 +102,11 @@ impl StallDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn receipts_are_less_frequent_with_many_peers() {
+        assert_eq!([0, 4, 10, 1024].map(|peers| receipt_interval(peers).as_millis()), [50, 50, 100, 200]);
+    }
 
     /// The checks until a redial, with a peer that answers probes and sends a receipt every `period` checks.
     fn checks_until_redial(detector: &mut StallDetector, period: u64) -> Option<u64> {
