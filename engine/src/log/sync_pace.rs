@@ -4,7 +4,7 @@
 //! every 100. Thousands of small syncs per second can exhaust such a quota. Fewer and larger ones stay below it, and
 //! cost each request far less than a stall does.
 //!
-//! Invariant: there is no delay unless syncs stall more than once a second, and none for a single sequential writer.
+//! Invariant: there is no delay unless syncs stall more than once a second, and none while only one group is written.
 
 use longboat_raft::Time;
 
@@ -22,7 +22,8 @@ const INTERVAL_NANOS_MAX: u64 = 2_000_000;
 pub(super) struct Synced {
     pub(super) began: Time,
     pub(super) ended: Time,
-    pub(super) updates: usize,
+    /// Whether it had updates of several groups.
+    pub(super) is_shared: bool,
     pub(super) bytes: u64,
 }
 
@@ -43,8 +44,8 @@ impl SyncPace {
         if is_small && sync.ended.nanos_since(sync.began) >= STALL_NANOS {
             self.interval_nanos = (self.interval_nanos + STEP_NANOS).min(INTERVAL_NANOS_MAX);
         }
-        // Waiting merges writes only if there are concurrent writers.
-        let waits = is_small && sync.updates > 1 && self.interval_nanos > STEP_NANOS;
+        // Several updates of one group may be those of a sequential client, at a follower that lags.
+        let waits = is_small && sync.is_shared && self.interval_nanos > STEP_NANOS;
         self.next = waits.then(|| sync.began.plus_nanos(self.interval_nanos));
     }
 
@@ -61,9 +62,9 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// Records a sync, and returns the interval that must follow its start.
-    fn interval(pace: &mut SyncPace, at_ms: u64, took_ms: u64, updates: usize, bytes: u64) -> Option<u64> {
+    fn interval(pace: &mut SyncPace, at_ms: u64, took_ms: u64, groups: usize, bytes: u64) -> Option<u64> {
         let began = Time(at_ms * MS);
-        pace.record(Synced { began, ended: began.plus_nanos(took_ms * MS), updates, bytes });
+        pace.record(Synced { began, ended: began.plus_nanos(took_ms * MS), is_shared: groups > 1, bytes });
         pace.take_next().map(|next| next.nanos_since(began))
     }
 
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequential_writer_and_large_writes_never_wait() {
+    fn a_single_group_and_large_writes_never_wait() {
         let mut pace = throttled();
         assert_eq!(interval(&mut pace, 1950, 0, 1, 200), None);
         assert_eq!(interval(&mut pace, 1951, 0, 6, SMALL_BYTES), None);

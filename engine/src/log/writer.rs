@@ -14,7 +14,7 @@ use crate::shared::{HostShared, reason};
 use crate::util::{HeapTrim, Work, Worker};
 use longboat_io::Spawner;
 use longboat_logdb::{LogDb, LogError, Seq, Update};
-use longboat_raft::{Time, plant};
+use longboat_raft::{GroupId, Time, plant};
 use longboat_transport::Transport;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,7 +55,8 @@ pub struct SealedBatch {
 struct Waiting {
     seq: Seq,
     since: Time,
-    updates: usize,
+    /// The groups of its first and last update, if it has any.
+    groups: Option<[GroupId; 2]>,
     bytes: u64,
     worker: Option<usize>,
     worker_seq: u64,
@@ -122,8 +123,8 @@ impl<L: LogDb> LogWriter<L> {
         let any = !self.taken.is_empty();
         for batch in self.taken.drain(..) {
             // A batch without updates waits for the preceding ones.
-            let updates = batch.updates.len();
-            if updates > 0 {
+            let groups = batch.updates.first().zip(batch.updates.last()).map(|(first, last)| [first.group, last.group]);
+            if groups.is_some() {
                 // Published first, because submitting the write may block.
                 let since = self.waiting.front().map_or(now, |w| w.since);
                 self.host.peers.writing_since.store(since.0.max(1), Ordering::Relaxed);
@@ -134,7 +135,7 @@ impl<L: LogDb> LogWriter<L> {
             let mut waiting = Waiting {
                 seq: self.submitted,
                 since: now,
-                updates,
+                groups,
                 bytes: batch.bytes,
                 worker: batch.worker,
                 worker_seq: batch.seq,
@@ -157,12 +158,14 @@ impl<L: LogDb> LogWriter<L> {
     /// Records the sync that made the batches through `through` durable, if any wait. It began when the first of them
     /// was submitted, or when the previous sync ended.
     fn measure_sync(&mut self, through: Seq) {
-        let written = self.waiting.iter().take_while(|w| w.seq <= through).filter(|w| w.updates > 0);
+        let written = self.waiting.iter().take_while(|w| w.seq <= through).filter(|w| w.groups.is_some());
         let Some(first) = written.clone().next() else { return };
         let (began, ended) = (first.since.max(self.last_sync), self.host.clock.now());
-        let (updates, bytes) = written.fold((0, 0), |(updates, bytes), w| (updates + w.updates, bytes + w.bytes));
+        let mut groups = written.clone().filter_map(|w| w.groups).flatten();
+        let is_shared = groups.next().is_some_and(|first| groups.any(|group| group != first));
+        let bytes = written.map(|w| w.bytes).sum();
         self.last_sync = ended;
-        self.pace.record(Synced { began, ended, updates, bytes });
+        self.pace.record(Synced { began, ended, is_shared, bytes });
         if self.host.metrics.is_recording() {
             self.host.metrics.record_fsync(ended.nanos_since(began));
         }
