@@ -47,7 +47,8 @@ struct Slots<T> {
 impl<T> Slots<T> {
     fn range(&mut self, range: Range<u32>) -> &mut [Slot<T>] {
         if self.slots.len() < range.end as usize {
-            self.slots.resize_with(range.end as usize, || Slot::Waiting(None));
+            // Not `resize_with`, which checks the capacity for each slot.
+            self.slots.extend((self.slots.len()..range.end as usize).map(|_| Slot::Waiting(None)));
         }
         &mut self.slots[range.start as usize..range.end as usize]
     }

@@ -68,14 +68,26 @@ impl<S: Machine> Reads<S> {
         if reads.queries.len() > 1 {
             slice.start();
         }
+        // Errors are delivered separately, because a `Result` is several times as large as most answers.
         let mut answers = SmallVec::<[_; 1]>::with_capacity(reads.queries.len());
         while !reads.queries.is_empty() && slice.admit() {
-            answers.push(one(reads.queries.pop_front().expect("the queue is not empty")));
+            match one(reads.queries.pop_front().expect("the queue is not empty")) {
+                Ok(answer) => answers.push(answer),
+                Err(error) => {
+                    reads.deliver(answers.drain(..).map(Ok));
+                    reads.deliver(std::iter::once(Err(error)));
+                }
+            }
         }
-        let first = reads.answered as u32;
-        reads.answered += answers.len();
-        reads.completion.complete(first, answers.into_iter());
+        reads.deliver(answers.drain(..).map(Ok));
         (!reads.queries.is_empty()).then_some(batch)
+    }
+
+    /// Resolves the next unanswered slots.
+    fn deliver(&mut self, results: impl ExactSizeIterator<Item = Result<S::Answer, RequestError>>) {
+        let first = self.answered as u32;
+        self.answered += results.len();
+        self.completion.complete(first, results);
     }
 }
 
@@ -199,5 +211,44 @@ impl<S: Machine> AnyReads for Reads<S> {
 
     fn as_any_mut(&mut self) -> &mut dyn Any {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MachineError, StateMachine};
+    use std::io::{Read, Write};
+
+    struct Echo;
+
+    impl StateMachine for Echo {
+        type Command = u64;
+        type Output = ();
+        type Query = u64;
+        type Answer = u64;
+
+        fn apply(&mut self, _: Index, _: u64) -> Result<(), MachineError> {
+            Ok(())
+        }
+        fn lookup(&self, query: u64) -> Result<u64, MachineError> {
+            Ok(query)
+        }
+        fn save(&self, _: &mut dyn Write) -> Result<(), MachineError> {
+            Ok(())
+        }
+        fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn answers_and_errors_of_one_batch_reach_their_own_queries() {
+        let answer =
+            |n: u64| if [0, 3, 4, 7].contains(&n) { Err(RequestError::LookupFailed(n.to_string())) } else { Ok(n) };
+        let mut reads = Reads::<Echo>::new();
+        let pending: Vec<_> = (0..8).map(|n| reads.add(n)).collect();
+        assert!(Reads::<Echo>::answer(Box::new(reads), TimeSlice::UNLIMITED, answer).is_none());
+        assert!(pending.into_iter().map(Pending::wait).eq((0..8).map(answer)));
     }
 }
