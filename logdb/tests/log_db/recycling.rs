@@ -131,7 +131,8 @@ fn the_journal_grows_into_files_that_were_written_ahead() {
     let payload = vec![1u8; 20_000];
     for i in 1..=40 {
         write(&mut host, &mut *log, vec![append(1, hard(1, 0, i), i, &[&payload])]);
-        for _ in 0..3 {
+        // Enough polls for the writer to count as idle, so that whole files are filled.
+        for _ in 0..8 {
             housekeep(&mut *log);
         }
     }
