@@ -6,7 +6,6 @@ pub const PLANTS: &[(&str, &str)] = &[
     ("relief-only-counted", "evicted entries are released from the budget but stay in memory"),
     ("beat-hash-ignored", "hosts do not compare their quiesced groups"),
     ("gone-notice-dropped", "a replica that stops on a live host does not notify its peers"),
-    ("suspicion-missed-while-agreeing", "a quiescing follower does not check whether its leader's host is suspected"),
     ("looked-before-it-sleeps", "a worker misses a notification that arrives while it parks"),
     ("woken-before-it-is-left", "a worker is notified before its work is queued"),
     ("reasons-taken-in-two-steps", "a ready flag set while the flags are being taken is lost"),

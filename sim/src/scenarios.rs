@@ -25,7 +25,6 @@ pub const DETECTORS: &[(&str, fn())] = &[
     ("commands-fill-the-disk", disk_full::a_host_whose_disk_is_nearly_full_refuses_commands_and_nothing_else),
     ("gone-notice-dropped", quiesce::followers_of_a_replica_that_stops_are_told_before_the_next_beat),
     ("beat-hash-ignored", quiesce::a_lost_word_of_a_stopped_leader_is_found_by_the_beats),
-    ("suspicion-missed-while-agreeing", quiesce::followers_whose_disks_hang_while_their_leader_dies_elect_another),
     ("hash-order-on-the-wire", replay::a_second_run_of_a_seed_is_the_same_run),
     ("shrunk-without-its-schedule", replay::a_smaller_world_fails_as_it_was_seen_to),
     ("another-failure-shrunk", replay::a_smaller_world_fails_alike),

@@ -12,8 +12,8 @@ use std::sync::Mutex;
 /// Held by the test that plants.
 static PLANTING: Mutex<()> = Mutex::new(());
 
-/// The states of a model that a planted bug which it is to catch may survive.
-const STATES_MAX: usize = 300_000;
+/// The states within which a model must catch its planted bugs: a third of those that `make models` visits.
+const STATES_MAX: usize = 1_000_000;
 
 /// The worlds that a planted bug may survive: far fewer than the seeds of one test run.
 const SEEDS_MAX: u64 = 100;

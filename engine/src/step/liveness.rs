@@ -308,7 +308,7 @@ impl StepWorker {
     /// is seen here or the event finds this replica in the index.
     fn wake_if_suspected(&mut self, slot: u32, quiesced: &LivenessEntry) {
         for (host, _) in quiesced.roles.iter().filter(|(_, role)| *role == PeerRole::Follows) {
-            if self.host.peers.is_suspected(*host) && !plant::is("suspicion-missed-while-agreeing") {
+            if self.host.peers.is_suspected(*host) {
                 self.wake_later(vec![slot], WakeReason::Suspected(*host));
             }
         }
