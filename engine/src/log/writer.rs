@@ -142,15 +142,15 @@ impl<L: LogDb> LogWriter<L> {
                 held: batch.held,
             };
             if plant::is("ack-before-durable") {
-                Self::send(&*self.transport, &mut waiting.held);
+                Self::send(&*self.transport, waiting.held.drain(..));
             }
             self.waiting.push_back(waiting);
         }
         any
     }
 
-    fn send(transport: &dyn Transport, held: &mut Vec<OutFrame>) {
-        for frame in held.drain(..) {
+    fn send(transport: &dyn Transport, frames: impl Iterator<Item = OutFrame>) {
+        for frame in frames {
             transport.send(frame.to, frame.lane, &frame.parts);
         }
     }
@@ -176,11 +176,12 @@ impl<L: LogDb> LogWriter<L> {
         self.pace.take_next()
     }
 
-    /// Releases the durable batches, and wakes each worker at most once.
+    /// Releases the durable batches. Sends one frame per host and lane, and wakes each worker at most once.
     fn release(&mut self, through: Seq) {
-        while self.waiting.front().is_some_and(|w| w.seq <= through) {
-            let mut batch = self.waiting.pop_front().expect("the queue is not empty");
-            Self::send(&*self.transport, &mut batch.held);
+        let durable = self.waiting.iter().take_while(|w| w.seq <= through).count();
+        let held = self.waiting.range_mut(..durable).flat_map(|batch| batch.held.drain(..));
+        Self::send(&*self.transport, OutFrame::merge(held.collect()));
+        for batch in self.waiting.drain(..durable) {
             if let Some(worker) = batch.worker {
                 let inbox = &self.host.workers[worker];
                 let wanted = inbox.durable.reached(batch.worker_seq);

@@ -34,6 +34,39 @@ pub struct OutFrame {
     first_entry: usize,
 }
 
+impl OutFrame {
+    /// Merges the frames for each host and lane, in order, up to the size at which a frame is finished.
+    pub(crate) fn merge(mut frames: Vec<Self>) -> impl Iterator<Item = Self> {
+        frames.sort_by_key(Self::route);
+        let (mut builder, mut frames) = (FrameBuilder::new(), frames.into_iter().peekable());
+        std::iter::from_fn(move || {
+            let mut merged = frames.next()?;
+            let (route, mut bytes) = (merged.route(), merged.len_bytes());
+            while let Some(next) = frames.next_if(|f| f.route() == route && bytes + f.len_bytes() <= FRAME_FLUSH_BYTES)
+            {
+                if builder.is_empty() {
+                    builder.append(&merged.parts);
+                }
+                builder.append(&next.parts);
+                bytes += next.len_bytes();
+            }
+            if !builder.is_empty() {
+                merged.parts = builder.finish();
+            }
+            Some(merged)
+        })
+    }
+
+    /// Its destination, with the control lane ordered first.
+    fn route(&self) -> (u8, HostId) {
+        (self.lane as u8, self.to)
+    }
+
+    fn len_bytes(&self) -> usize {
+        self.parts.iter().map(|part| part.len()).sum()
+    }
+}
+
 /// What a replica is told when a message with entries does not leave this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unsent {
@@ -240,7 +273,7 @@ impl std::fmt::Debug for Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use longboat_raft::{Index, LogPos, ReplicaId, Term};
+    use longboat_raft::{EntryKind, Index, LogPos, Origin, ReplicaId, RunBuilder, Term};
     use longboat_transport::wire::messages;
     use smallvec::SmallVec;
 
@@ -255,13 +288,46 @@ mod tests {
         message(2, Body::Commit { commit: Index(index) })
     }
 
+    fn bodies(frame: &OutFrame) -> Vec<Body> {
+        messages(frame.parts.concat().into()).map(|m| m.expect("well formed").message.body).collect()
+    }
+
     fn sent(outbox: &mut Outbox, now: u64) -> Vec<Body> {
-        let bytes = |frame: &OutFrame| frame.parts.iter().flat_map(|part| part.to_vec()).collect::<Vec<u8>>();
-        let frames = outbox.take_due(Time(now));
-        let bodies = |frame: &OutFrame| {
-            messages(bytes(frame).into()).map(|m| m.expect("well formed").message.body).collect::<Vec<_>>()
-        };
-        frames.iter().flat_map(bodies).collect()
+        outbox.take_due(Time(now)).iter().flat_map(bodies).collect()
+    }
+
+    /// Puts each message in its own frame, and merges the frames.
+    fn merged(all: &[(HostId, Body)]) -> Vec<(HostId, Vec<Body>)> {
+        let frames = all.iter().flat_map(|(host, body)| {
+            let mut outbox = Outbox::default();
+            outbox.push(*host, GroupId(1), HISTORY, &message(2, body.clone()));
+            outbox.take()
+        });
+        OutFrame::merge(frames.collect()).map(|frame| (frame.to, bodies(&frame))).collect()
+    }
+
+    fn forward(fill: u8, bytes: usize) -> Body {
+        let mut builder = RunBuilder::new();
+        builder.push(EntryKind::Command, 1, &vec![fill; bytes]);
+        Body::Forward(builder.seal(Term(1), Index(1), Origin::default()))
+    }
+
+    #[test]
+    fn merging_leaves_one_frame_per_host_and_lane_and_keeps_their_order() {
+        let (ack, other) = (|index| Body::AppendAccepted { matched: Index(index) }, HostId(3));
+        let all = [(HOST, commit(9).body), (other, ack(1)), (HOST, ack(4)), (HOST, ack(2)), (HOST, ack(3))];
+        assert_eq!(
+            merged(&all),
+            [(HOST, vec![ack(4), ack(2), ack(3)]), (other, vec![ack(1)]), (HOST, vec![commit(9).body])]
+        );
+    }
+
+    #[test]
+    fn merging_keeps_large_runs_and_stops_at_the_frame_size() {
+        let large = |fill| forward(fill, FRAME_FLUSH_BYTES * 2 / 5);
+        let all = [large(1), commit(5).body, commit(6).body, forward(2, 10), large(3), large(4), commit(7).body];
+        let expected = [(HOST, all[..5].to_vec()), (HOST, all[5..].to_vec())];
+        assert_eq!(merged(&all.map(|body| (HOST, body))), expected);
     }
 
     #[test]

@@ -52,11 +52,7 @@ impl FrameBuilder {
         let history = history.into();
         assert!(!self.is_full(), "message pushed on a full frame of {} bytes", self.len_bytes());
         let before = self.len_bytes();
-        if self.head.is_empty() {
-            self.head.reserve(HEAD_BYTES_START);
-            self.parts.push(Bytes::new());
-            self.head.put_slice(&[BODY_MESSAGES, WIRE_VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-        }
+        self.begin();
         if let Body::Commit { commit } = message.body {
             self.push_commit(group, history, message, commit.0);
         } else {
@@ -65,6 +61,17 @@ impl FrameBuilder {
         }
         let len = self.len_bytes() - before;
         assert!(len <= MESSAGE_BYTES_MAX, "message of {len} bytes from {} of group {group}", message.from);
+    }
+
+    /// Adds the messages of a frame from [`FrameBuilder::finish`], without decoding them. The caller must keep the total
+    /// within [`FRAME_BYTES_LIMIT`].
+    pub fn append(&mut self, frame: &Parts) {
+        let Some((head, tail)) = frame.split_first() else { return };
+        self.begin();
+        self.open_commits = None;
+        self.head.put_slice(&head[BODY_HEADER_BYTES..]);
+        self.tail_bytes += tail.iter().map(Bytes::len).sum::<usize>();
+        self.parts.extend(tail.iter().cloned());
     }
 
     /// The frame's parts; the builder is empty again.
@@ -81,6 +88,15 @@ impl FrameBuilder {
         let mut parts = std::mem::take(&mut self.parts);
         parts[0] = head;
         parts
+    }
+
+    #[inline]
+    fn begin(&mut self) {
+        if self.head.is_empty() {
+            self.head.reserve(HEAD_BYTES_START);
+            self.parts.push(Bytes::new());
+            self.head.put_slice(&[BODY_MESSAGES, WIRE_VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        }
     }
 
     fn push_commit(&mut self, group: GroupId, history: History, message: &Message, commit: u64) {
