@@ -44,24 +44,11 @@ use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;
 use longboat_raft::prefetch::prefetch;
-use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, ReplicaId, Term, Time};
+use longboat_raft::{ClosedForwards, Core, Guard, History, Index, Membership, Origin, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use smallvec::smallvec;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
-/// The last published values, cached to avoid touching shared memory when nothing changed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct LastPublished {
-    term: Term,
-    leader: ReplicaId,
-    commit: Index,
-    start: Index,
-    last: Index,
-    under_way: usize,
-    reads_taken: u64,
-    guarded: bool,
-}
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A replica in its worker's table.
 pub struct Replica {
@@ -69,7 +56,6 @@ pub struct Replica {
     pub shared: Arc<GroupShared>,
     /// The group's epoch and fingerprint, which every message must carry.
     pub history: History,
-    told: Option<LastPublished>,
     /// The Raft core.
     pub core: Core,
     /// Settings.
@@ -116,7 +102,6 @@ impl Replica {
         };
         Self {
             history: shared.history(),
-            told: None,
             shared,
             core,
             config: config.into(),
@@ -265,41 +250,31 @@ impl Replica {
     }
 
     /// Called before taking requests from the queue, so that an observer always finds them either queued or in flight.
-    pub(crate) fn mark_busy(&mut self) {
-        publish_busy(&mut self.told, &self.shared);
+    pub(crate) fn mark_busy(&self) {
+        if self.shared.published.under_way.load(Ordering::Relaxed) == 0 {
+            self.shared.published.under_way.store(1, Ordering::SeqCst);
+        }
     }
 
     /// Publishes the replica's status to clients.
-    pub fn publish(&mut self) {
-        let now = LastPublished {
-            term: self.core.term(),
-            leader: self.core.leader().unwrap_or(ReplicaId::ZERO),
-            commit: self.core.commit(),
-            start: self.core.start().index,
-            last: self.core.last().index,
-            under_way: self.tracker.under_way()
-                + self.waiting.count()
-                + self.admin_count()
-                + self.cold.comparisons.len(),
-            reads_taken: self.reads.handed() + self.waiting.reads() as u64,
-            guarded: self.core.guard() != Guard::None,
-        };
-        if self.told.replace(now) == Some(now) {
-            return;
-        }
-        let p = &self.shared.published;
-        if p.term.load(Ordering::Relaxed) != now.term.0 {
+    pub fn publish(&self) {
+        let (p, core) = (&self.shared.published, &self.core);
+        if p.term.load(Ordering::Relaxed) != core.term().0 {
             // A reader that sees the same term before and after reading the leader has that term's leader.
             p.leader.store(0, Ordering::Release);
-            p.term.store(now.term.0, Ordering::Release);
+            p.term.store(core.term().0, Ordering::Release);
         }
-        p.leader.store(now.leader.0, Ordering::Release);
-        p.commit.store(now.commit.0, Ordering::Relaxed);
-        p.start.store(now.start.0, Ordering::Relaxed);
-        p.last.store(now.last.0, Ordering::Relaxed);
-        p.under_way.store(now.under_way as u64, Ordering::Release);
-        p.reads_taken.store(now.reads_taken, Ordering::Relaxed);
-        p.needs_snapshot.store(now.guarded, Ordering::Relaxed);
+        update(&p.leader, core.leader().unwrap_or(ReplicaId::ZERO).0);
+        update(&p.commit, core.commit().0);
+        update(&p.start, core.start().index.0);
+        update(&p.last, core.last().index.0);
+        let requests = self.tracker.under_way() + self.waiting.count() + self.admin_count();
+        update(&p.under_way, (requests + self.cold.comparisons.len()) as u64);
+        update(&p.reads_taken, self.reads.handed() + self.waiting.reads() as u64);
+        let needs_snapshot = core.guard() != Guard::None;
+        if p.needs_snapshot.load(Ordering::Relaxed) != needs_snapshot {
+            p.needs_snapshot.store(needs_snapshot, Ordering::Relaxed);
+        }
     }
 
     /// Prefetches what stepping a message needs, once the replica itself is in the cache.
@@ -313,9 +288,7 @@ impl Replica {
     /// Prefetches what ready handling needs besides, once that is in the cache.
     pub(crate) fn prefetch_requests(&self) {
         self.tracker.prefetch_queues();
-        if self.core.handed() < self.core.commit() || !self.waiting.confirmed.is_empty() {
-            self.shared.machine.prefetch();
-        }
+        self.core.prefetch_entries();
     }
 
     /// Prefetches what the reply to a read check needs, after [`Replica::prefetch_heap`].
@@ -323,7 +296,6 @@ impl Replica {
         if let Some(asked) = self.waiting.asked.front() {
             prefetch(asked);
             self.liveness.as_deref().into_iter().for_each(prefetch);
-            self.shared.machine.prefetch();
         }
     }
 
@@ -352,15 +324,13 @@ impl Replica {
             cold.splits.clear();
         }
         self.shared.published.under_way.store(0, Ordering::Release);
-        self.told = None;
     }
 }
 
-/// See [`Replica::mark_busy`].
-fn publish_busy(told: &mut Option<LastPublished>, shared: &GroupShared) {
-    *told = None;
-    if shared.published.under_way.load(Ordering::Relaxed) == 0 {
-        shared.published.under_way.store(1, Ordering::SeqCst);
+/// Stores a value that only this thread writes. An unchanged one leaves the cache line with its readers.
+fn update(cell: &AtomicU64, value: u64) {
+    if cell.load(Ordering::Relaxed) != value {
+        cell.store(value, Ordering::Release);
     }
 }
 

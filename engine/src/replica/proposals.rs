@@ -52,7 +52,7 @@ impl Replica {
         let mut inbox = {
             let mut waiting = self.shared.inbox.lock();
             waiting.as_ref().filter(|inbox| !inbox.is_empty())?;
-            super::publish_busy(&mut self.told, &self.shared);
+            self.mark_busy();
             // The client that comes next finds a buffer.
             std::mem::replace(&mut *waiting, cx.spares.inbox.take())?
         };

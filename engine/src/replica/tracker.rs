@@ -146,10 +146,10 @@ impl Tracker {
         self.handed.shrink_to_fit();
     }
 
-    /// Prefetches the oldest chunk, and the place where it goes next.
+    /// Prefetches the oldest chunks, and the place where they go next.
     pub(super) fn prefetch_queues(&self) {
-        if let Some(local) = self.local.front() {
-            prefetch(local);
+        if self.under_way() > 0 {
+            self.local.iter().take(2).for_each(prefetch);
             prefetch_range(self.handed.as_slices().0.as_ptr().addr(), size_of::<Handed>());
         }
     }

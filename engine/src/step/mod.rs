@@ -263,7 +263,7 @@ impl StepWorker {
             self.table.swap_active(&mut active);
             for slots in active.chunks(PREFETCH_AHEAD) {
                 slots.iter().for_each(|&slot| self.timers.wheel.prefetch(slot));
-                self.table.each(slots.iter().copied(), Replica::prefetch_requests);
+                self.table.prefetch_again(slots.iter().copied(), active.len());
                 for &slot in slots {
                     self.table.deactivate(slot);
                     if self.table.get(slot).is_some() {

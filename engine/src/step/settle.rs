@@ -4,6 +4,7 @@
 //! replica is checked again shortly after it handed work to apply, while its memory is still in the CPU cache.
 
 use crate::step::StepWorker;
+use crate::step::table::PREFETCH_AHEAD;
 use crate::util::SlotRef;
 use longboat_raft::Time;
 use std::collections::VecDeque;
@@ -17,7 +18,12 @@ pub(super) type Applying = VecDeque<(SlotRef, Time)>;
 impl StepWorker {
     /// Settles the replicas whose work has been applied.
     pub(super) fn settle_applied(&mut self, now: Time) {
+        let waiting = self.applying.len();
         while let Some(&(at, since)) = self.applying.front() {
+            // Not before the first, which may not be applied yet.
+            if (waiting - self.applying.len()) % PREFETCH_AHEAD == 1 {
+                self.table.prefetch_again(self.applying.iter().take(PREFETCH_AHEAD).map(|(at, _)| at.slot), waiting);
+            }
             if let Some(replica) = self.table.replica_at(at) {
                 replica.take_applied();
                 if replica.awaits_apply() && now.nanos_since(since) < APPLY_WAIT_NANOS {

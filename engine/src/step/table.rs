@@ -15,6 +15,8 @@ use std::sync::Arc;
 
 /// The replicas prefetched at a time: enough to hide memory latency, few enough to stay in the cache.
 pub(crate) const PREFETCH_AHEAD: usize = 16;
+/// The replicas of a round that are likely to stay in a core's own cache.
+const CACHED_REPLICAS: usize = 64;
 
 /// Replicas by slot and by group, and the list of those that need ready handling.
 #[derive(Default)]
@@ -147,6 +149,14 @@ impl ReplicaTable {
         slots.clone().filter_map(|slot| self.slots.get(slot as usize)).for_each(prefetch);
         self.each(slots.clone(), prefetch);
         self.each(slots, Replica::prefetch_heap);
+    }
+
+    /// Like [`ReplicaTable::prefetch`], for replicas that were visited earlier in the round. `visits` is their number.
+    pub(super) fn prefetch_again(&self, slots: impl Iterator<Item = u32> + Clone, visits: usize) {
+        if visits > CACHED_REPLICAS {
+            self.prefetch(slots.clone());
+        }
+        self.each(slots, Replica::prefetch_requests);
     }
 
     /// Calls `visit` for the replicas in these slots.

@@ -48,6 +48,10 @@ pub struct ApplyTask {
     pub items: ApplyItems,
 }
 
+impl ApplyTask {
+    pub fn prefetch(_upcoming: &VecDeque<Self>) {}
+}
+
 pub type ApplyItems = Vec<ApplyItem>;
 
 /// A runner's round is over.

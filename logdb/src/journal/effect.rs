@@ -260,6 +260,13 @@ impl Summaries {
         self.bytes
     }
 
+    /// Prefetches the group's summary, if it has one.
+    pub(crate) fn prefetch(&self, slot: u32) {
+        if let Some(at) = self.places.get(slot as usize).and_then(|place| place.checked_sub(1)) {
+            longboat_raft::prefetch::prefetch(&self.all[at as usize]);
+        }
+    }
+
     fn place(&mut self, slot: u32) -> &mut u32 {
         let slot = slot as usize;
         if slot >= self.places.len() {

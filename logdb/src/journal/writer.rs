@@ -355,6 +355,7 @@ impl Writer {
             }
             let mut taken = 0;
             for update in &batch.updates {
+                update.runs.iter().for_each(Run::prefetch);
                 let front = frame::front_len(update);
                 let length = front + frame::runs_len(update);
                 if !g.frames.is_empty() && g.bytes + length + DIRECTORY_ITEM_BYTES > self.shared.record_bytes_max {
@@ -410,6 +411,7 @@ impl Writer {
         let mut offset = front as u32;
         for update in batches.iter_mut().flatten() {
             let (frame, item) = places.next().expect("each update that was gathered has a place");
+            self.summaries.prefetch(frame.slot);
             let length = frame.length;
             let (bytes, after) = rest.split_at_mut(length as usize);
             frame::encode(update, seed, bytes);

@@ -91,6 +91,14 @@ impl Durability {
         self.durable
     }
 
+    /// Prefetches the batches, unless they are stored inline.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        if self.batches.spilled() {
+            crate::prefetch::prefetch_range(self.batches.as_ptr().addr(), 2 * size_of::<Batch>());
+        }
+    }
+
     /// Releases unused capacity.
     pub(super) fn shrink(&mut self) {
         self.batches.shrink_to_fit();

@@ -508,6 +508,14 @@ impl Core {
     pub fn prefetch_heap(&self) {
         crate::prefetch::prefetch(&self.peers[..]);
         self.log.prefetch();
+        self.durability.prefetch();
+    }
+
+    /// Prefetches the oldest cached entries and the appends in flight, after [`Core::prefetch_heap`].
+    #[inline]
+    pub fn prefetch_entries(&self) {
+        self.log.prefetch_entries();
+        self.peers.iter().for_each(Progress::prefetch);
     }
 
     /// Evicts durable, applied runs: those that every member has, and others beyond `log_cache_bytes_max`, which are

@@ -256,6 +256,14 @@ impl Progress {
         self.cold = LazyBox::default();
     }
 
+    /// Prefetches the appends in flight, unless they are stored inline.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        if self.inflights.sent.spilled() {
+            crate::prefetch::prefetch_range(self.inflights.sent.as_ptr().addr(), 1);
+        }
+    }
+
     pub(super) fn is_full(&self, bounds: InflightBounds) -> bool {
         self.state == ProgressState::Replicate && self.inflights.full(bounds)
     }

@@ -89,10 +89,24 @@ impl Log {
         self.last
     }
 
-    /// Prefetches the oldest cached run, or the place of the next one. Most logs cache at most one.
+    /// Prefetches the oldest cached runs, and the place of the next one. Most logs cache few.
     #[inline]
     pub(crate) fn prefetch(&self) {
-        crate::prefetch::prefetch_range(self.runs.as_slices().0.as_ptr().addr(), size_of::<Run>());
+        let (front, back) = self.runs.as_slices();
+        let prefetch = |runs: &[Run]| {
+            let count = (runs.len() + 1).min(NEAR_RUNS).min(self.runs.capacity());
+            crate::prefetch::prefetch_range(runs.as_ptr().addr(), count * size_of::<Run>());
+        };
+        prefetch(front);
+        if self.runs.capacity() > 1 {
+            prefetch(back);
+        }
+    }
+
+    /// Prefetches the bytes of the oldest cached runs, which are applied or evicted next.
+    #[inline]
+    pub(crate) fn prefetch_entries(&self) {
+        self.runs.iter().take(NEAR_RUNS).for_each(Run::prefetch);
     }
 
     /// Bytes of runs in memory.

@@ -205,6 +205,7 @@ impl ApplyQueue {
                 queue.busy[at].waiting.extend(task.items.drain(..));
                 continue;
             }
+            ApplyTask::prefetch(&queue.tasks);
             queue.begun += 1;
             queue.current = Some(who);
             return Next::Task(task);

@@ -10,11 +10,13 @@ use crate::shared::{
     SplitTask,
 };
 use bytes::Bytes;
+use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term, Time};
 use longboat_rsm::{AnyCompletion, AnyReads};
 use longboat_transport::Lane;
 use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
 use smallvec::SmallVec;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -162,6 +164,26 @@ pub struct ApplyTask {
     pub shared: Arc<GroupShared>,
     /// The items, in order.
     pub items: ApplyItems,
+}
+
+impl ApplyTask {
+    /// Prefetches for the tasks that follow the current one: the group of a later one, and the state machine of the next.
+    pub(crate) fn prefetch(upcoming: &VecDeque<Self>) {
+        if let Some(later) = upcoming.get(3) {
+            prefetch(&*later.shared);
+            match later.items.first() {
+                Some(ApplyItem::Run(run, waiter)) => {
+                    run.prefetch();
+                    waiter.iter().for_each(|waiter| prefetch(&*waiter.results));
+                }
+                Some(ApplyItem::Reads(reads)) => prefetch(&**reads),
+                _ => {}
+            }
+        }
+        if let Some(next) = upcoming.front() {
+            next.shared.machine.prefetch();
+        }
+    }
 }
 
 /// The items of a task. Most tasks have one.

@@ -281,6 +281,16 @@ impl Run {
         bytes.len() + apart.len()
     }
 
+    /// Prefetches the run's first bytes, and the reference count that may precede them.
+    #[inline]
+    pub fn prefetch(&self) {
+        const COUNT_BYTES: usize = 32;
+        const PREFETCH_BYTES: usize = 256;
+        let [bytes, _] = self.parts();
+        let start = bytes.as_ptr().addr().saturating_sub(COUNT_BYTES);
+        crate::prefetch::prefetch_range(start, COUNT_BYTES + bytes.len().min(PREFETCH_BYTES));
+    }
+
     /// Appends the encoded run to `out`.
     pub fn encode(&self, out: &mut impl BufMut) {
         let [bytes, apart] = self.parts();
