@@ -2,7 +2,8 @@
 //!
 //! A quota on CPU time or I/O operations stops a machine for the rest of its period, which is typically 10 to 20 ms in
 //! every 100. Thousands of small syncs per second can exhaust such a quota. Fewer and larger ones stay below it, and
-//! cost each request far less than a stall does.
+//! cost each request far less than a stall does. Stalls that continue at the longest interval have another cause, such as
+//! a shared disk, so pacing is then suspended.
 //!
 //! Invariant: there is no delay unless syncs stall more than once a second, and none while only one group is written.
 
@@ -16,6 +17,9 @@ const SMALL_BYTES: u64 = 32 << 10;
 const STEP_NANOS: u64 = 250_000;
 const DECAY_NANOS: u64 = 1_000_000_000;
 const INTERVAL_NANOS_MAX: u64 = 2_000_000;
+/// The stalls at about the longest interval after which pacing is suspended, and for how long.
+const PACED_STALLS_MAX: u32 = 4;
+const SUSPEND_NANOS: u64 = 60_000_000_000;
 
 /// A completed write and sync.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +36,9 @@ pub(super) struct Synced {
 pub(super) struct SyncPace {
     interval_nanos: u64,
     decayed_at: Time,
+    /// Stalls at about the longest interval, since it was last below half of that.
+    paced_stalls: u32,
+    suspended_until: Time,
     next: Option<Time>,
 }
 
@@ -41,12 +48,23 @@ impl SyncPace {
         self.decayed_at = self.decayed_at.plus_nanos(periods * DECAY_NANOS);
         self.interval_nanos = self.interval_nanos.saturating_sub(periods * STEP_NANOS);
         let is_small = sync.bytes < SMALL_BYTES;
-        if is_small && sync.ended.nanos_since(sync.began) >= STALL_NANOS {
-            self.interval_nanos = (self.interval_nanos + STEP_NANOS).min(INTERVAL_NANOS_MAX);
+        if is_small && sync.ended.nanos_since(sync.began) >= STALL_NANOS && sync.ended >= self.suspended_until {
+            self.record_stall(sync.ended);
         }
         // Several updates of one group may be those of a sequential client, at a follower that lags.
         let waits = is_small && sync.is_shared && self.interval_nanos > STEP_NANOS;
         self.next = waits.then(|| sync.began.plus_nanos(self.interval_nanos));
+    }
+
+    fn record_stall(&mut self, now: Time) {
+        if self.interval_nanos < INTERVAL_NANOS_MAX / 2 {
+            self.paced_stalls = 0;
+        }
+        self.paced_stalls += u32::from(self.interval_nanos + STEP_NANOS >= INTERVAL_NANOS_MAX);
+        self.interval_nanos = (self.interval_nanos + STEP_NANOS).min(INTERVAL_NANOS_MAX);
+        if self.paced_stalls > PACED_STALLS_MAX {
+            (self.interval_nanos, self.suspended_until) = (0, now.plus_nanos(SUSPEND_NANOS));
+        }
     }
 
     /// The earliest time for the next write, once after each sync.
@@ -70,7 +88,7 @@ mod tests {
 
     fn throttled() -> SyncPace {
         let mut pace = SyncPace::default();
-        for at_ms in (0..2000).step_by(100) {
+        for at_ms in (1000..2000).step_by(100) {
             interval(&mut pace, at_ms, 18, 6, 2000);
         }
         pace
@@ -83,6 +101,27 @@ mod tests {
         assert_eq!(pace.take_next(), None);
         assert_eq!(interval(&mut pace, 5000, 0, 6, 2000), Some(MS));
         assert_eq!(interval(&mut pace, 8000, 0, 6, 2000), None);
+    }
+
+    #[test]
+    fn stalls_that_pacing_does_not_end_suspend_it_for_a_minute() {
+        let mut pace = throttled();
+        assert_eq!(interval(&mut pace, 2000, 18, 6, 2000), Some(INTERVAL_NANOS_MAX));
+        for at_ms in (2100..62_100).step_by(100) {
+            assert_eq!(interval(&mut pace, at_ms, 18, 6, 2000), None, "at {at_ms} ms");
+        }
+        assert_eq!(interval(&mut pace, 62_100, 18, 6, 2000), None);
+        assert_eq!(interval(&mut pace, 62_200, 18, 6, 2000), Some(2 * STEP_NANOS));
+    }
+
+    #[test]
+    fn pacing_that_ends_the_stalls_is_never_suspended() {
+        let (mut pace, mut current) = (SyncPace::default(), None);
+        for at_ms in (0..600_000).step_by(100) {
+            let took_ms = if current < Some(MS) { 18 } else { 0 };
+            current = interval(&mut pace, at_ms, took_ms, 6, 2000);
+            assert!(at_ms < 500 || current >= Some(MS - STEP_NANOS), "{current:?} at {at_ms} ms");
+        }
     }
 
     #[test]
