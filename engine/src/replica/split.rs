@@ -140,7 +140,7 @@ impl Replica {
         if !self.cold.splits.is_empty() || self.core.has_pending_change() {
             return Err(ChangeError::InFlight);
         }
-        if self.shared.host.has_used(begin.child) {
+        if self.shared.host.has_used(self.shared.group, begin.child) {
             return Err(ChangeError::Exists(self.config.replica));
         }
         Ok(())

@@ -288,6 +288,23 @@ fn a_host_without_a_replica_splits_through_another() {
 }
 
 #[test]
+fn a_refused_split_frees_its_id_before_every_replica_has_applied_it() {
+    let shards = with_counts::<Counters>();
+    let leader = shards.leader();
+    let lagging = (leader + 1) % 3;
+    shards.envs[lagging].pause(true);
+    let refused = shards.split(leader, PARENT, CHILD, 0);
+    let commit = shards.group(leader, PARENT).info().commit;
+    until("the commit", || (shards.group(lagging, PARENT).info().commit >= commit).then_some(()));
+    let repeated = shards.split(leader, PARENT, CHILD, 50);
+    shards.envs[lagging].pause(false);
+    let refusal = SplitError::Machine(SplitRefusal::rejected("outside the range"));
+    assert_eq!(refused, Err(RequestError::SplitRefused(refusal)));
+    assert_eq!(repeated.unwrap().child, CHILD);
+    (0..3).for_each(|i| expect_halves(&shards, i, 2));
+}
+
+#[test]
 fn a_retry_that_crosses_a_split_and_a_restart_is_applied_once() {
     let mut shards = with_counts::<Counters>();
     let mut session = until("a session", || shards.group(0, PARENT).register_session(PATIENCE).ok()?.wait().ok());

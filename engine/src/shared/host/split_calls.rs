@@ -222,7 +222,7 @@ impl HostShared {
         lease: Duration,
     ) -> Result<(), SplitError> {
         let (host, now) = (self.config.host, self.clock.now());
-        if self.has_used(child) || self.factories.is_deleted(child) {
+        if self.has_used(parent, child) || self.factories.is_deleted(child) {
             return Err(SplitError::ChildExists { child, host });
         }
         match machine_type {

@@ -21,8 +21,8 @@ const EXPECTED_NANOS: u64 = 5_000_000_000;
 #[derive(Default)]
 pub struct Splits {
     reserved: Mutex<BTreeMap<GroupId, Reservation>>,
-    /// The child of each [`SplitTask`].
-    seeding: Mutex<Vec<GroupId>>,
+    /// The parent and child of each [`SplitTask`].
+    seeding: Mutex<Vec<(GroupId, GroupId)>>,
     runner: OnceLock<Weak<dyn SplitRunner>>,
 }
 
@@ -43,7 +43,7 @@ pub(crate) trait SplitRunner: Send + Sync {
 impl Splits {
     /// Whether a local parent replica is about to create this group.
     pub fn is_seeding(&self, child: GroupId) -> bool {
-        self.seeding.lock().contains(&child)
+        self.seeding.lock().iter().any(|task| task.1 == child)
     }
 
     /// Whether a split has reserved this ID, or is about to create the group.
@@ -91,10 +91,14 @@ impl HostShared {
             || self.splits.is_seeding(group)
     }
 
-    /// Whether this host has, had or is creating a replica of the group.
-    pub(crate) fn has_used(&self, group: GroupId) -> bool {
+    /// Whether this host has or had a replica of the group, or may create one by a split of another group than `parent`.
+    ///
+    /// A pending split of `parent` itself does not count: it may have been refused already, and the parent's leader
+    /// admits no other split until it has ended.
+    pub(crate) fn has_used(&self, parent: GroupId, group: GroupId) -> bool {
         // In the order of a child's transitions, so that none is missed.
-        self.splits.is_seeding(group)
+        let is_seeded_by_other = self.splits.seeding.lock().iter().any(|task| task.0 != parent && task.1 == group);
+        is_seeded_by_other
             || self.group(group).is_some()
             || self.registry.stored(group).is_some()
             || self.registry.is_quarantined(group)
@@ -112,7 +116,7 @@ pub struct SplitTask {
 
 impl SplitTask {
     pub(crate) fn new(parent: Arc<GroupShared>, pos: LogPos, begin: SplitBegin) -> Self {
-        parent.host.splits.seeding.lock().push(begin.child);
+        parent.host.splits.seeding.lock().push((parent.group, begin.child));
         Self { parent, pos, begin }
     }
 
@@ -126,7 +130,7 @@ impl SplitTask {
 impl Drop for SplitTask {
     fn drop(&mut self) {
         let mut seeding = self.parent.host.splits.seeding.lock();
-        if let Some(at) = seeding.iter().position(|child| *child == self.begin.child) {
+        if let Some(at) = seeding.iter().position(|task| *task == (self.parent.group, self.begin.child)) {
             seeding.swap_remove(at);
         }
     }
