@@ -16,6 +16,8 @@ pub const SNAPSHOT_BUFFER_BYTES: u64 = 64 << 20;
 /// The unacknowledged bytes that any snapshot stream may have, even if the host's buffer is full or the receiver
 /// advertises no window. Every release accepts twice as much.
 pub const SNAPSHOT_WINDOW_BYTES: u64 = 1 << 20;
+/// The default of [`EngineConfig::backlog_requests_min`].
+pub const BACKLOG_REQUESTS_MIN: usize = 1024;
 /// The time after which a round ends and flushes its output.
 pub const ROUND_NANOS_MAX: u64 = 1_000_000;
 /// The interval between housekeeping checks of the store while the host is busy.
@@ -43,6 +45,10 @@ pub struct EngineConfig {
     pub queue_bytes_max: usize,
     /// Reads that may wait in the queue of one group.
     pub queue_reads_max: usize,
+    /// The time that a replica may need for its unfinished requests before it refuses more; 0 for no limit.
+    pub backlog_nanos_max: u64,
+    /// The unfinished requests that a worker's replicas may have together, however long they take.
+    pub backlog_requests_min: usize,
     /// The maximum number of concurrent automatic saves.
     pub snapshot_saves_max: usize,
     /// Snapshot streams that this host sends at once.

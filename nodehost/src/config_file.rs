@@ -4,7 +4,9 @@
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use crate::discovery_options::DiscoveryOptions;
-use crate::options::{AdminOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions};
+use crate::options::{
+    AdminOptions, AdmissionOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
+};
 use longboat_raft::{GroupId, HostId, ReplicaId};
 use longboat_transport::discovery::Address;
 use serde::Deserialize;
@@ -87,6 +89,7 @@ struct Tables {
     host: NodeHostConfig,
     group: GroupConfig,
     admin: AdminOptions,
+    admission: AdmissionOptions,
     discovery: DiscoveryOptions,
     transport: TransportOptions,
     leadership: crate::options::LeadershipOptions,
@@ -145,13 +148,14 @@ impl ConfigFile {
         fields.substitute(root.get_mut());
         fields.remove_named_peers(root.get_mut());
         let tables = Tables::deserialize(Deserializer::from(root)).map_err(|error| fields.explain(&error))?;
-        let Tables { host, group, admin, mut discovery, transport, leadership, rocksdb, tls, metrics } = tables;
+        let Tables { host, group, admin, admission, mut discovery, transport, leadership, rocksdb, tls, metrics } =
+            tables;
         for (at, id, address) in fields.named_peers.drain(..) {
             if discovery.peers.insert(id, address).is_some() {
                 return Err((Some(at), format!("host.peers.{id}: this host is also in discovery.peers")));
             }
         }
-        let options = HostOptions { admin, discovery, transport, leadership, rocksdb, tls, metrics };
+        let options = HostOptions { admin, admission, discovery, transport, leadership, rocksdb, tls, metrics };
         host.validate().map_err(|error| fields.locate("host.", &error))?;
         let any_group = GroupConfig { group: GroupId(1), replica: ReplicaId(1), ..group.clone() };
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;

@@ -200,7 +200,8 @@ pub use longboat_transport::{BindError, TransportStats, UpgradeError};
 pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
 pub use metrics::{Activity, Latencies};
 pub use options::{
-    AdminOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
+    AdminOptions, AdmissionOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions,
+    TransportOptions,
 };
 pub use rebalance::{HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
 pub use replica::{GroupInfo, Leader, Replica};

@@ -19,6 +19,8 @@ use std::path::{Path, PathBuf};
 pub struct HostOptions {
     /// The admin socket, which the `longboat` command uses. Default: off.
     pub admin: AdminOptions,
+    /// Admission control under overload.
+    pub admission: AdmissionOptions,
     /// DNS names, seeds and gossip.
     pub discovery: DiscoveryOptions,
     /// Queues and timeouts of the connections between hosts.
@@ -54,6 +56,7 @@ impl HostOptions {
         self.metrics.validate()?;
         within("admin.connections_max", self.admin.connections_max as u64, 1, 1024)?;
         within("admin.io_timeout_ms", self.admin.io_timeout_ms, 10, 600_000)?;
+        within("admission.backlog_ms_max", self.admission.backlog_ms_max, 0, 600_000)?;
         self.leadership.validate()?;
         within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
         within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
@@ -78,6 +81,23 @@ pub struct AdminOptions {
 impl Default for AdminOptions {
     fn default() -> Self {
         Self { enabled: false, connections_max: 16, io_timeout_ms: 10_000 }
+    }
+}
+
+/// Admission control: a replica that stays overloaded refuses proposals and reads with
+/// [`RequestError::Busy`](crate::RequestError::Busy), instead of queueing them until they time out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AdmissionOptions {
+    /// The time that a replica may need for its unfinished requests, at its recent rate; 0 for no limit. Keep it well
+    /// above the normal latency and below the requests' timeout. Default: 1,000 ms. Range: 0 to 600,000 ms.
+    pub backlog_ms_max: u64,
+}
+
+impl Default for AdmissionOptions {
+    fn default() -> Self {
+        Self { backlog_ms_max: 1_000 }
     }
 }
 

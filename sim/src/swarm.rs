@@ -444,6 +444,8 @@ impl Swarm {
             queue_entries_max: limit(QUEUE_ENTRIES_MAX, 64 << 10),
             queue_bytes_max: self.queue_bytes_max,
             queue_reads_max: limit(256, 64 << 10),
+            backlog_nanos_max: 1_000_000_000,
+            backlog_requests_min: longboat_engine::config::BACKLOG_REQUESTS_MIN,
             snapshot_saves_max: limit(2, 4),
             snapshot_sends_max: limit(2, 8),
             snapshot_receives_max: limit(2, 8),
@@ -466,11 +468,13 @@ impl Swarm {
         if !self.varies || life.is_multiple_of(2) {
             return config;
         }
-        // Fewer or more threads, and another share of the memory for each group.
+        // Fewer or more threads, another share of the memory for each group, and admission control at a low load.
         EngineConfig {
             step_workers: 3 - config.step_workers,
             apply_workers: 3 - config.apply_workers,
             log_cache_bytes_max: config.log_cache_bytes_max / 2,
+            backlog_nanos_max: 10_000_000,
+            backlog_requests_min: 0,
             ..config
         }
     }

@@ -55,6 +55,8 @@ pub struct ClusterConfig {
     pub quiesce_after_ms: Option<u64>,
     /// The directory of the hosts' certificates; `None` for plaintext.
     pub tls_dir: Option<PathBuf>,
+    /// The longest backlog of a replica, if it differs from the default.
+    pub backlog_ms: Option<u64>,
     /// Turns off the recording of request metrics.
     pub no_request_metrics: bool,
     /// Makes the state machine factory of each host.
@@ -293,6 +295,7 @@ fn open_host(config: &ClusterConfig, id: u64, dir: &Path) -> Result<NodeHost, Bo
     });
     let mut options = longboat::HostOptions::default();
     options.metrics.record_requests = !config.no_request_metrics;
+    options.admission.backlog_ms_max = config.backlog_ms.unwrap_or(options.admission.backlog_ms_max);
     builder = builder.options(options);
     if let Some(factory) = config.factory {
         builder = builder.factory(factory());

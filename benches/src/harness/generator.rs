@@ -7,11 +7,13 @@ use crate::harness::cluster::{HOSTS, leader_of};
 use crate::machines::counter::{Counter, Load};
 use crate::report::Latencies;
 use fastrand::Rng;
-use longboat::{Client, ClientError, ClientErrorKind, Group, GroupId, RequestError};
+use longboat::{Client, ClientError, ClientErrorKind, Group, GroupId, Pending, PendingRequest, RequestError};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -20,6 +22,8 @@ use tokio::sync::Notify;
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The open loop sends all requests that are due, then sleeps for the shortest time that tokio allows.
 const TICK: Duration = Duration::from_micros(1);
+/// The most requests that are sent on a schedule before results are collected again.
+const BURST_MAX: u64 = 4096;
 /// The lag that the open loop's timer explains. Any more counts as latency, so that a stall is not hidden.
 const TIMER_LAG: Duration = Duration::from_millis(2);
 
@@ -44,6 +48,15 @@ pub enum Arrivals {
         /// How long requests are sent.
         lasts: Duration,
         /// A request that is due while this many are in flight fails as `unsent`.
+        inflight_max: usize,
+    },
+    /// Like `Open`, but without latencies. That is cheap enough to overload hosts that share the generator's cores.
+    Flood {
+        /// Requests per second.
+        per_s: f64,
+        /// How long requests are sent. Those that are overdue at the end fail as `unsent`.
+        lasts: Duration,
+        /// As for `Open`.
         inflight_max: usize,
     },
 }
@@ -95,11 +108,28 @@ struct ClientThread {
 }
 
 /// The mailbox of an open-loop client.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PooledClient {
-    due: Mutex<Instant>,
-    send: Notify,
+    /// The request to await, and when it was due.
+    request: Mutex<Option<(Request, Instant)>>,
+    assigned: Notify,
 }
+
+/// A request in flight.
+#[derive(Debug)]
+struct Request {
+    reply: Reply,
+    is_read: bool,
+}
+
+#[derive(Debug)]
+enum Reply {
+    Local(Pending<u64>),
+    Remote(PendingRequest<u64>),
+}
+
+/// Success, or the cause of a failure.
+type Outcome = Result<(), &'static str>;
 
 /// How requests are distributed over the groups.
 #[derive(Debug)]
@@ -129,7 +159,12 @@ impl Generator {
                 idle: Mutex::default(),
                 stop: Notify::new(),
             });
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            if matches!(arrivals, Arrivals::Open { .. }) {
+                // Results arrive through the global queue. By default it gets one turn in 31, and new requests starve it.
+                builder.global_queue_interval(1);
+            }
+            let runtime = builder.enable_time().build()?;
             let share = |total: usize| (total + n) / threads;
             let mut random = Rng::with_seed(n as u64);
             match arrivals {
@@ -140,6 +175,14 @@ impl Generator {
                 }
                 Arrivals::Open { per_s, lasts, inflight_max } => {
                     runtime.spawn(Arc::clone(&shared).open_loop(
+                        per_s / threads as f64,
+                        lasts,
+                        share(inflight_max),
+                        random,
+                    ));
+                }
+                Arrivals::Flood { per_s, lasts, inflight_max } => {
+                    runtime.spawn(Arc::clone(&shared).flood(
                         per_s / threads as f64,
                         lasts,
                         share(inflight_max),
@@ -180,7 +223,7 @@ impl ClientThread {
     async fn closed_loop(self: Arc<Self>, mut random: Rng) {
         let mut begun = Instant::now();
         loop {
-            begun = match self.request(begun, &mut random).await {
+            begun = match async { self.finish(self.send(&mut random)?, begun).await }.await {
                 Some(completed) => completed,
                 None => {
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -192,71 +235,113 @@ impl ClientThread {
         }
     }
 
-    /// Hands each request that is due to an idle client, and adds clients as needed.
+    /// Sends each request that is due, and hands it to an idle client, which awaits it. Adds clients as needed.
     async fn open_loop(self: Arc<Self>, per_s: f64, lasts: Duration, clients_max: usize, mut random: Rng) {
         let begun = Instant::now();
         let (mut sent, mut clients) = (0, 0);
         loop {
             let now = Instant::now();
             let due = ((now - begun).min(lasts).as_secs_f64() * per_s) as u64;
-            while sent < due {
-                let idle = self.idle.lock().pop();
-                let client = match idle {
-                    Some(client) => client,
-                    None if clients < clients_max => {
-                        clients += 1;
-                        let client = Arc::new(PooledClient { due: Mutex::new(now), send: Notify::new() });
-                        tokio::spawn(Arc::clone(&self).pooled(Arc::clone(&client), random.fork()));
-                        client
-                    }
-                    None => {
-                        self.tally.lock().fail("unsent", due - sent);
-                        sent = due;
-                        break;
-                    }
-                };
+            for _ in 0..BURST_MAX.min(due - sent) {
+                if clients == clients_max && self.idle.lock().is_empty() {
+                    self.tally.lock().fail("unsent", due - sent);
+                    sent = due;
+                    break;
+                }
                 sent += 1;
-                *client.due.lock() = now.min(begun + Duration::from_secs_f64(sent as f64 / per_s) + TIMER_LAG);
-                client.send.notify_one();
+                let Some(request) = self.send(&mut random) else { continue };
+                let client = self.idle.lock().pop().unwrap_or_else(|| {
+                    clients += 1;
+                    let client = Arc::<PooledClient>::default();
+                    tokio::spawn(Arc::clone(&self).pooled(Arc::clone(&client)));
+                    client
+                });
+                let due_at = now.min(begun + Duration::from_secs_f64(sent as f64 / per_s) + TIMER_LAG);
+                *client.request.lock() = Some((request, due_at));
+                client.assigned.notify_one();
             }
-            if now - begun >= lasts {
+            if now - begun >= lasts && sent == due {
                 return;
             }
-            tokio::time::sleep(TICK).await;
+            pause(sent < due).await;
         }
     }
 
-    async fn pooled(self: Arc<Self>, client: Arc<PooledClient>, mut random: Rng) {
+    async fn pooled(self: Arc<Self>, client: Arc<PooledClient>) {
         loop {
-            client.send.notified().await;
-            let due = *client.due.lock();
-            self.request(due, &mut random).await;
+            client.assigned.notified().await;
+            let (request, due) = client.request.lock().take().expect("the request is set before the notification");
+            self.finish(request, due).await;
             self.idle.lock().push(Arc::clone(&client));
         }
     }
 
-    /// Makes one request and counts its outcome. Returns when it completed, or `None` if it failed.
-    async fn request(&self, begun: Instant, random: &mut Rng) -> Option<Instant> {
+    /// Sends on a schedule, and collects the results in the same order without being woken.
+    async fn flood(self: Arc<Self>, per_s: f64, lasts: Duration, inflight_max: usize, mut random: Rng) {
+        let (begun, mut sent, mut inflight) = (Instant::now(), 0, VecDeque::new());
+        loop {
+            let elapsed = begun.elapsed();
+            let due = (elapsed.min(lasts).as_secs_f64() * per_s) as u64;
+            if elapsed >= lasts || inflight.len() >= inflight_max {
+                self.tally.lock().fail("unsent", due - sent);
+                sent = due;
+            }
+            let burst = (due - sent).min(BURST_MAX).min((inflight_max - inflight.len()) as u64);
+            inflight.extend((0..burst).filter_map(|_| self.send(&mut random)));
+            sent += burst;
+            while let Some(request) = inflight.front_mut()
+                && let Poll::Ready(outcome) = request.poll(&mut Context::from_waker(Waker::noop()))
+            {
+                self.tally.lock().count(request.is_read, outcome);
+                inflight.pop_front();
+            }
+            if elapsed >= lasts && inflight.is_empty() {
+                return;
+            }
+            pause(sent < due).await;
+        }
+    }
+
+    /// Sends one request. Returns `None` if it was refused, and counts that.
+    fn send(&self, random: &mut Rng) -> Option<Request> {
         let Requests { payload, reads_percent, timeout } = self.requests;
         let (group, is_read) = (self.targets.popularity.sample(random), random.u32(..100) < reads_percent);
         let command = Load::Sent(payload);
-        let outcome = if let Some(client) = &self.targets.client {
+        let reply = if let Some(client) = &self.targets.client {
             let id = GroupId(group as u64 + 1);
-            let pending = if is_read { client.read(id, &(), timeout) } else { client.propose(id, &command, timeout) };
-            pending.await.map_err(|error| client_cause(&error))
+            Reply::Remote(if is_read { client.read(id, &(), timeout) } else { client.propose(id, &command, timeout) })
         } else {
             let group = self.targets.leader(group);
             let pending = if is_read { group.read((), timeout) } else { group.propose(command, timeout) };
-            async { pending?.await }.await.map_err(|error| cause(&error))
+            Reply::Local(pending.inspect_err(|error| self.tally.lock().fail(cause(error), 1)).ok()?)
         };
-        if let Err(cause) = outcome {
-            self.tally.lock().fail(cause, 1);
-            return None;
-        }
+        Some(Request { reply, is_read })
+    }
+
+    /// Awaits a request and counts its outcome. Returns when it completed, or `None` if it failed.
+    async fn finish(&self, mut request: Request, begun: Instant) -> Option<Instant> {
+        let outcome = std::future::poll_fn(|context| request.poll(context)).await;
         let (now, mut tally) = (Instant::now(), self.tally.lock());
-        *(if is_read { &mut tally.reads } else { &mut tally.proposals }) += 1;
+        tally.count(request.is_read, outcome);
+        outcome.ok()?;
         tally.latencies.record((now - begun).as_nanos() as u64, 1);
         Some(now)
+    }
+}
+
+/// Lets the runtime's other tasks run, and waits for the next tick unless requests are overdue.
+async fn pause(is_behind: bool) {
+    if is_behind { tokio::task::yield_now().await } else { tokio::time::sleep(TICK).await }
+}
+
+impl Request {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Outcome> {
+        match &mut self.reply {
+            Reply::Local(pending) => Pin::new(pending).poll(context).map_ok(drop).map_err(|error| cause(&error)),
+            Reply::Remote(pending) => {
+                Pin::new(pending).poll(context).map_ok(drop).map_err(|error| client_cause(&error))
+            }
+        }
     }
 }
 
@@ -322,8 +407,18 @@ impl Tally {
         other.errors.iter().for_each(|(cause, &count)| self.fail(cause, count));
     }
 
+    fn count(&mut self, is_read: bool, outcome: Outcome) {
+        match outcome {
+            Ok(()) if is_read => self.reads += 1,
+            Ok(()) => self.proposals += 1,
+            Err(cause) => self.fail(cause, 1),
+        }
+    }
+
     fn fail(&mut self, cause: &'static str, count: u64) {
-        *self.errors.entry(cause).or_default() += count;
+        if count > 0 {
+            *self.errors.entry(cause).or_default() += count;
+        }
     }
 }
 

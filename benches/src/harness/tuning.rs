@@ -25,6 +25,9 @@ pub struct Tuning {
     /// Time between a leader's heartbeats, in milliseconds [default: the engine's]
     #[arg(long, value_name = "MS", default_value_t = 0, hide_default_value = true)]
     pub heartbeat_ms: u64,
+    /// The longest backlog of a replica, in milliseconds; 0 disables admission control [default: the engine's]
+    #[arg(long, value_name = "MS")]
+    pub backlog_ms: Option<u64>,
     /// Use mutual TLS, with the files of `longboat cert init --dir DIR --hosts 1,2,3 --deployment-id 1`.
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
@@ -60,6 +63,7 @@ impl Tuning {
             snapshot_entries: self.snapshot_entries,
             election_timeout_ms: self.election_ms,
             heartbeat_interval_ms: self.heartbeat_ms,
+            backlog_ms: self.backlog_ms,
             tls_dir: self.tls_dir.clone(),
             no_request_metrics: self.no_request_metrics,
             ..ClusterConfig::default()

@@ -161,10 +161,6 @@ impl Options {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         self.client_threads.map_or((cores / 4).max(1), |threads| threads as usize)
     }
-
-    fn open_loop(&self, per_s: f64, lasts: Duration) -> Arrivals {
-        Arrivals::Open { per_s, lasts, inflight_max: self.inflight_max as usize }
-    }
 }
 
 impl<'a> Loaded<'a> {
@@ -177,7 +173,9 @@ impl<'a> Loaded<'a> {
         let requests =
             Requests { payload, reads_percent: options.reads, timeout: Duration::from_secs_f64(options.timeout) };
         let closed = Arrivals::Closed { clients: options.clients as usize };
-        let arrivals = options.rate.map_or(closed, |per_s| options.open_loop(per_s, Duration::MAX));
+        let inflight_max = options.inflight_max as usize;
+        let arrivals =
+            options.rate.map_or(closed, |per_s| Arrivals::Open { per_s, lasts: Duration::MAX, inflight_max });
         let generator = Generator::start(&targets, requests, arrivals, options.client_threads())?;
         Ok(Self { options, cluster, targets, requests, generator })
     }
@@ -210,11 +208,12 @@ impl<'a> Loaded<'a> {
         let terms = self.cluster.terms();
         let ordinary_per_s = options.rate.unwrap_or(0.0);
         let offered_per_s = (SURGE_FACTOR * before_per_s).max(ordinary_per_s);
-        let arrivals = options.open_loop(offered_per_s - ordinary_per_s, Duration::from_secs_f64(lasts_s));
+        let (lasts, inflight_max) = (Duration::from_secs_f64(lasts_s), options.inflight_max as usize);
+        let arrivals = Arrivals::Flood { per_s: offered_per_s - ordinary_per_s, lasts, inflight_max };
         let extra = Generator::start(&self.targets, self.requests, arrivals, options.client_threads())?;
         self.generator.take();
         let begun = Instant::now();
-        thread::sleep(Duration::from_secs_f64(lasts_s));
+        thread::sleep(lasts);
         let mut sum = self.generator.take();
         sum.merge(&extra.take());
         let ops_per_s = sum.completed() as f64 / begun.elapsed().as_secs_f64();

@@ -68,6 +68,15 @@ fn requests_beyond_the_limit_in_flight_are_counted_as_unsent() {
 }
 
 #[test]
+fn a_flood_accounts_for_every_scheduled_request() {
+    let arrivals = Arrivals::Flood { per_s: 8e6, lasts: Duration::from_millis(125), inflight_max: 100 };
+    let (tally, applied) = load(0, arrivals, |tally| ended(tally) >= 1_000_000);
+    assert_eq!(ended(&tally), 1_000_000);
+    let sent = 1_000_000 - tally.errors["unsent"];
+    assert!((tally.proposals..=sent).contains(&applied), "{applied} applied, {tally:?}");
+}
+
+#[test]
 fn clients_reports_every_second_and_every_thread() {
     let report = report(
         "clients --groups 8 --clients 4 --hosts 4 --zipf 1 --rtt-ms 2 --threads separate --step-workers 2 --warmup 0 \

@@ -89,6 +89,7 @@ fn check_prints_the_settings_or_the_error_and_creates_nothing() {
     assert_eq!((output.status.code(), &output.stderr[..]), (Some(0), &b""[..]));
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(json["group"]["election_timeout_ms"], 1_500);
+    assert_eq!(json["admission"]["backlog_ms_max"], 1_000);
     assert_eq!(json["transport"]["handshake_timeout_ms"], 5_000);
     assert!(!dir.path().join("data").exists());
     write(&dir, SAMPLE.replace("512", "1"));

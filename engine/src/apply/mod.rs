@@ -122,6 +122,7 @@ impl ApplyWorker {
             let applies = matches!(item, ApplyItem::Run(..) | ApplyItem::Resume(_));
             let (mut rest, mut reads_answered) = (None, 0);
             let submitted = item.submitted().filter(|_| failed.is_none());
+            let has_clients = item.has_clients();
             let starts_job = match item {
                 ApplyItem::Run(run, waiter) if run.is_control() => {
                     rest = self.apply_control(shared, locked, (run, waiter), failed);
@@ -202,6 +203,9 @@ impl ApplyWorker {
             };
             if let Some(submitted) = submitted {
                 self.host.metrics.record_requests(self.index, operation, round.now.nanos_since(submitted), requests);
+            }
+            if has_clients {
+                shared.backlog.finish(requests);
             }
             if let Some(rest) = rest {
                 items.push_front(rest);

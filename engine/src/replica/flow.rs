@@ -13,6 +13,8 @@ pub(crate) struct FlowState {
     paused: bool,
     /// It is in the eviction queue.
     evictable: bool,
+    /// Its backlog is under review.
+    watched: bool,
     /// Its core refuses appends.
     overloaded: bool,
     campaign: Campaign,
@@ -87,6 +89,15 @@ impl FlowState {
         std::mem::replace(&mut self.paused, paused) != paused
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    /// Returns whether this is a change.
+    pub(crate) fn set_watched(&mut self, watched: bool) -> bool {
+        std::mem::replace(&mut self.watched, watched) != watched
+    }
+
     pub(crate) fn is_overloaded(&self) -> bool {
         self.overloaded
     }
@@ -103,6 +114,17 @@ impl Replica {
             let _ =
                 self.shared.published.catch_up_to.compare_exchange(0, commit.0, Ordering::AcqRel, Ordering::Acquire);
         }
+    }
+
+    /// Whether requests wait for the disk, or several chunks are in flight.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.flow.paused || self.tracker.under_way() + self.waiting.count() > 1
+    }
+
+    /// Counts the proposals and reads that are queued or in flight, as of [`Replica::take_applied`].
+    pub(crate) fn unfinished_requests(&self) -> usize {
+        let queued = self.shared.inbox.lock().as_ref().map_or(0, |inbox| inbox.requests());
+        queued + self.tracker.requests() + self.waiting.requests()
     }
 
     /// Makes the core refuse or accept appends. Returns whether this is a change.

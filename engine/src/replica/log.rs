@@ -7,7 +7,7 @@ use crate::replica::context::StepContext;
 use crate::shared::{Command, EntryLimits, LogEntries, LogInfo, LogPin, LogRequest, Reply};
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::{Bootstrap, GroupState, Update};
-use longboat_raft::{Fetch, Index, Role, Time, sometimes};
+use longboat_raft::{Fetch, Index, Role, Run, Time, sometimes};
 use longboat_rsm::RequestError;
 use std::ops::Range;
 use std::sync::Arc;
@@ -71,14 +71,17 @@ impl Replica {
         io.housekeeping.spawn(Box::new(job));
     }
 
-    /// Rewrites the hard state and the uncommitted entries, so that their journal segment can be recycled.
+    /// Rewrites the hard state and the uncommitted entries, so that their journal segment can be recycled. If the
+    /// entries exceed the host's budget, the store asks again later.
     pub(super) fn rewrite_tail(&self, cx: &mut StepContext) {
+        let host = &cx.io.host;
         sometimes!("newest-words-sealed-again");
         let mut update = self.empty_update();
         // With nothing durable beyond the commit index, what is still in flight is in a younger segment anyway.
         let (first, last) = (self.core.commit().next(), self.core.durable());
         if first <= last
             && let Some(runs) = self.core.tail_from(first)
+            && host.budgets.admit_rewrite(host.clock.now(), runs.iter().map(Run::encoded_len).sum())
         {
             sometimes!("uncommitted-tail-sealed-again");
             update.cut_tail = Some(first);

@@ -86,6 +86,12 @@ impl PendingRequests {
         self.asked.len() + self.confirmed.len() + self.unasked.len()
     }
 
+    /// The proposals and reads in those chunks.
+    pub(crate) fn requests(&self) -> usize {
+        let reads = self.asked.iter().map(|r| &r.chunk).chain(self.confirmed.iter().map(|r| &r.1)).chain(&self.unasked);
+        reads.map(|chunk| chunk.reads.len()).chain(self.parked.iter().map(|chunk| chunk.builder.count())).sum()
+    }
+
     /// The earliest request deadline or read retry.
     pub(crate) fn deadline(&self, read_timeout_nanos: u64) -> Time {
         let asked = self.asked.iter().map(|r| r.chunk.deadlines.earliest().min(r.since.plus_nanos(read_timeout_nanos)));

@@ -428,6 +428,14 @@ impl Tracker {
         self.local.len() + self.forwarded.len() + self.handed.len()
     }
 
+    /// The number of requests in those chunks.
+    pub(crate) fn requests(&self) -> usize {
+        let local = self.local.iter().map(|local| local.ticket.count - local.next_slot);
+        let forwarded = self.forwarded.iter().map(|forwarded| forwarded.open);
+        let handed = self.handed.iter().map(|handed| handed.slots.end - handed.slots.start);
+        local.chain(forwarded).chain(handed).map(|count| count as usize).sum()
+    }
+
     /// Fails the expired requests.
     pub fn expire(&mut self, now: Time) {
         if now < self.deadline() {

@@ -4,6 +4,7 @@
 //! handles its output. It ends with one batch for the log writer, one frame per host and lane, and one hand-off per
 //! apply worker.
 
+mod admission;
 mod backpressure;
 mod commands;
 mod corruption;
@@ -28,6 +29,7 @@ use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::shared::{Command, HostShared, WorkerInbox, reason};
 use crate::snapshot::SnapshotIo;
+use crate::step::admission::Admission;
 use crate::step::backpressure::Backpressure;
 use crate::step::elections::Elections;
 use crate::step::handover::Handover;
@@ -75,6 +77,7 @@ pub struct StepWorker {
     ready: VecDeque<SlotRef>,
     inbound: Inbound,
     cx: StepContext,
+    admission: Admission,
     backpressure: Backpressure,
     handover: Handover,
     wakeups: Wakeups,
@@ -112,6 +115,7 @@ impl Worker for StepWorker {
         self.handle_active(now);
         self.start_campaigns(now);
         self.run_deferred();
+        self.admission.review_due(now, &mut self.table);
         self.backpressure.end_round(now, &self.host.budgets, &mut self.table);
         self.flush(now);
         if self.host.shrink.is_new(&mut self.shrink_seen) {
@@ -124,6 +128,7 @@ impl Worker for StepWorker {
             self.wakeups.next(),
             self.cx.outbound.due(),
             self.handover.deadline(),
+            self.admission.deadline(),
         ];
         let next = deadlines.into_iter().flatten().min();
         Work {
@@ -161,6 +166,7 @@ impl StepWorker {
             applying: Applying::new(),
             commands: VecDeque::new(),
             inbound: Inbound::default(),
+            admission: Admission::new(&io.host.config),
             cx: StepContext::new(index, writer, io),
             backpressure: Backpressure::default(),
             handover: Handover::default(),
@@ -243,6 +249,7 @@ impl StepWorker {
         if !take_proposals {
             self.backpressure.pause(replica);
         }
+        self.admission.note(now, replica);
         if needs_ready { self.table.activate(at.slot) } else { self.serve_reads(now, at.slot) }
     }
 
@@ -366,6 +373,7 @@ impl StepWorker {
         self.elections.shrink();
         self.applying.shrink_to_fit();
         self.commands.shrink_to_fit();
+        self.admission.shrink();
         self.backpressure.shrink(&mut self.table);
         self.teardown.shrink();
         self.inbound.shrink();

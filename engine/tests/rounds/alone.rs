@@ -193,6 +193,8 @@ impl Alone {
             queue_entries_max: 256,
             queue_bytes_max: 4 << 20,
             queue_reads_max: 256,
+            backlog_nanos_max: 0,
+            backlog_requests_min: 0,
             snapshot_saves_max: 1,
             snapshot_sends_max: 1,
             snapshot_receives_max: 1,

@@ -2,6 +2,7 @@
 //! a round leaves to be done at once, in which order a group's words reach the journal, and the life of a snapshot.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
+mod admission;
 mod alone;
 #[path = "../../../raft/tests/scenarios/anything.rs"]
 mod anything;

@@ -149,3 +149,27 @@ fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     let refused = Alone::open_set(dir.path(), short(1)).start(1, voters(3)).expect_err("it has lost an entry");
     assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), .. }), "{refused}");
 }
+
+#[test]
+fn tails_that_fill_most_of_the_journal_are_rewritten_at_a_bounded_rate() {
+    const MIB: u64 = 1 << 20;
+    let dir = TempDir::new().unwrap();
+    // The journal's bound is 4 MiB.
+    let mut alone = Alone::open_set(dir.path(), EngineConfig { payload_bytes_max: 64 << 10, ..Alone::engine() });
+    alone.start_with(ReplicaConfig { unapplied_bytes_max: 64 << 20, ..Alone::config(1) }, voters(3)).unwrap();
+    alone.pass(5);
+    let mut prev = LogPos::ZERO;
+    for _ in 0..60 {
+        let mut entries = RunBuilder::new();
+        entries.push(EntryKind::Command, 0, &[7; 60 << 10]);
+        let runs = smallvec![entries.seal(Term(6), prev.index.next(), Origin::default())];
+        hear(&mut alone, Body::Append { prev, commit: Index(0), runs });
+        prev = LogPos::new(Term(6), prev.index.next());
+    }
+    for _ in 0..300 {
+        alone.pass(10);
+        alone.run_jobs();
+    }
+    let stats = alone.host.writer_inbox.stats();
+    assert!((16 * MIB..80 * MIB).contains(&stats.journal_bytes_written), "{stats:?}");
+}

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 const BATCH: usize = 2000;
 
 #[derive(Clone, Copy)]
-enum Style {
+pub enum Style {
     Iterates,
     /// Consumes a batch before it works on it.
     Collects,
@@ -22,7 +22,7 @@ enum Style {
 }
 
 /// Commands and queries are their own duration in milliseconds.
-struct Timed(Arc<TestClock>, Style);
+pub struct Timed(pub Arc<TestClock>, pub Style);
 
 impl StateMachine for Timed {
     type Command = u64;

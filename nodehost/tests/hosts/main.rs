@@ -1,6 +1,7 @@
 //! Whole hosts over loopback TCP and real directories.
 #![allow(clippy::unwrap_used)]
 
+mod admission;
 mod aliases;
 mod backup;
 mod change_streams;

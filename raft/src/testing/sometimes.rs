@@ -132,6 +132,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("connection-broken-by-the-other-side", "a host writes to another that knows of no such connection"),
     ("connection-given-up-as-nothing-gets-through", "nothing that a host writes arrives for seconds"),
     ("clients-refused-for-memory", "a host's memory is full of log, and its clients are refused"),
+    ("backlog-limited", "a replica finishes its requests so slowly that their number is limited"),
     ("appends-refused-for-memory", "a host's memory is full of log, and leaders elsewhere are refused"),
     ("entry-damaged-when-read", "an entry that was durable cannot be read when somebody needs it"),
     ("snapshot-lost-on-the-disk", "the disk cannot read a snapshot"),

@@ -143,6 +143,7 @@ impl GroupShared {
         let mut parts = Parts::new();
         let mut commands = commands;
         let count = commands.len();
+        self.admit(count)?;
         // Outside the lock: compression is the slowest part, and both the worker and the caller's iterator may need the
         // queue.
         let packed = self.packed::<S>(&mut commands)?;
@@ -194,6 +195,11 @@ impl GroupShared {
             return Err(RequestError::Busy);
         }
         self.host.budgets.disk().refuses_commands().map_or(Ok(()), Err)
+    }
+
+    /// Refuses commands and reads while the replica is overloaded. Administrative requests are exempt.
+    pub(crate) fn admit(&self, requests: usize) -> Result<(), RequestError> {
+        if self.backlog.admit(requests) { Ok(()) } else { Err(RequestError::Busy) }
     }
 
     /// Enqueues an entry in its own chunk, because its result type differs from that of commands.
@@ -375,6 +381,7 @@ impl GroupShared {
         if count > limit {
             return Err(RequestError::TooMany { asked: count, limit });
         }
+        self.admit(count)?;
         // Unanswered reads count too, or they would pile up while the state machine is stalled or being saved.
         let (done, taken) = (&self.published.reads_done, &self.published.reads_taken);
         if taken.load(Ordering::Relaxed).saturating_sub(done.load(Ordering::Relaxed)) > READS_UNDER_WAY_MAX {
@@ -449,6 +456,8 @@ impl GroupShared {
     /// As [`GroupShared::enqueue_reads`].
     pub fn enqueue_read_index(&self, times: impl Into<RequestTimes>) -> Result<Pending<Index>, RequestError> {
         let times = times.into();
+        self.check_open()?;
+        self.admit(1)?;
         self.enqueue_extra(|extras| {
             let chunk = extras.index_reads.get_or_insert_with(|| index_chunk(self.measured(Operation::Read, times)));
             add_index_read(chunk, times.deadline)

@@ -21,6 +21,7 @@ impl GroupShared {
             return Err(RequestError::SessionsUnsupported);
         }
         self.check_takes_commands()?;
+        self.admit(payloads.len())?;
         let limit = self.host.config.payload_bytes_max;
         if let Some(bytes) = payloads.iter().map(Bytes::len).find(|bytes| *bytes > limit) {
             return Err(RequestError::PayloadTooLarge { bytes, limit });

@@ -3,6 +3,7 @@
 //! It holds no Raft state, which belongs to the replica's step worker.
 
 pub mod admin;
+mod backlog;
 pub mod client;
 mod commit_notice;
 mod control;
@@ -19,6 +20,7 @@ pub(crate) mod split;
 pub mod verify;
 
 use crate::events::{HostEvent, ReplicaEvent};
+use crate::shared::group::backlog::Backlog;
 use crate::shared::{HostShared, Inbox, MachineHandle, MachineUsers};
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::prefetch::prefetch;
@@ -107,6 +109,8 @@ pub struct GroupShared {
     flags: ReadyFlags,
     /// The client queue, closed when the replica stops accepting requests.
     pub inbox: ClientQueue<Inbox, RequestError>,
+    /// Admission control under overload.
+    pub(crate) backlog: Backlog,
     /// The number of queued admin requests.
     pub admin_waiting: AtomicU32,
     /// The next proposal's sequence number.
@@ -232,6 +236,7 @@ impl GroupShared {
             apply_worker: spread % host.apply.len(),
             flags: ReadyFlags::new(spread % host.workers.len()),
             inbox: ClientQueue::default(),
+            backlog: Backlog::default(),
             admin_waiting: AtomicU32::new(0),
             sequence: AtomicU64::new(parts.first_sequence),
             published: Published::default(),

@@ -203,6 +203,11 @@ impl Inbox {
         self.chunks.is_empty() && self.reads.is_none() && self.snapshot.is_none() && self.extras.is_none()
     }
 
+    /// The number of proposals and reads.
+    pub(crate) fn requests(&self) -> usize {
+        self.entries + self.reads.as_ref().map_or(0, |chunk| chunk.reads.len())
+    }
+
     /// Fails all requests, none of which was proposed.
     pub fn fail(self, error: &RequestError) {
         for chunk in &self.chunks {

@@ -62,6 +62,7 @@ impl GroupShared {
         on_added: impl FnOnce(&mut Inbox),
     ) -> Result<Part<S::Output>, RequestError> {
         self.check_sessions::<S>()?;
+        self.admit(1)?;
         let mut parts = Parts::new();
         let mut packed = PackedBatch::default();
         if self.entry_compression != Compression::None {

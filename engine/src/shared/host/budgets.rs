@@ -1,8 +1,14 @@
 //! The resource budgets of a host, from which its workers derive backpressure.
 
 use crate::config::{EngineConfig, UNSYNCED_BYTES_MAX};
-use crate::shared::{DiskSpace, LogMemory};
+use crate::shared::{DiskLevel, DiskSpace, LogMemory};
+use longboat_raft::Time;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// The rate at which uncommitted entries may be rewritten, after a burst of one second's worth. Without a limit, tails
+/// that fill half of the journal would make the next checkpoint due at once, and their rewrites would saturate the disk.
+const REWRITE_BYTES_PER_S: u64 = 16 << 20;
+const NANOS_PER_S: u64 = 1_000_000_000;
 
 /// How much memory, disk space and journal capacity the host has left.
 #[derive(Debug)]
@@ -15,6 +21,8 @@ pub struct Budgets {
     journal_overfull: AtomicBool,
     /// The journal is so far over its bound that appends from other hosts are refused too.
     journal_flooded: AtomicBool,
+    /// When the rewrites so far would end at their rate, in nanoseconds.
+    rewritten_until: AtomicU64,
 }
 
 impl Budgets {
@@ -25,6 +33,7 @@ impl Budgets {
             unsynced_bytes: AtomicU64::new(0),
             journal_overfull: AtomicBool::new(false),
             journal_flooded: AtomicBool::new(false),
+            rewritten_until: AtomicU64::new(0),
         }
     }
 
@@ -71,6 +80,15 @@ impl Budgets {
 
     pub(crate) fn is_journal_flooded(&self) -> bool {
         self.journal_flooded.load(Ordering::Relaxed)
+    }
+
+    /// Whether a log tail may be rewritten now. There is no limit while the host needs the space for proposals.
+    pub(crate) fn admit_rewrite(&self, now: Time, bytes: usize) -> bool {
+        let nanos = (bytes as u64).saturating_mul(NANOS_PER_S) / REWRITE_BYTES_PER_S;
+        let charge = |until: u64| (until <= now.0 + NANOS_PER_S).then(|| until.max(now.0) + nanos);
+        self.is_journal_overfull()
+            || self.disk.level() != DiskLevel::Enough
+            || self.rewritten_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge).is_ok()
     }
 
     /// Whether the disk keeps up, so that workers may take proposals.

@@ -211,6 +211,15 @@ pub enum ApplyItem {
 }
 
 impl ApplyItem {
+    /// Whether it completes requests of this replica's clients.
+    pub(crate) fn has_clients(&self) -> bool {
+        match self {
+            Self::Run(_, waiter) => waiter.is_some(),
+            Self::Resume(part) => part.1.is_some(),
+            other => matches!(other, Self::Reads(_)),
+        }
+    }
+
     /// When the requests that it completes were submitted, if they are measured.
     pub(crate) fn submitted(&self) -> Option<Time> {
         match self {

@@ -1,0 +1,123 @@
+//! Admission control: limits each replica's unfinished requests to what it can finish within `backlog_nanos_max`.
+//!
+//! The limit follows from the replica's own throughput, so it covers any bottleneck (CPU, disk, followers, state
+//! machine), and a slow group does not throttle the others. A replica with a backlog is reviewed twice per
+//! `backlog_nanos_max`.
+//!
+//! Invariants:
+//! - A burst is accepted: the backlog must be too long in two consecutive reviews.
+//! - An election, a save or a stall is not overload. A period without progress counts only while the replica waits for
+//!   the disk or an append window.
+//! - A limit is at least one request, and is lifted once the backlog is short and no client was refused for a period.
+
+use crate::config::EngineConfig;
+use crate::replica::Replica;
+use crate::step::table::ReplicaTable;
+use crate::util::SlotRef;
+use longboat_raft::{Time, sometimes};
+use std::collections::VecDeque;
+
+/// The most reviews in one round.
+const REVIEWS_PER_ROUND: usize = 256;
+/// The weight of the last period in the moving average. A group that waits for its turn finishes its whole backlog at
+/// once, and that period alone would raise its limit.
+const PERIOD_WEIGHT: f32 = 0.25;
+
+/// The replicas of a worker that have a backlog.
+pub(super) struct Admission {
+    /// In the order of their next reviews.
+    watched: VecDeque<Watch>,
+    /// Zero if admission control is off.
+    backlog_nanos_max: u64,
+    /// The requests that the watched replicas may have together, however slow they are.
+    requests_min: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Watch {
+    at: SlotRef,
+    since: Time,
+    /// The replica's finished requests at `since`.
+    finished: u32,
+    /// The moving average of the requests that it finishes per `backlog_nanos_max`.
+    capacity: Option<f32>,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Timely,
+    /// The backlog was too long in the last review.
+    Late,
+    Limited,
+}
+
+impl Admission {
+    pub(super) fn new(config: &EngineConfig) -> Self {
+        let (backlog_nanos_max, requests_min) = (config.backlog_nanos_max, config.backlog_requests_min);
+        Self { watched: VecDeque::new(), backlog_nanos_max, requests_min }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.watched.shrink_to_fit();
+    }
+
+    /// When the next review is due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.watched.front().map(|watch| watch.since.plus_nanos(self.backlog_nanos_max / 2))
+    }
+
+    /// Watches a replica that clients have just used, if it has a backlog.
+    pub(super) fn note(&mut self, now: Time, replica: &mut Replica) {
+        if self.backlog_nanos_max > 0 && replica.has_backlog() && replica.flow.set_watched(true) {
+            let finished = replica.shared.backlog.finished();
+            self.watched.push_back(Watch {
+                at: replica.at(),
+                since: now,
+                finished,
+                capacity: None,
+                state: State::Timely,
+            });
+        }
+    }
+
+    /// Reviews the replicas whose period has ended.
+    pub(super) fn review_due(&mut self, now: Time, table: &mut ReplicaTable) {
+        for _ in 0..REVIEWS_PER_ROUND {
+            if self.deadline().is_none_or(|due| now < due) {
+                return;
+            }
+            let watch = self.watched.pop_front().expect("a review is due");
+            let Some(replica) = table.replica_at(watch.at) else { continue };
+            let next = self.review(now, watch, replica);
+            if next.state == State::Limited || replica.has_backlog() {
+                self.watched.push_back(next);
+            } else {
+                replica.flow.set_watched(false);
+            }
+        }
+    }
+
+    /// Updates the replica's limit, and returns its next period.
+    fn review(&self, now: Time, watch: Watch, replica: &mut Replica) -> Watch {
+        replica.take_applied();
+        let (backlog, unfinished) = (&replica.shared.backlog, replica.unfinished_requests());
+        let finished = backlog.finished();
+        let progress = finished.wrapping_sub(watch.finished);
+        let is_blocked = progress == 0 && !replica.flow.is_paused() && !replica.is_pacing();
+        let sample = progress as f32 * self.backlog_nanos_max as f32 / now.nanos_since(watch.since).max(1) as f32;
+        let average = watch.capacity.map_or(sample, |capacity| capacity + PERIOD_WEIGHT * (sample - capacity));
+        let capacity = if is_blocked { watch.capacity } else { Some(average) };
+        let limit = (capacity.unwrap_or(0.0) as usize).max(self.requests_min / (self.watched.len() + 1)).max(1);
+        let state = match (watch.state, backlog.take_refused()) {
+            (State::Limited, true) => State::Limited,
+            _ if unfinished <= limit => State::Timely,
+            _ if is_blocked => watch.state,
+            (State::Timely, _) => State::Late,
+            (State::Late | State::Limited, _) => State::Limited,
+        };
+        sometimes!(state == State::Limited, "backlog-limited");
+        backlog.set_limit((state == State::Limited).then_some(limit), unfinished);
+        Watch { at: watch.at, since: now, finished, capacity, state }
+    }
+}

@@ -1,0 +1,147 @@
+//! Admission control, with a state machine that needs one millisecond of the test's clock per request.
+
+use crate::alone::{Alone, MILLI, voters};
+use crate::slices::{Style, Timed};
+use longboat_engine::config::BACKLOG_REQUESTS_MIN;
+use longboat_engine::{EngineConfig, GroupShared, ReplicaConfig, Worker};
+use longboat_io::Clock;
+use longboat_raft::{GroupId, Time};
+use longboat_rsm::RequestError;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tempfile::TempDir;
+
+const NEVER: Time = Time(u64::MAX);
+
+struct Host {
+    alone: Alone,
+    _dir: TempDir,
+}
+
+impl Host {
+    fn open(backlog_ms_max: u64) -> Self {
+        let dir = TempDir::new().unwrap();
+        let config = EngineConfig {
+            queue_entries_max: 1 << 16,
+            queue_reads_max: 1 << 16,
+            backlog_nanos_max: backlog_ms_max * MILLI,
+            backlog_requests_min: BACKLOG_REQUESTS_MIN,
+            ..Alone::engine()
+        };
+        Self { alone: Alone::open_set(dir.path(), config), _dir: dir }
+    }
+
+    fn start(&mut self, group: u64, members: u64) -> Arc<GroupShared> {
+        let config = ReplicaConfig { group: GroupId(group), unapplied_bytes_max: 64 << 20, ..Alone::config(1) };
+        let machine = Timed(Arc::clone(&self.alone.clock), Style::Iterates);
+        let group = self.alone.start_machine(config, voters(members), machine);
+        self.alone.pass(300);
+        group
+    }
+
+    fn millis(&self) -> u64 {
+        self.alone.clock.now().0 / MILLI
+    }
+
+    /// Calls `send` once for each of the next `millis` milliseconds, while the workers run.
+    fn run(&mut self, millis: u64, mut send: impl FnMut()) {
+        let (end, mut sent_through) = (self.millis() + millis, self.millis());
+        while sent_through < end {
+            self.alone.step();
+            self.alone.write();
+            self.alone.step();
+            if !self.apply() {
+                self.alone.clock.0.fetch_add(MILLI, Ordering::Relaxed);
+            }
+            let now = self.millis().min(end);
+            (std::mem::replace(&mut sent_through, now)..now).for_each(|_| send());
+        }
+    }
+
+    /// Offers five times what the state machine can do. Returns how many requests were refused.
+    fn overload(&mut self, millis: u64, request: impl Fn() -> Result<(), RequestError>) -> usize {
+        let mut refusals = Vec::new();
+        self.run(millis, || refusals.extend((0..5).filter_map(|_| request().err())));
+        assert!(refusals.iter().all(|error| *error == RequestError::Busy), "{refusals:?}");
+        refusals.len()
+    }
+
+    fn apply(&mut self) -> bool {
+        self.alone.host.applies[0].run_round(self.alone.clock.now()).did
+    }
+
+    /// Applies the backlog, and returns how many milliseconds that took.
+    fn drain(&mut self) -> u64 {
+        let start = self.millis();
+        while self.apply() {}
+        self.millis() - start
+    }
+}
+
+fn propose(group: &GroupShared, millis: u64) -> Result<(), RequestError> {
+    group.enqueue::<Timed>([millis].into_iter(), Default::default(), NEVER).map(drop)
+}
+
+fn read(group: &GroupShared) -> Result<(), RequestError> {
+    group.enqueue_reads::<Timed>([1].into_iter(), NEVER).map(drop)
+}
+
+#[test]
+fn sustained_overload_leaves_a_backlog_of_the_configured_length() {
+    for request in [|group: &GroupShared| propose(group, 1), read] {
+        let mut host = Host::open(2_000);
+        let group = host.start(1, 1);
+        assert!(host.overload(15_000, || request(&group)) > 55_000);
+        assert!((1_900..2_100).contains(&host.drain()));
+    }
+}
+
+#[test]
+fn without_a_limit_the_backlog_grows() {
+    let mut host = Host::open(0);
+    let group = host.start(1, 1);
+    assert_eq!(host.overload(3_000, || propose(&group, 1)), 0);
+    assert!(host.drain() > 11_000);
+}
+
+#[test]
+fn a_burst_is_accepted_also_after_an_overload() {
+    let mut host = Host::open(1_000);
+    let group = host.start(1, 1);
+    for _ in 0..2 {
+        assert_eq!(host.overload(900, || propose(&group, 1)), 0);
+        assert!(host.overload(1_000, || propose(&group, 1)) > 0);
+        host.run(6_000, || ());
+    }
+}
+
+#[test]
+fn a_short_backlog_is_accepted_however_slow_it_is() {
+    let mut host = Host::open(100);
+    let group = host.start(1, 1);
+    let mut left = BACKLOG_REQUESTS_MIN;
+    host.run(2_000, || {
+        if left > 0 {
+            left -= 1;
+            assert_eq!(propose(&group, 10), Ok(()));
+        }
+    });
+}
+
+#[test]
+fn an_overloaded_group_does_not_limit_another() {
+    let mut host = Host::open(1_000);
+    let (hot, other) = (host.start(1, 1), host.start(2, 1));
+    let request = || {
+        assert_eq!(propose(&other, 0), Ok(()));
+        propose(&hot, 1)
+    };
+    assert!(host.overload(3_000, request) > 0);
+}
+
+#[test]
+fn requests_that_wait_for_a_leader_are_not_limited() {
+    let mut host = Host::open(1_000);
+    let group = host.start(1, 3);
+    assert_eq!(host.overload(3_000, || read(&group)), 0);
+}
