@@ -415,6 +415,9 @@ impl Tracker {
         }
         if self.under_way() == 0 {
             self.deadline = None;
+            // Rewinds the rings, so that those which a backlog has enlarged stay in the CPU cache.
+            self.local.clear();
+            self.handed.clear();
         }
     }
 

@@ -64,6 +64,10 @@ impl Inflights {
         let acknowledged = self.sent.iter().take_while(|(last, _)| *last <= index).count();
         let bytes: u64 = self.sent.drain(..acknowledged).map(|(_, bytes)| u64::from(bytes)).sum();
         self.bytes -= bytes;
+        // After a backlog, return to inline storage, which costs no cache miss.
+        if self.sent.is_empty() && self.sent.capacity() > 2 * self.sent.inline_size() {
+            self.sent.shrink_to_fit();
+        }
     }
 
     fn free_after(&mut self, index: Index) {

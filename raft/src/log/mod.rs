@@ -255,6 +255,10 @@ impl Log {
             let run = self.runs.pop_front().expect("the queue is not empty");
             self.bytes -= run.encoded_len();
         }
+        if self.runs.is_empty() {
+            // Rewinds the ring. One that a backlog has enlarged would otherwise use a new cache line for every run.
+            self.runs.clear();
+        }
     }
 
     /// The runs in memory, for the model checker.
