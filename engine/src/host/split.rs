@@ -371,7 +371,7 @@ impl Drop for Seeder {
             self.fail("its job was interrupted");
         }
         let parent = self.parent();
-        parent.host.apply[parent.apply_worker].job_done(Arc::clone(parent), MachineJob::Alone);
+        parent.host.apply[parent.apply_worker()].job_done(Arc::clone(parent), MachineJob::Alone);
     }
 }
 

@@ -62,7 +62,7 @@ impl StepContext {
     /// Queues work for the replica's state machine.
     pub(crate) fn apply(&mut self, shared: &Arc<GroupShared>, items: ApplyItems) {
         if !items.is_empty() {
-            self.apply[shared.apply_worker].push(ApplyTask { shared: Arc::clone(shared), items });
+            self.apply[shared.apply_worker()].push(ApplyTask { shared: Arc::clone(shared), items });
         }
     }
 

@@ -45,7 +45,7 @@ impl SnapshotIo {
                 }
                 Err(error) => shared.machine_failed(format!("recovery at index {index} failed: {error}")),
             }
-            io.host.apply[shared.apply_worker].job_done(shared, MachineJob::Alone);
+            io.host.apply[shared.apply_worker()].job_done(shared, MachineJob::Alone);
         };
         let job = RecoverJob::new(RecoverTask {
             machine: Arc::clone(shared.machine.shared()),
@@ -139,7 +139,7 @@ impl CatchUpJob {
     }
 
     fn done(&self) -> JobState {
-        self.io.host.apply[self.shared.apply_worker].job_done(Arc::clone(&self.shared), MachineJob::Alone);
+        self.io.host.apply[self.shared.apply_worker()].job_done(Arc::clone(&self.shared), MachineJob::Alone);
         JobState::Done
     }
 }

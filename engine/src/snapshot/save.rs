@@ -35,7 +35,7 @@ impl SnapshotIo {
                 group_shared.machine_failed(format!("sync at index {index} failed: {error}"));
             }
             let outcome = task.ended(result.map_err(|error| NotSaved::Failed(failure_of(error))));
-            io.host.apply[group_shared.apply_worker].job_done(Arc::clone(&group_shared), job);
+            io.host.apply[group_shared.apply_worker()].job_done(Arc::clone(&group_shared), job);
             io.host.workers[group_shared.worker()].command(Command::SnapshotSaved(group_shared, Box::new(outcome)));
         };
         let job = SaveJob::new(longboat_rsm::snapshot::SaveTask {

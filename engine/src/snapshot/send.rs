@@ -228,7 +228,7 @@ impl Drop for SendJob {
         if self.stop.is_some() {
             // Drop the view first: reporting its end may close the storage.
             self.source = Source::File(None);
-            io.host.apply[shared.apply_worker].job_done(Arc::clone(shared), MachineJob::Streamed);
+            io.host.apply[shared.apply_worker()].job_done(Arc::clone(shared), MachineJob::Streamed);
         }
     }
 }

@@ -99,7 +99,7 @@ fn stopped_replica_with_a_stalled_machine_does_not_pin_the_journal() {
     // Of two apply workers only the first has rounds here.
     let mut alone = Alone::open_set(dir.path(), short(2));
     let shared = alone.start_machine(Alone::config(1), voters(3), OnDisk(Shelf::on(&Storage::default())));
-    assert_eq!(shared.apply_worker, 1);
+    assert_eq!(shared.apply_worker(), 1);
     alone.pass(5);
     hear_of_entries(&mut alone);
     assert!(alone.host.starter.stop(GROUP));

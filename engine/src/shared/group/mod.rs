@@ -104,8 +104,7 @@ pub struct GroupShared {
     /// The replica on this host.
     pub replica: ReplicaId,
     history: AtomicU64,
-    /// The index of its apply worker.
-    pub apply_worker: usize,
+    apply_worker: u32,
     flags: ReadyFlags,
     /// The client queue, closed when the replica stops accepting requests.
     pub inbox: ClientQueue<Inbox, RequestError>,
@@ -215,6 +214,11 @@ impl GroupShared {
         self.history.store(history.0, Ordering::Release);
     }
 
+    /// The index of its apply worker.
+    pub fn apply_worker(&self) -> usize {
+        self.apply_worker as usize
+    }
+
     /// The step worker that the group is assigned to.
     pub fn worker_for(host: &HostShared, group: GroupId) -> usize {
         Self::worker_among(host.workers.len(), group)
@@ -233,7 +237,7 @@ impl GroupShared {
             group: parts.group,
             replica: parts.replica,
             history: AtomicU64::new(parts.history.0),
-            apply_worker: spread % host.apply.len(),
+            apply_worker: (spread % host.apply.len()) as u32,
             flags: ReadyFlags::new(spread % host.workers.len()),
             inbox: ClientQueue::default(),
             backlog: Backlog::default(),
