@@ -134,7 +134,7 @@ pub enum SnapshotRefusal {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// A queue is full. The request was not accepted; retry after a short delay.
+    /// A queue is full, or the replica is overloaded. The request was not accepted; retry after a short delay.
     #[error("the group's queue is full, try again later")]
     Busy,
     /// The batch is larger than the group's queue. Split it.
