@@ -42,7 +42,7 @@ fn head_and_payload_are_together_when_they_are_small() {
 #[test]
 fn small_runs_take_no_memory_of_their_own() {
     assert_eq!(size_of::<Run>(), 96);
-    assert_eq!(size_of::<RunBuilder>(), 216, "with a first payload inline");
+    assert_eq!(size_of::<RunBuilder>(), 208, "with a first payload inline");
     for (bytes, is_small) in [(0, true), (16, true), (21, true), (22, false), (100, false)] {
         let mut b = RunBuilder::new();
         b.push(EntryKind::Command, 7, &vec![3; bytes]);
