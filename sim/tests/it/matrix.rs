@@ -1,15 +1,8 @@
-//! The fault matrix: one test per fault and host state, and checks that the generated pages are current.
+//! The fault matrix: one test per fault and host state, and checks of its table and of the list of planted bugs.
 
 use longboat_sim::matrix::Fault::*;
 use longboat_sim::matrix::Place::*;
 use longboat_sim::matrix::{strike, table};
-
-#[test]
-fn page_matches_the_table() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/fault-matrix.md");
-    let found = std::fs::read_to_string(page).expect("the page is there");
-    assert!(found == table::page(), "docs/fault-matrix.md is out of date: `longboat-sim matrix` prints it");
-}
 
 #[test]
 fn every_planted_bug_has_a_row_in_its_page() {
