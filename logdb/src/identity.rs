@@ -12,11 +12,14 @@ use std::io;
 use std::path::Path;
 
 const MAGIC: [u8; 8] = *b"LONGBOAT";
+/// The version at feature level 0. Finalizing a level adds it, so that builds below that level refuse the store.
 const VERSION: u32 = 3;
-/// The version after an upgrade is finalized, which builds at feature level 0 refuse to open.
-const VERSION_FINALIZED: u32 = 4;
-/// The low 32 bits of the ID of a store that was created at feature level 1. An older store's are random.
-const NEW_STORE_TAG: u32 = 0x4C42_0001;
+/// The version at feature level 2.
+const VERSION_MAX: u32 = 5;
+/// The low bits of the ID of a store that was created at feature level 1 or later. An older store's are random.
+const LEVEL_1_TAG: u32 = 0x4C42_0001;
+/// The same for level 2. It includes level 1's tag, so that builds of that level see a new store.
+const LEVEL_2_TAG: u64 = 0x4C42_0002 << 32 | LEVEL_1_TAG as u64;
 pub(crate) const FILE: &str = "store";
 const FILE_NEXT: &str = "store.next";
 const BYTES: usize = 40;
@@ -29,25 +32,26 @@ pub(crate) const LOCK: &str = "LOCK";
 /// Where file systems put what they repaired. A directory may be the root of one.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
-/// Whether a store was created at this build's feature level, rather than upgraded to it.
-pub fn is_new_store(store: StoreId) -> bool {
-    store.0 as u32 == NEW_STORE_TAG
+/// The feature level of the build that created a store.
+pub fn created_level(store: StoreId) -> u32 {
+    if store.0 as u64 == LEVEL_2_TAG { 2 } else { u32::from(store.0 as u32 == LEVEL_1_TAG) }
 }
 
-/// Whether the upgrade of the store in `dir` is finalized.
+/// The feature level that the store in `dir` has finalized.
 ///
 /// # Errors
 /// Fails if the store's identity is unreadable or belongs to another host.
-pub fn is_finalized(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<bool, OpenError> {
-    Ok(read(disk, dir, host)?.is_some_and(|(_, version)| version == VERSION_FINALIZED))
+pub fn finalized_level(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<u32, OpenError> {
+    Ok(read(disk, dir, host)?.map_or(0, |(_, version)| version - VERSION))
 }
 
-/// Durably raises the version of the store in `dir`, which must be open, so that older builds refuse it.
+/// Durably sets the finalized level of the store in `dir`, which must be open.
 ///
 /// # Errors
-/// After a failure or a crash, the store has either version.
-pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId) -> io::Result<()> {
-    write_version(disk, dir, host, store, VERSION_FINALIZED)
+/// After a failure or a crash, the store has either level.
+pub fn finalize(disk: &SharedDisk, dir: &Path, host: HostId, store: StoreId, level: u32) -> io::Result<()> {
+    assert!(level <= VERSION_MAX - VERSION, "feature level {level} has no store version");
+    write_version(disk, dir, host, store, VERSION + level)
 }
 
 /// The directory's store and its version; `None` when it has no identity yet.
@@ -65,10 +69,8 @@ pub(crate) fn read(disk: &SharedDisk, dir: &Path, host: HostId) -> Result<Option
     file.read_exact_at(&mut bytes, 0)?;
     let Some(mut b) = bytes.strip_prefix(&MAGIC) else { return Err(foreign("wrong magic number".into())) };
     let (version, sum) = (b.get_u32_le(), b.get_u32_le());
-    if version != VERSION && version != VERSION_FINALIZED {
-        return Err(foreign(format!(
-            "format version is {version}, this build supports {VERSION} and {VERSION_FINALIZED}"
-        )));
+    if !(VERSION..=VERSION_MAX).contains(&version) {
+        return Err(foreign(format!("format version is {version}, this build supports {VERSION} to {VERSION_MAX}")));
     }
     if sum != crc32c(0, b) {
         return Err(OpenError::Corrupt(format!("{}: checksum mismatch", path.display())));
@@ -117,7 +119,7 @@ pub(crate) enum Ids {
 impl Ids {
     pub(crate) fn store(self) -> io::Result<StoreId> {
         match self {
-            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << 32 | u128::from(NEW_STORE_TAG))),
+            Self::Random => Ok(StoreId(u128::from_le_bytes(random()?) << 64 | u128::from(LEVEL_2_TAG))),
             Self::Seeded(seed) => Ok(StoreId(u128::from(mix(seed, 1)) << 64 | u128::from(mix(seed, 2)))),
         }
     }

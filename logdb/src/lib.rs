@@ -37,7 +37,7 @@ pub use config::{
     JOURNAL_BYTES_MAX_DEFAULT, KeyValue, RocksLimits, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
     SharedLogConfig,
 };
-pub use identity::{finalize, is_finalized, is_new_store};
+pub use identity::{created_level, finalize, finalized_level};
 pub use kv::{CustomBackend, LogBackend};
 pub use plants::PLANTS;
 pub use store::SharedLog;

@@ -18,11 +18,13 @@ mod stopping;
 mod storage;
 mod stream;
 mod tls;
+mod upgrade;
 
 pub use builder::NodeHostBuilder;
 pub use discovery::{HostConflict, KnownHost};
 pub use drain::DrainReport;
 pub use tls::TlsError;
+pub use upgrade::{BUILD_VERSION, FEATURE_LEVEL};
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
 use crate::events::Listeners;
@@ -42,7 +44,7 @@ use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, Replic
 use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
 use longboat_transport::custom::Identity;
-use longboat_transport::{Registry, TransportStats, UpgradeError};
+use longboat_transport::{Registry, TransportStats};
 use parking_lot::Mutex;
 use std::any::TypeId;
 use std::net::SocketAddr;
@@ -125,8 +127,11 @@ pub struct HostInfo {
     pub host: HostId,
     /// The store ID, which identifies the data directory.
     pub store: StoreId,
-    /// Whether this host refuses older builds. See [`NodeHost::finalize_upgrade`].
+    /// Whether `finalized_level` is at least 1.
     pub upgrade_finalized: bool,
+    /// The feature level below which this host refuses other builds. See [`NodeHost::finalize_upgrade`].
+    #[serde(default)]
+    pub finalized_level: u32,
     /// The number of running replicas.
     pub groups: usize,
     /// The number of running replicas that are leaders.
@@ -266,8 +271,8 @@ impl NodeHost {
         let transport =
             network::Network::open(&config, &options, network, local, discovery.directory.clone(), credentials)?;
         let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
-        let finalized = longboat_logdb::is_finalized(&disk, &dir, id)?;
-        transport.attach_store(finalized, move || longboat_logdb::finalize(&store_disk, &dir, id, store));
+        let level = longboat_logdb::finalized_level(&disk, &dir, id)?;
+        transport.attach_store(level, move |level| longboat_logdb::finalize(&store_disk, &dir, id, store, level));
         let engine = config.engine(
             options.admission.backlog_ms_max,
             incarnation ^ config.host_id.0.rotate_left(48),
@@ -550,31 +555,6 @@ impl NodeHost {
         self.inner.discovery.directory.remove_static(host);
     }
 
-    /// Ends a rolling upgrade. **Afterwards no host can be rolled back to an older build.**
-    ///
-    /// Call this on one host once all hosts run this build. It blocks until the store's new version is durable. The
-    /// other hosts follow with the next frame that they receive; see [`HostInfo::upgrade_finalized`]. Repeating the call
-    /// is harmless. A cluster whose data directories were all created by this build finalizes by itself.
-    ///
-    /// # Errors
-    /// Fails if a peer, or the host of a member of a running group, is not connected or runs an older build. Also fails
-    /// if the store cannot be written.
-    pub fn finalize_upgrade(&self) -> Result<(), UpgradeError> {
-        let _directory_lock = self.starter().ok_or(UpgradeError::Closed)?;
-        self.inner.transport.finalize_upgrade(&self.inner.shared.peers.sharing())
-    }
-
-    /// Checks that no older build can be in the cluster, before you propose a command that one could not decode. A new
-    /// cluster is finalized on the spot, even if its hosts share no group; that blocks on the disk once.
-    ///
-    /// # Errors
-    /// Returns [`RequestError::NotFinalized`] if a host is not connected, or [`finalize_upgrade`](Self::finalize_upgrade)
-    /// must be called first.
-    pub fn require_finalized(&self) -> Result<(), RequestError> {
-        let _directory_lock = self.starter().ok_or(RequestError::Stopped)?;
-        self.inner.shared.require_finalized()
-    }
-
     /// Returns the last known store ID of a peer, or `None` if it has never connected.
     ///
     /// After a peer loses its data directory, prefer [`repair_replica`](Self::repair_replica), which needs no such
@@ -618,7 +598,8 @@ impl NodeHost {
         HostInfo {
             host: shared.config.host,
             store: self.inner.store,
-            upgrade_finalized: self.inner.transport.is_finalized(),
+            upgrade_finalized: self.finalized_level() >= 1,
+            finalized_level: self.finalized_level(),
             groups: groups.len(),
             silent: shared.peers.quiesced.load(Ordering::Relaxed),
             suspected_hosts: shared.peers.suspected(),

@@ -133,7 +133,7 @@ pub use disk_check::{DiskReport, check_disk};
 pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
 pub use factory::Factory;
 pub use group::Group;
-pub use host::DrainReport;
+pub use host::{BUILD_VERSION, DrainReport, FEATURE_LEVEL};
 pub use host::{HostConflict, KnownHost};
 pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
 pub use import::{

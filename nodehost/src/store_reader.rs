@@ -68,8 +68,10 @@ pub struct StoreInfo {
     pub host: HostId,
     /// The store ID.
     pub store: StoreId,
-    /// Whether older builds refuse the store.
+    /// Whether `finalized_level` is at least 1.
     pub upgrade_finalized: bool,
+    /// The feature level below which builds refuse the store.
+    pub finalized_level: u32,
     /// The last journal record that has been checkpointed.
     pub checkpoint_record: u64,
     /// The last complete journal record.
@@ -164,7 +166,8 @@ impl StoreReader {
         StoreInfo {
             host: log.host,
             store: log.store,
-            upgrade_finalized: log.finalized,
+            upgrade_finalized: log.finalized_level >= 1,
+            finalized_level: log.finalized_level,
             checkpoint_record: log.checkpoint,
             last_record: log.last_record,
             torn_tail: log.torn,

@@ -7,6 +7,8 @@
 
 mod envelope;
 mod inbox;
+#[cfg(test)]
+mod tests;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use envelope::fuzz;
@@ -15,18 +17,20 @@ pub use inbox::{DeliverError, TransportInbox};
 use crate::counters::bump;
 use crate::tcp::upgrade::Upgrade;
 use crate::wire::FRAME_BYTES_LIMIT;
-use crate::{FrameSink, Lane, Sent, Transport, TransportStats, UpgradeError};
+use crate::{FEATURE_LEVEL, FrameSink, Lane, Registry, Sent, Transport, TransportStats, UpgradeError};
 use bytes::Bytes;
 use envelope::Envelope;
 use longboat_raft::{HostId, StoreId};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 /// The most replaced stores remembered per host. Frames are not delayed across more losses of a directory than this.
 const FORMER_STORES_MAX: usize = 8;
+/// An envelope without a body on this lane asks the receiver to introduce itself.
+const PROBE_LANE: Lane = Lane::Bulk;
 
 /// Carries frames between hosts, in place of the built-in TCP transport.
 ///
@@ -94,6 +98,8 @@ pub struct Identity {
 pub struct Adapter {
     custom: Arc<dyn CustomTransport>,
     local: Identity,
+    /// The configured peers. Their addresses are not used.
+    registry: Arc<dyn Registry>,
     inbox: TransportInbox,
     upgrade: Upgrade,
     /// The known hosts that have sent a frame.
@@ -103,6 +109,8 @@ pub struct Adapter {
 struct Peer {
     current: Identity,
     is_connected: bool,
+    /// The feature level of its build.
+    level: u32,
     /// The last incarnation of each replaced store.
     former: Vec<Identity>,
 }
@@ -119,20 +127,20 @@ impl Adapter {
     ///
     /// # Errors
     /// Returns the error of [`CustomTransport::start`].
-    pub fn start(custom: Arc<dyn CustomTransport>, local: Identity, queue_bytes_max: usize) -> io::Result<Self> {
+    pub fn start(
+        custom: Arc<dyn CustomTransport>,
+        local: Identity,
+        registry: Arc<dyn Registry>,
+        queue_bytes_max: usize,
+    ) -> io::Result<Self> {
         let inbox = TransportInbox::new(local, queue_bytes_max);
         custom.start(inbox.clone())?;
-        Ok(Self { custom, local, inbox, upgrade: Upgrade::default(), peers: Mutex::default() })
+        Ok(Self { custom, local, registry, inbox, upgrade: Upgrade::default(), peers: Mutex::default() })
     }
 
     /// See [`crate::TcpTransport::attach_store`].
-    pub fn attach_store(&self, finalized: bool, persist: impl Fn() -> io::Result<()> + Send + 'static) {
-        self.upgrade.attach(finalized, Box::new(persist));
-    }
-
-    /// Whether the upgrade to this build's feature level is finalized.
-    pub fn is_finalized(&self) -> bool {
-        self.upgrade.is_finalized()
+    pub fn attach_store(&self, level: u32, persist: impl Fn(u32) -> io::Result<()> + Send + 'static) {
+        self.upgrade.attach(level, Box::new(persist));
     }
 
     /// The hosts that have sent a frame, and whether each has done so since its last disconnect.
@@ -140,9 +148,10 @@ impl Adapter {
         self.peers.lock().iter().map(|(host, peer)| (*host, peer.is_connected)).collect()
     }
 
-    fn classify(&self, from: Identity) -> Sender {
+    fn classify(&self, from: Identity, level: u32) -> Sender {
         let mut peers = self.peers.lock();
-        let peer = peers.entry(from.host).or_insert(Peer { current: from, is_connected: false, former: Vec::new() });
+        let peer =
+            peers.entry(from.host).or_insert(Peer { current: from, is_connected: false, level, former: Vec::new() });
         if from == peer.current {
             return if std::mem::replace(&mut peer.is_connected, true) { Sender::Connected } else { Sender::New };
         }
@@ -154,21 +163,23 @@ impl Adapter {
             peer.former.insert(0, peer.current);
             peer.former.truncate(FORMER_STORES_MAX);
         }
-        (peer.current, peer.is_connected) = (from, true);
+        (peer.current, peer.is_connected, peer.level) = (from, true, level);
         Sender::New
     }
 
     /// Passes a frame to the sink. Returns whether it was accepted and had a body.
-    fn receive(&self, Envelope { from, lane, finalized, .. }: Envelope, body: Bytes, sink: &mut dyn FrameSink) -> bool {
-        if !self.custom.knows(from.host) {
+    fn receive(&self, envelope: Envelope, body: Bytes, sink: &mut dyn FrameSink) -> bool {
+        let Envelope { from, lane, finalized, level, .. } = envelope;
+        if !self.custom.knows(from.host) || level < self.upgrade.level() {
             bump(&self.inbox.counters().closed_bad);
             return false;
         }
-        if finalized && let Err(error) = self.upgrade.finalize() {
+        if let Err(error) = self.upgrade.finalize(finalized) {
             tracing::warn!(host = from.host.0, %error, "dropped a finalized peer's frame: cannot write the store version");
             return false;
         }
-        match self.classify(from) {
+        match self.classify(from, level) {
+            Sender::Connected if lane == PROBE_LANE && body.is_empty() => self.connect(from.host),
             Sender::Connected => {}
             Sender::Superseded => return false,
             Sender::New => {
@@ -195,7 +206,7 @@ impl Transport for Adapter {
             Lane::Bulk => TrafficClass::Bulk,
             Lane::Snapshot => TrafficClass::Snapshot,
         };
-        let envelope = Envelope { from: self.local, to, lane, finalized: self.is_finalized() };
+        let envelope = Envelope { from: self.local, to, lane, finalized: self.upgrade.level(), level: FEATURE_LEVEL };
         let sent = match len {
             _ if to == self.local.host || self.inbox.is_closed() => Err(SendError::Unreachable),
             ..=FRAME_BYTES_LIMIT => self.custom.send(to, class, envelope.seal(parts)),
@@ -219,6 +230,10 @@ impl Transport for Adapter {
 
     fn knows(&self, host: HostId) -> bool {
         self.custom.knows(host)
+    }
+
+    fn peer_level(&self, host: HostId) -> Option<u32> {
+        self.peers.lock().get(&host).filter(|peer| peer.is_connected).map(|peer| peer.level)
     }
 
     /// Sends an envelope without a body, which only introduces this host.
@@ -245,15 +260,22 @@ impl Transport for Adapter {
         self.inbox.wake();
     }
 
-    /// No older build can use a custom transport, so there is nothing to check.
-    fn finalize_upgrade(&self, _members: &[HostId]) -> Result<(), UpgradeError> {
-        self.upgrade.finalize()?;
-        self.senders().into_keys().for_each(|host| self.connect(host));
+    /// Probes the hosts that are not connected, so that a later call can succeed.
+    fn finalize_level(&self, level: u32, members: &[HostId]) -> Result<(), UpgradeError> {
+        let listed = self.registry.hosts().into_iter().chain(self.senders().into_keys());
+        let mut hosts: BTreeSet<_> = listed.filter(|host| self.knows(*host)).chain(members.iter().copied()).collect();
+        hosts.remove(&self.local.host);
+        for &host in hosts.iter().filter(|host| self.peer_level(**host).is_none()) {
+            self.send(host, PROBE_LANE, &[]);
+        }
+        // Custom transports begin at level 1.
+        self.upgrade.finalize_with(level, &hosts, |host| if level == 1 { Some(1) } else { self.peer_level(host) })?;
+        hosts.into_iter().for_each(|host| self.connect(host));
         Ok(())
     }
 
-    fn is_finalized(&self) -> bool {
-        self.upgrade.is_finalized()
+    fn finalized_level(&self) -> u32 {
+        self.upgrade.level()
     }
 
     fn stats(&self) -> TransportStats {

@@ -26,6 +26,7 @@ pub use in_process::{InProcessHub, InProcessTransport};
 pub use plants::PLANTS;
 pub use registry::{Registry, StaticRegistry};
 pub use tcp::{BindError, TcpConfig, TcpTransport, UpgradeError};
+pub use wire::FEATURE_LEVEL;
 
 /// A traffic class. Each has its own connection, so bulk data never delays control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -68,9 +69,10 @@ pub trait Transport: Send + Sync + 'static {
         true
     }
 
-    /// Whether the host is connected at a lower feature level than this build's.
-    fn runs_older_build(&self, _host: HostId) -> bool {
-        false
+    /// The feature level of the host's build, or `None` if it is not connected. The default is for a transport that
+    /// cannot reach another build.
+    fn peer_level(&self, _host: HostId) -> Option<u32> {
+        Some(FEATURE_LEVEL)
     }
 
     /// Connects to a host in advance, so that the first frame is not dropped. Optional.
@@ -93,19 +95,19 @@ pub trait Transport: Send + Sync + 'static {
     /// Frees empty buffers. The polling thread calls this after a long idle period. Optional.
     fn shrink(&self) {}
 
-    /// Finalizes the upgrade if `members` and all hosts in the registry are connected at this build's feature level.
+    /// Finalizes `level` if `members` and all hosts in the registry are connected at that level or above.
     /// Blocks on the disk. A transport that cannot reach another build has nothing to do.
     ///
     /// # Errors
     /// Names the first host that is in the way, or the failed write.
-    fn finalize_upgrade(&self, _members: &[HostId]) -> Result<(), UpgradeError> {
+    fn finalize_level(&self, _level: u32, _members: &[HostId]) -> Result<(), UpgradeError> {
         Ok(())
     }
 
-    /// Whether the upgrade to this build's feature level is finalized. Always true for a transport that cannot reach
-    /// another build and has no store version to raise.
-    fn is_finalized(&self) -> bool {
-        true
+    /// The finalized feature level, whose formats may be stored and sent. The default is for a transport that cannot
+    /// reach another build and has no store version to raise.
+    fn finalized_level(&self) -> u32 {
+        FEATURE_LEVEL
     }
 
     /// The current counters.

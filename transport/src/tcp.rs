@@ -40,7 +40,7 @@ pub use upgrade::UpgradeError;
 
 use crate::counters::{Counters, bump};
 use crate::registry::Registry;
-use crate::wire::{FEATURE_LEVEL, FRAME_BYTES_LIMIT};
+use crate::wire::FRAME_BYTES_LIMIT;
 use crate::{FrameSink, Lane, Sent, Transport, TransportStats};
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -349,8 +349,8 @@ impl Transport for TcpTransport {
         self.shared.registry.knows(host)
     }
 
-    fn runs_older_build(&self, host: HostId) -> bool {
-        self.shared.peer(host).and_then(|peer| peer.level()).is_some_and(|level| level < FEATURE_LEVEL)
+    fn peer_level(&self, host: HostId) -> Option<u32> {
+        self.shared.peer(host)?.level()
     }
 
     fn connect(&self, host: HostId) {
@@ -390,12 +390,12 @@ impl Transport for TcpTransport {
         self.shared.sockets.wake();
     }
 
-    fn finalize_upgrade(&self, members: &[HostId]) -> Result<(), UpgradeError> {
-        self.finalize_with(members)
+    fn finalize_level(&self, level: u32, members: &[HostId]) -> Result<(), UpgradeError> {
+        self.finalize_with(level, members)
     }
 
-    fn is_finalized(&self) -> bool {
-        self.shared.upgrade.is_finalized()
+    fn finalized_level(&self) -> u32 {
+        self.shared.upgrade.level()
     }
 
     fn stats(&self) -> TransportStats {

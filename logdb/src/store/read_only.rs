@@ -20,8 +20,8 @@ pub struct ReadOnlyLog {
     pub host: HostId,
     /// The directory's random ID.
     pub store: StoreId,
-    /// Whether older builds refuse the store.
-    pub finalized: bool,
+    /// The feature level below which builds refuse the store.
+    pub finalized_level: u32,
     /// The last journal record that the key-value store reflects.
     pub checkpoint: u64,
     /// The last complete journal record.
@@ -54,7 +54,7 @@ impl ReadOnlyLog {
             SharedLogConfig { journal_dir: journal_dir.map(Path::to_owned), ..SharedLogConfig::new(dir, host) };
         let mut locks = vec![lock(&disk, dir)?];
         let Some((store, _)) = identity::read(&disk, dir, host)? else { return Ok(None) };
-        let finalized = identity::is_finalized(&disk, dir, host)?;
+        let finalized_level = identity::finalized_level(&disk, dir, host)?;
         crate::pairing::check_backend(&disk, &config)?;
         lock_journal(&disk, &config, &mut locks)?;
         let kv = kv::open_read_only(&dir.join("kv"))?;
@@ -73,7 +73,7 @@ impl ReadOnlyLog {
         Ok(Some(Self {
             host,
             store,
-            finalized,
+            finalized_level,
             checkpoint: checkpoint.seq,
             last_record: replayed.last_seq,
             torn: replayed.torn,

@@ -54,7 +54,7 @@ pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> O
         Request::FinalizeUpgrade {} => {
             tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
             host.finalize_upgrade()?;
-            Ok(json!({ "host": host.id().0, "upgrade_finalized": true }))
+            Ok(json!({ "host": host.id().0, "upgrade_finalized": true, "finalized_level": host.finalized_level() }))
         }
     }
 }

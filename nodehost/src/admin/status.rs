@@ -31,6 +31,8 @@ pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "draining": host.is_draining(),
         "caught_up": host.is_caught_up(),
         "upgrade_finalized": info.upgrade_finalized,
+        "finalized_level": info.finalized_level,
+        "feature_level": crate::FEATURE_LEVEL,
         "tls": tls,
         "groups": info.groups,
         "leaders": info.leaders,

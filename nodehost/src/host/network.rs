@@ -76,7 +76,7 @@ impl Network {
         credentials: Option<Credentials>,
     ) -> Result<Self, OpenError> {
         if let Some(custom) = parts.transport {
-            let adapter = Adapter::start(custom, local, options.transport.receive_queue_bytes_max);
+            let adapter = Adapter::start(custom, local, registry, options.transport.receive_queue_bytes_max);
             return Ok(Self::Custom(Arc::new(adapter.map_err(OpenError::Transport)?), config.listen_address));
         }
         let tcp = TcpConfig {
@@ -107,17 +107,10 @@ impl Network {
         }
     }
 
-    pub(super) fn attach_store(&self, finalized: bool, persist: impl Fn() -> io::Result<()> + Send + 'static) {
+    pub(super) fn attach_store(&self, level: u32, persist: impl Fn(u32) -> io::Result<()> + Send + 'static) {
         match self {
-            Self::Tcp(tcp) => tcp.attach_store(finalized, persist),
-            Self::Custom(adapter, _) => adapter.attach_store(finalized, persist),
-        }
-    }
-
-    pub(super) fn is_finalized(&self) -> bool {
-        match self {
-            Self::Tcp(tcp) => tcp.is_finalized(),
-            Self::Custom(adapter, _) => adapter.is_finalized(),
+            Self::Tcp(tcp) => tcp.attach_store(level, persist),
+            Self::Custom(adapter, _) => adapter.attach_store(level, persist),
         }
     }
 

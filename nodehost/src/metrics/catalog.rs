@@ -43,7 +43,9 @@ impl Sample<'_> {
             .series(&[("host", &info.host.to_string()), ("version", env!("CARGO_PKG_VERSION"))], 1.0);
         out.gauge("host_failed", "Whether the host has stopped serving.").value(info.failed.is_some().into());
         out.gauge("host_draining", "Whether the host is draining.").value(self.is_draining.into());
-        out.gauge("upgrade_finalized", "Whether the host refuses older builds.").value(info.upgrade_finalized.into());
+        out.gauge("upgrade_finalized", "Whether feature level 1 is finalized.").value(info.upgrade_finalized.into());
+        out.gauge("feature_level", "The feature level of the host's build.").value(crate::FEATURE_LEVEL.into());
+        out.gauge("finalized_level", "The level below which builds are refused.").value(info.finalized_level.into());
         out.counter("events_dropped_total", "Events that a slow listener missed.").value(info.events_dropped);
     }
 

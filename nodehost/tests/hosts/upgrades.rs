@@ -8,8 +8,8 @@ fn store_version(cluster: &Cluster, i: usize) -> u8 {
 }
 
 fn expect_finalized(cluster: &Cluster, i: usize) {
-    until("finalization", || cluster.host(i).info().upgrade_finalized.then_some(()));
-    assert_eq!(store_version(cluster, i), 4);
+    until("finalization", || (cluster.host(i).finalized_level() == 2).then_some(()));
+    assert_eq!(store_version(cluster, i), 5);
 }
 
 #[test]
@@ -52,5 +52,21 @@ fn a_host_reads_no_frame_of_a_finalized_peer_until_its_own_store_is_finalized() 
     assert_eq!((blocked.info().transport.frames_received, store_version(&cluster, 1)), (before.frames_received, 3));
     std::fs::remove_dir(&obstacle).unwrap();
     until("frame", || announce().filter(|()| blocked.info().transport.frames_received > before.frames_received));
-    assert_eq!(store_version(&cluster, 1), 4);
+    assert_eq!(store_version(&cluster, 1), 5);
+}
+
+#[test]
+fn require_finalized_finalizes_only_level_one() {
+    // A new host that has not met its cluster yet must not shut out hosts of level 1.
+    let cluster = Cluster::start(0, 0);
+    until("finalization", || cluster.host(0).require_finalized().ok());
+    let info = cluster.host(0).info();
+    assert_eq!((info.upgrade_finalized, info.finalized_level, store_version(&cluster, 0)), (true, 1, 4));
+    until("finalization", || cluster.host(0).finalize_upgrade().ok());
+    (0..3).for_each(|i| expect_finalized(&cluster, i));
+}
+
+#[test]
+fn the_version_names_the_feature_level() {
+    assert_eq!(BUILD_VERSION, format!("{} (feature level {FEATURE_LEVEL})", env!("CARGO_PKG_VERSION")));
 }

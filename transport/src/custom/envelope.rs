@@ -1,7 +1,7 @@
 //! The header of a frame on a custom transport, which stands in for the handshake. See `docs/wire-format.md`.
 
 use super::Identity;
-use crate::Lane;
+use crate::{FEATURE_LEVEL, Lane};
 use bytes::{Buf, BufMut, Bytes};
 use longboat_raft::{HostId, StoreId};
 
@@ -13,15 +13,17 @@ pub(super) struct Envelope {
     pub(super) from: Identity,
     pub(super) to: HostId,
     pub(super) lane: Lane,
-    /// The sender has finalized its upgrade.
-    pub(super) finalized: bool,
+    /// The sender's finalized level.
+    pub(super) finalized: u32,
+    /// The feature level of the sender's build. Level 1 writes 0 in its place, and ignores it.
+    pub(super) level: u32,
 }
 
 impl Envelope {
     /// Returns the frame whose body is the concatenation of `parts`.
     pub(super) fn seal(&self, parts: &[Bytes]) -> Bytes {
         let mut frame = Vec::with_capacity(ENVELOPE_BYTES + parts.iter().map(Bytes::len).sum::<usize>());
-        frame.put_slice(&[0, 0, 0, 0, VERSION, self.lane as u8, self.finalized.into(), 0]);
+        frame.put_slice(&[0, 0, 0, 0, VERSION, self.lane as u8, self.finalized as u8, (self.level - 1) as u8]);
         for word in [self.from.deployment_id, self.from.host.0, self.to.0, self.from.incarnation] {
             frame.put_u64_le(word);
         }
@@ -36,13 +38,11 @@ impl Envelope {
         if frame.len() < ENVELOPE_BYTES || frame.get_u32_le() != crc32fast::hash(&frame) {
             return None;
         }
-        let [VERSION, lane, finalized @ (0 | 1), _] = frame.get_u32().to_be_bytes() else { return None };
+        let [VERSION, lane, finalized, level] = frame.get_u32().to_be_bytes() else { return None };
+        let (lane, finalized, level) = (*Lane::ALL.get(usize::from(lane))?, u32::from(finalized), u32::from(level) + 1);
         let [deployment_id, host, to, incarnation] = std::array::from_fn(|_| frame.get_u64_le());
         let from = Identity { deployment_id, host: HostId(host), store: StoreId(frame.get_u128_le()), incarnation };
-        Some((
-            Self { from, to: HostId(to), lane: *Lane::ALL.get(usize::from(lane))?, finalized: finalized == 1 },
-            frame,
-        ))
+        (finalized <= FEATURE_LEVEL).then_some((Self { from, to: HostId(to), lane, finalized, level }, frame))
     }
 }
 
@@ -67,11 +67,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_levels_are_bytes_6_and_7_and_an_unknown_finalized_level_is_refused() {
+        let from = Identity { deployment_id: 7, host: HostId(1), store: StoreId(9), incarnation: 5 };
+        let envelope = Envelope { from, to: HostId(2), lane: Lane::Bulk, finalized: 2, level: 2 };
+        assert_eq!(envelope.seal(&[])[4..8], [1, 1, 2, 1]);
+        let later_build = Envelope { level: 3, ..envelope };
+        assert_eq!(Envelope::open(later_build.seal(&[])), Some((later_build, Bytes::new())));
+        assert_eq!(Envelope::open(Envelope { finalized: 3, ..later_build }.seal(&[])), None);
+    }
+
+    #[test]
     fn the_version_1_frame_is_read_and_any_corruption_is_detected() {
         let frame = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/corpus/envelope/v1")).expect("the fixture");
         let from = Identity { deployment_id: 7, host: HostId(1), store: StoreId(9), incarnation: 5 };
         let (envelope, body) =
-            (Envelope { from, to: HostId(2), lane: Lane::Bulk, finalized: true }, Bytes::from("body"));
+            (Envelope { from, to: HostId(2), lane: Lane::Bulk, finalized: 1, level: 1 }, Bytes::from("body"));
         assert_eq!(Envelope::open(frame.clone().into()), Some((envelope, body)));
         for at in 0..frame.len() {
             let mut damaged = frame.clone();

@@ -2,14 +2,13 @@
 //!
 //! The header has its own checksum, so lengths are verified before use and invalid input is detected immediately.
 
-use crate::wire::FRAME_BYTES_LIMIT;
+use crate::wire::{FEATURE_LEVEL, FRAME_BYTES_LIMIT};
 use bytes::Bytes;
 
 pub(super) const FRAME_HEADER_BYTES: usize = 20;
 const MAGIC: [u8; 2] = *b"LB";
+/// A frame's type is this plus its sender's finalized level.
 const TYPE_FRAME: u8 = 1;
-/// The same, from a host that has finalized its upgrade to feature level 1.
-const TYPE_FINALIZED: u8 = 2;
 
 /// The reason why a frame is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,18 +33,18 @@ pub(super) enum FrameError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     pub(super) len: usize,
-    /// The sender has finalized its upgrade.
-    pub(super) finalized: bool,
+    /// The sender's finalized level.
+    pub(super) finalized: u32,
     checked: usize,
     crc: u32,
 }
 
 impl FrameHeader {
     /// The header of the frame with this first part and this length in all.
-    pub(super) fn encode(version: u8, finalized: bool, first: &[u8], len: usize) -> [u8; FRAME_HEADER_BYTES] {
+    pub(super) fn encode(version: u8, finalized: u32, first: &[u8], len: usize) -> [u8; FRAME_HEADER_BYTES] {
         let mut header = [0; FRAME_HEADER_BYTES];
         header[0..2].copy_from_slice(&MAGIC);
-        header[2] = if finalized { TYPE_FINALIZED } else { TYPE_FRAME };
+        header[2] = TYPE_FRAME + finalized as u8;
         header[3] = version;
         header[4..8].copy_from_slice(&(len as u32).to_le_bytes());
         header[8..12].copy_from_slice(&(first.len() as u32).to_le_bytes());
@@ -65,9 +64,8 @@ impl FrameHeader {
         if crc32fast::hash(&bytes[..16]) != le32(16) {
             return Err(FrameError::HeaderChecksum);
         }
-        if bytes[2] != TYPE_FRAME && bytes[2] != TYPE_FINALIZED {
-            return Err(FrameError::Type(bytes[2]));
-        }
+        let finalized = bytes[2].checked_sub(TYPE_FRAME).map(u32::from).filter(|level| *level <= FEATURE_LEVEL);
+        let finalized = finalized.ok_or(FrameError::Type(bytes[2]))?;
         if bytes[3] != version {
             return Err(FrameError::Version { found: bytes[3], agreed: version });
         }
@@ -78,7 +76,7 @@ impl FrameHeader {
         if checked > len || len == 0 {
             return Err(FrameError::Lengths { checked, len });
         }
-        Ok(Self { len, finalized: bytes[2] == TYPE_FINALIZED, checked, crc: le32(12) })
+        Ok(Self { len, finalized, checked, crc: le32(12) })
     }
 
     /// Checks a whole body.
@@ -93,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_header_comes_back_and_checks_its_body() {
-        let header = FrameHeader::encode(1, false, b"first", 9);
+        let header = FrameHeader::encode(1, 0, b"first", 9);
         let back = FrameHeader::decode(&header, 1).expect("valid");
         assert_eq!((back.len, back.checked), (9, 5));
         assert_eq!(back.check(&Bytes::from_static(b"firstrest")), Ok(()));
@@ -101,8 +99,18 @@ mod tests {
     }
 
     #[test]
+    fn the_frame_type_carries_the_finalized_level() {
+        for (level, frame_type) in [(0, 1), (1, 2), (2, 3)] {
+            let header = FrameHeader::encode(1, level, b"x", 1);
+            assert_eq!((header[2], FrameHeader::decode(&header, 1).map(|h| h.finalized)), (frame_type, Ok(level)));
+        }
+        let later = FrameHeader::encode(1, FEATURE_LEVEL + 1, b"x", 1);
+        assert_eq!(FrameHeader::decode(&later, 1), Err(FrameError::Type(4)));
+    }
+
+    #[test]
     fn every_flipped_bit_of_a_header_is_noticed() {
-        let header = FrameHeader::encode(1, false, b"first", 9);
+        let header = FrameHeader::encode(1, 0, b"first", 9);
         for bit in 0..header.len() * 8 {
             let mut bad = header;
             bad[bit / 8] ^= 1 << (bit % 8);
@@ -112,13 +120,13 @@ mod tests {
 
     #[test]
     fn lengths_and_versions_are_checked_even_when_the_checksum_is_good() {
-        let oversized = FrameHeader::encode(1, false, b"x", FRAME_BYTES_LIMIT + 1);
+        let oversized = FrameHeader::encode(1, 0, b"x", FRAME_BYTES_LIMIT + 1);
         assert_eq!(FrameHeader::decode(&oversized, 1), Err(FrameError::Oversized(FRAME_BYTES_LIMIT + 1)));
-        let short = FrameHeader::encode(1, false, b"first", 4);
+        let short = FrameHeader::encode(1, 0, b"first", 4);
         assert_eq!(FrameHeader::decode(&short, 1), Err(FrameError::Lengths { checked: 5, len: 4 }));
-        let empty = FrameHeader::encode(1, false, b"", 0);
+        let empty = FrameHeader::encode(1, 0, b"", 0);
         assert_eq!(FrameHeader::decode(&empty, 1), Err(FrameError::Lengths { checked: 0, len: 0 }));
-        let other = FrameHeader::encode(2, false, b"x", 1);
+        let other = FrameHeader::encode(2, 0, b"x", 1);
         assert_eq!(FrameHeader::decode(&other, 1), Err(FrameError::Version { found: 2, agreed: 1 }));
     }
 }

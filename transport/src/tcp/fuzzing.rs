@@ -173,7 +173,7 @@ fn framed(lane: Lane, mut body: Vec<u8>) -> Vec<u8> {
             at += Run::make_sums(&mut body[at..]).unwrap_or(1);
         }
     }
-    [&FrameHeader::encode(WIRE_VERSION, false, &body, body.len())[..], &body].concat()
+    [&FrameHeader::encode(WIRE_VERSION, 0, &body, body.len())[..], &body].concat()
 }
 
 #[cfg(test)]

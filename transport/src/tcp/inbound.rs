@@ -221,9 +221,7 @@ impl Inbound {
             }
             let body = bytes.split_to(total).freeze().slice(FRAME_HEADER_BYTES..);
             header.check(&body)?;
-            if header.finalized {
-                upgrade.finalize().map_err(CloseReason::Finalize)?;
-            }
+            upgrade.finalize(header.finalized).map_err(CloseReason::Finalize)?;
             counters.received(body.len());
             self.delivered += total as u64;
             *frames += 1;

@@ -239,8 +239,8 @@ impl Outbound {
         }
         let downgraded = (greeting.level == 0).then(|| crate::wire::to_level_zero(parts));
         let Some(parts) = downgraded.as_ref().map_or(Some(parts), Option::as_deref) else { return Sent::Unreachable };
-        let finalized = shared.upgrade.is_finalized();
-        if finalized && downgraded.is_some() {
+        let finalized = shared.upgrade.level();
+        if greeting.level < finalized {
             return Sent::Unreachable;
         }
         let header = FrameHeader::encode(greeting.version, finalized, &parts[0], len);

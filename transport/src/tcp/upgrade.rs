@@ -1,17 +1,18 @@
-//! Finalizes an upgrade, after which a host no longer works with builds below [`FEATURE_LEVEL`].
+//! Finalizes a feature level, after which a host no longer works with builds below that level.
 //!
-//! Every frame states whether its sender has finalized, so the news needs no reconnect and no frame can overtake it.
-//! Invariants: a host claims finalization only once it is durable, and finalizes before it reads such a frame.
+//! Every frame states its sender's finalized level, so the news needs no reconnect and no frame can overtake it.
+//! Invariants: the level never falls. A host claims a level only once it is durable, and finalizes it before it reads
+//! a frame that claims it.
 
 use super::TcpTransport;
 use super::hello::{Greeting, HelloError};
-use crate::wire::{FEATURE_LEVEL, HostMessage};
+use crate::wire::HostMessage;
 use crate::{Lane, Transport};
 use longboat_raft::HostId;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The reason why an upgrade was not finalized.
 #[derive(Debug, thiserror::Error)]
@@ -33,73 +34,73 @@ pub enum UpgradeError {
     Closed,
 }
 
-type Persist = Box<dyn Fn() -> io::Result<()> + Send>;
+type Persist = Box<dyn Fn(u32) -> io::Result<()> + Send>;
 
-/// Whether this host has finalized.
+/// The feature level that this host has finalized.
 #[derive(Default)]
 pub(crate) struct Upgrade {
-    finalized: AtomicBool,
+    level: AtomicU32,
     /// `None` for a transport without a store. The lock serializes writes.
     persist: Mutex<Option<Persist>>,
 }
 
 impl Upgrade {
-    pub(crate) fn attach(&self, finalized: bool, persist: Persist) {
+    pub(crate) fn attach(&self, level: u32, persist: Persist) {
         *self.persist.lock() = Some(persist);
-        self.finalized.store(finalized, Ordering::Release);
+        self.level.store(level, Ordering::Release);
     }
 
-    pub(crate) fn is_finalized(&self) -> bool {
-        self.finalized.load(Ordering::Acquire)
+    pub(crate) fn level(&self) -> u32 {
+        self.level.load(Ordering::Acquire)
     }
 
-    /// Refuses a peer that runs an older build, once finalized.
+    /// Refuses a peer whose build is below the finalized level.
     pub(super) fn admit(&self, peer: Greeting) -> Result<Greeting, HelloError> {
-        if peer.level < FEATURE_LEVEL && self.is_finalized() {
-            Err(HelloError::OlderBuild(peer.host))
-        } else {
-            Ok(peer)
-        }
+        if peer.level < self.level() { Err(HelloError::OlderBuild(peer.host)) } else { Ok(peer) }
     }
 
-    /// Finalizes durably. Blocks on the disk, once in the life of a store.
-    pub(crate) fn finalize(&self) -> io::Result<()> {
-        if self.is_finalized() {
+    /// Finalizes `level` if all `hosts` are connected at that level or above.
+    pub(crate) fn finalize_with(
+        &self,
+        level: u32,
+        hosts: &BTreeSet<HostId>,
+        peer_level: impl Fn(HostId) -> Option<u32>,
+    ) -> Result<(), UpgradeError> {
+        for &host in hosts.iter().filter(|_| self.level() < level) {
+            if peer_level(host).ok_or(UpgradeError::Unreachable(host))? < level {
+                return Err(UpgradeError::OlderBuild(host));
+            }
+        }
+        Ok(self.finalize(level)?)
+    }
+
+    /// Raises the level durably. Blocks on the disk, once per level in the life of a store.
+    pub(crate) fn finalize(&self, level: u32) -> io::Result<()> {
+        if self.level() >= level {
             return Ok(());
         }
         let persist = self.persist.lock();
-        if !self.is_finalized() {
-            persist.as_ref().map_or(Ok(()), |persist| persist())?;
-            self.finalized.store(true, Ordering::Release);
-            tracing::info!(level = FEATURE_LEVEL, "upgrade finalized; older builds are refused from now on");
+        if self.level() < level {
+            persist.as_ref().map_or(Ok(()), |persist| persist(level))?;
+            self.level.store(level, Ordering::Release);
+            tracing::info!(level, "upgrade finalized; builds below this feature level are refused from now on");
         }
         Ok(())
     }
 }
 
 impl TcpTransport {
-    /// Sets whether the store is finalized, and how to finalize it durably. Call this before the first poll.
-    pub fn attach_store(&self, finalized: bool, persist: impl Fn() -> io::Result<()> + Send + 'static) {
-        self.shared.upgrade.attach(finalized, Box::new(persist));
+    /// Sets the store's finalized level, and how to raise it durably. Call this before the first poll.
+    pub fn attach_store(&self, level: u32, persist: impl Fn(u32) -> io::Result<()> + Send + 'static) {
+        self.shared.upgrade.attach(level, Box::new(persist));
     }
 
-    /// Whether the upgrade to this build's feature level is finalized.
-    pub fn is_finalized(&self) -> bool {
-        self.shared.upgrade.is_finalized()
-    }
-
-    /// See [`Transport::finalize_upgrade`].
-    pub(super) fn finalize_with(&self, members: &[HostId]) -> Result<(), UpgradeError> {
+    /// See [`Transport::finalize_level`].
+    pub(super) fn finalize_with(&self, level: u32, members: &[HostId]) -> Result<(), UpgradeError> {
         let shared = &self.shared;
         let mut hosts: BTreeSet<_> = shared.registry.hosts().into_iter().chain(members.iter().copied()).collect();
         hosts.remove(&shared.config.host_id);
-        for &host in hosts.iter().filter(|_| !self.is_finalized()) {
-            let level = shared.peer(host).and_then(|peer| peer.level());
-            if level.ok_or(UpgradeError::Unreachable(host))? < FEATURE_LEVEL {
-                return Err(UpgradeError::OlderBuild(host));
-            }
-        }
-        shared.upgrade.finalize()?;
+        shared.upgrade.finalize_with(level, &hosts, |host| self.peer_level(host))?;
         // Any frame carries the news. This one reaches the hosts that share no group with this host.
         for host in hosts {
             self.send(host, Lane::Control, &[HostMessage::Origins(Vec::new()).encode()]);

@@ -292,7 +292,7 @@ impl Calls {
         let error = match transport.send(to, Lane::Bulk, &[CallRecord::encode(records)]) {
             Sent::Queued => return,
             Sent::Full => CallError::Busy,
-            Sent::Unreachable if transport.runs_older_build(to) => CallError::OlderBuild,
+            Sent::Unreachable if transport.peer_level(to) == Some(0) => CallError::OlderBuild,
             Sent::Unreachable => CallError::Unreachable,
         };
         let (requests, replies): (Vec<_>, Vec<_>) =

@@ -25,6 +25,7 @@ pub mod splits;
 pub mod stalls;
 mod tombstones;
 pub mod transfers;
+mod upgrade;
 
 use crate::config::EngineConfig;
 use crate::events::{EventQueue, HostEvent};

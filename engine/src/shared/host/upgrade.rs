@@ -1,0 +1,52 @@
+//! Decides which feature level's formats a host may store and send.
+//!
+//! Invariant: a level is finalized without an operator only if every known store was created at that level or above,
+//! so that there is nothing to roll back to.
+
+use super::HostShared;
+use longboat_rsm::RequestError;
+use longboat_transport::{FEATURE_LEVEL, UpgradeError};
+
+impl HostShared {
+    /// The feature level whose formats may be stored and sent. Zero once the host has closed.
+    pub fn finalized_level(&self) -> u32 {
+        self.transport.upgrade().map_or(0, |transport| transport.finalized_level())
+    }
+
+    /// Checks that `level` is finalized. A cluster without an older store finalizes it on the spot, even if it has one
+    /// host. That blocks on the disk once.
+    ///
+    /// # Errors
+    /// [`RequestError::NotFinalized`] if the upgrade must be finalized first.
+    pub fn require_level(&self, level: u32) -> Result<(), RequestError> {
+        let transport = self.transport.upgrade().ok_or(RequestError::Stopped)?;
+        if transport.finalized_level() >= level {
+            return Ok(());
+        }
+        if self.oldest_store_level() < level {
+            return Err(RequestError::NotFinalized { waiting_for: None });
+        }
+        transport.finalize_level(level, &self.peers.sharing()).map_err(|error| match error {
+            UpgradeError::Unreachable(host) => RequestError::NotFinalized { waiting_for: Some(host) },
+            UpgradeError::OlderBuild(_) => RequestError::NotFinalized { waiting_for: None },
+            error => {
+                tracing::warn!(%error, "a request needs a finalized upgrade");
+                RequestError::NotFinalized { waiting_for: None }
+            }
+        })
+    }
+
+    /// Requires level 1, which splits and cursors need. A new cluster finalizes this build's level if it can.
+    ///
+    /// # Errors
+    /// As [`HostShared::require_level`].
+    pub fn require_finalized(&self) -> Result<(), RequestError> {
+        self.require_level(FEATURE_LEVEL).or_else(|_| self.require_level(1))
+    }
+
+    /// The lowest level at which this host's store, or the latest store of any peer that it has met, was created.
+    pub(crate) fn oldest_store_level(&self) -> u32 {
+        let own = longboat_logdb::created_level(self.openings.store());
+        self.stores.ids().into_iter().map(longboat_logdb::created_level).fold(own, u32::min)
+    }
+}

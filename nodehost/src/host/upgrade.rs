@@ -1,0 +1,44 @@
+//! Feature levels, and the end of a rolling upgrade. See `docs/upgrades.md`.
+
+use super::NodeHost;
+use crate::{RequestError, UpgradeError};
+
+/// The feature level of this build. Formats of a level are stored only once the cluster has finalized it.
+pub const FEATURE_LEVEL: u32 = longboat_transport::FEATURE_LEVEL;
+
+/// The version and the feature level of this build, as `--version` prints them.
+pub const BUILD_VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (feature level 2)");
+
+impl NodeHost {
+    /// Ends a rolling upgrade by finalizing [`FEATURE_LEVEL`]. **Afterwards no host can be rolled back to a build of a
+    /// lower level.**
+    ///
+    /// Call this on one host once all hosts run this build. It blocks until the store's new version is durable. The
+    /// other hosts follow with the next frame that they receive; see [`finalized_level`](Self::finalized_level).
+    /// Repeating the call is harmless. A cluster whose data directories were all created by this build finalizes by
+    /// itself.
+    ///
+    /// # Errors
+    /// Fails if a peer, or the host of a member of a running group, is not connected or runs an older build. Also fails
+    /// if the store cannot be written.
+    pub fn finalize_upgrade(&self) -> Result<(), UpgradeError> {
+        let _directory_lock = self.starter().ok_or(UpgradeError::Closed)?;
+        self.inner.transport.finalize_level(FEATURE_LEVEL, &self.inner.shared.peers.sharing())
+    }
+
+    /// Returns the feature level below which this host refuses other builds. It never falls.
+    pub fn finalized_level(&self) -> u32 {
+        self.inner.transport.finalized_level()
+    }
+
+    /// Checks that feature level 1 is finalized, so that release 0.1.0 cannot be in the cluster. A new cluster
+    /// finalizes that level on the spot, even if its hosts share no group; that blocks on the disk once.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::NotFinalized`] if a host is not connected, or [`finalize_upgrade`](Self::finalize_upgrade)
+    /// must be called first.
+    pub fn require_finalized(&self) -> Result<(), RequestError> {
+        let _directory_lock = self.starter().ok_or(RequestError::Stopped)?;
+        self.inner.shared.require_level(1)
+    }
+}
