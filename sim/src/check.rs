@@ -4,6 +4,7 @@ pub(crate) mod bounds;
 pub(crate) mod changes;
 pub(crate) mod membership;
 pub mod oracle;
+pub(crate) mod order;
 pub mod recorder;
 pub mod shadow;
 pub(crate) mod splits;

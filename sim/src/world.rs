@@ -190,7 +190,7 @@ impl World {
         let started = around.clock.now();
         let plan = FaultPlan::new(rng.fork(), &around.swarm, started);
         let mut world = Self {
-            clients: Clients::new(Arc::clone(&around.oracle), sessions),
+            clients: Clients::new(&around, sessions),
             consumers: Consumers::new(&around.swarm, started),
             around,
             hosts,

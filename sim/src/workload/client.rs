@@ -3,6 +3,8 @@
 mod in_session;
 
 use crate::check::oracle::Oracle;
+use crate::check::order::ProposalOrder;
+use crate::env::host::Surroundings;
 use crate::machines::concurrent::ConcurrentList;
 use crate::machines::in_memory::{Add, Ledger, Seen};
 use crate::machines::on_disk::DiskList;
@@ -160,6 +162,8 @@ pub struct Clients {
     waiting: BTreeMap<u64, Waiting>,
     next_request: u64,
     next_serial: u64,
+    /// `None` if the network reorders the frames of a lane, which no real transport may do.
+    order: Option<ProposalOrder>,
     rung: Arc<Rung>,
     /// Writes from this serial number on show whether their group makes progress.
     probes_from: u64,
@@ -177,9 +181,11 @@ pub struct Clients {
 
 impl Clients {
     /// Clients that have asked for nothing yet.
-    pub(crate) fn new(oracle: Arc<Oracle>, sessions: Sessions) -> Self {
+    pub(crate) fn new(around: &Surroundings, sessions: Sessions) -> Self {
+        let is_ordered = around.swarm.streams.is_some() || !around.swarm.network.reorder;
         Self {
-            oracle,
+            oracle: Arc::clone(&around.oracle),
+            order: is_ordered.then(ProposalOrder::default),
             waiting: BTreeMap::new(),
             next_request: 0,
             next_serial: 1,
@@ -393,6 +399,11 @@ impl Clients {
                         self.progressed.insert(group);
                     }
                     self.oracle.write_done(group, *serial, position, *floor);
+                    if let Some(order) = &mut self.order
+                        && let Err(what) = order.acknowledged(waiting.host, group, *serial, position)
+                    {
+                        self.oracle.violate(what);
+                    }
                     false
                 }
                 Poll::Ready(Err(error)) => {
