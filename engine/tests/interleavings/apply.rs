@@ -1,4 +1,4 @@
-//! The apply worker's inbox and lane, with tasks that are numbers.
+//! The apply worker's inbox and queue, with numbered stand-ins for its tasks.
 
 use crate::shared::group::GroupShared;
 pub use longboat_engine::shared::mailbox::MachineJob;
@@ -14,34 +14,34 @@ use apply_queue::Next;
 pub use inbox::ApplyInbox;
 use std::collections::VecDeque;
 
-/// One thing to do for a group.
+/// One work item of a group. The number is its position in the group's order.
 #[derive(Debug)]
 pub enum ApplyItem {
-    /// It has this number.
+    /// An ordinary item.
     Step(u32),
-    /// Likewise, and it uses up the time slice.
+    /// An item that uses up the time slice.
     Slow(u32),
-    /// Likewise, and a job of the pool does it.
+    /// An item that runs as a pool job.
     Job(u32),
-    /// Likewise, and a job saves a view of what is there then.
+    /// An item that opens a view, which a job then saves.
     View(u32),
-    /// Likewise, and no view may be left.
+    /// An item that must wait until no view is open.
     Alone(u32),
 }
 
-/// What a runner does for a group.
+/// The state machine operations that a runner performs.
 pub trait Machines {
-    /// An item.
+    /// Runs an item.
     fn step(&self, shared: &Arc<GroupShared>, number: u32);
-    /// Begins a job that does an item, and tells the inbox when it has.
+    /// Starts a job that runs an item and then notifies the inbox.
     fn begin_job(&self, shared: &Arc<GroupShared>, number: u32);
-    /// Begins a job that has a view, and tells the inbox when it has it no more.
+    /// Starts a job that holds a view, and notifies the inbox when it releases it.
     fn begin_view(&self, shared: &Arc<GroupShared>);
-    /// No view may be left.
+    /// Asserts that no view is open.
     fn has_no_view(&self, shared: &Arc<GroupShared>);
 }
 
-/// Things to do for one group, in order.
+/// The work items of one group, in order.
 #[derive(Debug)]
 pub struct ApplyTask {
     pub shared: Arc<GroupShared>,
@@ -54,7 +54,7 @@ impl ApplyTask {
 
 pub type ApplyItems = Vec<ApplyItem>;
 
-/// A runner's round is over.
+/// The outcome of a runner's round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Round {
     Done,
@@ -62,7 +62,7 @@ pub enum Round {
     Replaced,
 }
 
-/// As an apply worker's round.
+/// Mirrors an apply worker's round.
 pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round {
     let run = |shared: &Arc<GroupShared>, items: Vec<ApplyItem>| {
         let mut items = VecDeque::from(items);
@@ -122,12 +122,13 @@ pub fn round(inbox: &ApplyInbox, runner: u64, machines: &impl Machines) -> Round
     Round::Replaced
 }
 
-/// Replaces the runner that is in this call, if it still is. Returns its successor.
+/// Replaces the runner if it is still in this call. Returns its successor.
 pub(crate) fn replace(inbox: &ApplyInbox, call: Call) -> Option<u64> {
     inbox.queue.replace(call)
 }
 
-/// A replaced runner leaves its group to a job, which ends, and is not heard of until its successor was replaced in the same group.
+/// A replaced runner hands its group to a job. The job ends, and the runner resumes only after its successor has also
+/// been replaced while running that group.
 pub fn give_back_late(inbox: &ApplyInbox, shared: &Arc<GroupShared>) {
     let items = |n| vec![ApplyItem::Step(n)];
     inbox.push(&mut (0..2).map(|n| ApplyTask { shared: Arc::clone(shared), items: items(n) }).collect());
@@ -140,7 +141,7 @@ pub fn give_back_late(inbox: &ApplyInbox, shared: &Arc<GroupShared>) {
     assert!(matches!(inbox.next(one), Next::Task(_)));
     let two = replace(inbox, inbox.current().unwrap()).unwrap();
     assert!(matches!(inbox.next(two), Next::Nothing));
-    assert!(inbox.queue.give_back(0, shared).is_none(), "it has left the group to a job");
+    assert!(inbox.queue.give_back(0, shared).is_none(), "the first runner no longer owns the group");
     let back = inbox.queue.give_back(one, shared).map(|items| items.len());
     assert_eq!((back, inbox.queue.give_back(one, shared).is_none()), (Some(1), true));
 }

@@ -1,4 +1,4 @@
-//! Batches, from the worker that seals them to the log writer and back.
+//! Batches passed from step workers to the log writer, and the notifications that they are durable.
 
 use crate::Case;
 use crate::log::writer::SealedBatch;
@@ -11,15 +11,15 @@ use shuttle::thread;
 use std::sync::Arc;
 
 pub const CASES: &[Case] = &[(
-    "batches_are_written_in_order_and_their_workers_learn_of_it",
-    batches_are_written_in_order_and_their_workers_learn_of_it,
+    "batches_are_written_in_order_and_their_workers_are_notified",
+    batches_are_written_in_order_and_their_workers_are_notified,
     &["wish-looked-for-too-early", "woken-before-it-is-left", "looked-before-it-sleeps"],
 )];
 
 const WORKERS: usize = 2;
 const BATCHES: u64 = 2;
 
-/// As a step worker does it: it waits for its last batch alone, and sleeps meanwhile.
+/// Mirrors a step worker: submits its batches, then parks until the last one is durable.
 fn seal(worker: usize, own: &WorkerInbox, writer: &WriterInbox) {
     own.notifier.attach(None);
     for seq in 1..=BATCHES {
@@ -38,7 +38,7 @@ fn seal(worker: usize, own: &WorkerInbox, writer: &WriterInbox) {
     }
 }
 
-fn batches_are_written_in_order_and_their_workers_learn_of_it() {
+fn batches_are_written_in_order_and_their_workers_are_notified() {
     let writer = WriterInbox::new(Notifier::new());
     let inboxes: Vec<_> = (0..WORKERS).map(|_| Arc::new(WorkerInbox::new(Notifier::new()))).collect();
     let workers: Vec<_> = inboxes
@@ -58,7 +58,7 @@ fn batches_are_written_in_order_and_their_workers_learn_of_it() {
         let none = batches.is_empty();
         for batch in batches {
             let worker = batch.worker.unwrap();
-            assert_eq!(batch.seq, written[worker] + 1, "of worker {worker}");
+            assert_eq!(batch.seq, written[worker] + 1, "batches of worker {worker} are out of order");
             written[worker] = batch.seq;
             if inboxes[worker].durable.reached(batch.seq) {
                 inboxes[worker].notifier.notify();

@@ -1,4 +1,4 @@
-//! What clients, pollers and other workers leave for a step worker.
+//! The requests, commands and frames that clients, pollers and other workers queue for a step worker.
 
 use crate::Case;
 use crate::client_queue::ClientQueue;
@@ -22,8 +22,8 @@ pub const CASES: &[Case] = &[
     ),
     ("no_reason_is_lost", no_reason_is_lost, &["looked-before-it-moved-in", "reasons-taken-in-two-steps"]),
     (
-        "requests_beside_a_closing_are_resolved_once",
-        requests_beside_a_closing_are_resolved_once,
+        "requests_that_race_with_close_are_resolved_once",
+        requests_that_race_with_close_are_resolved_once,
         &["left-in-a-closed-queue"],
     ),
     (
@@ -32,8 +32,8 @@ pub const CASES: &[Case] = &[
         &["command-flag-cleared-late", "woken-before-it-is-left", "looked-before-it-sleeps"],
     ),
     (
-        "commands_of_a_worker_that_goes_are_let_go_of",
-        commands_of_a_worker_that_goes_are_let_go_of,
+        "commands_of_a_closed_worker_are_dropped",
+        commands_of_a_closed_worker_are_dropped,
         &["gone-asked-before-leaving"],
     ),
     (
@@ -47,7 +47,7 @@ const QUEUE: u32 = 1;
 const OTHER: u32 = 2;
 const AT: SlotRef = SlotRef { slot: 5, generation: 3 };
 
-/// A command that tells when it is let go of.
+/// A command that counts its drop.
 pub struct Command(u32, Arc<AtomicU32>);
 
 impl Drop for Command {
@@ -57,15 +57,15 @@ impl Drop for Command {
 }
 
 /// One worker with one replica.
-struct World {
+struct Model {
     inbox: WorkerInbox,
     flags: ReadyFlags,
     queue: ClientQueue<Vec<u32>, &'static str>,
-    /// Requests that came to their end, in that order, and how.
+    /// The completed requests with their outcomes, in order of completion.
     ended: Mutex<Vec<(u32, &'static str)>>,
 }
 
-impl World {
+impl Model {
     fn new() -> Arc<Self> {
         let (inbox, flags) = (WorkerInbox::new(Notifier::new()), ReadyFlags::new(0));
         Arc::new(Self { inbox, flags, queue: ClientQueue::default(), ended: Mutex::default() })
@@ -82,8 +82,8 @@ impl World {
         self.ended.lock().unwrap().extend(requests.into_iter().map(|r| (r, how)));
     }
 
-    /// As a client of the engine does it.
-    fn ask(&self, request: u32) {
+    /// Mirrors a client that submits a request.
+    fn submit(&self, request: u32) {
         if let Some(error) = self.queue.refusal() {
             return self.end([request], error);
         }
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// As a step worker does it: the replica moves in, and is visited whenever it is listed; each visit takes one request.
+    /// Mirrors a step worker: loads the replica, then handles one request each time the replica is ready.
     fn work(&self, until: impl Fn(u32, usize) -> bool) {
         self.inbox.notifier.attach(None);
         self.enlist(self.flags.loaded(AT));
@@ -105,7 +105,7 @@ impl World {
             self.inbox.take_ready(&mut ready);
             for _ in &ready {
                 seen |= self.flags.take();
-                self.visit();
+                self.handle_ready();
             }
             if until(seen, self.ended.lock().unwrap().len()) {
                 return;
@@ -116,7 +116,7 @@ impl World {
         }
     }
 
-    fn visit(&self) {
+    fn handle_ready(&self) {
         let Some(mut requests) = self.queue.take() else { return };
         self.end([requests.remove(0)], "done");
         if !requests.is_empty() {
@@ -126,11 +126,11 @@ impl World {
     }
 }
 
-/// Two clients, of which each asks for so much.
-fn clients(world: &Arc<World>, each: u32) -> Vec<thread::JoinHandle<()>> {
+/// Spawns two clients that submit `each` requests each.
+fn clients(model: &Arc<Model>, each: u32) -> Vec<thread::JoinHandle<()>> {
     let client = |n: u32| {
-        let world = Arc::clone(world);
-        thread::spawn(move || (0..each).for_each(|i| world.ask(10 * n + i)))
+        let model = Arc::clone(model);
+        thread::spawn(move || (0..each).for_each(|i| model.submit(10 * n + i)))
     };
     (0..2).map(client).collect()
 }
@@ -139,7 +139,7 @@ fn join(threads: Vec<thread::JoinHandle<()>>) {
     threads.into_iter().for_each(|t| t.join().unwrap());
 }
 
-/// Each client's numbers are all there, once, and in its order.
+/// Asserts that each client's numbers appear exactly once and in order.
 fn in_order(numbers: &[u32], each: u32) {
     for n in 0..2 {
         let of_one: Vec<u32> = numbers.iter().copied().filter(|i| i / 10 == n).collect();
@@ -148,112 +148,112 @@ fn in_order(numbers: &[u32], each: u32) {
 }
 
 fn requests_are_taken_once_and_in_order() {
-    let world = World::new();
-    let others = clients(&world, 3);
-    world.work(|_, ended| ended == 6);
+    let model = Model::new();
+    let others = clients(&model, 3);
+    model.work(|_, ended| ended == 6);
     join(others);
-    in_order(&world.ended.lock().unwrap().iter().map(|e| e.0).collect::<Vec<_>>(), 3);
+    in_order(&model.ended.lock().unwrap().iter().map(|e| e.0).collect::<Vec<_>>(), 3);
 }
 
-/// A reason without a queue has nothing but its bit.
+/// A ready reason without a queue is recorded only in its flag bit.
 fn no_reason_is_lost() {
-    let world = World::new();
-    let mut others = clients(&world, 1);
-    let tells = Arc::clone(&world);
-    others.push(thread::spawn(move || tells.enlist(tells.flags.set(OTHER))));
-    world.work(|seen, ended| ended == 2 && seen & OTHER != 0);
+    let model = Model::new();
+    let mut others = clients(&model, 1);
+    let setter = Arc::clone(&model);
+    others.push(thread::spawn(move || setter.enlist(setter.flags.set(OTHER))));
+    model.work(|seen, ended| ended == 2 && seen & OTHER != 0);
     join(others);
 }
 
-fn requests_beside_a_closing_are_resolved_once() {
-    let world = World::new();
-    let mut others = clients(&world, 2);
-    let fails = Arc::clone(&world);
-    // A state machine that fails closes its replica from a thread of its own; the first reason counts.
+fn requests_that_race_with_close_are_resolved_once() {
+    let model = Model::new();
+    let mut others = clients(&model, 2);
+    let fails = Arc::clone(&model);
+    // A failing state machine closes its replica from another thread. The first close reason wins.
     others.push(thread::spawn(move || fails.queue.close("failed")));
-    world.enlist(world.flags.loaded(AT));
-    world.visit();
-    world.queue.close("stopped");
-    if let Some(requests) = world.queue.take() {
-        world.end(*requests, world.queue.refusal().unwrap());
+    model.enlist(model.flags.loaded(AT));
+    model.handle_ready();
+    model.queue.close("stopped");
+    if let Some(requests) = model.queue.take() {
+        model.end(*requests, model.queue.refusal().unwrap());
     }
     join(others);
-    let mut ended = world.ended.lock().unwrap().clone();
+    let mut ended = model.ended.lock().unwrap().clone();
     ended.sort_unstable();
     assert_eq!(ended.iter().map(|e| e.0).collect::<Vec<_>>(), [0, 1, 10, 11], "{ended:?}");
-    let why = world.queue.refusal().unwrap();
+    let why = model.queue.refusal().unwrap();
     assert!(ended.iter().all(|e| e.1 == "done" || e.1 == why), "{ended:?}, closed as {why}");
 }
 
-/// Two threads, of which each leaves so many commands.
-fn commanders(world: &Arc<World>, each: u32, dropped: &Arc<AtomicU32>) -> Vec<thread::JoinHandle<()>> {
+/// Spawns two threads that queue `each` commands each.
+fn commanders(model: &Arc<Model>, each: u32, dropped: &Arc<AtomicU32>) -> Vec<thread::JoinHandle<()>> {
     let commander = |n: u32| {
-        let (world, dropped) = (Arc::clone(world), Arc::clone(dropped));
-        thread::spawn(move || (0..each).for_each(|i| world.inbox.command(Command(10 * n + i, Arc::clone(&dropped)))))
+        let (model, dropped) = (Arc::clone(model), Arc::clone(dropped));
+        thread::spawn(move || (0..each).for_each(|i| model.inbox.command(Command(10 * n + i, Arc::clone(&dropped)))))
     };
     (0..2).map(commander).collect()
 }
 
 fn commands_are_taken_once_and_in_order() {
-    let (world, dropped) = (World::new(), Arc::default());
-    let others = commanders(&world, 2, &dropped);
-    world.inbox.notifier.attach(None);
+    let (model, dropped) = (Model::new(), Arc::default());
+    let others = commanders(&model, 2, &dropped);
+    model.inbox.notifier.attach(None);
     let mut taken = Vec::new();
     loop {
-        world.inbox.notifier.take();
-        taken.extend(world.inbox.take_commands().iter().map(|c| c.0));
+        model.inbox.notifier.take();
+        taken.extend(model.inbox.take_commands().iter().map(|c| c.0));
         if taken.len() == 4 {
             break;
         }
-        world.inbox.notifier.park(LONG);
+        model.inbox.notifier.park(LONG);
     }
     join(others);
     in_order(&taken, 2);
 }
 
-fn commands_of_a_worker_that_goes_are_let_go_of() {
-    let (world, dropped) = (World::new(), Arc::default());
-    let others = commanders(&world, 2, &dropped);
-    drop(world.inbox.take_commands());
-    world.inbox.close();
+fn commands_of_a_closed_worker_are_dropped() {
+    let (model, dropped) = (Model::new(), Arc::default());
+    let others = commanders(&model, 2, &dropped);
+    drop(model.inbox.take_commands());
+    model.inbox.close();
     join(others);
-    assert_eq!(dropped.load(Ordering::SeqCst), 4, "whoever waits for a command is told");
+    assert_eq!(dropped.load(Ordering::SeqCst), 4, "every command must be dropped, so that its caller is notified");
 }
 
 fn frames_are_taken_in_order_and_within_their_bound() {
-    let (world, waiting) = (World::new(), Arc::new(AtomicI64::new(0)));
-    let (polls, counted) = (Arc::clone(&world), Arc::clone(&waiting));
+    let (model, waiting) = (Model::new(), Arc::new(AtomicI64::new(0)));
+    let (polls, counted) = (Arc::clone(&model), Arc::clone(&waiting));
     let poller = thread::spawn(move || {
         let mut left = Vec::new();
         for i in 0..6u8 {
             let lane = if i % 3 == 2 { Lane::Control } else { Lane::Bulk };
             if polls.inbox.frame(InFrame { from: HostId(1), lane, frame: Bytes::from(vec![i; 9]) }) {
                 left.push(i);
-                let room = crate::config::INBOX_BYTES_MAX as i64 * if lane == Lane::Bulk { 1 } else { 2 };
-                // Frames are counted here after they are taken in, and let go of here before: never more than there are.
-                assert!(counted.fetch_add(9, Ordering::SeqCst) + 9 <= room, "{left:?}");
+                let limit = crate::config::INBOX_BYTES_MAX as i64 * if lane == Lane::Bulk { 1 } else { 2 };
+                // The counter rises after a frame is admitted and falls before it is released, so it never overcounts.
+                assert!(counted.fetch_add(9, Ordering::SeqCst) + 9 <= limit, "{left:?}");
             }
             thread::yield_now();
         }
         polls.inbox.notifier.notify();
         left
     });
-    world.inbox.notifier.attach(None);
+    model.inbox.notifier.attach(None);
     let mut seen = Vec::new();
     for _ in 0..3 {
-        world.inbox.notifier.take();
+        model.inbox.notifier.take();
         let mut frames = Vec::new();
-        world.inbox.take_frames(&mut frames);
+        model.inbox.take_frames(&mut frames);
         for frame in frames {
             seen.push(frame.frame[0]);
             waiting.fetch_sub(9, Ordering::SeqCst);
-            world.inbox.frame_done(&frame);
+            model.inbox.frame_done(&frame);
         }
         thread::yield_now();
     }
     let left = poller.join().unwrap();
     let mut rest = Vec::new();
-    world.inbox.take_frames(&mut rest);
+    model.inbox.take_frames(&mut rest);
     seen.extend(rest.iter().map(|f| f.frame[0]));
-    assert_eq!(seen, left, "each that was taken in, once, in the order of its coming");
+    assert_eq!(seen, left, "each admitted frame must be taken once, in arrival order");
 }

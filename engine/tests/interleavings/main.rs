@@ -1,11 +1,11 @@
-//! What the engine's threads share, under every order of them: the crate's own sources, over locks and atomics that let a checker
-//! decide who goes on after each step. A thread that nobody wakes is a deadlock, which the checker reports.
+//! Model-checks the state that the engine's threads share. The production sources are compiled against Shuttle's locks
+//! and atomics, so the checker controls the schedule. A lost wakeup is reported as a deadlock.
 //!
-//! The checker takes every atomic operation as sequentially consistent: it finds wrong orders, and not too weak ones.
+//! The checker treats all atomics as sequentially consistent, so it does not find memory orderings that are too weak.
 //!
-//! A case that fails is named before its orders; `LONGBOAT_CASE=NAME SHUTTLE_RANDOM_SEED=SEED` plays it again.
-//! `LONGBOAT_INTERLEAVINGS=100000` tries so many orders of each case. With the feature `plant` each planted bug of the sources must
-//! be found.
+//! Each case prints its name before it runs. `LONGBOAT_CASE=NAME SHUTTLE_RANDOM_SEED=SEED` replays a failure, and
+//! `LONGBOAT_INTERLEAVINGS=100000` sets the number of schedules per case. With the `plant` feature, every planted bug
+//! must be found.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 mod applies;
@@ -17,9 +17,9 @@ mod locks;
 mod turns;
 mod wakes;
 
-// What the sources name from their crate.
+// Stand-ins for the modules that the included sources import from their crate.
 mod config {
-    /// Small, so that few frames reach it.
+    /// Small enough for a few frames to reach the limit.
     pub const INBOX_BYTES_MAX: usize = 20;
 }
 mod log {
@@ -73,13 +73,13 @@ mod worker_inbox;
 #[path = "../../src/log/inbox.rs"]
 mod writer_inbox;
 
-/// Orders that are tried of each case, by chance, and as many again by priorities that change at few points.
-const ORDERS: usize = 3000;
+/// The number of schedules per case, for each of the random and PCT schedulers.
+const SCHEDULES: usize = 3000;
 
-/// Points at which priorities change.
+/// The PCT scheduler's bug depth.
 const DEPTH: usize = 3;
 
-/// A case with its name, and the planted bugs that it finds.
+/// A case's name, its function, and the planted bugs that it must find.
 type Case = (&'static str, fn(), &'static [&'static str]);
 
 fn cases() -> impl Iterator<Item = &'static Case> {
@@ -87,19 +87,19 @@ fn cases() -> impl Iterator<Item = &'static Case> {
 }
 
 fn main() {
-    let orders = std::env::var("LONGBOAT_INTERLEAVINGS").ok().map_or(ORDERS, |n| n.parse().expect("a number"));
+    let orders = std::env::var("LONGBOAT_INTERLEAVINGS").ok().map_or(SCHEDULES, |n| n.parse().expect("a number"));
     let only = std::env::var("LONGBOAT_CASE").ok();
     for (name, case, _) in cases().filter(|(name, ..)| only.as_ref().is_none_or(|only| only == name)) {
         println!("{name}");
         shuttle::check_random(case, orders);
         shuttle::check_pct(case, orders, DEPTH);
     }
-    println!("{} cases hold in {} orders each", cases().count(), 2 * orders);
+    println!("{} cases passed {} schedules each", cases().count(), 2 * orders);
     #[cfg(feature = "plant")]
     planted(orders);
 }
 
-/// Each bug is found by each case that names it.
+/// Checks that each case finds the planted bugs that it lists.
 #[cfg(feature = "plant")]
 fn planted(orders: usize) {
     use longboat_raft::plant;
@@ -117,5 +117,5 @@ fn planted(orders: usize) {
         }
     }
     let _ = std::panic::take_hook();
-    assert!(missed.is_empty(), "not found, by case: {missed:?}");
+    assert!(missed.is_empty(), "planted bugs not found, by case: {missed:?}");
 }

@@ -1,4 +1,4 @@
-//! Turns of a pool's jobs, one of which hangs until the others are done, and is replaced at any moment.
+//! Scheduling of a pool's jobs. One job stalls until the others are done, and may be replaced at any point.
 
 use crate::Case;
 use crate::line::{Line, Replaced};
@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub const CASES: &[Case] = &[(
-    "a_step_that_hangs_leaves_its_slot_to_others_once",
-    a_step_that_hangs_leaves_its_slot_to_others_once,
+    "stalled_step_releases_its_slot_exactly_once",
+    stalled_step_releases_its_slot_exactly_once,
     &["hanging-step-keeps-its-slot", "replaced-step-frees-a-slot-twice"],
 )];
 
-/// The id of the job that hangs.
-const HANGS: usize = 7;
+/// The id of the job that stalls.
+const STALLED_ID: usize = 7;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Job {
-    /// It returns when the others are done.
-    Hangs,
-    /// It has so many steps.
+    /// Blocks until the other jobs are done.
+    Stalls,
+    /// Runs this many steps.
     Steps(u32),
 }
 
@@ -30,25 +30,25 @@ struct Seen {
     done: usize,
 }
 
-/// A pool of one slot and one spare; a call for a turn is a thread of its own.
-struct World {
+/// A pool with one slot and one spare. Each turn runs on its own thread.
+struct Model {
     line: Line<Job>,
     seen: Mutex<Seen>,
     changed: Condvar,
-    /// Steps of those that do not hang, now.
+    /// The number of steps now running, excluding the stalled job.
     steps: AtomicUsize,
     threads: std::sync::Mutex<Vec<thread::JoinHandle<()>>>,
 }
 
-impl World {
+impl Model {
     fn spawn(self: &Arc<Self>, act: impl FnOnce(&Arc<Self>) + Send + 'static) {
-        let world = Arc::clone(self);
-        let spawned = thread::spawn(move || act(&world));
+        let model = Arc::clone(self);
+        let spawned = thread::spawn(move || act(&model));
         self.threads.lock().unwrap().push(spawned);
     }
 
     fn turn(self: &Arc<Self>) {
-        let Some((job, id)) = self.line.begin(|job| (*job == Job::Hangs).then_some(HANGS)) else { return };
+        let Some((job, id)) = self.line.begin(|job| (*job == Job::Stalls).then_some(STALLED_ID)) else { return };
         let again = self.step(job);
         if self.line.end(id, again) {
             self.spawn(Self::turn);
@@ -57,7 +57,7 @@ impl World {
 
     fn step(&self, job: Job) -> Option<Job> {
         if let Job::Steps(left) = job {
-            assert_eq!(self.steps.fetch_add(1, Ordering::SeqCst), 0, "one slot is one step at once");
+            assert_eq!(self.steps.fetch_add(1, Ordering::SeqCst), 0, "two steps ran in one slot at once");
             thread::yield_now();
             self.steps.fetch_sub(1, Ordering::SeqCst);
             if left > 1 {
@@ -82,36 +82,36 @@ impl World {
     }
 }
 
-fn a_step_that_hangs_leaves_its_slot_to_others_once() {
-    let world = Arc::new(World {
+fn stalled_step_releases_its_slot_exactly_once() {
+    let model = Arc::new(Model {
         line: Line::new(1, 1),
         seen: Mutex::default(),
         changed: Condvar::new(),
         steps: AtomicUsize::new(0),
         threads: std::sync::Mutex::default(),
     });
-    for job in [Job::Steps(2), Job::Hangs, Job::Steps(2)] {
-        world.spawn(move |world| world.join(job));
+    for job in [Job::Steps(2), Job::Stalls, Job::Steps(2)] {
+        model.spawn(move |model| model.join(job));
     }
-    world.spawn(|world| {
-        let mut seen = world.seen.lock();
+    model.spawn(|model| {
+        let mut seen = model.seen.lock();
         while !seen.inside {
-            world.changed.wait(&mut seen);
+            model.changed.wait(&mut seen);
         }
         drop(seen);
-        let replaced = world.line.replace(HANGS);
+        let replaced = model.line.replace(STALLED_ID);
         assert_ne!(replaced, Replaced::NoSpare);
         if replaced == Replaced::Yes {
-            world.spawn(World::turn);
+            model.spawn(Model::turn);
         }
     });
-    while let Some(thread) = { world.threads.lock().unwrap().pop() } {
+    while let Some(thread) = { model.threads.lock().unwrap().pop() } {
         thread.join().unwrap();
     }
-    assert_eq!((world.seen.lock().done, world.line.replaced()), (2, 0), "all is done");
+    assert_eq!((model.seen.lock().done, model.line.replaced()), (2, 0), "all jobs must be done");
     for job in [Job::Steps(1); 2] {
-        world.line.join(job);
+        model.line.join(job);
     }
-    let turns = [world.line.begin(|_| None), world.line.begin(|_| None)];
-    assert_eq!(turns.map(|turn| turn.is_some()), [true, false], "there is one slot again");
+    let turns = [model.line.begin(|_| None), model.line.begin(|_| None)];
+    assert_eq!(turns.map(|turn| turn.is_some()), [true, false], "the pool must have exactly one slot again");
 }

@@ -1,4 +1,4 @@
-//! A worker's sleep.
+//! Parking and waking a worker.
 
 use crate::Case;
 use crate::locks::{Condvar, Mutex};
@@ -14,30 +14,34 @@ use std::time::Duration;
 
 pub const CASES: &[Case] = &[
     (
-        "a_sleeper_with_work_is_woken",
-        a_sleeper_with_work_is_woken,
+        "parked_worker_is_woken_for_new_work",
+        parked_worker_is_woken_for_new_work,
         &["looked-before-it-sleeps", "woken-before-it-is-left"],
     ),
     (
-        "who_waits_for_sockets_is_woken",
-        who_waits_for_sockets_is_woken,
+        "worker_waiting_on_sockets_is_woken",
+        worker_waiting_on_sockets_is_woken,
         &["looked-before-it-sleeps", "woken-before-it-is-left"],
     ),
-    ("who_takes_a_place_is_woken_in_it", who_takes_a_place_is_woken_in_it, &["looked-before-it-sleeps"]),
+    (
+        "spare_thread_is_woken_after_it_takes_over",
+        spare_thread_is_woken_after_it_takes_over,
+        &["looked-before-it-sleeps"],
+    ),
 ];
 
-/// Longer than anything: only a wake ends a sleep.
+/// Effectively infinite, so that only a wakeup ends a park.
 pub const LONG: Duration = Duration::from_secs(3600);
 
-/// Each of two threads leaves two things; the worker sleeps between, and has them all in the end.
+/// Two threads queue two items each. The worker parks in between, and must receive all four.
 fn takes_all(transport: Option<Arc<dyn Transport>>) {
-    let (notifier, left) = (Notifier::new(), Arc::new(AtomicU32::new(0)));
+    let (notifier, queued) = (Notifier::new(), Arc::new(AtomicU32::new(0)));
     let others: Vec<_> = (0..2)
         .map(|_| {
-            let (notifier, left) = (Arc::clone(&notifier), Arc::clone(&left));
+            let (notifier, queued) = (Arc::clone(&notifier), Arc::clone(&queued));
             thread::spawn(move || {
                 for _ in 0..2 {
-                    notifier.after(|| left.fetch_add(1, Ordering::SeqCst));
+                    notifier.after(|| queued.fetch_add(1, Ordering::SeqCst));
                 }
             })
         })
@@ -46,7 +50,7 @@ fn takes_all(transport: Option<Arc<dyn Transport>>) {
     let mut taken = 0;
     loop {
         notifier.take();
-        taken += left.swap(0, Ordering::SeqCst);
+        taken += queued.swap(0, Ordering::SeqCst);
         if taken == 4 {
             break;
         }
@@ -55,33 +59,33 @@ fn takes_all(transport: Option<Arc<dyn Transport>>) {
     others.into_iter().for_each(|other| other.join().unwrap());
 }
 
-fn a_sleeper_with_work_is_woken() {
+fn parked_worker_is_woken_for_new_work() {
     takes_all(None);
 }
 
-fn who_waits_for_sockets_is_woken() {
+fn worker_waiting_on_sockets_is_woken() {
     let bell = Bell::default();
     takes_all(Some(Arc::new(Sockets(Waker::new(bell.clone()), bell))));
 }
 
-/// A second thread takes the first one's place while others leave things, as a spare does of a thread that hangs.
-fn who_takes_a_place_is_woken_in_it() {
-    let (notifier, left) = (Notifier::new(), Arc::new(AtomicU32::new(0)));
-    let (own, leaves) = (Arc::clone(&notifier), Arc::clone(&left));
+/// A spare thread takes over from a stalled one while another thread queues work.
+fn spare_thread_is_woken_after_it_takes_over() {
+    let (notifier, queued) = (Notifier::new(), Arc::new(AtomicU32::new(0)));
+    let (own, counter) = (Arc::clone(&notifier), Arc::clone(&queued));
     let other = thread::spawn(move || {
         for _ in 0..2 {
-            own.after(|| leaves.fetch_add(1, Ordering::SeqCst));
+            own.after(|| counter.fetch_add(1, Ordering::SeqCst));
         }
     });
     notifier.attach(None);
     notifier.take();
-    let mut taken = left.swap(0, Ordering::SeqCst);
-    // From here on it hangs.
+    let mut taken = queued.swap(0, Ordering::SeqCst);
+    // The first thread stalls from here on.
     let spare = thread::spawn(move || {
         notifier.attach(None);
         loop {
             notifier.take();
-            taken += left.swap(0, Ordering::SeqCst);
+            taken += queued.swap(0, Ordering::SeqCst);
             if taken == 2 {
                 return;
             }
@@ -92,7 +96,7 @@ fn who_takes_a_place_is_woken_in_it() {
     other.join().unwrap();
 }
 
-/// Ends one wait after it was rung.
+/// An auto-reset event: ringing it ends one wait.
 #[derive(Clone, Debug, Default)]
 pub struct Bell {
     rung: Arc<Mutex<bool>>,
@@ -114,7 +118,7 @@ impl Bell {
     }
 }
 
-/// Sockets on which nothing ever comes: a wait ends by the transport's own waker alone.
+/// A transport that never receives anything, so only its waker can end a wait.
 struct Sockets(Waker, Bell);
 
 impl Transport for Sockets {

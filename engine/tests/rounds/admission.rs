@@ -58,7 +58,7 @@ impl Host {
         }
     }
 
-    /// Offers five times what the state machine can do. Returns how many requests were refused.
+    /// Offers five times the load that the state machine can handle. Returns how many requests were refused.
     fn overload(&mut self, millis: u64, request: impl Fn() -> Result<(), RequestError>) -> usize {
         let mut refusals = Vec::new();
         self.run(millis, || refusals.extend((0..5).filter_map(|_| request().err())));

@@ -1,4 +1,4 @@
-//! One host without any other, driven by hand.
+//! A single host whose workers and clock the test drives.
 
 use crate::wire::Wire;
 use longboat_engine::{
@@ -22,7 +22,7 @@ use std::time::Duration;
 pub const GROUP: GroupId = GroupId(1);
 const HOST: HostId = HostId(1);
 pub const MILLI: u64 = 1_000_000;
-/// Rounds after which a worker that still has more to do at once is taken to spin.
+/// A worker that still has work after this many rounds is considered to be spinning.
 const ROUNDS_MAX: usize = 50;
 
 #[derive(Debug)]
@@ -34,37 +34,37 @@ impl Clock for TestClock {
     }
 }
 
-/// Jobs, stepped by hand; and what a pool of threads would say of those that hang.
+/// A job pool that the test steps. It also holds the pool's responses about stalled jobs.
 #[derive(Default)]
 pub struct Jobs(Mutex<Vec<Box<dyn Job>>>, Mutex<Option<Replaced>>, AtomicBool);
 
 impl Jobs {
-    /// Each job takes a step.
+    /// Runs one step of each job.
     pub fn step_all(&self) {
         self.step_from(0);
     }
 
-    /// Each job but the oldest takes a step.
+    /// Runs one step of each job except the oldest.
     pub fn step_all_but_the_oldest(&self) {
         self.step_from(1);
     }
 
-    /// From now on this becomes of steps that hang.
+    /// Sets the result of later attempts to replace a stalled step.
     pub fn replaces(&self, replaced: Replaced) {
         *self.1.lock() = Some(replaced);
     }
 
-    /// All threads are held by steps that hang, or not.
+    /// Sets whether the pool reports that all its threads are stalled.
     pub fn is_stuck(&self, stuck: bool) {
         self.2.store(stuck, Ordering::Relaxed);
     }
 
-    /// Jobs that are not done.
+    /// The number of unfinished jobs.
     pub fn len(&self) -> usize {
         self.0.lock().len()
     }
 
-    /// All jobs are gone, as with their host.
+    /// Drops all jobs, as closing the host does.
     pub fn clear(&self) {
         let jobs = std::mem::take(&mut *self.0.lock());
         drop(jobs);
@@ -95,7 +95,7 @@ impl Spawner for Jobs {
     }
 }
 
-/// What a host is made of, with the journal's segments four payloads long. Nothing if the store does not open.
+/// Builds a host's parts, with journal segments of four maximum payloads. Returns `None` if the store fails to open.
 pub fn parts(
     disk: SharedDisk,
     dir: &Path,
@@ -125,7 +125,7 @@ pub fn parts(
     })
 }
 
-/// A host with one group, and nobody else.
+/// A host without running peers.
 pub struct Alone {
     pub host: Host<SharedLog>,
     pub clock: Arc<TestClock>,
@@ -137,7 +137,7 @@ pub struct Alone {
 }
 
 impl Drop for Alone {
-    /// Jobs hold the host, and it holds them: a host that dies lets go of both.
+    /// The jobs and the host refer to each other, so break the cycle.
     fn drop(&mut self) {
         self.jobs.clear();
     }
@@ -148,17 +148,17 @@ impl Alone {
         Self::open_on(Arc::new(RealDisk), dir, None).expect("opens")
     }
 
-    /// As [`Alone::open`], with these settings.
+    /// Like [`Alone::open`], with these settings.
     pub fn open_set(dir: &Path, config: EngineConfig) -> Self {
         Self::open_with(Arc::new(RealDisk), dir, None, KeyValue::Memory, config).expect("opens")
     }
 
-    /// As [`Alone::open`]; nothing if it does not open.
+    /// Like [`Alone::open`], but returns `None` on failure.
     pub fn try_open(dir: &Path) -> Option<Self> {
         Self::open_on(Arc::new(RealDisk), dir, None)
     }
 
-    /// On a simulated disk, which may have stopped: then it does not open.
+    /// Opens the host on a simulated disk. Returns `None` on failure, for example if the disk has stopped.
     pub fn open_simulated(disk: &SimDisk) -> Option<Self> {
         Self::open_on(disk.process(), Path::new("/data"), Some(disk.clone()))
     }
@@ -167,7 +167,7 @@ impl Alone {
         Self::open_with(disk, dir, sim, KeyValue::Memory, Self::engine())
     }
 
-    /// With these settings, of which follows how large a segment is; nothing if it does not open.
+    /// Opens the host with these settings, which also determine the segment size. Returns `None` on failure.
     pub fn open_with(
         disk: SharedDisk,
         dir: &Path,
@@ -211,12 +211,12 @@ impl Alone {
         }
     }
 
-    /// Starts a replica without a state machine of any use.
+    /// Starts a replica with a no-op state machine.
     pub fn start(&self, replica: u64, start: Start) -> Result<Arc<GroupShared>, StartError> {
         self.start_with(Self::config(replica), start)
     }
 
-    /// As [`Alone::start`], with these settings.
+    /// Like [`Alone::start`], with these settings.
     pub fn start_with(&self, config: ReplicaConfig, start: Start) -> Result<Arc<GroupShared>, StartError> {
         let (machine, machine_type) = (Box::new(WitnessMachine), std::any::TypeId::of::<WitnessMachine>());
         let spec = StartSpec { start, config, machine, machine_type };
@@ -251,18 +251,18 @@ impl Alone {
         }
     }
 
-    /// Rounds of the step worker until it has nothing to do at once. Returns how many.
+    /// Runs the step worker until it has no immediate work. Returns the number of rounds.
     pub fn step(&mut self) -> usize {
         let now = self.clock.now();
         let again = |_: &usize| self.host.steps[0].run_round(now).again;
         let rounds = (1..=ROUNDS_MAX).take_while(again).count() + 1;
-        assert!(rounds <= ROUNDS_MAX, "the worker finds something to do in each of {ROUNDS_MAX} rounds");
+        assert!(rounds <= ROUNDS_MAX, "the step worker is still busy after {ROUNDS_MAX} rounds");
         rounds
     }
 
     pub fn write(&mut self) {
         for _ in 0..ROUNDS_MAX {
-            // A host whose store has failed has more to do for ever.
+            // Bound the loop: after a store failure the writer always reports more work.
             (0..ROUNDS_MAX).find(|_| !self.host.writer.run_round(self.clock.now()).again);
             if !self.complete_writes() {
                 return;
@@ -270,7 +270,7 @@ impl Alone {
         }
     }
 
-    /// Lets what is under way on a simulated disk complete. Returns whether there was anything.
+    /// Advances a simulated disk to its next write completion. Returns whether a write was in flight.
     fn complete_writes(&self) -> bool {
         let Some((disk, at)) = self.sim.as_ref().and_then(|disk| Some((disk, disk.next_completion()?))) else {
             return false;
@@ -279,12 +279,12 @@ impl Alone {
         true
     }
 
-    /// Its jobs, for who steps them within a call that is made with the host at hand.
+    /// A handle to the job pool, for stepping jobs while the host is borrowed.
     pub fn jobs(&self) -> Arc<Jobs> {
         Arc::clone(&self.jobs)
     }
 
-    /// One step of each job.
+    /// Runs one step of each job.
     pub fn step_jobs(&self) {
         let mut jobs = std::mem::take(&mut *self.jobs.0.lock());
         jobs.retain_mut(|job| job.step(1 << 20) != JobState::Done);
@@ -301,7 +301,7 @@ impl Alone {
         }
     }
 
-    /// Lets this much time pass, in steps that are short enough for every timer.
+    /// Advances the clock one millisecond at a time, running the step worker, log writer and apply worker.
     pub fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
             self.clock.0.fetch_add(MILLI, Ordering::Relaxed);
@@ -319,10 +319,10 @@ pub fn voters(count: u64) -> Start {
 }
 
 pub fn outcome<T: std::fmt::Debug + Send + 'static>(pending: Pending<T>) -> Result<T, RequestError> {
-    pending.wait_timeout(Duration::ZERO).expect("resolved")
+    pending.wait_timeout(Duration::ZERO).expect("the request has completed")
 }
 
-/// Changes a byte in the middle of a file.
+/// Flips a bit in the middle of a file.
 pub fn damage_file(path: &Path) {
     let mut bytes = std::fs::read(path).unwrap();
     let middle = bytes.len() / 2;

@@ -1,5 +1,5 @@
-//! A host that dies at every step of a snapshot's life: while it is written, between its name and its record, between the
-//! record and the truncation, and while older ones are deleted.
+//! Crashes a host at every step of saving a snapshot: while it is written, between its rename and its record, between
+//! the record and log compaction, and while older snapshots are deleted.
 
 use crate::alone::{Alone, voters};
 use crate::guards::Led;
@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 
-/// Seeds per step: what survives a power loss is drawn from them.
+/// Seeds per crash point. The seed determines what survives a power loss.
 const SEEDS: u64 = 4;
 
 /// A disk with a group that has applied ten values and has a snapshot of them.
@@ -33,7 +33,7 @@ fn keeping(kept: u32) -> impl Fn(&mut ReplicaConfig) {
     move |config| config.snapshots_kept = kept
 }
 
-/// A disk that can't read the newest snapshot: an older one and the log bring the state back, and another takes its place.
+/// The state is recovered from an older snapshot and the log, and a new snapshot replaces the unreadable one.
 #[test]
 fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
     let disk = prepared(2);
@@ -48,7 +48,7 @@ fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
     let events = Arc::clone(&alone.host.shared);
     let config = ReplicaConfig { snapshots_kept: 2, ..Alone::config(1) };
     let shared = alone.start_machine(config, Start::Restart, List::default());
-    // Its log was read as it started: what is read next is its snapshot.
+    // The log was read at startup, so the next read is of the snapshot.
     disk.inject_code(SimOp::Read, 0, 5);
     let mut led = Led { dir: None, alone, shared, fails: Arc::default() };
     led.settle();
@@ -57,13 +57,19 @@ fn a_snapshot_that_the_disk_cannot_read_is_replaced() {
     assert!(disk.has_faulted());
     assert_eq!(led.values(), (0..25).collect::<Vec<_>>());
     events.events.close();
-    let damaged = |e: &HostEvent| matches!(e, HostEvent::Replica { what: ReplicaEvent::SnapshotDamaged { index, .. }, .. } if *index == newest);
-    assert!(std::iter::from_fn(|| events.events.next()).any(|e| damaged(&e)), "it is told");
-    assert!(led.files().last().is_some_and(|&index| index >= newest), "another has taken its place");
+    let damaged = |e: &HostEvent| match e {
+        HostEvent::Replica { what: ReplicaEvent::SnapshotDamaged { index, .. }, .. } => *index == newest,
+        _ => false,
+    };
+    assert!(
+        std::iter::from_fn(|| events.events.next()).any(|e| damaged(&e)),
+        "the unreadable snapshot was not reported"
+    );
+    assert!(led.files().last().is_some_and(|&index| index >= newest), "the unreadable snapshot was not replaced");
 }
 
-/// Dies after so many changes of the disk on the way of a second snapshot. Returns whether it came that far.
-fn die_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
+/// Crashes after `changes` disk changes while saving a second snapshot. Returns whether the crash point was reached.
+fn crash_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
     let context = format!("{changes} changes, {kept} kept, power loss: {power}");
     let mut led = Led::on(Alone::open_simulated(disk).unwrap(), Start::Restart, keeping(kept));
     led.put(10..20);
@@ -87,7 +93,7 @@ fn die_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
     let files = led.files();
     assert!(files.last().is_some_and(|&newest| newest >= reported), "{context}: {files:?}, {reported} was reported");
     log_goes_on_from_a_snapshot(&led, kept, &context);
-    // It goes on as if nothing had been.
+    // The replica keeps working after the crash.
     led.put(20..30);
     let index = led.saved();
     assert!(index > reported, "{context}");
@@ -95,14 +101,14 @@ fn die_after(disk: &SimDisk, changes: u64, kept: u32, power: bool) -> bool {
     stopped
 }
 
-fn die_at_every_step(kept: u32) {
+fn crash_at_every_step(kept: u32) {
     let base = prepared(kept);
     for changes in 0.. {
         let mut stopped = false;
         for seed in 0..SEEDS {
             let disk = base.fork();
             disk.reseed(seed);
-            stopped |= die_after(&disk, changes, kept, seed % 2 == 1);
+            stopped |= crash_after(&disk, changes, kept, seed % 2 == 1);
         }
         if !stopped {
             assert!(changes > 12, "only {changes} steps were seen");
@@ -113,26 +119,26 @@ fn die_at_every_step(kept: u32) {
 
 #[test]
 fn a_snapshot_survives_a_death_at_every_step_of_its_life() {
-    die_at_every_step(1);
+    crash_at_every_step(1);
 }
 
 #[test]
-fn two_kept_snapshots_survive_a_death_at_every_step_of_their_life() {
-    die_at_every_step(2);
+fn two_kept_snapshots_survive_a_crash_at_every_step() {
+    crash_at_every_step(2);
 }
 
-/// As above with the store as it ships, on the machine's own disk, which stops between any two changes that are made to it.
+/// The same test with the production store on the real file system, which is stopped between any two changes.
 #[test]
-fn a_snapshot_survives_a_death_at_every_step_on_a_real_disk_with_rocksdb() {
+fn snapshot_survives_a_crash_at_every_step_on_a_real_disk_with_rocksdb() {
     let mut changes = 0;
-    while die_whole_after(changes, 1 + (changes % 2) as u32) {
+    while crash_on_real_disk_after(changes, 1 + (changes % 2) as u32) {
         changes += 1;
     }
     assert!(changes > 12, "only {changes} steps were seen");
 }
 
-/// Dies after so many changes on the way of a second snapshot. Returns whether it came that far.
-fn die_whole_after(changes: u64, kept: u32) -> bool {
+/// Like [`crash_after`], on the real file system with RocksDB.
+fn crash_on_real_disk_after(changes: u64, kept: u32) -> bool {
     let (dir, context) = (TempDir::new().unwrap(), format!("{changes} changes, {kept} kept"));
     let disk = StoppingDisk::new(Arc::new(RealDisk));
     let open = |disk: SharedDisk| Alone::open_with(disk, dir.path(), None, KeyValue::RocksDb, Alone::engine()).unwrap();

@@ -1,4 +1,5 @@
-//! Committed entries that are damaged on the disk after their segment was settled: whoever needs one gets a snapshot in its place.
+//! Committed entries that are corrupted on disk after their segment was checkpointed. A replica that needs such an
+//! entry gets a snapshot instead.
 
 use crate::alone::GROUP;
 use crate::trio::Trio;
@@ -7,10 +8,10 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Enough that the first segment was settled, with all that it has.
+/// Enough values for the whole first segment to be checkpointed.
 const VALUES: u64 = 4000;
 
-/// Changes a byte of the last entry in some record of the first segment. The journal's format is in `docs/log-format.md`.
+/// Corrupts the last entry of a record in the first segment. The journal's format is in `docs/log-format.md`.
 fn damage(dir: &Path) {
     let path = dir.join("journal/00000001.seg");
     let bytes = std::fs::read(&path).unwrap();
@@ -40,7 +41,7 @@ fn in_memory() -> Trio {
 fn follower_gets_a_snapshot_that_covers_the_corrupt_entry() {
     let mut trio = in_memory();
     let leader = trio.leader();
-    // There is a snapshot, of before the damage.
+    // Take a snapshot that ends before the corrupt entry.
     trio.put_on(leader, 0..10);
     let older = trio.save(leader).unwrap();
     let away = longboat_raft::HostId(leader % 3 + 1);
@@ -49,7 +50,7 @@ fn follower_gets_a_snapshot_that_covers_the_corrupt_entry() {
     damage_at(&mut trio, leader);
     trio.wires.open();
     trio.until_values(away.0, 0..VALUES);
-    assert!(trio.recorded(leader) > older, "another was saved");
+    assert!(trio.recorded(leader) > older, "the leader must save a newer snapshot");
 }
 
 #[test]
@@ -57,72 +58,72 @@ fn replica_that_needs_a_corrupt_entry_recovers_from_the_leader() {
     let mut trio = in_memory();
     let leader = trio.leader();
     trio.put_on(leader, 0..VALUES);
-    let hit = leader % 3 + 1;
-    trio.until_values(hit, 0..VALUES);
-    damage_at(&mut trio, hit);
-    trio.restart(hit, |storage| storage);
-    trio.until_values(hit, 0..VALUES);
-    // It is a replica like any other again.
+    let victim = leader % 3 + 1;
+    trio.until_values(victim, 0..VALUES);
+    damage_at(&mut trio, victim);
+    trio.restart(victim, |storage| storage);
+    trio.until_values(victim, 0..VALUES);
+    // The recovered replica works normally.
     trio.kill(leader);
     let next = trio.leader();
     trio.put_on(next, VALUES..VALUES + 10);
-    trio.until_values(hit, 0..VALUES + 10);
+    trio.until_values(victim, 0..VALUES + 10);
 }
 
-/// Three voters with ten entries, whose logs stay whole by themselves; who leads, and another one.
+/// Three voters with ten entries and automatic compaction off. Also returns the leader and one follower.
 fn uncompacted() -> (Trio, u64, u64) {
     let mut trio = Trio::down(3, |config| config.auto_compaction = false);
     trio.in_memory = true;
     trio.bootstrap();
     let leader = trio.leader();
-    let hit = leader % 3 + 1;
+    let victim = leader % 3 + 1;
     trio.put_on(leader, 0..10);
-    (trio, leader, hit)
+    (trio, leader, victim)
 }
 
-/// Seed 466 of the simulator: the leader's snapshot was older than the one that was lost, and the log went as if that were there.
+/// Simulator seed 466: the leader's snapshot was older than the lost one, but the log was compacted up to the lost one.
 #[test]
 fn log_is_retained_when_an_older_snapshot_replaces_a_corrupt_one() {
-    let (mut trio, leader, hit) = uncompacted();
-    trio.until_values(hit, 0..10);
-    trio.save(hit).unwrap();
-    trio.compact(hit);
+    let (mut trio, leader, victim) = uncompacted();
+    trio.until_values(victim, 0..10);
+    trio.save(victim).unwrap();
+    trio.compact(victim);
     trio.put_on(leader, 10..20);
     let older = trio.save(leader).unwrap();
     trio.put_on(leader, 20..60);
-    trio.until_values(hit, 0..60);
-    let lost = trio.save(hit).unwrap();
-    trio.damage_snapshot(hit, lost);
-    trio.restart(hit, |storage| storage);
-    trio.until("the leader's snapshot to take its place", |trio| trio.recorded(hit) == older);
-    trio.until_values(hit, 0..60);
-    trio.compact(hit);
-    trio.restart(hit, |storage| storage);
-    trio.until_values(hit, 0..60);
+    trio.until_values(victim, 0..60);
+    let lost = trio.save(victim).unwrap();
+    trio.damage_snapshot(victim, lost);
+    trio.restart(victim, |storage| storage);
+    trio.until("replacement by the leader's snapshot", |trio| trio.recorded(victim) == older);
+    trio.until_values(victim, 0..60);
+    trio.compact(victim);
+    trio.restart(victim, |storage| storage);
+    trio.until_values(victim, 0..60);
 }
 
-/// Seed 2194 of the simulator: somebody had sent it again, who did not lead any more when it had come.
+/// Simulator seed 2194: the lost snapshot was sent again, but its sender was no longer leader when it arrived.
 #[test]
 fn copy_of_a_lost_snapshot_is_deleted_when_an_older_one_replaces_it() {
-    let (mut trio, leader, hit) = uncompacted();
+    let (mut trio, leader, victim) = uncompacted();
     let older = trio.save(leader).unwrap();
     trio.put_on(leader, 10..30);
-    trio.until_values(hit, 0..30);
-    let lost = trio.save(hit).unwrap();
-    let path = trio.one(hit).dir.path().join(format!("snapshots/{GROUP}/{hit}/snapshot-{lost}"));
+    trio.until_values(victim, 0..30);
+    let lost = trio.save(victim).unwrap();
+    let path = trio.one(victim).dir.path().join(format!("snapshots/{GROUP}/{victim}/snapshot-{lost}"));
     let files: Vec<_> = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().path()).collect();
     let files: Vec<_> = files.into_iter().map(|file| (std::fs::read(&file).unwrap(), file)).collect();
-    trio.damage_snapshot(hit, lost);
+    trio.damage_snapshot(victim, lost);
     trio.wires.filter(|_| None);
-    trio.restart(hit, |storage| storage);
-    trio.until("the damage to be found", |trio| trio.files(hit).is_empty());
+    trio.restart(victim, |storage| storage);
+    trio.until("detection of the corrupt snapshot", |trio| trio.files(victim).is_empty());
     std::fs::create_dir_all(&path).unwrap();
     files.iter().for_each(|(bytes, file)| std::fs::write(file, bytes).unwrap());
     trio.wires.open();
-    trio.until("the leader's snapshot to take its place", |trio| trio.recorded(hit) == older);
+    trio.until("replacement by the leader's snapshot", |trio| trio.recorded(victim) == older);
     trio.pass(20);
-    assert_eq!(trio.files(hit), [older]);
-    trio.until_values(hit, 0..30);
+    assert_eq!(trio.files(victim), [older]);
+    trio.until_values(victim, 0..30);
 }
 
 #[test]
@@ -134,7 +135,7 @@ fn replica_without_a_recovery_source_stops() {
     trio.put_on(leader, 0..VALUES);
     damage_at(&mut trio, leader);
     trio.restart(leader, |storage| storage);
-    trio.until("its end", |trio| trio.one(1).host.shared.registry.is_quarantined(GROUP));
+    trio.until("quarantine", |trio| trio.one(1).host.shared.registry.is_quarantined(GROUP));
     let status = trio.one(1).host.shared.group_status(GROUP).unwrap().wait().unwrap();
     assert_eq!((status.role, status.problem), (ReplicaRole::Stopped, Some(Problem::Quarantined)));
     assert!(status.diagnoses[0].cause.contains("a committed entry is corrupt"), "{status:?}");

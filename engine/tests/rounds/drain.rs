@@ -1,4 +1,4 @@
-//! What one visit takes of what clients have left.
+//! How much of the client queue the step worker takes in one round.
 
 use crate::alone::{Alone, MILLI, voters};
 use longboat_engine::Worker;
@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Bytes of each command.
+/// The size of each command.
 const COMMAND_BYTES: usize = 100 << 10;
 
 /// Keeps the first byte of every command.
@@ -42,7 +42,7 @@ impl StateMachine for Firsts {
 }
 
 #[test]
-fn one_visit_takes_a_part_of_many_large_commands_and_all_are_applied_in_order() {
+fn large_backlog_is_taken_over_several_rounds_and_applied_in_order() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     let shared = alone.start_machine(Alone::config(1), voters(1), Firsts::default());
@@ -59,7 +59,7 @@ fn one_visit_takes_a_part_of_many_large_commands_and_all_are_applied_in_order() 
     alone.host.steps[0].run_round(now);
     let taken = last(&alone) - before;
     assert!((1..60).contains(&taken), "{taken} entries in one round");
-    // What comes meanwhile stays behind what was left.
+    // New commands queue behind the remaining ones.
     propose(60..66);
     alone.pass(20);
     assert_eq!(last(&alone) - before, 66);

@@ -145,7 +145,7 @@ fn a_host_restarts_without_free_space_and_frees_its_compacted_log() {
     assert!(disk.process().list(Path::new("/data")).unwrap().contains(&"ballast".into()), "the ballast is restored");
 }
 
-/// Three voters, and the one that leads.
+/// Three voters, and the id of their leader.
 fn cluster(change: fn(&mut ReplicaConfig)) -> (Trio, u64) {
     let mut trio = Trio::down(3, change);
     (trio.disks, trio.in_memory, trio.short) = ((1..=3).map(disk).collect(), true, true);
@@ -156,7 +156,7 @@ fn cluster(change: fn(&mut ReplicaConfig)) -> (Trio, u64) {
     (trio, leader)
 }
 
-/// Leaves a host this percentage of its reserve.
+/// Fills a host's disk until only this percentage of its reserve is free.
 fn leave(trio: &Trio, host: u64, percent: u64) {
     trio.disks[host as usize - 1].fill_to(8 * RESERVE_BYTES * percent / 100);
 }
@@ -179,7 +179,7 @@ fn leadership_stays_while_all_hosts_lack_space_and_moves_to_the_first_that_recov
     let before = trio.one(leader).shared.leader();
     (1..=3).for_each(|host| leave(&trio, host, 80));
     trio.pass(3000);
-    assert_eq!(trio.one(leader).shared.leader(), before, "the term is unchanged");
+    assert_eq!(trio.one(leader).shared.leader(), before, "the leader or term changed");
     let recovered = leader % 3 + 1;
     leave(&trio, recovered, 200);
     trio.pass(1500);

@@ -1,4 +1,4 @@
-//! For each guard of a snapshot's life, a scenario that fails when the guard is gone.
+//! The safeguards of saving snapshots and compacting the log. Each test fails if its safeguard is removed.
 
 use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
 use crate::list::List;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
 
-/// A host with a group of one voter, which leads.
+/// A host that leads a single-voter group.
 pub struct Led {
     pub dir: Option<TempDir>,
     pub alone: Alone,
@@ -32,7 +32,7 @@ impl Led {
         Self { dir: Some(dir), ..led }
     }
 
-    /// The group on a host that was opened just now, as it was before or new.
+    /// Starts or restarts the group on a newly opened host.
     pub fn on(mut alone: Alone, start: Start, change: impl FnOnce(&mut ReplicaConfig)) -> Self {
         let mut config = Alone::config(1);
         change(&mut config);
@@ -60,7 +60,7 @@ impl Led {
         self.shared.enqueue_snapshot(options, longboat_raft::Time(u64::MAX))
     }
 
-    /// Lets rounds and jobs go on until all is done.
+    /// Runs the workers and jobs long enough to finish pending work.
     pub fn settle(&mut self) {
         for _ in 0..5 {
             self.alone.pass(2);
@@ -69,14 +69,14 @@ impl Led {
         self.alone.pass(2);
     }
 
-    /// What a request comes to.
+    /// Requests a snapshot and returns the outcome.
     pub fn snapshot(&mut self, options: SnapshotOptions) -> Result<SnapshotOutcome, RequestError> {
         let pending = self.ask(options)?;
         self.settle();
         outcome(pending)
     }
 
-    /// What a request of the log comes to.
+    /// Submits a log request and returns the outcome.
     pub fn log<T: std::fmt::Debug + Send + 'static>(
         &mut self,
         make: impl FnOnce(Reply<T>) -> LogRequest,
@@ -94,7 +94,7 @@ impl Led {
         }
     }
 
-    /// What the state machine holds.
+    /// The state machine's values.
     pub fn values(&self) -> Vec<u64> {
         let machine = self.shared.machine.lock();
         let mut reads = Reads::<List>::new();
@@ -107,17 +107,17 @@ impl Led {
         Index(self.shared.published.applied.load(Ordering::Relaxed))
     }
 
-    /// The place before the first entry that is kept.
+    /// The index before the first retained entry.
     pub fn start(&self) -> Index {
         Index(self.shared.published.start.load(Ordering::Relaxed))
     }
 
-    /// The indexes of the snapshots that have files.
+    /// The indexes of the snapshots on disk.
     pub fn files(&self) -> Vec<Index> {
         self.alone.host.snapshots.store().list(GROUP, ReplicaId(1)).unwrap()
     }
 
-    /// Closes the host as a kill would, and opens it again with the same group.
+    /// Drops the host without a clean shutdown, then reopens it and restarts the group.
     pub fn restart(self, change: impl FnOnce(&mut ReplicaConfig)) -> Self {
         let Self { dir, alone, shared, .. } = self;
         drop((alone, shared));
@@ -133,7 +133,7 @@ fn a_second_request_is_busy_while_one_waits() {
     let first = led.ask(SnapshotOptions::default()).unwrap();
     assert_eq!(led.ask(SnapshotOptions::default()).map(drop), Err(RequestError::Busy));
     led.settle();
-    assert!(matches!(outcome(first), Ok(SnapshotOutcome::Saved { .. })), "the first one is carried out");
+    assert!(matches!(outcome(first), Ok(SnapshotOutcome::Saved { .. })), "the first request must succeed");
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn witness_refuses_snapshot_requests() {
 }
 
 #[test]
-fn a_request_without_anything_new_is_ignored() {
+fn request_without_new_entries_is_ignored() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
     led.saved();
@@ -167,7 +167,7 @@ fn a_request_after_a_failed_save_is_not_ignored() {
 }
 
 #[test]
-fn an_export_yields_a_file_though_nothing_is_new() {
+fn export_is_written_even_without_new_entries() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
     let index = led.saved();
@@ -182,7 +182,7 @@ fn an_export_yields_a_file_though_nothing_is_new() {
 }
 
 #[test]
-fn an_export_leaves_record_and_log_alone() {
+fn export_changes_neither_the_snapshot_record_nor_the_log() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
     let target = TempDir::new().unwrap();
@@ -190,7 +190,7 @@ fn an_export_leaves_record_and_log_alone() {
     assert!(matches!(exported, Ok(SnapshotOutcome::Exported { .. })), "{exported:?}");
     assert_eq!((led.start(), led.files()), (Index::ZERO, Vec::new()));
     let index = led.saved();
-    assert_eq!((led.start(), led.files()), (index, vec![index]), "an own one has something new to save all the same");
+    assert_eq!((led.start(), led.files()), (index, vec![index]), "the export must not count as a saved snapshot");
 }
 
 #[test]
@@ -226,14 +226,14 @@ fn pinned_log_stays_until_its_lease_ends() {
     let lease = led.alone.clock.now().plus_nanos(1_000 * MILLI);
     let pin: LogPin = led.log(|reply| LogRequest::Pin(Index(7), lease, reply)).unwrap();
     let index = led.saved();
-    assert_eq!(led.start(), Index(6), "what is pinned is kept");
+    assert_eq!(led.start(), Index(6), "pinned entries were compacted");
     let read = led.log(|reply| LogRequest::Query(Index(7)..Index(10), EntryLimits::default(), reply)).unwrap();
     assert_eq!(read.entries.iter().map(|e| e.index.0).collect::<Vec<_>>(), [7, 8, 9]);
     let info = led.log(LogRequest::Info).unwrap();
     assert_eq!((info.held_by, info.pins[0].0), (LogHold::Pinned { index: Index(7) }, Index(7)));
     let done = led.log(|reply| LogRequest::Compact(None, reply)).unwrap();
     assert_eq!((done.through, done.held_by), (Index(6), LogHold::Pinned { index: Index(7) }));
-    // What it held goes with it.
+    // When the lease expires, the pinned entries are compacted.
     led.alone.pass(1_100);
     assert_eq!(led.start(), index);
     let gone = led.log(|reply| LogRequest::Pin(Index(7), lease, reply)).map(drop);
@@ -241,7 +241,7 @@ fn pinned_log_stays_until_its_lease_ends() {
     drop(pin);
 }
 
-/// Changes a byte in the middle of a snapshot's file.
+/// Corrupts a snapshot's file.
 fn damage(led: &Led, index: Index) {
     let dir = led.dir.as_ref().unwrap().path().join(format!("snapshots/{GROUP}/1/snapshot-{index}"));
     crate::alone::damage_file(&dir.join("snapshot.bin"));
@@ -284,7 +284,7 @@ fn an_older_snapshot_is_brought_up_to_date_by_the_log() {
     assert_eq!(led.values(), (0..25).collect::<Vec<_>>());
     let broken = format!("snapshots/{GROUP}/1/snapshot-{second}.broken");
     assert!(led.dir.as_ref().unwrap().path().join(broken).exists());
-    // The damaged one was recorded: another has taken its place, without anybody asking.
+    // The corrupt snapshot was the recorded one, so a replacement is saved automatically.
     let files = led.files();
     assert!(files.len() == 2 && files[0] == first && files[1] >= second, "{files:?}");
     let led = led.restart(two_kept);
@@ -299,7 +299,7 @@ fn machine_without_state_is_not_called() {
     led.put(10..20);
     damage(&led, index);
     let mut led = led.restart(|_| {});
-    // It is the only voter, and there is nobody to ask: it does not go on without what it lost.
+    // The only voter has no peer to recover from, and must not continue without its lost state.
     led.alone.pass(2_000);
     assert_eq!((led.applied(), led.shared.leader()), (Index::ZERO, None));
     let mut reads = Reads::<List>::new();
@@ -320,7 +320,7 @@ fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
         })
         .collect();
     alone.pass(300);
-    // Group 1 is the first that is due, and of the others group 3 has more to let go.
+    // Group 1 is due first. Of the others, group 3 would free more log.
     for (shared, count) in groups.iter().zip([20u64, 40, 80]) {
         let deadline = alone.clock.now().plus_nanos(10_000 * MILLI);
         shared
@@ -345,7 +345,7 @@ fn snapshots_that_free_most_are_saved_first_and_one_by_one() {
 fn an_aborted_save_leaves_nothing() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
-    // In the queue, with the apply worker, and in the pool.
+    // Abort the save while it is queued, at the apply worker, and in the pool.
     for rounds in [0, 1, 2] {
         let pending = led.ask(SnapshotOptions::default()).unwrap();
         if rounds > 0 {
@@ -359,7 +359,7 @@ fn an_aborted_save_leaves_nothing() {
         assert_eq!(outcome(pending), Err(RequestError::SnapshotAborted), "after {rounds} rounds");
         assert_eq!((led.start(), led.files()), (Index::ZERO, Vec::new()));
     }
-    assert!(!led.shared.abort_snapshots(), "none is left");
+    assert!(!led.shared.abort_snapshots(), "no save must be left to abort");
     led.saved();
 }
 
@@ -372,7 +372,7 @@ fn a_leader_is_woken_when_its_entries_are_durable() {
     let notifier = Arc::clone(&led.alone.host.shared.workers[0].notifier);
     notifier.take();
     led.alone.write();
-    assert!(notifier.take(), "its own log counts towards the majority, and nobody else would tell");
+    assert!(notifier.take(), "the leader was not woken, although its write completes the quorum");
 }
 
 #[test]
@@ -385,17 +385,17 @@ fn a_leader_is_woken_for_its_disk_when_followers_were_faster() {
         let options = ProposeOptions::default();
         trio.one(leader).shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), options, deadline).unwrap();
     };
-    // Its disk is done before anybody has answered: that is no majority.
+    // The leader's write completes before any follower responds, so there is no quorum yet.
     propose(&mut trio, 1);
     let now = trio.clock.now();
     trio.one(leader).host.steps[0].run_round(now);
     notifier.take();
     write(trio.one(leader), None, now);
-    assert!(!notifier.take(), "nothing follows from its own log alone");
+    assert!(!notifier.take(), "the leader was woken, although its write alone commits nothing");
     trio.until("the value", |trio| trio.values(leader) == [1]);
-    // One follower is done before its disk is, and the other is not heard of: now nothing else is missing.
-    let unheard = HostId(leader % 3 + 1);
-    trio.wires.filter(move |frame| (frame.from != unheard).then_some(frame));
+    // One follower acknowledges before the leader's write completes, and the other's responses are dropped.
+    let muted = HostId(leader % 3 + 1);
+    trio.wires.filter(move |frame| (frame.from != muted).then_some(frame));
     trio.one(leader).writer_stands = true;
     propose(&mut trio, 2);
     for _ in 0..4 {
@@ -404,7 +404,7 @@ fn a_leader_is_woken_for_its_disk_when_followers_were_faster() {
     notifier.take();
     let now = trio.clock.now();
     write(trio.one(leader), None, now);
-    assert!(notifier.take(), "its own log is what the majority lacks");
+    assert!(notifier.take(), "the leader was not woken, although its write completes the quorum");
     trio.one(leader).writer_stands = false;
     trio.until("both values", |trio| trio.values(leader) == [1, 2]);
     trio.check();

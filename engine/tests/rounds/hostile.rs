@@ -1,7 +1,7 @@
-//! A host among others that may say anything: driven by a fuzzer, and by the tests with what it kept.
+//! A host under arbitrary input from its peers. The fuzz targets use this, and the tests replay their corpus.
 //!
-//! The others have proved who they are, and no more. A contradiction costs the replica that it is told; an assertion that fails is a
-//! bug. So it is with two small files of the host's own, whose checksums are right whatever they say.
+//! Peers are authenticated but otherwise untrusted. An invariant violation may stop the addressed replica, but a failed
+//! assertion is a bug. The same holds for the host's metadata files, given arbitrary contents with valid checksums.
 
 use crate::alone::{Alone, MILLI, voters};
 use crate::anything::{Input, any_message};
@@ -27,10 +27,10 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 const DIR: &str = "/data";
-/// The store of this host, for questions about it.
+/// This host's store id.
 const STORE: StoreId = StoreId(3);
-/// What a violation says. Whatever else quarantines a replica is an assertion that failed.
-const CONTRADICTIONS: [&str; 7] = [
+/// The messages of invariant violations. Any other quarantine reason is a failed assertion.
+const VIOLATIONS: [&str; 7] = [
     "overwrites the committed entry",
     "overwrites entry",
     "commits through",
@@ -40,7 +40,7 @@ const CONTRADICTIONS: [&str; 7] = [
     "a committed entry is corrupt",
 ];
 
-/// A state machine that takes any command.
+/// A state machine that accepts any command.
 #[derive(Debug, Default)]
 pub struct Sum(u64);
 
@@ -71,7 +71,7 @@ impl StateMachine for Sum {
     }
 }
 
-/// With a store that has no groups yet.
+/// A disk with an empty store.
 fn disk() -> SimDisk {
     static DISK: OnceLock<SimDisk> = OnceLock::new();
     let made = DISK.get_or_init(|| {
@@ -83,7 +83,7 @@ fn disk() -> SimDisk {
     made.fork()
 }
 
-/// Its segments are the smallest that there are: thousands of hosts are opened a minute.
+/// Opens a host with minimal segments, because the fuzzer opens thousands a minute.
 fn open(disk: &SimDisk) -> Option<Alone> {
     let config = EngineConfig { payload_bytes_max: 8 << 10, ..Alone::engine() };
     Alone::open_with(disk.process(), Path::new(DIR), Some(disk.clone()), KeyValue::Memory, config)
@@ -99,7 +99,7 @@ fn start(alone: &Alone, group: u64, start: Start) -> Arc<GroupShared> {
     alone.start_machine(config, start, Sum::default())
 }
 
-/// Its workers and jobs have gone, as when a host closes. Whatever it was told, nothing holds it then.
+/// Drops the workers and jobs as closing a host does, and checks that no input has leaked a reference to the host.
 fn end(alone: Alone) {
     let shared = Arc::clone(&alone.host.shared);
     drop(alone);
@@ -107,10 +107,10 @@ fn end(alone: Alone) {
     shared.close_mailboxes();
     let host = Arc::downgrade(&shared);
     drop(shared);
-    assert_eq!(host.strong_count(), 0, "something still holds it");
+    assert_eq!(host.strong_count(), 0, "a reference to the host was leaked");
 }
 
-/// A snapshot as another host would send it, and what it stands for.
+/// The metadata and bytes of a valid snapshot, as a peer would send it.
 fn snapshot() -> &'static (SnapshotMeta, Bytes) {
     static SNAPSHOT: OnceLock<(SnapshotMeta, Bytes)> = OnceLock::new();
     SNAPSHOT.get_or_init(|| {
@@ -120,16 +120,17 @@ fn snapshot() -> &'static (SnapshotMeta, Bytes) {
         alone.pass(300);
         propose(&group, b"a command");
         alone.pass(5);
-        let _saved = group.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).expect("it is open");
+        let _saved =
+            group.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).expect("the replica is running");
         for _ in 0..5 {
             alone.pass(2);
             alone.run_jobs();
         }
-        let is_it = |path: &std::path::PathBuf| path.ends_with("snapshot.bin");
-        let path = disk.files().into_iter().find(is_it).expect("it is saved");
-        let replica = alone.host.steps[0].replicas().next().expect("it runs");
-        let meta = replica.snapshots().newest().expect("it is recorded").meta.clone();
-        (meta, disk.contents(&path).expect("it was listed").into())
+        let is_snapshot = |path: &std::path::PathBuf| path.ends_with("snapshot.bin");
+        let path = disk.files().into_iter().find(is_snapshot).expect("the snapshot is saved");
+        let replica = alone.host.steps[0].replicas().next().expect("the replica is running");
+        let meta = replica.snapshots().newest().expect("the snapshot is recorded").meta.clone();
+        (meta, disk.contents(&path).expect("the file exists").into())
     })
 }
 
@@ -138,21 +139,22 @@ fn propose(group: &GroupShared, command: &[u8]) {
     drop(group.enqueue::<Sum>(commands, ProposeOptions::default(), Time(u64::MAX)));
 }
 
-/// Makes what takes long and is the same for all.
+/// Builds the slow fixtures that all inputs share.
 pub fn prepare() {
     snapshot();
 }
 
-/// A host with one of three voters, a group of its own, and a replica that joins one that it knows nothing of. Hosts 2 and 3 speak to it.
+/// Runs a host with three replicas: one of three voters, a single voter, and one that is joining. The input determines
+/// what hosts 2 and 3 send.
 pub fn host(data: &[u8]) {
     let disk = disk();
-    let mut alone = open(&disk).expect("nobody changed it");
+    let mut alone = open(&disk).expect("an empty disk");
     alone.host.shared.events.listen();
     let groups = [(1, voters(3)), (2, voters(1)), (3, Start::Join)].map(|(group, how)| start(&alone, group, how));
     for from in [2, 3] {
         alone.connect(from, StoreId(from.into()));
     }
-    // Long enough for whoever is alone to lead.
+    // Long enough for the single voter to elect itself.
     alone.sleep(300);
     alone.listen(2);
     let mut b = Input(data);
@@ -166,7 +168,7 @@ pub fn host(data: &[u8]) {
     alone.host.shared.events.close();
     while let Some(event) = alone.host.shared.events.next() {
         if let HostEvent::Replica { what: ReplicaEvent::Quarantined { reason }, .. } = &event {
-            assert!(CONTRADICTIONS.iter().any(|words| reason.contains(words)), "{event:?}");
+            assert!(VIOLATIONS.iter().any(|words| reason.contains(words)), "{event:?}");
         }
     }
     drop(groups);
@@ -176,12 +178,12 @@ pub fn host(data: &[u8]) {
 fn act(alone: &mut Alone, groups: &[Arc<GroupShared>; 3], b: &mut Input<'_>) {
     let from = 2 + b.roll(2);
     match b.roll(16) {
-        0..7 => speak(alone, from, b),
+        0..7 => send_raft_message(alone, from, b),
         7 => {
             let lane = b.pick(&[Lane::Control, Lane::Bulk]);
             alone.arrive_on(from, lane, frame(b));
         }
-        8 | 9 => alone.arrive(from, word_of_a_host(b).encode()),
+        8 | 9 => alone.arrive(from, host_message(b).encode()),
         10 | 11 => alone.arrive_on(from, Lane::Snapshot, chunk(b)),
         12 => match b.byte() {
             0..64 => alone.disconnect(from),
@@ -199,21 +201,21 @@ fn act(alone: &mut Alone, groups: &[Arc<GroupShared>; 3], b: &mut Input<'_>) {
     }
 }
 
-/// A replica's message to one of the host's.
-fn speak(alone: &Alone, from: u64, b: &mut Input<'_>) {
+/// Delivers an arbitrary Raft message to one of the host's replicas.
+fn send_raft_message(alone: &Alone, from: u64, b: &mut Input<'_>) {
     let which = b.roll(3) as usize;
     let Some(replica) = alone.host.steps[0].replicas().nth(which) else { return };
     let message = any_message(b, &replica.core);
     let epoch = if b.byte() < 240 { replica.history } else { History(b.near(1)) };
     let mut builder = FrameBuilder::new();
     builder.push(replica.config.group, epoch, &message);
-    // Members live on the hosts that have their numbers.
+    // Replica n runs on host n.
     let from = if matches!(message.from.0, 2 | 3) { message.from.0 } else { from };
     let lane = if b.flag() { Lane::Control } else { Lane::Bulk };
     alone.arrive_on(from, lane, builder.finish().concat().into());
 }
 
-/// Some bytes; the checksums are right of what looks like a run.
+/// Arbitrary bytes, with valid checksums on anything that looks like a run.
 fn frame(b: &mut Input<'_>) -> Bytes {
     let length = usize::from(b.byte()).min(b.0.len());
     let (bytes, rest) = b.0.split_at(length);
@@ -225,7 +227,7 @@ fn frame(b: &mut Input<'_>) -> Bytes {
     bytes.into()
 }
 
-fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
+fn host_message(b: &mut Input<'_>) -> HostMessage {
     let sum = |b: &mut Input<'_>| QuiescedSum { count: b.near(1), sum: b.near(0) };
     match b.roll(8) {
         0 | 1 => HostMessage::Heartbeat(HostHeartbeat {
@@ -245,7 +247,7 @@ fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
             }))
         }
         3 => {
-            let silent = |b: &mut Input<'_>| QuiescedGroup {
+            let quiesced = |b: &mut Input<'_>| QuiescedGroup {
                 group: GroupId(b.roll(5)),
                 epoch: GroupEpoch(b.near(1)),
                 member: ReplicaId(b.roll(5)),
@@ -254,7 +256,7 @@ fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
                 lagging: b.flag(),
             };
             let side = b.pick(&[Side::Led, Side::Followed]);
-            HostMessage::Quiesced(side, (0..b.roll(4)).map(|_| silent(b)).collect())
+            HostMessage::Quiesced(side, (0..b.roll(4)).map(|_| quiesced(b)).collect())
         }
         4 => HostMessage::Differing((0..b.roll(4)).map(|_| GroupId(b.roll(5))).collect()),
         5 => {
@@ -273,7 +275,7 @@ fn word_of_a_host(b: &mut Input<'_>) -> HostMessage {
     }
 }
 
-/// A piece of a snapshot, mostly of one that is good, or the answer to one.
+/// A snapshot chunk, usually of a valid snapshot, or a chunk response.
 fn chunk(b: &mut Input<'_>) -> Bytes {
     let (group, epoch) = (GroupId(if b.byte() < 230 { 3 } else { b.roll(4) }), GroupEpoch(1));
     let (from, to, term, stream_id) = (ReplicaId(b.roll(4)), ReplicaId(1), Term(b.near(1)), b.roll(3));
@@ -320,7 +322,7 @@ fn chunk(b: &mut Input<'_>) -> Bytes {
     chunk.encode().concat().into()
 }
 
-/// A file of the host's directory with this magic: the first byte says whether its checksum is to be right.
+/// A disk with this metadata file. The first byte of `data` selects whether it gets a valid magic and checksum.
 fn with_file(name: &str, magic: &[u8; 8], data: &[u8]) -> SimDisk {
     let bytes = match data.split_first() {
         Some((mode, body)) if mode & 1 == 0 => [magic, &crc::crc32c(0, body).to_le_bytes()[..], body].concat(),
@@ -329,22 +331,22 @@ fn with_file(name: &str, magic: &[u8; 8], data: &[u8]) -> SimDisk {
     let (disk, path) = (disk(), Path::new(DIR).join(name));
     let process = disk.process();
     if process.exists(&path).unwrap() {
-        process.remove_file(&path).expect("it is there");
+        process.remove_file(&path).expect("the file exists");
     }
-    process.create(&path).and_then(|mut file| file.write_all_at(&bytes, 0)).expect("the simulated disk takes it");
+    process.create(&path).and_then(|mut file| file.write_all_at(&bytes, 0)).expect("the write succeeds");
     disk
 }
 
-/// The table of other hosts' stores is refused, or the host goes on with it, and can read what it makes of it.
+/// The `peers` file is either rejected, or the host runs with it and can read back its own updates.
 pub fn peers(data: &[u8]) {
     let disk = with_file("peers", b"LBPEERS3", data);
     let read = || PeerStores::open(PeerFile::new(disk.process(), DIR));
     let Ok(stores) = read() else { return };
     let known = [2, 3].map(|host| stores.standing(HostId(host)));
-    let mut alone = open(&disk).expect("the table is good");
+    let mut alone = open(&disk).expect("the peers file is valid");
     start(&alone, 1, voters(3));
     alone.pass(1);
-    // One shows the store that it had, and the other one another.
+    // Host 2 connects with its known store, and host 3 with a different one.
     let before = known[0].map_or(STORE, |standing| standing.store);
     let incarnation = known[0].map_or(1, |standing| standing.incarnation);
     alone.connect_as(2, before, incarnation);
@@ -369,14 +371,14 @@ pub fn placement(data: &[u8]) {
     }
 }
 
-/// The list of openings is refused, or goes on: numbers grow, and what was so far is known.
+/// The `openings` file is either rejected or extended: incarnations increase, and earlier ones are remembered.
 pub fn openings(data: &[u8]) {
     let disk = with_file("openings", b"LBOPENS1", data);
     let begin = |place| Incarnations::begin(PeerFile::new(disk.process(), DIR), STORE, 5, place);
     let Ok(first) = begin(100) else { return };
     let heard = StorePosition { store: STORE, incarnation: first.incarnation(), place: 100 };
     assert_eq!(first.follows(heard), Some(true));
-    // There is none after the last number.
+    // The maximum incarnation has no successor.
     if heard.incarnation == u64::MAX {
         return;
     }
@@ -386,7 +388,7 @@ pub fn openings(data: &[u8]) {
     assert_eq!(
         next.follows(StorePosition { place: 201, ..heard }),
         Some(false),
-        "more than it ever had in that opening"
+        "accepted a position beyond the end of that incarnation"
     );
 }
 
@@ -396,7 +398,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     #[test]
-    fn the_fuzz_corpus_and_random_bytes_cost_replicas_at_worst() {
+    fn fuzz_corpus_and_random_inputs_at_worst_quarantine_replicas() {
         prepare();
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
         let mut state = 0x1234_5678_9abc_def1_u64;
@@ -407,8 +409,8 @@ mod tests {
         for (name, target) in
             [("host", host as fn(&[u8])), ("peers", peers), ("openings", openings), ("placement", placement)]
         {
-            let kept = std::fs::read_dir(corpus.join(name)).expect("kept inputs");
-            let mut files: Vec<_> = kept.map(|f| f.expect("one").path()).collect();
+            let kept = std::fs::read_dir(corpus.join(name)).expect("the corpus exists");
+            let mut files: Vec<_> = kept.map(|f| f.expect("a directory entry").path()).collect();
             files.sort();
             for file in files {
                 eprintln!("{}", file.display());
@@ -422,15 +424,15 @@ mod tests {
         }
     }
 
-    /// Else nothing behind the first chunk would ever be looked at.
+    /// Checks that `chunk` can produce a valid transfer. Otherwise the fuzzer would never get past the first chunk.
     #[test]
-    fn a_snapshot_that_comes_as_chunks_do_here_is_installed() {
+    fn generated_snapshot_chunk_is_installed() {
         let disk = disk();
         let mut alone = open(&disk).expect("an empty disk");
         let group = start(&alone, 3, Start::Join);
         alone.connect(2, StoreId(2));
         alone.listen(2);
-        // Of replica 2, term 1, stream 0; whole, with all that belongs to it.
+        // A complete snapshot in one chunk, from replica 2 in term 1, on stream 0.
         let input = [0, 2, 165, 0, 255, 255, 0, 1, 1, 0, 0, 0];
         alone.arrive_on(2, Lane::Snapshot, chunk(&mut Input(&input)));
         for _ in 0..10 {

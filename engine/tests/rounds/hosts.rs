@@ -25,14 +25,14 @@ fn heartbeat() -> Body {
     Body::Heartbeat { commit: Index::ZERO, read_round: 0, delegate: false }
 }
 
-/// The questions for a transfer that were asked.
-fn questions(lone: &Alone) -> Vec<u64> {
+/// The ids of the leader transfer requests sent since the last call.
+fn transfer_requests(lone: &Alone) -> Vec<u64> {
     let question = |body| if let Body::Transfer { question, .. } = body { Some(question) } else { None };
     lone.said().into_iter().filter_map(|m| question(m.body)).collect()
 }
 
 #[test]
-fn an_answer_to_an_earlier_question_ends_no_later_transfer() {
+fn response_to_an_earlier_request_does_not_end_a_later_transfer() {
     alone(|mut lone| {
         let (three, shared) = (ReplicaId(3), lone.start(1, voters(3)).expect("starts"));
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
@@ -48,22 +48,23 @@ fn an_answer_to_an_earlier_question_ends_no_later_transfer() {
         };
         let first = ask();
         lone.listen(2);
-        let asked = questions(&lone);
+        let asked = transfer_requests(&lone);
         assert_eq!(asked.len(), 1, "{asked:?}");
         answer(&lone, asked[0], TransferOutcome::TimedOut);
         lone.listen(2);
-        let error = outcome(first).expect_err("it timed out");
+        let error = outcome(first).expect_err("the transfer timed out");
         assert!(matches!(error, RequestError::TransferFailed(_)), "{error}");
-        // The same target again. The answer to the first question comes twice, and a refusal of it, too.
+        // Request the same target again. A duplicate response and a refusal then arrive for the first request.
         let second = ask();
         lone.listen(2);
-        let again = questions(&lone);
+        let again = transfer_requests(&lone);
         assert_eq!(again.len(), 1, "{again:?}");
         answer(&lone, asked[0], TransferOutcome::TimedOut);
         let refused = TransferAnswer::Refused(TransferRefused::Busy(three));
         lone.hear(2, shared.epoch(), 2, 0, Body::TransferAnswer { to: three, question: asked[0], answer: refused });
         lone.listen(2);
-        let second = second.wait_timeout(Duration::ZERO).expect_err("an old answer ends it");
+        let second =
+            second.wait_timeout(Duration::ZERO).expect_err("a stale response must not end the second transfer");
         answer(&lone, again[0], TransferOutcome::TargetGone);
         lone.listen(2);
         outcome(second).expect_err("the target is gone");
@@ -71,32 +72,32 @@ fn an_answer_to_an_earlier_question_ends_no_later_transfer() {
 }
 
 #[test]
-fn a_host_whose_poller_is_always_late_suspects_the_dead() {
+fn host_with_a_late_poller_still_suspects_dead_peers() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         let suspected = |lone: &Alone, host| lone.host.shared.peers.is_suspected(HostId(host));
         lone.listen(5);
-        // One long sleep, of this host alone: nobody is suspected for that.
+        // A long pause of this host must not make it suspect its peers.
         lone.sleep(100 * ELECTION_MS);
         lone.poll();
-        assert!(!suspected(&lone, 2) && !suspected(&lone, 3), "suspected for a sleep of this host");
+        assert!(!suspected(&lone, 2) && !suspected(&lone, 3), "a peer was suspected because this host paused");
         for _ in 0..20 {
             lone.sleep(ELECTION_MS * 6 / 10);
             lone.arrive(2, HostMessage::Differing(Vec::new()).encode());
             lone.poll();
         }
-        assert!(suspected(&lone, 3), "nothing was ever heard of it");
-        assert!(!suspected(&lone, 2), "it is heard in every round");
+        assert!(suspected(&lone, 3), "a peer that never sent anything must be suspected");
+        assert!(!suspected(&lone, 2), "suspected a peer that sends in every round");
     });
 }
 
 #[test]
-fn a_host_whose_disk_hangs_stops_beating() {
+fn host_with_a_stalled_disk_stops_sending_heartbeats() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         lone.listen(3 * ELECTION_MS);
-        assert!(lone.beats() > 8, "two hosts are beaten to four times an election timeout");
-        // What the log writer notes when it begins a write; without its rounds the write does not end.
+        assert!(lone.beats() > 8, "expected four heartbeats per election timeout to each of two hosts");
+        // Mark a write as started, as the log writer does. The writer does not run, so the write never completes.
         lone.host.shared.peers.writing_since.store(lone.clock.now().0, Ordering::Relaxed);
         let idle = |lone: &mut Alone, millis| {
             for _ in 0..millis {
@@ -105,42 +106,47 @@ fn a_host_whose_disk_hangs_stops_beating() {
             }
         };
         idle(&mut lone, ELECTION_MS);
-        assert!(lone.beats() > 0, "a slow write is no hung disk");
+        assert!(lone.beats() > 0, "heartbeats stopped for a write that is only slow");
         idle(&mut lone, ELECTION_MS / 2);
         lone.beats();
         idle(&mut lone, 5 * ELECTION_MS);
-        assert_eq!(lone.beats(), 0, "it pretends to live");
+        assert_eq!(lone.beats(), 0, "sent heartbeats with a stalled disk");
         lone.host.shared.peers.writing_since.store(0, Ordering::Relaxed);
         idle(&mut lone, ELECTION_MS);
-        assert!(lone.beats() > 0, "its disk is back");
+        assert!(lone.beats() > 0, "heartbeats must resume with the disk");
     });
 }
 
-/// What it said would count, and nobody would wake the silent groups that it led.
+/// Otherwise its peers would consider it alive, and would never wake the quiesced groups that it led.
 #[test]
-fn a_host_whose_store_has_failed_gives_no_sign_of_life() {
+fn host_with_a_failed_store_answers_only_rollback_checks() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         lone.listen(ELECTION_MS);
         lone.host.shared.fail("planned");
         lone.listen(5);
         lone.said_to_hosts();
-        // Other replicas are silent there than here.
+        // The peer reports a different set of quiesced replicas.
         let led = QuiescedSum { count: 7, sum: 77 };
         for _ in 0..10 {
-            let beat = HostHeartbeat { incarnation: 1, interval_nanos: 25 * MILLI, led, ..HostHeartbeat::default() };
-            lone.arrive(2, HostMessage::Heartbeat(beat).encode());
+            let heartbeat =
+                HostHeartbeat { incarnation: 1, interval_nanos: 25 * MILLI, led, ..HostHeartbeat::default() };
+            lone.arrive(2, HostMessage::Heartbeat(heartbeat).encode());
             lone.listen(25);
         }
         assert_eq!(lone.said_to_hosts(), []);
         lone.arrive(2, HostMessage::RollbackCheck { store: lone.store, incarnation: 1, place: 0 }.encode());
         lone.poll();
-        assert_eq!(lone.said_to_hosts().len(), 1, "nobody would believe its next life");
+        assert_eq!(
+            lone.said_to_hosts().len(),
+            1,
+            "rollback checks must be answered, or its next incarnation is fenced"
+        );
     });
 }
 
 #[test]
-fn a_host_is_not_suspected_for_a_time_in_which_nothing_was_shared() {
+fn peer_is_not_suspected_for_the_time_before_it_shared_a_group() {
     alone(|mut lone| {
         lone.start(1, voters(3)).expect("starts");
         lone.connect(4, StoreId(44));
@@ -151,13 +157,13 @@ fn a_host_is_not_suspected_for_a_time_in_which_nothing_was_shared() {
         lone.start_with(config, Start::Bootstrap(members)).expect("starts");
         lone.listen(ELECTION_MS / 2);
         let suspected = |lone: &Alone| lone.host.shared.peers.is_suspected(HostId(4));
-        assert!(!suspected(&lone), "there was nothing that it could have said");
+        assert!(!suspected(&lone), "suspected a host for the time before it shared a group");
         lone.listen(2 * ELECTION_MS);
-        assert!(suspected(&lone), "now there is");
+        assert!(suspected(&lone), "a host that shares a group must send heartbeats");
     });
 }
 
-/// Its clock was once ahead, and the numbers of its lives with it.
+/// The peer's clock used to be ahead, and so were its incarnation numbers.
 #[test]
 fn wiped_host_is_accepted_regardless_of_its_clock() {
     alone(|mut lone| {
@@ -165,11 +171,11 @@ fn wiped_host_is_accepted_regardless_of_its_clock() {
         lone.connect_as(2, StoreId(20), 1000);
         lone.connect_as(2, StoreId(21), 5);
         lone.connect_as(2, StoreId(21), 6);
-        let known = lone.host.shared.stores.standing(HostId(2)).expect("it is known");
+        let known = lone.host.shared.stores.standing(HostId(2)).expect("the peer is known");
         let answer =
             HostMessage::RollbackReply { asked: known.incarnation, place: known.place, incarnation: 6, follows: true };
         lone.arrive(2, answer.encode());
-        // A replica that is new there.
+        // A new replica on the wiped host requests a vote.
         let last = LogPos::new(Term(5), Index(100));
         lone.hear(2, shared.epoch(), 2000, 6, Body::RequestVote { pre: false, transfer: true, last });
         lone.listen(2);
@@ -178,7 +184,7 @@ fn wiped_host_is_accepted_regardless_of_its_clock() {
 }
 
 #[test]
-fn a_transfer_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
+fn transfer_waiting_for_a_leader_does_not_spin_the_worker() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
@@ -186,27 +192,27 @@ fn a_transfer_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
         let deadline = lone.clock.now().plus_nanos(60_000 * MILLI);
         let ask = |reply| AdminRequest::Transfer(ReplicaId(3), reply);
         let asked: Pending<Transferred> = shared.request(deadline, ask).expect("taken");
-        // Its leader is heard no more.
+        // The leader stops sending heartbeats.
         lone.listen(5 * ELECTION_MS);
         assert_eq!(shared.leader(), None);
-        let visits = (0..100).filter(|_| {
+        let busy_rounds = (0..100).filter(|_| {
             lone.sleep(1);
             let now = lone.clock.now();
             lone.host.steps[0].run_round(now).did
         });
-        let visits = visits.count();
-        assert!(visits < 20, "{visits} visits in 100 ms");
-        drop(asked.wait_timeout(Duration::ZERO).expect_err("somebody may lead yet"));
+        let busy_rounds = busy_rounds.count();
+        assert!(busy_rounds < 20, "the worker was busy in {busy_rounds} of 100 rounds");
+        drop(asked.wait_timeout(Duration::ZERO).expect_err("the transfer must keep waiting for a leader"));
     });
 }
 
 #[test]
-fn a_message_counts_only_from_the_host_that_its_sender_lives_on() {
+fn message_is_accepted_only_from_its_senders_host() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.hear(3, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
-        assert_eq!(shared.leader(), None, "replica 2 does not live on host 3");
+        assert_eq!(shared.leader(), None, "accepted a message from replica 2 that came from host 3");
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
         assert_eq!(shared.leader(), Some((Term(5), ReplicaId(2))));
@@ -219,7 +225,7 @@ fn a_message_of_another_history_is_dropped() {
         let shared = lone.start(1, voters(3)).expect("starts");
         lone.hear(2, GroupEpoch(shared.epoch().0 + 1), 2, 5, heartbeat());
         lone.listen(2);
-        assert_eq!(shared.leader(), None, "the group's history is another one");
+        assert_eq!(shared.leader(), None, "accepted a message from another history");
         lone.hear(2, shared.epoch(), 2, 5, heartbeat());
         lone.listen(2);
         assert!(shared.leader().is_some());
@@ -236,42 +242,46 @@ fn joining_replica_adopts_the_epoch_of_its_first_message() {
             lone.listen(2);
             (shared.epoch(), shared.leader())
         };
-        assert_eq!(shared.registration(), Err(RequestError::NoLeader), "its id would be one of before an import");
+        assert_eq!(
+            shared.registration(),
+            Err(RequestError::NoLeader),
+            "a session id issued now could predate an import"
+        );
         let led = |epoch, term| (GroupEpoch(epoch), Some((Term(term), ReplicaId(epoch + 1))));
-        assert_eq!(hear(&mut lone, 1, 5), led(1, 5), "the group of before its quorum was lost");
+        assert_eq!(hear(&mut lone, 1, 5), led(1, 5), "must adopt the first epoch, from before the quorum loss");
         assert_eq!(hear(&mut lone, 3, 5), led(3, 5));
-        assert_eq!(hear(&mut lone, 2, 7), led(3, 5), "a history that has ended");
-        assert_eq!(hear(&mut lone, u64::MAX, 8).0, longboat_engine::EPOCH_MAX, "no message carries a higher epoch");
+        assert_eq!(hear(&mut lone, 2, 7), led(3, 5), "went back to a superseded epoch");
+        assert_eq!(hear(&mut lone, u64::MAX, 8).0, longboat_engine::EPOCH_MAX, "the epoch must be capped at EPOCH_MAX");
     });
 }
 
-/// Seed 2161 of the simulator: the visit in which a replica stopped appended a change behind what it had sealed.
+/// Simulator seed 2161: while stopping, a replica appended a config change after its last sealed batch.
 #[test]
-fn a_replica_that_stops_as_a_change_has_its_turn_starts_again() {
+fn replica_stopped_while_proposing_a_change_can_restart() {
     alone(|mut lone| {
         let shared = lone.start(1, voters(1)).expect("starts");
         lone.listen(300);
         let deadline = lone.clock.now().plus_nanos(5000 * MILLI);
         let member = Member { host: HostId(2), store: StoreId::ZERO };
         let what = Replacement { old: ReplicaId(1), new: ReplicaId(2), member };
-        // Both are heard of in one round: what is to be proposed is found out in the visit in which the replica stops.
+        // Both requests arrive in one round, so the change is ready to be proposed just as the replica stops.
         let _asked: Pending<Changed> =
             shared.request(deadline, |reply| AdminRequest::Replace(what, reply)).expect("taken");
         assert!(lone.host.starter.stop(GROUP));
         lone.listen(5);
-        lone.start(1, Start::Restart).expect("all that it was stopped with is stored");
+        lone.start(1, Start::Restart).expect("the stopped replica's state is fully stored");
         lone.listen(300);
     });
 }
 
-/// A host's word that a replica does not run there, when it has started so many.
+/// A notice that a replica is not running, from a host that has started `count` replicas.
 fn gone(epoch: GroupEpoch, replica: u64, count: u64) -> bytes::Bytes {
     let as_of = Starts { incarnation: 1, count };
     HostMessage::Gone(vec![StoppedReplica { group: GROUP, epoch, replica: ReplicaId(replica), as_of }]).encode()
 }
 
-/// A follower of replica 2 that has fallen silent with it.
-fn silent_follower(lone: &mut Alone) -> GroupEpoch {
+/// Starts a follower of replica 2 and quiesces it.
+fn quiesced_follower(lone: &mut Alone) -> GroupEpoch {
     let config = ReplicaConfig { quiesce_after_nanos: 50 * MILLI, ..Alone::config(1) };
     let epoch = lone.start_with(config, voters(3)).expect("starts").epoch();
     let mut empty = RunBuilder::new();
@@ -283,97 +293,104 @@ fn silent_follower(lone: &mut Alone) -> GroupEpoch {
     let last = LogPos::new(Term(5), Index(1));
     lone.hear(2, epoch, 2, 5, Body::Quiesce { round: 1, last, commit: Index(1) });
     lone.listen(5);
-    assert_eq!(lone.host.shared.peers.quiesced.load(Ordering::Relaxed), 1, "it was to fall silent");
+    assert_eq!(lone.host.shared.peers.quiesced.load(Ordering::Relaxed), 1, "the follower did not quiesce");
     epoch
 }
 
 #[test]
 fn stop_notice_is_accepted_only_from_the_replicas_host() {
     alone(|mut lone| {
-        let epoch = silent_follower(&mut lone);
-        let silent = |lone: &Alone| lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1;
+        let epoch = quiesced_follower(&mut lone);
+        let quiesced = |lone: &Alone| lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1;
         lone.arrive(3, gone(epoch, 2, 0));
         lone.arrive(2, gone(GroupEpoch(epoch.0 + 1), 2, 0));
         lone.listen(5);
-        assert!(silent(&lone), "woken by somebody else's word, or of another history");
+        assert!(quiesced(&lone), "woken by a notice from another host or epoch");
         lone.arrive(2, gone(epoch, 2, 0));
         lone.listen(5);
-        assert!(!silent(&lone), "its leader has stopped");
+        assert!(!quiesced(&lone), "the follower must wake when its leader has stopped");
     });
 }
 
-/// What host 2 says of its life: it has started so many replicas, and none is silent.
-fn beat(count: u64) -> bytes::Bytes {
-    let beat = HostHeartbeat { incarnation: 1, interval_nanos: 25 * MILLI, starts: count, ..HostHeartbeat::default() };
-    HostMessage::Heartbeat(beat).encode()
+/// A heartbeat from host 2, which has started `count` replicas and has none quiesced.
+fn host_heartbeat(count: u64) -> bytes::Bytes {
+    let heartbeat =
+        HostHeartbeat { incarnation: 1, interval_nanos: 25 * MILLI, starts: count, ..HostHeartbeat::default() };
+    HostMessage::Heartbeat(heartbeat).encode()
 }
 
-/// Lets time pass in which host 2 beats. Returns what was said to it.
-fn beaten(lone: &mut Alone, count: u64, millis: u64) -> Vec<HostMessage> {
+/// Advances time while host 2 sends heartbeats. Returns the host messages sent meanwhile.
+fn run_with_heartbeats(lone: &mut Alone, count: u64, millis: u64) -> Vec<HostMessage> {
     let mut said = Vec::new();
     for _ in 0..millis.div_ceil(25) {
-        lone.arrive(2, beat(count));
+        lone.arrive(2, host_heartbeat(count));
         lone.listen(25);
         said.extend(lone.said_to_hosts());
     }
     said
 }
 
-/// A leader without followers but a learner on host 2, which does not run there by that host's word. The group is silent.
+/// Starts a single voter with a learner on host 2. That host reports the learner as stopped, so the group quiesces.
 fn leader_without_its_learner(lone: &mut Alone) -> GroupEpoch {
     let config = ReplicaConfig { quiesce_after_nanos: 50 * MILLI, ..Alone::config(1) };
     let shared = lone.start_with(config, voters(1)).expect("starts");
-    beaten(lone, 5, 300);
+    run_with_heartbeats(lone, 5, 300);
     let member = Member { host: HostId(2), store: StoreId::ZERO };
     let change = ConfigChange::add_learner(ReplicaId(7), member);
     let deadline = lone.clock.now().plus_nanos(5000 * MILLI);
     let changed = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
-    beaten(lone, 5, 100);
+    run_with_heartbeats(lone, 5, 100);
     outcome(changed).expect("changed");
-    assert!(!is_silent(lone), "the learner is waited for");
+    assert!(!is_quiesced(lone), "quiesced without waiting for the learner");
     lone.arrive(2, gone(shared.epoch(), 7, 5));
-    beaten(lone, 5, 200);
-    assert!(is_silent(lone), "all that run are at rest");
+    run_with_heartbeats(lone, 5, 200);
+    assert!(is_quiesced(lone), "the group must quiesce without its stopped learner");
     shared.epoch()
 }
 
-fn is_silent(lone: &Alone) -> bool {
+fn is_quiesced(lone: &Alone) -> bool {
     lone.host.shared.peers.quiesced.load(Ordering::Relaxed) == 1
 }
 
-/// Seed 1510 of the simulator: a leader was awake when it heard of its learner's start, so nobody was woken; it fell silent without the
-/// learner, which knew no member whom it could have asked.
+/// Simulator seed 1510: the leader was awake when it learned that its learner had started, so there was nothing to
+/// wake. It then quiesced without the learner, which knew no member to contact.
 #[test]
 fn leader_wakes_for_a_member_that_started_while_it_quiesced() {
     alone(|mut lone| {
         let epoch = leader_without_its_learner(&mut lone);
         let asks = |said: &[HostMessage]| said.iter().any(|m| matches!(m, HostMessage::Digest(_)));
-        let tell = |lone: &mut Alone, word| {
-            lone.arrive(2, word);
+        let tell = |lone: &mut Alone, notice| {
+            lone.arrive(2, notice);
             lone.listen(5);
-            assert!(!is_silent(lone), "told that a member has stopped");
+            assert!(!is_quiesced(lone), "a stop notice must wake the leader");
         };
-        assert!(!asks(&beaten(&mut lone, 5, 200)), "what has stopped is no difference");
-        // The word is given again, which wakes the leader, and then something starts: it may be the learner.
+        assert!(!asks(&run_with_heartbeats(&mut lone, 5, 200)), "a stopped replica must not trigger a digest exchange");
+        // A repeated notice wakes the leader. Then host 2 starts a replica, which may be the learner.
         tell(&mut lone, gone(epoch, 7, 5));
-        let said = beaten(&mut lone, 6, 300);
-        assert!(!is_silent(&lone) || asks(&said), "nobody would ever ask for the learner");
-        // The same the other way round: the word is on its way for longer than the beat.
+        let said = run_with_heartbeats(&mut lone, 6, 300);
+        assert!(!is_quiesced(&lone) || asks(&said), "the leader would never contact the learner");
+        // The same in reverse order: the heartbeat overtakes the notice.
         tell(&mut lone, gone(epoch, 7, 6));
-        assert!(!asks(&beaten(&mut lone, 6, 300)) && is_silent(&lone), "it was something else that started");
-        lone.arrive(2, beat(7));
+        assert!(
+            !asks(&run_with_heartbeats(&mut lone, 6, 300)) && is_quiesced(&lone),
+            "the group must quiesce if another replica started"
+        );
+        lone.arrive(2, host_heartbeat(7));
         tell(&mut lone, gone(epoch, 7, 6));
-        let said = beaten(&mut lone, 7, 300);
-        assert!(!is_silent(&lone) || asks(&said), "a late word is believed");
-        // A host that has started anew may have started fewer.
+        let said = run_with_heartbeats(&mut lone, 7, 300);
+        assert!(!is_quiesced(&lone) || asks(&said), "the leader trusted a stale stop notice");
+        // A restarted host may report a lower start count.
         let as_of = Starts { incarnation: 2, count: 0 };
-        let word = StoppedReplica { group: GROUP, epoch, replica: ReplicaId(7), as_of };
-        tell(&mut lone, HostMessage::Gone(vec![word]).encode());
-        assert!(!asks(&beaten(&mut lone, 7, 300)) && is_silent(&lone), "the word of its next life is newer");
+        let notice = StoppedReplica { group: GROUP, epoch, replica: ReplicaId(7), as_of };
+        tell(&mut lone, HostMessage::Gone(vec![notice]).encode());
+        assert!(
+            !asks(&run_with_heartbeats(&mut lone, 7, 300)) && is_quiesced(&lone),
+            "a notice from a later incarnation must count as newer"
+        );
     });
 }
 
-/// An import was cut short, or broken off as the others came back: its replica has nothing, and its epoch is the next.
+/// An import was interrupted, or abandoned when the other hosts came back. Its replica is empty but has the next epoch.
 #[test]
 fn replica_without_a_membership_supersedes_no_epoch() {
     alone(|mut lone| {
@@ -385,7 +402,7 @@ fn replica_without_a_membership_supersedes_no_epoch() {
         lone.hear(3, GroupEpoch(1), 3, 5, heartbeat());
         lone.listen(50);
         let ended = |m: &HostMessage| matches!(m, HostMessage::Gone(_));
-        assert!(!lone.said_to_hosts().iter().any(ended), "the group's only live members would stop");
+        assert!(!lone.said_to_hosts().iter().any(ended), "this notice would stop the group's only live members");
     });
 }
 
@@ -398,7 +415,7 @@ fn end_of_an_epoch_is_accepted_only_from_a_members_host() {
         lone.arrive(2, gone(shared.epoch().0));
         lone.arrive(2, gone(shared.epoch().0 - 1));
         lone.listen(5);
-        assert_eq!(shared.refusal(), None, "stopped by a stranger's word, or one of no later history");
+        assert_eq!(shared.refusal(), None, "stopped by a non-member's notice, or one without a later epoch");
         lone.arrive(2, gone(shared.epoch().0 + 1));
         lone.listen(5);
         assert_eq!(shared.refusal(), Some(RequestError::Superseded));
@@ -406,7 +423,7 @@ fn end_of_an_epoch_is_accepted_only_from_a_members_host() {
 }
 
 #[test]
-fn a_group_does_not_come_back_before_the_tombstone_of_its_former_replica_is_written() {
+fn group_cannot_restart_until_its_removal_completes() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut lone = Alone::open(dir.path());
     lone.start(1, voters(1)).expect("starts");
@@ -414,9 +431,9 @@ fn a_group_does_not_come_back_before_the_tombstone_of_its_former_replica_is_writ
     assert!(lone.host.starter.stop(GROUP));
     lone.listen(2);
     let removed = lone.host.starter.remove_data(GROUP).expect("stopped");
-    // Not written yet.
+    // The tombstone is not written yet.
     lone.step();
-    let error = lone.start(2, Start::Join).expect_err("the tombstone is on its way");
+    let error = lone.start(2, Start::Join).expect_err("the tombstone is not durable");
     assert!(matches!(error, StartError::BeingRemoved(GROUP)), "{error}");
     lone.listen(2);
     let error = lone.start(2, Start::Join).expect_err("the files are not deleted");
@@ -424,7 +441,7 @@ fn a_group_does_not_come_back_before_the_tombstone_of_its_former_replica_is_writ
     lone.run_jobs();
     outcome(removed).expect("removed");
     assert!(matches!(lone.start(1, voters(1)), Err(StartError::Removed { .. })));
-    lone.start(2, Start::Join).expect("under another id");
+    lone.start(2, Start::Join).expect("starts with another replica id");
     lone.listen(10);
     drop(lone);
     let found = Alone::open(dir.path()).found.clone();

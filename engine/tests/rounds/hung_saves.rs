@@ -1,5 +1,5 @@
-//! State machines that hang in the snapshot pool. What other threads would do meanwhile is done within the call that hangs, so that
-//! nothing depends on time.
+//! State machines that stall in the snapshot pool. The work of the other threads runs inside the stalled call, so the
+//! tests do not depend on timing.
 
 use crate::alone::{Alone, Jobs, MILLI, outcome, voters};
 use longboat_engine::{GroupShared, HostEvent, ReplicaConfig, ReplicaEvent, SnapshotOptions, StalledMachine};
@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
-/// Runs within a call, before each of its parts.
+/// Runs inside a save, before each part, and inside a recovery.
 type Hook = Box<dyn FnMut() + Send>;
-/// The hook of a state machine.
-type Hung = Arc<Mutex<Option<Hook>>>;
+/// Holds a state machine's hook.
+type HookSlot = Arc<Mutex<Option<Hook>>>;
 
-/// Counts; its saves, in three parts, and its recoveries find a hook.
+/// A counter that saves in three parts, and calls its hook while saving and recovering.
 #[derive(Default)]
 struct Hooked {
     count: u64,
-    hook: Hung,
+    hook: HookSlot,
 }
 
 impl Hooked {
@@ -66,15 +66,15 @@ impl StateMachine for Hooked {
     }
 }
 
-/// A host that saves one snapshot at once, with two groups that are due after ten entries.
-struct Stage {
+/// A host with one save permit, and two groups that snapshot every ten entries.
+struct Fixture {
     _dir: TempDir,
     alone: Mutex<Alone>,
     jobs: Arc<Jobs>,
-    groups: [(Arc<GroupShared>, Hung); 2],
+    groups: [(Arc<GroupShared>, HookSlot); 2],
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> Arc<Self> {
         let dir = TempDir::new().unwrap();
         let mut alone = Alone::open(dir.path());
@@ -90,14 +90,14 @@ impl Stage {
         Arc::new(Self { _dir: dir, alone: Mutex::new(alone), jobs, groups })
     }
 
-    /// So many entries are applied in this group (from 0).
+    /// Applies `count` entries in the group at this position.
     fn put(&self, group: usize, count: u64) {
         let values: Vec<_> = (0..count).collect();
         self.groups[group].0.enqueue::<Hooked>(values.into_iter(), ProposeOptions::default(), Time(u64::MAX)).unwrap();
         self.alone.lock().pass(5);
     }
 
-    /// Rounds, and jobs beside the one that is in a step.
+    /// Runs the workers, and all jobs except one that is currently in a step.
     fn settle(&self) {
         for _ in 0..20 {
             self.alone.lock().pass(2);
@@ -107,12 +107,12 @@ impl Stage {
     }
 
     fn hook(self: &Arc<Self>, group: usize, mut hook: impl FnMut(&Arc<Self>) + Send + 'static) {
-        let stage = Arc::downgrade(self);
-        *self.groups[group].1.lock() = Some(Box::new(move || hook(&stage.upgrade().expect("the test holds it"))));
+        let fixture = Arc::downgrade(self);
+        *self.groups[group].1.lock() = Some(Box::new(move || hook(&fixture.upgrade().expect("the fixture is alive"))));
     }
 
-    /// The watch looks, after so much time.
-    fn look(&self, after_millis: u64) -> Vec<(u64, bool)> {
+    /// Advances the clock and checks for stalls. Returns each stalled group and whether it is isolated.
+    fn check_stalls(&self, after_millis: u64) -> Vec<(u64, bool)> {
         let alone = self.alone.lock();
         alone.clock.0.fetch_add(after_millis * MILLI, Ordering::Relaxed);
         alone.host.snapshots.check_stalls(alone.clock.now());
@@ -134,129 +134,132 @@ impl Stage {
         self.alone.lock().host.snapshots.save_permits.running()
     }
 
-    /// What was told of machines that hang.
-    fn told(&self) -> Vec<(u64, ReplicaEvent)> {
+    /// The stall and resume events reported so far.
+    fn reported(&self) -> Vec<(u64, ReplicaEvent)> {
         let events = &self.alone.lock().host.shared.events;
         events.close();
-        let told = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
+        let reported = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
             HostEvent::Replica { group, what, .. } => Some((group.0, what)),
             _ => None,
         });
-        told.filter(|(_, e)| matches!(e, ReplicaEvent::SnapshotStalled { .. } | ReplicaEvent::SnapshotReturned))
+        reported
+            .filter(|(_, e)| matches!(e, ReplicaEvent::SnapshotStalled { .. } | ReplicaEvent::SnapshotReturned))
             .collect()
     }
 }
 
 #[test]
-fn a_save_that_hangs_gives_its_place_to_others() {
-    let stage = Stage::new();
-    stage.put(0, 20);
-    stage.put(1, 20);
-    assert_eq!(stage.running(), 1, "the second one waits for its turn");
-    let mut hung = false;
-    stage.hook(0, move |stage| {
-        if std::mem::replace(&mut hung, true) {
+fn stalled_save_releases_its_permit() {
+    let fixture = Fixture::new();
+    fixture.put(0, 20);
+    fixture.put(1, 20);
+    assert_eq!(fixture.running(), 1, "the second save must wait for the permit");
+    let mut has_stalled = false;
+    fixture.hook(0, move |fixture| {
+        if std::mem::replace(&mut has_stalled, true) {
             return;
         }
-        stage.settle();
-        assert_eq!((stage.look(0), stage.look(4999)), (vec![], vec![]), "it has not lasted for long enough");
-        assert_eq!(stage.look(1), [], "it is not in a step that the pool knows");
-        stage.jobs.replaces(Replaced::NoSpare);
-        assert_eq!(stage.look(0), [(1, false)]);
-        stage.jobs.replaces(Replaced::Yes);
-        assert_eq!(stage.look(0), [(1, true)], "a spare was freed");
-        assert_eq!(stage.look(0), [(1, true)]);
-        stage.settle();
-        assert_eq!(stage.saved(1).len(), 1, "the second one has its turn");
-        assert!(stage.log_begins_at(1) >= 20, "and its log goes");
-        stage.put(1, 20);
-        stage.settle();
-        assert!(stage.log_begins_at(1) >= 40, "and so on");
-        assert_eq!((stage.saved(0), stage.running()), (vec![], 0));
+        fixture.settle();
+        assert_eq!(
+            (fixture.check_stalls(0), fixture.check_stalls(4999)),
+            (vec![], vec![]),
+            "reported before the stall timeout"
+        );
+        assert_eq!(fixture.check_stalls(1), [], "reported although the pool says that the step has ended");
+        fixture.jobs.replaces(Replaced::NoSpare);
+        assert_eq!(fixture.check_stalls(0), [(1, false)]);
+        fixture.jobs.replaces(Replaced::Yes);
+        assert_eq!(fixture.check_stalls(0), [(1, true)], "the save must be isolated once a spare is free");
+        assert_eq!(fixture.check_stalls(0), [(1, true)]);
+        fixture.settle();
+        assert_eq!(fixture.saved(1).len(), 1, "the second group must get the permit");
+        assert!(fixture.log_begins_at(1) >= 20, "the second group's log must be compacted");
+        fixture.put(1, 20);
+        fixture.settle();
+        assert!(fixture.log_begins_at(1) >= 40, "the second group must keep saving and compacting");
+        assert_eq!((fixture.saved(0), fixture.running()), (vec![], 0));
     });
-    stage.settle();
-    assert!(stage.log_begins_at(0) >= 20, "it goes on where it hung");
-    assert_eq!((stage.look(0), stage.running()), (vec![], 0), "what was given back is not given back twice");
+    fixture.settle();
+    assert!(fixture.log_begins_at(0) >= 20, "the stalled save must complete when it resumes");
+    assert_eq!((fixture.check_stalls(0), fixture.running()), (vec![], 0), "the permit must be released exactly once");
     let stalled = |others_go_on| (1, ReplicaEvent::SnapshotStalled { others_go_on });
-    assert_eq!(stage.told(), [stalled(false), stalled(true), (1, ReplicaEvent::SnapshotReturned)]);
+    assert_eq!(fixture.reported(), [stalled(false), stalled(true), (1, ReplicaEvent::SnapshotReturned)]);
 }
 
 #[test]
-fn a_save_that_writes_now_and_then_does_not_hang() {
-    let stage = Stage::new();
-    stage.jobs.replaces(Replaced::Yes);
-    stage.hook(0, |stage| {
+fn slow_save_that_makes_progress_is_not_stalled() {
+    let fixture = Fixture::new();
+    fixture.jobs.replaces(Replaced::Yes);
+    fixture.hook(0, |fixture| {
         for _ in 0..3 {
-            assert_eq!(stage.look(2400), []);
+            assert_eq!(fixture.check_stalls(2400), []);
         }
     });
-    stage.put(0, 20);
-    stage.settle();
-    assert_eq!(stage.saved(0).len(), 1);
-    assert_eq!(stage.told(), []);
+    fixture.put(0, 20);
+    fixture.settle();
+    assert_eq!(fixture.saved(0).len(), 1);
+    assert_eq!(fixture.reported(), []);
 }
 
-/// It moves on after it was told to hang, and hangs again.
 #[test]
 fn resumed_save_can_stall_again() {
-    let stage = Stage::new();
-    stage.jobs.replaces(Replaced::Yes);
-    stage.hook(0, |stage| {
-        assert_eq!(stage.look(1), [], "it has written since");
-        assert_eq!(stage.look(5000), [(1, true)]);
+    let fixture = Fixture::new();
+    fixture.jobs.replaces(Replaced::Yes);
+    fixture.hook(0, |fixture| {
+        assert_eq!(fixture.check_stalls(1), [], "reported although the save has made progress");
+        assert_eq!(fixture.check_stalls(5000), [(1, true)]);
     });
-    stage.put(0, 20);
-    stage.settle();
+    fixture.put(0, 20);
+    fixture.settle();
     let once = [(1, ReplicaEvent::SnapshotStalled { others_go_on: true }), (1, ReplicaEvent::SnapshotReturned)];
-    assert_eq!(stage.told(), [&once[..], &once[..], &once[..]].concat());
+    assert_eq!(fixture.reported(), [&once[..], &once[..], &once[..]].concat());
 }
 
 #[test]
-fn when_all_threads_hang_no_save_begins() {
-    let stage = Stage::new();
-    stage.jobs.is_stuck(true);
-    stage.put(0, 20);
-    stage.put(1, 20);
-    assert_eq!(stage.running(), 0, "what is due waits");
-    let ask = |options| stage.groups[0].0.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
+fn no_save_starts_while_all_pool_threads_are_stalled() {
+    let fixture = Fixture::new();
+    fixture.jobs.is_stuck(true);
+    fixture.put(0, 20);
+    fixture.put(1, 20);
+    assert_eq!(fixture.running(), 0, "due saves must wait while the pool is stalled");
+    let ask = |options| fixture.groups[0].0.enqueue_snapshot(options, Time(u64::MAX)).unwrap();
     let (saved, exported) =
         (ask(SnapshotOptions::default()), SnapshotOptions::export_to(std::env::temp_dir().join("nowhere")));
-    stage.alone.lock().pass(2);
+    fixture.alone.lock().pass(2);
     let refused = Err(RequestError::SnapshotRefused(SnapshotRefusal::PoolStalled));
     assert_eq!(outcome(saved), refused);
     let exported = ask(exported);
-    stage.alone.lock().pass(2);
+    fixture.alone.lock().pass(2);
     assert_eq!(outcome(exported), refused);
-    assert_eq!(stage.look(1), []);
-    stage.settle();
-    assert_eq!(stage.saved(0), [], "it is stuck all the same");
-    stage.jobs.is_stuck(false);
-    assert_eq!(stage.look(1), []);
-    stage.settle();
-    assert_eq!((stage.saved(0).len(), stage.saved(1).len()), (1, 1), "one after the other");
-    assert_eq!(stage.running(), 0);
+    assert_eq!(fixture.check_stalls(1), []);
+    fixture.settle();
+    assert_eq!(fixture.saved(0), [], "a save ran in a stalled pool");
+    fixture.jobs.is_stuck(false);
+    assert_eq!(fixture.check_stalls(1), []);
+    fixture.settle();
+    assert_eq!((fixture.saved(0).len(), fixture.saved(1).len()), (1, 1), "both saves must run once the pool resumes");
+    assert_eq!(fixture.running(), 0);
 }
 
-/// A recovery that hangs is told, too.
 #[test]
 fn stalled_recovery_is_reported_and_continues() {
-    let stage = Stage::new();
-    stage.jobs.replaces(Replaced::Yes);
-    stage.put(0, 20);
-    stage.settle();
-    assert_eq!(stage.saved(0).len(), 1);
-    assert!(stage.alone.lock().host.starter.stop(GroupId(1)));
-    stage.alone.lock().pass(5);
+    let fixture = Fixture::new();
+    fixture.jobs.replaces(Replaced::Yes);
+    fixture.put(0, 20);
+    fixture.settle();
+    assert_eq!(fixture.saved(0).len(), 1);
+    assert!(fixture.alone.lock().host.starter.stop(GroupId(1)));
+    fixture.alone.lock().pass(5);
     let machine = Hooked::default();
-    let within = Arc::downgrade(&stage);
+    let within = Arc::downgrade(&fixture);
     *machine.hook.lock() = Some(Box::new(move || {
-        let stage = within.upgrade().expect("the test holds it");
-        assert_eq!((stage.look(0), stage.look(5000)), (vec![], vec![(1, true)]));
+        let fixture = within.upgrade().expect("the fixture is alive");
+        assert_eq!((fixture.check_stalls(0), fixture.check_stalls(5000)), (vec![], vec![(1, true)]));
     }));
     let config = ReplicaConfig { group: GroupId(1), ..Alone::config(1) };
-    let again = stage.alone.lock().start_machine(config, longboat_engine::Start::Restart, machine);
-    stage.settle();
-    stage.alone.lock().pass(300);
-    assert!(again.leader().is_some(), "it has recovered");
-    assert_eq!(stage.told().len(), 2);
+    let again = fixture.alone.lock().start_machine(config, longboat_engine::Start::Restart, machine);
+    fixture.settle();
+    fixture.alone.lock().pass(300);
+    assert!(again.leader().is_some(), "the replica must finish its recovery");
+    assert_eq!(fixture.reported().len(), 2);
 }

@@ -1,5 +1,5 @@
-//! Transfers of two groups between the same hosts, and state machines that hang while a view of them is sent. What other threads would do
-//! meanwhile is done within the call that hangs, so that nothing depends on time.
+//! Snapshot transfers of two groups between the same hosts, and state machines that stall while their view is sent. The
+//! work of the other threads runs inside the stalled call, so the tests do not depend on timing.
 
 use crate::alone::{Alone, GROUP, Jobs, outcome};
 use crate::shelf::{Shelf, Storage};
@@ -16,15 +16,15 @@ use std::any::TypeId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A group beside the one whose view hangs.
+/// A second group, whose view does not stall.
 const OTHER: GroupId = GroupId(2);
 
-/// Two hosts. The first leads a group whose log begins behind its snapshot; its pool is stepped apart
-/// from the hosts, which go on while a job hangs.
-struct Stage {
+/// Two hosts. The first leads a group with a compacted log. Its pool is stepped separately, so that the hosts keep
+/// running while a job is stalled.
+struct Fixture {
     trio: Mutex<Trio>,
     jobs: Arc<Jobs>,
-    has_hung: AtomicBool,
+    has_stalled: AtomicBool,
 }
 
 fn spec(group: GroupId, id: u64, start: Start, storage: &Storage) -> StartSpec {
@@ -33,7 +33,7 @@ fn spec(group: GroupId, id: u64, start: Start, storage: &Storage) -> StartSpec {
     StartSpec { start, config, machine, machine_type: TypeId::of::<OnDisk<Shelf>>() }
 }
 
-impl Stage {
+impl Fixture {
     fn new(engine: fn(&mut EngineConfig)) -> Arc<Self> {
         let mut trio = Trio::down(2, |_| {});
         trio.engine = engine;
@@ -44,16 +44,16 @@ impl Stage {
         one.host.shared.events.listen();
         let jobs = Arc::clone(&one.jobs);
         jobs.replaces(Replaced::Yes);
-        Arc::new(Self { trio: Mutex::new(trio), jobs, has_hung: AtomicBool::new(false) })
+        Arc::new(Self { trio: Mutex::new(trio), jobs, has_stalled: AtomicBool::new(false) })
     }
 
-    /// The follower joins, and the view that it is sent hangs for as long as `meanwhile` takes.
-    fn hangs(self: &Arc<Self>, meanwhile: impl FnOnce(&Self) + Send + 'static) {
-        let stage = Arc::downgrade(self);
+    /// Joins the follower, and stalls the view being sent to it while `meanwhile` runs.
+    fn stall_view(self: &Arc<Self>, meanwhile: impl FnOnce(&Self) + Send + 'static) {
+        let fixture = Arc::downgrade(self);
         let hook = move || {
-            let stage = stage.upgrade().expect("the test holds it");
-            meanwhile(&stage);
-            stage.has_hung.store(true, Ordering::Relaxed);
+            let fixture = fixture.upgrade().expect("the fixture is alive");
+            meanwhile(&fixture);
+            fixture.has_stalled.store(true, Ordering::Relaxed);
         };
         {
             let mut trio = self.trio.lock();
@@ -62,7 +62,7 @@ impl Stage {
             *one.storage.lock().when_halfway.lock() = Some(Box::new(hook));
             trio.join(2);
         }
-        self.until("a view that hangs", |_| self.has_hung.load(Ordering::Relaxed));
+        self.until("a stalled view", |_| self.has_stalled.load(Ordering::Relaxed));
     }
 
     fn pass(&self, millis: u64) {
@@ -77,11 +77,11 @@ impl Stage {
             self.pass(1);
             done(&mut self.trio.lock())
         });
-        assert!(found, "no {what}");
+        assert!(found, "timed out waiting for {what}");
     }
 
-    /// The watch looks. Returns what it has found to hang.
-    fn look(&self) -> Vec<(GroupId, bool)> {
+    /// Checks for stalls. Returns each stalled group and whether it is isolated.
+    fn check_stalls(&self) -> Vec<(GroupId, bool)> {
         let mut trio = self.trio.lock();
         let now = trio.clock.now();
         let host = &trio.one(1).host;
@@ -89,24 +89,24 @@ impl Stage {
         host.shared.snapshot_stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
     }
 
-    /// Passes the time after which a state machine is said to hang.
-    fn is_noticed(&self) {
-        assert_eq!(self.look(), []);
+    /// Advances time to the stall timeout, and checks that the stall is reported exactly then.
+    fn wait_for_stall_report(&self) {
+        assert_eq!(self.check_stalls(), []);
         self.pass(4999);
-        assert_eq!(self.look(), [], "it has not lasted for long enough");
+        assert_eq!(self.check_stalls(), [], "reported before the stall timeout");
         self.pass(1);
-        assert_eq!(self.look(), [(GROUP, true)]);
+        assert_eq!(self.check_stalls(), [(GROUP, true)]);
     }
 
-    /// The other group starts on a host.
+    /// Starts the other group on a host.
     fn start_other(&self, id: u64, start: Start) -> (Arc<GroupShared>, Storage) {
         let storage = Storage::default();
         let spec = spec(OTHER, id, start, &storage);
         let started = self.trio.lock().one(id).host.starter.start(vec![spec]).expect("starts");
-        (started.into_iter().next().expect("one"), storage)
+        (started.into_iter().next().expect("one replica"), storage)
     }
 
-    /// The other group's log begins behind a snapshot, too, and it has a member on the second host.
+    /// Gives the other group a compacted log too, and a learner on the second host.
     fn prepare_other(&self) {
         let first = Membership::from_voters([(ReplicaId(1), member(1))]);
         let (shared, storage) = self.start_other(1, Start::Bootstrap(Arc::new(first)));
@@ -127,76 +127,79 @@ impl Stage {
     }
 }
 
-/// Sender and receiver have one place each: the other group's follower needs both.
+/// The sender and the receiver have one permit each, and the other group's transfer needs both.
 #[test]
-fn a_stream_that_hangs_gives_its_places_to_others() {
-    let stage = Stage::new(|config| config.snapshot_sends_max = 1);
-    stage.prepare_other();
-    stage.hangs(|stage| {
-        let (_, storage) = stage.start_other(2, Start::Join);
-        stage.is_noticed();
-        assert!(storage.lock().values.is_empty(), "the receiver waits for what may yet come");
-        stage.trio.lock().put(300..310);
+fn stalled_stream_releases_its_permits() {
+    let fixture = Fixture::new(|config| config.snapshot_sends_max = 1);
+    fixture.prepare_other();
+    fixture.stall_view(|fixture| {
+        let (_, storage) = fixture.start_other(2, Start::Join);
+        fixture.wait_for_stall_report();
+        assert!(storage.lock().values.is_empty(), "the stalled stream must still hold the receive permit");
+        fixture.trio.lock().put(300..310);
         let all: Vec<u64> = (0..300).collect();
-        stage.until("place for the other group", |_| storage.lock().values == all);
-        assert_eq!(stage.look(), [(GROUP, true)]);
+        fixture.until("the other group's transfer", |_| storage.lock().values == all);
+        assert_eq!(fixture.check_stalls(), [(GROUP, true)]);
     });
     let all: Vec<u64> = (0..310).collect();
-    stage.until("another view", |trio| trio.values(2) == all);
-    let mut trio = stage.trio.lock();
+    fixture.until("another view", |trio| trio.values(2) == all);
+    let mut trio = fixture.trio.lock();
     trio.check();
     let one = trio.one(1);
     assert_eq!(one.storage.lock().live_max, 1);
     one.host.shared.events.close();
-    let told: Vec<_> = std::iter::from_fn(|| one.host.shared.events.next()).collect();
-    let told = |what| told.contains(&HostEvent::Replica { group: GROUP, replica: ReplicaId(1), what });
-    assert!(told(ReplicaEvent::SnapshotStalled { others_go_on: true }) && told(ReplicaEvent::SnapshotReturned));
+    let reported: Vec<_> = std::iter::from_fn(|| one.host.shared.events.next()).collect();
+    let reported = |what| reported.contains(&HostEvent::Replica { group: GROUP, replica: ReplicaId(1), what });
+    assert!(reported(ReplicaEvent::SnapshotStalled { others_go_on: true }) && reported(ReplicaEvent::SnapshotReturned));
 }
 
 #[test]
 fn stopped_replica_with_a_stalled_view_blocks_no_other() {
-    let stage = Stage::new(|config| config.snapshot_sends_max = 1);
-    let starter = Arc::clone(&stage.trio.lock().one(1).host.starter);
-    let (again, storage) = (Arc::clone(&starter), Arc::clone(&stage.trio.lock().one(1).storage));
-    stage.hangs(move |stage| {
+    let fixture = Fixture::new(|config| config.snapshot_sends_max = 1);
+    let starter = Arc::clone(&fixture.trio.lock().one(1).host.starter);
+    let (again, storage) = (Arc::clone(&starter), Arc::clone(&fixture.trio.lock().one(1).storage));
+    fixture.stall_view(move |fixture| {
         assert!(again.stop(GROUP));
-        let removal = again.remove_data(GROUP).expect("it is stopping");
-        let start = || again.start(vec![spec(GROUP, 1, Start::Restart, &storage)]).expect_err("its storage is in use");
-        stage.pass(5);
-        assert!(matches!(start(), StartError::AlreadyStarted(GROUP)), "it may let go of it yet");
-        stage.is_noticed();
-        stage.pass(5);
+        let removal = again.remove_data(GROUP).expect("the replica is stopping");
+        let start = || again.start(vec![spec(GROUP, 1, Start::Restart, &storage)]).expect_err("the storage is in use");
+        fixture.pass(5);
+        assert!(
+            matches!(start(), StartError::AlreadyStarted(GROUP)),
+            "the replica must count as running until the stall timeout"
+        );
+        fixture.wait_for_stall_report();
+        fixture.pass(5);
         assert_eq!(outcome(removal), Err(RequestError::MachineHangs(GROUP)));
         assert!(matches!(start(), StartError::MachineHangs(GROUP)));
-        let removal = again.remove_data(GROUP).expect("it is stopping");
-        stage.pass(5);
+        let removal = again.remove_data(GROUP).expect("the replica is stopping");
+        fixture.pass(5);
         assert_eq!(outcome(removal), Err(RequestError::MachineHangs(GROUP)));
     });
-    stage.until("an end", |trio| trio.one(1).host.shared.group(GROUP).is_none());
-    let removal = starter.remove_data(GROUP).expect("it has stopped");
-    stage.pass(20);
+    fixture.until("the replica to stop", |trio| trio.one(1).host.shared.group(GROUP).is_none());
+    let removal = starter.remove_data(GROUP).expect("the replica has stopped");
+    fixture.pass(20);
     outcome(removal).expect("removed");
 }
 
 #[test]
-fn two_that_are_received_share_the_limit() {
-    let stage = Stage::new(|config| {
+fn concurrent_receives_share_the_rate_limit() {
+    let fixture = Fixture::new(|config| {
         (config.snapshot_receives_max, config.snapshot_receive_bytes_per_s) = (2, 4 << 20);
     });
-    stage.prepare_other();
+    fixture.prepare_other();
     {
-        let mut trio = stage.trio.lock();
+        let mut trio = fixture.trio.lock();
         trio.one(1).pool_stands = true;
         trio.join(2);
     }
-    stage.start_other(2, Start::Join);
-    let mut on_their_way = 0;
+    fixture.start_other(2, Start::Join);
+    let mut in_flight = 0;
     let mut left = 0;
-    stage.until("the end of the first", |trio| {
+    fixture.until("the first transfer to end", |trio| {
         let list = trio.one(2).host.shared.transfers.list();
-        on_their_way = on_their_way.max(list.len());
+        in_flight = in_flight.max(list.len());
         left = list.first().map_or(0, |transfer| transfer.bytes);
-        on_their_way == 2 && list.len() == 1
+        in_flight == 2 && list.len() == 1
     });
-    assert!(left >= 512 << 10, "the other one has {left} bytes");
+    assert!(left >= 512 << 10, "the other transfer has received only {left} bytes");
 }

@@ -1,5 +1,6 @@
-//! Requests, applies, aborts, compactions, cuts, deaths, restarts and installs in any order: what was acknowledged is there,
-//! what was refused is not, all replicas end with equal states, every request is answered once, and what was reported adds up.
+//! Random interleavings of requests, applies, aborts, compactions, partitions, crashes, restarts and installs.
+//! Acknowledged writes must survive, refused writes must not appear, replicas must converge, every request must
+//! complete once, and the counters must match the reported outcomes.
 
 use crate::alone::MILLI;
 use crate::list::List;
@@ -18,45 +19,45 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Seeds that are tried, and steps of each.
+/// The number of seeds, and of steps per seed.
 const SEEDS: u64 = 10;
 const STEPS: usize = 400;
-/// Nanoseconds that a proposal waits.
-const PATIENCE_NANOS: u64 = 2_000 * MILLI;
-/// Milliseconds in which a healed group comes to rest.
-const REST_MS: u64 = 20_000;
+/// The timeout of a proposal or compaction request.
+const TIMEOUT_NANOS: u64 = 2_000 * MILLI;
+/// The time allowed for a healed group to converge.
+const CONVERGENCE_MS: u64 = 20_000;
 
-/// What is under way at a host in its present life, and what it said.
+/// The pending requests and the results of a host's current incarnation.
 #[derive(Default)]
-struct Life {
+struct Incarnation {
     proposals: Vec<(u64, Pending<usize>)>,
     snapshots: Vec<Pending<SnapshotOutcome>>,
     compactions: Vec<Pending<Compacted>>,
-    /// Snapshots that it reported as saved.
+    /// The number of snapshots reported as saved.
     saved: u64,
 }
 
-/// What became of the values that were proposed.
+/// The outcomes of the proposed values.
 #[derive(Default)]
 struct Values {
     next: u64,
     acknowledged: BTreeSet<u64>,
-    /// Those of which nobody knows.
+    /// The values whose outcome is unknown.
     open: BTreeSet<u64>,
 }
 
 impl Values {
-    /// The order is that of the log, which nobody but the log knows: a proposal that was forwarded may be overtaken.
+    /// Does not check the order, because a forwarded proposal may be overtaken.
     fn check(&self, found: &[u64], context: &str) {
         let set: BTreeSet<u64> = found.iter().copied().collect();
-        assert_eq!(set.len(), found.len(), "{context}: a value is there twice: {found:?}");
+        assert_eq!(set.len(), found.len(), "{context}: a value was applied twice: {found:?}");
         let lost: Vec<_> = self.acknowledged.difference(&set).collect();
-        assert!(lost.is_empty(), "{context}: {lost:?} were acknowledged and are gone");
+        assert!(lost.is_empty(), "{context}: {lost:?} were acknowledged but lost");
         let refused: Vec<_> = set.iter().filter(|v| !self.acknowledged.contains(v) && !self.open.contains(v)).collect();
-        assert!(refused.is_empty(), "{context}: {refused:?} were refused and are there");
+        assert!(refused.is_empty(), "{context}: {refused:?} were refused but applied");
     }
 
-    /// A proposal ended.
+    /// Records a proposal's result.
     fn ended(&mut self, value: u64, result: Result<usize, RequestError>) {
         match result {
             Ok(_) => {
@@ -71,21 +72,21 @@ impl Values {
     }
 }
 
-struct World {
+struct Simulation {
     trio: Trio,
     rng: Rng,
     context: String,
     values: Values,
-    lives: Vec<Life>,
-    /// What hosts that are down left, by position.
+    incarnations: Vec<Incarnation>,
+    /// The directory and storage of each crashed host, by position.
     left: Vec<Option<(TempDir, Storage)>>,
-    /// The newest snapshot that each host reported, in all its lives.
+    /// The newest snapshot that each host has reported in any incarnation.
     newest: Vec<Index>,
     exports: u64,
     installs: u64,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, hosts: u64) -> Self {
         let (kept, in_memory) = (1 + seed % 3, !seed.is_multiple_of(2));
         let mut trio = Trio::down(
@@ -110,7 +111,7 @@ impl World {
             rng: Rng::new(seed),
             context: format!("seed {seed}, {hosts} hosts"),
             values: Values::default(),
-            lives: (0..hosts).map(|_| Life::default()).collect(),
+            incarnations: (0..hosts).map(|_| Incarnation::default()).collect(),
             left: (0..hosts).map(|_| None).collect(),
             newest: vec![Index::ZERO; hosts as usize],
             exports: 0,
@@ -122,12 +123,12 @@ impl World {
         self.trio.hosts[id as usize - 1].is_some()
     }
 
-    /// One step of somebody, drawn.
+    /// Performs one random action on a random host.
     fn act(&mut self) {
         let id = 1 + self.rng.below(self.trio.hosts.len() as u64);
         if !self.is_up(id) {
             return match self.rng.below(12) {
-                0 => self.rise(id),
+                0 => self.restart(id),
                 _ => self.trio.pass(1),
             };
         }
@@ -160,11 +161,11 @@ impl World {
             27..29 => self.trio.wires.open(),
             _ => self.die(id),
         }
-        self.look();
+        self.collect_results();
         self.trio.check();
     }
 
-    /// A host is cut off, and the others' logs go on without it.
+    /// Partitions a host, while the others write and compact their logs.
     fn leave_behind(&mut self, id: u64) {
         let cut = HostId(id);
         self.trio.wires.filter(move |frame| (frame.to != cut && frame.from != cut).then_some(frame));
@@ -180,7 +181,7 @@ impl World {
         self.trio.pass(5);
     }
 
-    /// One round of one worker of a host.
+    /// Runs one round of a random worker of a host.
     fn work(&mut self, id: u64) {
         let (kind, now) = (self.rng.below(6), self.trio.clock.now());
         let Trio { hosts, disks, .. } = &mut self.trio;
@@ -198,7 +199,7 @@ impl World {
         let count = 1 + self.rng.below(9);
         let values: Vec<u64> = (self.values.next..self.values.next + count).collect();
         self.values.next += count;
-        let deadline = self.trio.clock.now().plus_nanos(PATIENCE_NANOS);
+        let deadline = self.trio.clock.now().plus_nanos(TIMEOUT_NANOS);
         let in_memory = self.trio.in_memory;
         let shared = &self.trio.one(id).shared;
         let (each, options) = (values.iter().copied(), ProposeOptions::default());
@@ -208,55 +209,55 @@ impl World {
         };
         let Ok(parts) = parts else { return };
         let slots = parts.into_iter().flat_map(|(c, slots)| slots.map(move |slot| Pending::new(Arc::clone(&c), slot)));
-        let life = &mut self.lives[id as usize - 1];
-        life.proposals.extend(values.iter().copied().zip(slots));
+        let incarnation = &mut self.incarnations[id as usize - 1];
+        incarnation.proposals.extend(values.iter().copied().zip(slots));
         self.values.open.extend(values);
     }
 
     fn ask(&mut self, id: u64, options: SnapshotOptions) {
         match self.trio.one(id).shared.enqueue_snapshot(options, Time(u64::MAX)) {
-            Ok(pending) => self.lives[id as usize - 1].snapshots.push(pending),
+            Ok(pending) => self.incarnations[id as usize - 1].snapshots.push(pending),
             Err(error) => assert_eq!(error, RequestError::Busy, "{}", self.context),
         }
     }
 
     fn compact(&mut self, id: u64) {
-        let deadline = self.trio.clock.now().plus_nanos(PATIENCE_NANOS);
+        let deadline = self.trio.clock.now().plus_nanos(TIMEOUT_NANOS);
         let asked =
             self.trio.one(id).shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(None, reply)));
-        self.lives[id as usize - 1].compactions.push(asked.unwrap());
+        self.incarnations[id as usize - 1].compactions.push(asked.unwrap());
     }
 
-    /// What was answered meanwhile.
-    fn look(&mut self) {
-        for at in 0..self.lives.len() {
-            let (life, context) = (&mut self.lives[at], &self.context);
-            for (value, pending) in std::mem::take(&mut life.proposals) {
+    /// Collects and checks the requests that have completed.
+    fn collect_results(&mut self) {
+        for at in 0..self.incarnations.len() {
+            let (incarnation, context) = (&mut self.incarnations[at], &self.context);
+            for (value, pending) in std::mem::take(&mut incarnation.proposals) {
                 match pending.wait_timeout(Duration::ZERO) {
-                    Err(open) => life.proposals.push((value, open)),
+                    Err(open) => incarnation.proposals.push((value, open)),
                     Ok(result) => self.values.ended(value, result),
                 }
             }
-            for pending in std::mem::take(&mut life.snapshots) {
+            for pending in std::mem::take(&mut incarnation.snapshots) {
                 match pending.wait_timeout(Duration::ZERO) {
-                    Err(open) => life.snapshots.push(open),
+                    Err(open) => incarnation.snapshots.push(open),
                     Ok(Ok(SnapshotOutcome::Saved { index })) => {
                         assert!(index > self.newest[at], "{context}: {index} after {}", self.newest[at]);
-                        (self.newest[at], life.saved) = (index, life.saved + 1);
+                        (self.newest[at], incarnation.saved) = (index, incarnation.saved + 1);
                     }
                     Ok(Ok(SnapshotOutcome::Exported { index, dir })) => {
                         let disk: SharedDisk = self.trio.disks[at].process();
                         assert_eq!(verify_export(&disk, &dir).unwrap().meta.pos.index, index, "{context}");
                     }
                     Ok(Ok(_) | Err(RequestError::SnapshotAborted | RequestError::SnapshotRefused(_))) => {}
-                    // A save that an install has overtaken, and requests of a replica that waits for one.
+                    // An install overtook the save, or the replica is waiting for a snapshot.
                     Ok(Err(RequestError::Busy | RequestError::Snapshot(_) | RequestError::StateLost)) => {}
                     Ok(Err(other)) => panic!("{context}: {other}"),
                 }
             }
-            for pending in std::mem::take(&mut life.compactions) {
+            for pending in std::mem::take(&mut incarnation.compactions) {
                 match pending.wait_timeout(Duration::ZERO) {
-                    Err(open) => life.compactions.push(open),
+                    Err(open) => incarnation.compactions.push(open),
                     Ok(Ok(done)) => {
                         let snapshot =
                             self.trio.hosts[at].as_ref().unwrap().shared.published.snapshot.load(Ordering::Relaxed);
@@ -271,60 +272,63 @@ impl World {
         }
     }
 
-    /// A host dies as it is; what it was asked and did not answer is forgotten with it.
+    /// Kills a host or cuts its power, and forgets its pending requests.
     fn die(&mut self, id: u64) {
-        self.look();
+        self.collect_results();
         let power = self.rng.below(2) == 0;
         let at = id as usize - 1;
         self.installs += self.installed(id);
         self.left[at] = Some(self.trio.die(id, power));
-        self.lives[at] = Life::default();
+        self.incarnations[at] = Incarnation::default();
     }
 
     fn installed(&mut self, id: u64) -> u64 {
         self.trio.one(id).shared.published.counters.installed.load(Ordering::Relaxed)
     }
 
-    /// A host that died comes back.
-    fn rise(&mut self, id: u64) {
+    /// Restarts a crashed host.
+    fn restart(&mut self, id: u64) {
         let at = id as usize - 1;
         let (dir, storage) = self.left[at].take().unwrap();
         self.trio.start_on(id, Start::Restart, dir, storage);
         let newest = self.trio.files(id).last().copied().unwrap_or_default();
         assert!(
             newest >= self.newest[at],
-            "{}: host {id} reported {}, {newest} is left",
+            "{}: host {id} reported snapshot {}, but its newest is {newest}",
             self.context,
             self.newest[at]
         );
     }
 
-    /// Everything heals, comes to its end, and adds up. Returns the values that all have in the end.
-    fn rest(&mut self) -> Vec<u64> {
+    /// Heals all faults, waits for convergence and checks the result. Returns the final values.
+    fn converge(&mut self) -> Vec<u64> {
         self.trio.wires.open();
         let hosts = self.trio.hosts.len() as u64;
         for id in 1..=hosts {
             if !self.is_up(id) {
-                self.rise(id);
+                self.restart(id);
             }
         }
-        for _ in 0..REST_MS / 100 {
+        for _ in 0..CONVERGENCE_MS / 100 {
             self.trio.pass(100);
-            self.look();
-            if self.is_quiesced() {
+            self.collect_results();
+            if self.has_converged() {
                 break;
             }
         }
         let (context, first) = (self.context.clone(), self.trio.state(1));
-        if !self.is_quiesced() {
+        if !self.has_converged() {
             let hosts: Vec<_> = (1..=hosts).map(|id| self.describe(id)).collect();
-            panic!("{context}: something is never answered, or replicas differ for ever:\n{}", hosts.join("\n"));
+            panic!("{context}: a request never completed, or the replicas did not converge:\n{}", hosts.join("\n"));
         }
         self.values.check(&first, &context);
         for id in 1..=hosts {
             let at = id as usize - 1;
-            let said = self.trio.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
-            assert_eq!(said, self.lives[at].saved, "{context}: host {id} counts others than it reported");
+            let counted = self.trio.one(id).shared.published.counters.saved.load(Ordering::Relaxed);
+            assert_eq!(
+                counted, self.incarnations[at].saved,
+                "{context}: host {id}'s save counter differs from the reported saves"
+            );
             let (files, start, recorded) = (self.trio.files(id), self.trio.start_index(id), self.trio.recorded(id));
             assert_eq!(files.last().copied().unwrap_or_default(), recorded, "{context}: host {id} has {files:?}");
             assert!(recorded >= self.newest[at], "{context}: host {id} reported {}", self.newest[at]);
@@ -336,10 +340,10 @@ impl World {
         first
     }
 
-    /// Where a host stands, for whoever looks why it does.
+    /// Describes a host's state for a failure message.
     fn describe(&mut self, id: u64) -> String {
-        let life = &self.lives[id as usize - 1];
-        let open = (life.proposals.len(), life.snapshots.len(), life.compactions.len());
+        let incarnation = &self.incarnations[id as usize - 1];
+        let open = (incarnation.proposals.len(), incarnation.snapshots.len(), incarnation.compactions.len());
         let (count, files) = (self.trio.state(id).len(), self.trio.files(id));
         let one = self.trio.one(id);
         let (shared, jobs) = (&one.shared, one.jobs.len());
@@ -351,17 +355,17 @@ impl World {
         )
     }
 
-    fn is_quiesced(&mut self) -> bool {
-        let open = |l: &Life| !l.proposals.is_empty() || !l.snapshots.is_empty() || !l.compactions.is_empty();
-        if self.lives.iter().any(open) {
+    fn has_converged(&mut self) -> bool {
+        let open = |l: &Incarnation| !l.proposals.is_empty() || !l.snapshots.is_empty() || !l.compactions.is_empty();
+        if self.incarnations.iter().any(open) {
             return false;
         }
         let first = self.trio.state(1);
-        (1..=self.trio.hosts.len() as u64).all(|id| self.trio.state(id) == first && self.files_are_settled(id))
+        (1..=self.trio.hosts.len() as u64).all(|id| self.trio.state(id) == first && self.old_snapshots_are_deleted(id))
     }
 
-    /// What is no longer needed goes in a job of its own.
-    fn files_are_settled(&mut self, id: u64) -> bool {
+    /// Whether the background job has deleted the obsolete snapshots.
+    fn old_snapshots_are_deleted(&mut self, id: u64) -> bool {
         let recorded = self.trio.recorded(id);
         let files = self.trio.files(id);
         files.last().copied().unwrap_or_default() == recorded && files.len() <= 3
@@ -370,19 +374,19 @@ impl World {
 
 /// Returns how many snapshots were installed.
 fn run(seed: u64, hosts: u64) -> u64 {
-    let mut world = World::new(seed, hosts);
+    let mut sim = Simulation::new(seed, hosts);
     for _ in 0..STEPS {
-        world.act();
+        sim.act();
     }
-    let before = world.rest();
-    // All of it is there when everybody lost power at once.
+    let before = sim.converge();
+    // Everything must survive a simultaneous power loss on all hosts.
     for id in 1..=hosts {
-        world.installs += world.installed(id);
-        world.left[id as usize - 1] = Some(world.trio.die(id, true));
-        world.lives[id as usize - 1] = Life::default();
+        sim.installs += sim.installed(id);
+        sim.left[id as usize - 1] = Some(sim.trio.die(id, true));
+        sim.incarnations[id as usize - 1] = Incarnation::default();
     }
-    assert_eq!(world.rest(), before, "{}", world.context);
-    world.installs
+    assert_eq!(sim.converge(), before, "{}", sim.context);
+    sim.installs
 }
 
 fn seeds(hosts: u64, test: &str) -> u64 {

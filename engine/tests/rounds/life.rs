@@ -1,4 +1,4 @@
-//! Each transition in the life of a snapshot is an event with group, replica and index.
+//! Each transition of a snapshot's lifecycle emits a tracing event with the group, replica and index.
 
 use longboat_engine::SnapshotOptions;
 use longboat_raft::Time;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::span;
 
-/// The transitions, by what their events say.
+/// The message of each transition's event.
 const TRANSITIONS: &[&str] = &[
     "snapshot requested",
     "snapshot request ignored",
@@ -34,9 +34,9 @@ const TRANSITIONS: &[&str] = &[
     "state machine recovered",
 ];
 
-/// What each event said, and which fields it had.
+/// The field names of each event, by message.
 #[derive(Clone, Default)]
-struct Heard(Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>);
+struct Recorder(Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>);
 
 #[derive(Default)]
 struct Fields {
@@ -54,7 +54,7 @@ impl Visit for Fields {
     }
 }
 
-impl tracing::Subscriber for Heard {
+impl tracing::Subscriber for Recorder {
     fn enabled(&self, _: &tracing::Metadata<'_>) -> bool {
         true
     }
@@ -75,7 +75,7 @@ impl tracing::Subscriber for Heard {
     }
 }
 
-fn one_life() {
+fn run_lifecycle() {
     let options = SnapshotOptions::default;
     let (mut trio, index) = crate::transfers::led(1);
     let shared = Arc::clone(&trio.one(1).shared);
@@ -103,7 +103,7 @@ fn one_life() {
     trio.pass(20);
     let exported = ask(export());
     trio.pass(50);
-    // The first transfer finds the state machine not ready, and the next one loses its way for a while.
+    // The first transfer fails because the state machine is not ready, and the second loses its chunks for a while.
     trio.one(1).storage.lock().fails = 1;
     let held = crate::transfers::hold_chunks(&trio, 1);
     trio.join(2);
@@ -116,18 +116,19 @@ fn one_life() {
 
 #[test]
 fn every_transition_is_an_event_with_group_replica_and_index() {
-    let heard = Heard::default();
-    tracing::subscriber::with_default(heard.clone(), || {
-        // An event that another test's thread came by first is taken to be of interest to nobody, until that is looked at again.
-        one_life();
+    let recorded = Recorder::default();
+    tracing::subscriber::with_default(recorded.clone(), || {
+        // A callsite first hit by another test's thread is cached as disabled. Run once to register every callsite,
+        // then rebuild the cache and run again.
+        run_lifecycle();
         tracing::callsite::rebuild_interest_cache();
-        one_life();
+        run_lifecycle();
     });
-    let heard = heard.0.lock();
-    let missing: Vec<_> = TRANSITIONS.iter().filter(|what| !heard.contains_key(**what)).collect();
-    assert!(missing.is_empty(), "not told: {missing:?}; told: {:?}", heard.keys().collect::<Vec<_>>());
+    let recorded = recorded.0.lock();
+    let missing: Vec<_> = TRANSITIONS.iter().filter(|what| !recorded.contains_key(**what)).collect();
+    assert!(missing.is_empty(), "missing events: {missing:?}; emitted: {:?}", recorded.keys().collect::<Vec<_>>());
     for what in TRANSITIONS {
-        let has = |name: &str| heard[*what].contains(name);
-        assert!(has("group") && has("replica") && has("index"), "{what}: {:?}", heard[*what]);
+        let has = |name: &str| recorded[*what].contains(name);
+        assert!(has("group") && has("replica") && has("index"), "{what}: {:?}", recorded[*what]);
     }
 }

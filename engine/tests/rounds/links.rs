@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The link's rate, in bytes per millisecond.
 const RATE: usize = 4 << 10;
-/// The bytes that the window may queue on it: 100 ms, one append, and some error of the estimates.
+/// The most bytes that the window may queue on the link: 100 ms, one append, and a margin for estimation error.
 const QUEUE_BYTES: usize = 160 * RATE;
 
 /// Counts its commands.
@@ -54,7 +54,7 @@ struct Link {
     accepted: usize,
     carried: usize,
     is_down: bool,
-    /// Every so many large frames are dropped; 0 for none.
+    /// Drop every nth large frame; 0 drops none.
     drop_every: usize,
     large_frames: usize,
 }
@@ -74,7 +74,7 @@ impl Link {
         }
         self.accepted += frame.bytes.len();
         self.queue.push_back((self.accepted, frame.clone()));
-        // The sender sees a success, and no such host receives the frame early.
+        // Address the original to a nonexistent host, so that the sender sees a success but nothing arrives early.
         Some(Frame { to: HostId(9), ..frame })
     }
 }
@@ -213,7 +213,7 @@ fn catch_up_fills_the_link_without_starving_other_groups() {
         let waited = c.finish(other_bytes);
         c.assert_sent_once();
         c.assert_link_used(begun);
-        // A paced write takes its turn, in which each other group may send as much.
+        // A paced write waits for its turn, and each other group may send as many bytes before it.
         assert!(waited <= QUEUE_BYTES + 25 * other_bytes, "waited for {waited} bytes");
     }
 }

@@ -6,10 +6,10 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What is written to a snapshot at once: more than a block, so that a stop is seen in between.
+/// Snapshots are padded with copies of this to span several blocks, so that a save can be stopped midway.
 const PADDING: [u8; 4096] = [7; 4096];
 
-/// The state machine, and whether its next save fails.
+/// A list of values. Setting `fails` makes its next save fail.
 #[derive(Debug, Default)]
 pub struct List {
     pub values: Vec<u64>,
@@ -58,7 +58,7 @@ impl StateMachine for List {
     }
 }
 
-/// The same list, which is looked at and saved while it changes.
+/// The same list as a concurrent state machine, which can be read and saved during applies.
 #[derive(Debug, Default)]
 pub struct Open(Vec<u64>);
 

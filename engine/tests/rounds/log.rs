@@ -1,11 +1,11 @@
-//! The log as its users see it: truncated on request, read in parts.
+//! The log API: compaction on request, and paginated reads.
 
 use crate::guards::Led;
 use longboat_engine::{EntryLimits, LogHold, LogRequest, SnapshotOptions, SnapshotOutcome};
 use longboat_raft::{EntryKind, Index};
 use longboat_rsm::{RequestError, SnapshotRefusal};
 
-/// The files are those that are kept, and the log has what comes after the oldest of them.
+/// Asserts that at most `kept` snapshots exist, and that the log has every entry after the oldest.
 pub fn log_goes_on_from_a_snapshot(led: &Led, kept: u32, context: &str) {
     let (files, start) = (led.files(), led.start());
     assert!(!files.is_empty() && files.len() <= kept as usize, "{context}: {files:?}");
@@ -27,7 +27,7 @@ fn without_automatic_compaction_the_log_is_compacted_on_request() {
     assert_eq!((done.through, done.held_by), (Index(index.0 - 4), LogHold::Overhead));
     let done = led.log(|reply| LogRequest::Compact(Some(index), reply)).unwrap();
     assert_eq!((done.through, done.held_by), (index, LogHold::Snapshot));
-    // It is as durable as it was said to be.
+    // The compaction survives a restart.
     let led = led.restart(|config| config.auto_compaction = false);
     assert_eq!((led.start(), led.files()), (index, vec![index]));
 }
@@ -47,7 +47,7 @@ fn entries_are_read_in_parts_within_their_limits() {
         commands.extend(part.entries.iter().filter(|e| e.kind == EntryKind::Command).map(|e| e.payload.clone()));
         (next, parts) = (part.next, parts + 1);
     }
-    assert!(parts >= 10, "five of eight bytes fit");
+    assert!(parts >= 10, "a page must hold at most five eight-byte commands");
     let expected: Vec<_> = (0..50u64).map(|value| value.to_le_bytes().to_vec()).collect();
     assert_eq!(commands, expected);
     let beyond = last.next().next();
@@ -55,9 +55,9 @@ fn entries_are_read_in_parts_within_their_limits() {
     assert_eq!(refused, Err(RequestError::LogRange { first: Index(1), last }));
 }
 
-/// Its answer may have been lost, and a group that is idle has nothing new the next night.
+/// The first response may have been lost, or a periodic export may find an idle group unchanged.
 #[test]
-fn an_export_that_is_there_already_is_as_good_as_made() {
+fn repeated_export_succeeds_if_the_existing_one_is_intact() {
     let mut led = Led::new(|_| {});
     led.put(0..3);
     let target = tempfile::tempdir().unwrap();
@@ -65,12 +65,12 @@ fn an_export_that_is_there_already_is_as_good_as_made() {
     let of_another = target.path().join("snapshot-1-2-3-9.tmp");
     [&left, &of_another].into_iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
     let mut export = || led.snapshot(SnapshotOptions::export_to(target.path()));
-    let Ok(SnapshotOutcome::Exported { dir, index }) = export() else { panic!("nothing is exported") };
-    assert!(!left.exists() && of_another.exists(), "what this replica left goes, and nothing of others");
+    let Ok(SnapshotOutcome::Exported { dir, index }) = export() else { panic!("the export failed") };
+    assert!(!left.exists() && of_another.exists(), "only this replica's temporary directory must be deleted");
     assert_eq!(export(), Ok(SnapshotOutcome::Exported { dir: dir.clone(), index }));
     let file = dir.join("snapshot.bin");
     crate::alone::damage_file(&file);
     let bytes = std::fs::read(&file).unwrap();
     assert!(matches!(export(), Err(RequestError::Snapshot(text)) if text.contains("there already")));
-    assert!(std::fs::read(&file).unwrap() == bytes, "the directory is the user's");
+    assert!(std::fs::read(&file).unwrap() == bytes, "an existing export was overwritten");
 }

@@ -1,5 +1,5 @@
-//! One host whose workers are driven round by round, on a clock that the test moves and with other hosts that say only what the test puts on the wire: what
-//! a round leaves to be done at once, in which order a group's words reach the journal, and the life of a snapshot.
+//! Engine tests that drive the workers round by round, with a manual clock and a network that the test controls. They
+//! cover the work that a round leaves, the order of journal writes, and the snapshot lifecycle.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod admission;
@@ -62,17 +62,17 @@ fn batch_larger_than_the_queue_is_not_retryable() {
     let shared = alone.start_machine(Alone::config(1), voters(1), list::List::default());
     let limit = Alone::engine().queue_entries_max;
     let propose = |count| shared.enqueue::<list::List>(vec![7; count].into_iter(), Default::default(), Time(u64::MAX));
-    let refused = propose(limit + 1).map(|_| ()).expect_err("it never fits");
+    let refused = propose(limit + 1).map(|_| ()).expect_err("the batch exceeds the queue limit");
     assert_eq!(refused, RequestError::TooMany { asked: limit + 1, limit });
     assert!(propose(limit).is_ok());
     assert_eq!(propose(1).map(|_| ()), Err(RequestError::Busy));
 }
 
 #[test]
-fn a_change_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
+fn change_waiting_for_a_leader_does_not_spin_the_worker() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut alone = Alone::open(dir.path());
-    // The other two voters are on hosts that nobody can reach: no leader ever comes.
+    // The other two voters are unreachable, so no leader is ever elected.
     let shared = alone.start(1, voters(3)).expect("starts");
     alone.pass(300);
     let deadline = alone.clock.now().plus_nanos(500 * MILLI);
@@ -82,7 +82,7 @@ fn a_change_that_waits_for_a_leader_leaves_its_worker_nothing_to_do() {
     alone.pass(400);
     assert_eq!(alone.step(), 1);
     alone.pass(200);
-    let error = outcome(pending).expect_err("no leader came");
+    let error = outcome(pending).expect_err("there is no leader");
     assert_eq!(error, RequestError::Timeout { stage: Stage::NoLeader, may_have_applied: false });
 }
 
@@ -96,11 +96,10 @@ fn a_change_that_waited_is_made_as_soon_as_there_is_a_leader() {
     let pending: Pending<Changed> =
         shared.request(deadline, |reply| AdminRequest::Change(change, reply)).expect("taken");
     alone.pass(500);
-    assert!(outcome(pending).expect("made").membership.learners.contains(&ReplicaId(4)));
+    assert!(outcome(pending).expect("the change is applied").membership.learners.contains(&ReplicaId(4)));
 }
 
-/// Whoever asks a second time hears of the same end, and not before it: until the tombstone is durable a power loss brings
-/// the data back.
+/// A repeated request must not complete early: until the tombstone is durable, a power loss brings the data back.
 #[test]
 fn repeated_removal_resolves_with_the_first() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -108,18 +107,18 @@ fn repeated_removal_resolves_with_the_first() {
     let shared = alone.start(1, voters(1)).expect("starts");
     alone.pass(300);
     assert!(alone.host.starter.stop(GROUP));
-    let before = alone.host.starter.remove_data(GROUP).expect("it is stopping");
-    let twice = alone.host.starter.remove_data(GROUP).expect("it is stopping");
+    let before = alone.host.starter.remove_data(GROUP).expect("the replica is stopping");
+    let twice = alone.host.starter.remove_data(GROUP).expect("the replica is stopping");
     alone.pass(2);
     alone.step();
-    let later = alone.host.starter.remove_data(GROUP).expect("its tombstone is on its way, or its files are");
-    let later = later.wait_timeout(Duration::ZERO).expect_err("the files are there");
+    let later = alone.host.starter.remove_data(GROUP).expect("the removal is in progress");
+    let later = later.wait_timeout(Duration::ZERO).expect_err("the files are not deleted yet");
     alone.run_jobs();
     for removal in [before, twice, later] {
         outcome(removal).expect("removed");
     }
     assert!(matches!(alone.host.starter.remove_data(GROUP), Err(RequestError::NotHere(GROUP))));
-    assert_eq!(Arc::strong_count(&shared), 1, "nobody holds what is gone");
+    assert_eq!(Arc::strong_count(&shared), 1, "a reference to the removed replica was leaked");
 }
 
 #[test]

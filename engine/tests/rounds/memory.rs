@@ -1,4 +1,4 @@
-//! A host whose memory is full of log takes proposals again as soon as it can.
+//! The host's log memory limit: a full host accepts proposals again as soon as it can.
 
 use crate::alone::{Alone, MILLI, voters};
 use crate::guards::Led;
@@ -13,12 +13,12 @@ use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
 const LOG_MEMORY_BYTES_MAX: u64 = 64 << 10;
-/// Entries of one proposal.
+/// Entries per proposal.
 const ENTRIES: usize = 200;
-/// An entry with eight bytes takes at least this.
+/// The minimum size of an entry with an eight-byte payload.
 const ENTRY_BYTES: u64 = 24;
 
-/// Groups of one voter each, on a host with little memory for their logs, of which each alone may hold more than the host.
+/// Single-voter groups on a host whose log memory limit is below each group's own cache limit.
 struct Crowd {
     alone: Alone,
     groups: Vec<Arc<GroupShared>>,
@@ -45,13 +45,13 @@ impl Crowd {
 
 /// Each replica stays within its own cache limit, but together they write many times the host's.
 #[test]
-fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
+fn many_small_replicas_do_not_exhaust_the_hosts_log_memory() {
     let mut crowd = Crowd::new(8);
     let (mut proposed, mut most) = (0, 0);
     while proposed < 8 * LOG_MEMORY_BYTES_MAX / ENTRY_BYTES {
         for group in 0..crowd.groups.len() {
             let taken = crowd.propose(group);
-            assert_eq!(taken, Ok(()), "after {proposed} entries, all of them applied");
+            assert_eq!(taken, Ok(()), "refused after {proposed} entries, although all are applied");
             proposed += ENTRIES as u64;
             crowd.alone.pass(5);
             most = crowd.alone.host.shared.budgets.memory().bytes().max(most);
@@ -60,16 +60,16 @@ fn many_replicas_that_each_hold_little_do_not_fill_a_host_for_ever() {
     assert_eq!(most, 0, "applied entries are cached although no follower needs them");
 }
 
-/// When all is applied that a host is full of, no worker hears of it, and a host that refuses everybody may have nothing that
-/// would give its workers a round.
+/// The step worker is not notified when entries are applied, and a host that refuses all proposals may have nothing
+/// else to wake it.
 #[test]
 fn refusal_for_memory_makes_the_worker_reclaim_some() {
     let mut crowd = Crowd::new(8);
     let mut taken = 0;
-    // Nothing is applied meanwhile.
+    // Do not run the apply worker, so that memory fills up.
     while crowd.propose(taken % 8).is_ok() {
         taken += 1;
-        assert!(taken < 100, "the memory has no bound");
+        assert!(taken < 100, "the memory limit was not enforced");
         for _ in 0..2 {
             crowd.alone.step();
             crowd.alone.write();
@@ -80,8 +80,8 @@ fn refusal_for_memory_makes_the_worker_reclaim_some() {
     crowd.alone.host.applies[0].run_round(now);
     let notifier = Arc::clone(&crowd.alone.host.shared.workers[0].notifier);
     notifier.take();
-    assert_eq!(crowd.propose(0), Err(RequestError::Busy), "the worker can't know yet");
-    assert!(notifier.take(), "the worker sleeps, and clients are refused for ever");
+    assert_eq!(crowd.propose(0), Err(RequestError::Busy), "the worker has not reclaimed any memory yet");
+    assert!(notifier.take(), "the refusal did not wake the worker");
     crowd.alone.step();
     assert_eq!(crowd.propose(0), Ok(()));
 }
@@ -101,7 +101,7 @@ fn a_long_log_is_not_read_into_memory_at_a_start() {
     let mut alone = Alone::open_set(dir.path(), little_memory());
     let shared = alone.start_machine(Alone::config(1), Start::Restart, List::default());
     alone.step();
-    let held = alone.host.steps[0].replicas().next().expect("it has moved in").core.cached_bytes() as u64;
+    let held = alone.host.steps[0].replicas().next().expect("the replica is loaded").core.cached_bytes() as u64;
     assert!(held < LOG_MEMORY_BYTES_MAX, "{held} bytes");
     for _ in 0..100 {
         alone.pass(5);
@@ -109,11 +109,11 @@ fn a_long_log_is_not_read_into_memory_at_a_start() {
     }
     assert!(
         shared.published.applied.load(Ordering::Relaxed) > applied.0,
-        "it leads, and has applied all that there was"
+        "the replica must become leader and apply its whole log"
     );
 }
 
-/// Its state machine hangs. What it is not sent it gets later.
+/// The follower's state machine is stalled, so it pauses replication and catches up later.
 #[test]
 fn a_follower_that_applies_nothing_leaves_memory_to_others() {
     let dir = TempDir::new().unwrap();
@@ -137,14 +137,14 @@ fn a_follower_that_applies_nothing_leaves_memory_to_others() {
     assert!(paused && held < LOG_MEMORY_BYTES_MAX / 2, "{held} bytes");
 }
 
-/// Settling does not keep up, and the host leads nobody whose clients it could refuse.
+/// Checkpointing has fallen behind, and the host leads no group whose clients it could refuse.
 #[test]
-fn a_journal_that_is_far_too_long_takes_no_entries() {
+fn follower_pauses_appends_while_the_journal_is_far_over_its_limit() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     alone.start_machine(Alone::config(1), voters(3), List::default());
     alone.pass(5);
-    let says = |alone: &mut Alone, index: u64, flooded| {
+    let append = |alone: &mut Alone, index: u64, flooded| {
         alone.host.shared.budgets.set_journal_pressure(false, flooded);
         let mut entry = RunBuilder::new();
         entry.push(EntryKind::Command, 0, &[7; 8]);
@@ -159,11 +159,11 @@ fn a_journal_that_is_far_too_long_takes_no_entries() {
         said.into_iter().chain(alone.said()).map(|message| message.body).collect::<Vec<_>>()
     };
     let accepted = |index| Body::AppendAccepted { matched: Index(index) };
-    assert!(says(&mut alone, 1, false).contains(&accepted(1)));
-    // It is looked at once per visit, and told with the next append.
-    assert!(says(&mut alone, 2, true).contains(&accepted(2)));
-    assert!(says(&mut alone, 3, true).contains(&Body::AppendPaused { matched: Index(2) }));
+    assert!(append(&mut alone, 1, false).contains(&accepted(1)));
+    // The pressure is sampled once per round, so it affects only the next append.
+    assert!(append(&mut alone, 2, true).contains(&accepted(2)));
+    assert!(append(&mut alone, 3, true).contains(&Body::AppendPaused { matched: Index(2) }));
     alone.host.shared.budgets.set_journal_pressure(false, false);
     alone.pass(5);
-    assert!(says(&mut alone, 3, false).contains(&accepted(3)), "it has room again");
+    assert!(append(&mut alone, 3, false).contains(&accepted(3)), "appends must resume when the pressure ends");
 }

@@ -1,4 +1,5 @@
-//! What a newer snapshot has overtaken: commands that wait, a recovery that is not over, log that a state machine still needs.
+//! What a newer snapshot supersedes: pending commands, an unfinished recovery, and log that a state machine still
+//! needs.
 
 use crate::trio::Trio;
 use longboat_engine::replica::tracker::{Ticket, Tracker};
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// It led, was cut off with many entries, and led again behind a leader that had cut them off.
+/// The replica led, was partitioned with many uncommitted entries, and led again after another leader truncated them.
 #[test]
 fn command_covered_by_a_snapshot_is_not_reported_dropped() {
     let mut tracker = Tracker::default();
@@ -26,65 +27,73 @@ fn command_covered_by_a_snapshot_is_not_reported_dropped() {
     };
     let (cut, covered) = (appended(1, 2, 50), appended(2, 4, 12));
     tracker.skipped(LogPos::new(Term(5), Index(30)));
-    let ended = |pending: Pending<u32>| pending.wait_timeout(Duration::ZERO).expect("ended");
+    let ended = |pending: Pending<u32>| pending.wait_timeout(Duration::ZERO).expect("the proposal has completed");
     assert_eq!(ended(cut), Err(RequestError::Dropped));
-    assert_eq!(ended(covered), Err(RequestError::OutcomeUnknown), "it may well have been applied");
+    assert_eq!(
+        ended(covered),
+        Err(RequestError::OutcomeUnknown),
+        "a command that the snapshot covers may have been applied"
+    );
 }
 
-/// A follower that has recorded a newer snapshot of its leader's than its own one, which is damaged, and whose state machine has yet to
-/// recover from it. `behind`: it lacks the log up to there. Returns it, and the index of its own one.
+/// A follower whose own snapshot is corrupt. It has recorded a newer one from its leader, but has not recovered from it
+/// yet. With `behind`, it also lacks the log up to that snapshot. Returns the cluster, the follower, and the corrupt
+/// snapshot's index.
 fn recovering(behind: bool) -> (Trio, u64, Index) {
     let mut trio = Trio::down(3, |config| config.auto_compaction = false);
     trio.in_memory = true;
     trio.bootstrap();
     let leader = trio.leader();
-    let hit = leader % 3 + 1;
+    let victim = leader % 3 + 1;
     trio.put_on(leader, 0..10);
-    trio.until_values(hit, 0..10);
-    let own = trio.save(hit).unwrap();
+    trio.until_values(victim, 0..10);
+    let own = trio.save(victim).unwrap();
     if behind {
-        trio.wires.filter(move |frame| (frame.from != HostId(hit) && frame.to != HostId(hit)).then_some(frame));
+        trio.wires.filter(move |frame| (frame.from != HostId(victim) && frame.to != HostId(victim)).then_some(frame));
     }
     trio.put_on(leader, 10..60);
     if !behind {
-        trio.until_values(hit, 0..60);
+        trio.until_values(victim, 0..60);
     }
     let newer = trio.save(leader).unwrap();
     if behind {
         trio.compact(leader);
     }
-    trio.damage_snapshot(hit, own);
-    trio.restart(hit, |storage| storage);
+    trio.damage_snapshot(victim, own);
+    trio.restart(victim, |storage| storage);
     trio.wires.open();
-    trio.one(hit).pool_stands = true;
+    trio.one(victim).pool_stands = true;
     for _ in 0..5000 {
-        if trio.recorded(hit) >= newer {
-            return (trio, hit, own);
+        if trio.recorded(victim) >= newer {
+            return (trio, victim, own);
         }
-        trio.one(hit).jobs.step_all();
+        trio.one(victim).jobs.step_all();
         trio.pass(3);
     }
-    panic!("it never gets its leader's snapshot");
+    panic!("the follower never received the leader's snapshot");
 }
 
 #[test]
-fn log_stays_that_a_state_machine_needs_which_is_being_recovered() {
-    let (mut trio, hit, _) = recovering(false);
-    trio.compact(hit);
+fn log_is_retained_while_a_recovery_needs_it() {
+    let (mut trio, victim, _) = recovering(false);
+    trio.compact(victim);
     trio.check();
-    trio.one(hit).pool_stands = false;
-    trio.until_values(hit, 0..60);
-    trio.compact(hit);
-    assert_eq!(trio.start_index(hit), trio.recorded(hit), "now it may go");
+    trio.one(victim).pool_stands = false;
+    trio.until_values(victim, 0..60);
+    trio.compact(victim);
+    assert_eq!(trio.start_index(victim), trio.recorded(victim), "the log must be compacted after the recovery");
 }
 
 #[test]
-fn how_an_older_recovery_ends_is_of_no_concern() {
-    let (mut trio, hit, own) = recovering(true);
-    let shared = Arc::clone(&trio.one(hit).shared);
-    trio.one(hit).host.shared.workers[0].command(Command::Recovered(Arc::clone(&shared), own, Recovery::Lost));
+fn result_of_a_superseded_recovery_is_ignored() {
+    let (mut trio, victim, own) = recovering(true);
+    let shared = Arc::clone(&trio.one(victim).shared);
+    trio.one(victim).host.shared.workers[0].command(Command::Recovered(Arc::clone(&shared), own, Recovery::Lost));
     trio.pass(5);
-    assert!(!shared.published.needs_snapshot.load(Ordering::Relaxed), "it has a newer one");
-    trio.one(hit).pool_stands = false;
-    trio.until_values(hit, 0..60);
+    assert!(
+        !shared.published.needs_snapshot.load(Ordering::Relaxed),
+        "a stale recovery failure discarded the newer snapshot"
+    );
+    trio.one(victim).pool_stands = false;
+    trio.until_values(victim, 0..60);
 }

@@ -1,4 +1,5 @@
-//! Panics: one that no group's boundary catches, on a thread that runs all workers, and those of users' code where nothing is applied.
+//! Panics outside any group's panic boundary, on a thread that runs all workers, and panics in user code other than
+//! `apply`.
 
 use crate::alone::{Alone, Jobs, MILLI, TestClock, outcome, parts, voters};
 use crate::wire::Wire;
@@ -18,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// Can't be written if it is 13.
+/// A command whose encoding panics if it is 13.
 struct Word(u64);
 
 impl Codec for Word {
@@ -32,7 +33,7 @@ impl Codec for Word {
     }
 }
 
-/// Counts commands. Can be neither hashed nor dropped without a panic.
+/// Counts commands. Panics when it is hashed or dropped.
 #[derive(Default)]
 struct Brittle(u64);
 
@@ -70,9 +71,9 @@ impl StateMachine for Brittle {
     }
 }
 
-/// Its client has seen the call panic, and may well make it again.
+/// The client sees the panic, and may retry the whole batch.
 #[test]
-fn a_batch_of_which_one_command_can_not_be_written_leaves_nothing() {
+fn batch_with_a_command_that_panics_in_encode_queues_nothing() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     let shared = alone.start_machine(Alone::config(1), voters(1), Brittle::default());
@@ -85,15 +86,19 @@ fn a_batch_of_which_one_command_can_not_be_written_leaves_nothing() {
     };
     let batch = AssertUnwindSafe(|| propose(vec![Word(1), Word(13)]));
     assert!(std::panic::catch_unwind(batch).is_err());
-    assert!(shared.inbox.lock().as_deref().is_none_or(|inbox| inbox.is_empty()), "its host would wait for it for ever");
+    assert!(
+        shared.inbox.lock().as_deref().is_none_or(|inbox| inbox.is_empty()),
+        "the failed batch left commands in the inbox"
+    );
     let next = propose(vec![Word(2)]);
     alone.pass(5);
     assert_eq!(outcome(next), Ok(1), "half of the batch was applied");
-    // A comparison only reads. Applied with a panic it would stop every replica, at each start again.
-    let verdict = shared.enqueue_check(deadline).unwrap();
+    // A consistency check only reads, so its panic must not stop the replica. Otherwise every replica would stop again
+    // at each restart.
+    let report = shared.enqueue_check(deadline).unwrap();
     alone.pass(50);
-    assert_eq!((outcome(verdict).unwrap().hashes.len(), shared.refusal()), (0, None));
-    // Whoever has the last handle on it is not to blame.
+    assert_eq!((outcome(report).unwrap().hashes.len(), shared.refusal()), (0, None));
+    // The state machine's panic on drop must not reach whoever drops the last handle.
     drop((alone, shared));
 }
 
@@ -107,7 +112,7 @@ fn worker_panic_fails_pending_requests() {
     let host = Host::new(parts.expect("opens"), &notifiers);
     let (starter, shared) = (Arc::clone(&host.starter), Arc::clone(&host.shared));
     let threads = Threads::start(host, &notifiers, ThreadLayout::Compact, Arc::clone(&wire) as Arc<_>).unwrap();
-    // Nobody will ever lead.
+    // The group never elects a leader, so the request stays pending.
     let (machine, machine_type) = (Box::new(WitnessMachine), TypeId::of::<WitnessMachine>());
     let spec = StartSpec { start: voters(3), config: Alone::config(1), machine, machine_type };
     let group = starter.start(vec![spec]).unwrap().remove(0);
@@ -115,8 +120,8 @@ fn worker_panic_fails_pending_requests() {
     let waits: Pending<Changed> = group.request(Time(u64::MAX), |reply| AdminRequest::Change(change, reply)).unwrap();
     wire.panics.store(true, Ordering::Relaxed);
     notifiers.step[0].notify();
-    let told = waits.wait_timeout(Duration::from_secs(10)).map_err(drop).expect("it is told");
-    assert!(told.is_err(), "{told:?}");
+    let result = waits.wait_timeout(Duration::from_secs(10)).map_err(drop).expect("the request completes");
+    assert!(result.is_err(), "{result:?}");
     let _ = threads.close(Instant::now() + Duration::from_secs(10));
     jobs.clear();
     shared.release_replicas();

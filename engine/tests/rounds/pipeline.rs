@@ -1,4 +1,4 @@
-//! What is asked for and refused on the way to a save, and a joint configuration that comes with a snapshot.
+//! Snapshot requests that are refused or ignored, races with stopping a replica, and joint configurations in snapshots.
 
 use crate::alone::{Alone, GROUP, MILLI, outcome, voters};
 use crate::guards::Led;
@@ -23,7 +23,7 @@ use tempfile::TempDir;
 #[test]
 fn a_replica_that_has_applied_nothing_saves_nothing() {
     let dir = TempDir::new().unwrap();
-    // Nobody else is there: no leader, no entry, no snapshot.
+    // The other voters are absent, so there is no leader and nothing is applied.
     let mut led = Led::on(Alone::open(dir.path()), voters(3), |_| {});
     assert_eq!(led.applied(), Index::ZERO);
     let refused = Err(RequestError::SnapshotRefused(SnapshotRefusal::NothingApplied));
@@ -33,7 +33,7 @@ fn a_replica_that_has_applied_nothing_saves_nothing() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-/// Seed 13315 of the simulator: the next life pinned an entry that its store did not have any more.
+/// Simulator seed 13315: the next incarnation pinned an entry that had been compacted from its store.
 #[test]
 fn replica_stopped_during_compaction_restarts_with_the_compacted_log() {
     let mut trio = Trio::new(0, |_| {});
@@ -44,7 +44,7 @@ fn replica_stopped_during_compaction_restarts_with_the_compacted_log() {
     trio.pass(20);
     let before = trio.start_index(1);
     let open = asked.wait_timeout(Duration::ZERO);
-    drop(open.expect_err("its record is on its way, and so is the end of the log before it"));
+    drop(open.expect_err("the snapshot record and the compaction are not durable yet"));
     assert!(trio.one(1).host.starter.stop(GROUP));
     trio.pass(1);
     trio.one(1).writer_stands = false;
@@ -68,11 +68,11 @@ fn snapshot_request_sets_log_retention_in_only_one_way() {
     let export = led.ask(SnapshotOptions::export_to(dir.path()).with_compaction_overhead(1)).map(drop);
     assert_eq!(export, Err(RequestError::SnapshotRefused(SnapshotRefusal::ExportKeepsLog)));
     led.settle();
-    assert_eq!((led.start(), led.files()), (Index::ZERO, Vec::new()), "what was refused is done");
+    assert_eq!((led.start(), led.files()), (Index::ZERO, Vec::new()), "a refused request took effect");
 }
 
 #[test]
-fn a_save_beside_another_is_ignored() {
+fn request_during_another_save_is_ignored() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     let shared = alone.start_machine(Alone::config(1), voters(1), Concurrent(Open::default()));
@@ -85,18 +85,18 @@ fn a_save_beside_another_is_ignored() {
         Index(shared.published.applied.load(Ordering::Relaxed))
     };
     let ask = || shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
-    // The state goes on changing while it is saved, and no job of the pool has its turn.
+    // Applies continue during the save, which stays pending because the pool is not stepped.
     let index = put(&mut alone, 0..10);
     let first = ask();
     assert!(put(&mut alone, 10..20) > index);
     let second = ask();
     alone.pass(5);
-    let early = second.wait_timeout(Duration::ZERO).expect("answered at once");
+    let early = second.wait_timeout(Duration::ZERO).expect("the second request completes at once");
     assert_eq!(early, Ok(SnapshotOutcome::Ignored));
     alone.run_jobs();
     alone.pass(5);
     assert_eq!(outcome(first), Ok(SnapshotOutcome::Saved { index }));
-    // What was ignored does not count as saved.
+    // The ignored request does not count as a save.
     let third = ask();
     alone.pass(5);
     alone.run_jobs();
@@ -104,7 +104,7 @@ fn a_save_beside_another_is_ignored() {
     assert!(matches!(outcome(third), Ok(SnapshotOutcome::Saved { index: later }) if later > index));
 }
 
-/// One state machine is saved as it was, behind its applies; the other waits for its save.
+/// One state machine is saved from a view while applies continue. The other is blocked by its save.
 #[test]
 fn host_closed_during_saves_is_freed() {
     let dir = TempDir::new().unwrap();
@@ -121,7 +121,7 @@ fn host_closed_during_saves_is_freed() {
     let asked = groups.map(|shared| shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap());
     alone.pass(5);
     assert_eq!(alone.host.shared.apply[0].in_use().len(), 2);
-    // As in a host that closes: its workers have gone, and so have its jobs.
+    // Drop the workers and jobs, as closing the host does.
     let shared = Arc::clone(&alone.host.shared);
     drop(alone);
     shared.release_replicas();
@@ -131,11 +131,11 @@ fn host_closed_during_saves_is_freed() {
     }
     let host = Arc::downgrade(&shared);
     drop(shared);
-    assert_eq!(host.strong_count(), 0, "something still holds it");
+    assert_eq!(host.strong_count(), 0, "a reference to the host was leaked");
 }
 
-/// A group stands in a joint configuration while its log goes: a member that comes then has it from the snapshot, both
-/// halves, and leaves it with the others.
+/// The log is compacted during a joint configuration. A member that joins then gets both halves from the snapshot, and
+/// leaves the joint configuration with the others.
 #[test]
 fn a_joint_configuration_comes_with_a_snapshot() {
     let (mut trio, _) = led(1);
@@ -152,70 +152,70 @@ fn a_joint_configuration_comes_with_a_snapshot() {
     trio.until("a joint configuration", |trio| trio.one(1).shared.membership.lock().is_joint());
     joint.wait_timeout(Duration::ZERO).expect("resolved").expect("in effect");
     let index = trio.save(1).unwrap();
-    assert_eq!(trio.start_index(1), index, "the entry that entered it is gone");
+    assert_eq!(trio.start_index(1), index, "the entry that entered the joint configuration must be compacted");
     trio.join(2);
     trio.until("an install", |trio| trio.one(2).storage.lock().recovered > 0);
     let membership = |trio: &mut Trio, id| trio.one(id).shared.membership.lock().clone();
     let (here, there) = (membership(&mut trio, 2), membership(&mut trio, 1));
     assert!(here.is_joint() && here == there, "{here:?}, {there:?}");
-    // It is as durable as the snapshot.
+    // The joint configuration survives a restart.
     trio.restart(2, |storage| storage);
     assert!(trio.one(2).shared.membership.lock().is_joint());
     trio.wires.open();
     let left = ask(&mut trio, ConfigChange::leave_joint());
-    trio.until("one configuration", |trio| !trio.one(2).shared.membership.lock().is_joint());
+    trio.until("the end of the joint configuration", |trio| !trio.one(2).shared.membership.lock().is_joint());
     trio.pass(50);
     left.wait_timeout(Duration::ZERO).expect("resolved").expect("left");
     trio.put(300..310);
     trio.until_values(2, 0..310);
 }
 
-/// What was left for the only step worker, to be left again later.
+/// Takes the step worker's queued commands, so that the test can requeue them later.
 fn take_commands(alone: &Alone) -> Vec<Command> {
     alone.host.shared.workers[0].take_commands()
 }
 
-fn leave(alone: &Alone, commands: Vec<Command>) {
+fn requeue(alone: &Alone, commands: Vec<Command>) {
     commands.into_iter().for_each(|command| alone.host.shared.workers[0].command(command));
 }
 
-/// It is listed before it moves into its worker, which may take a while where thousands start.
+/// A replica is registered before its worker loads it, which can take a while when thousands start.
 #[test]
-fn a_replica_that_is_stopped_while_it_starts_does_not_run_on() {
+fn replica_stopped_while_starting_does_not_keep_running() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(1)).unwrap();
-    let moves_in = take_commands(&alone);
+    let load = take_commands(&alone);
     assert!(alone.host.starter.stop(GROUP));
     alone.step();
-    leave(&alone, moves_in);
+    requeue(&alone, load);
     alone.pass(5);
-    assert!(alone.host.shared.group(GROUP).is_none(), "it was to stop");
+    assert!(alone.host.shared.group(GROUP).is_none(), "the replica did not stop");
     alone.start(1, Start::Restart).unwrap();
 }
 
 #[test]
-fn a_removal_of_a_former_life_leaves_the_next_one() {
+fn late_removal_does_not_affect_the_next_incarnation() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
     alone.start(1, voters(1)).unwrap();
     alone.pass(300);
     assert!(alone.host.starter.stop(GROUP));
     let stop = take_commands(&alone);
-    let removal = alone.host.starter.remove_data(GROUP).expect("it is stopping");
+    let removal = alone.host.starter.remove_data(GROUP).expect("the replica is stopping");
     let remove = take_commands(&alone);
-    leave(&alone, stop);
+    requeue(&alone, stop);
     alone.pass(5);
     alone.start(1, Start::Restart).unwrap();
     alone.pass(5);
-    leave(&alone, remove);
+    requeue(&alone, remove);
     alone.pass(5);
     assert_eq!(outcome(removal), Err(RequestError::StillRunning(GROUP)));
 }
 
-/// Others may wait for what one of them had under way.
+/// Other workers may be blocked on the budget that one worker's unsynced writes used up.
 #[test]
-fn all_workers_learn_that_the_disk_has_room() {
+fn all_workers_are_woken_when_the_unsynced_budget_frees_up() {
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open_set(dir.path(), EngineConfig { step_workers: 2, ..Alone::engine() });
     let of_the_first = |group: &u64| {
@@ -223,7 +223,7 @@ fn all_workers_learn_that_the_disk_has_room() {
         let shared = alone.start_machine(config, voters(1), List::default());
         (shared.worker() == 0).then_some(shared)
     };
-    let shared = (1..100).find_map(|group| of_the_first(&group)).expect("each worker has some");
+    let shared = (1..100).find_map(|group| of_the_first(&group)).expect("each worker has some groups");
     alone.pass(300);
     shared.enqueue::<List>(std::iter::once(7), ProposeOptions::default(), Time(u64::MAX)).unwrap();
     alone.step();
@@ -233,10 +233,10 @@ fn all_workers_learn_that_the_disk_has_room() {
     host.workers[1].notifier.take();
     alone.write();
     alone.step();
-    assert!(host.workers[1].notifier.take(), "it waits for its next timer");
+    assert!(host.workers[1].notifier.take(), "the other worker was not woken");
 }
 
-/// It lives through any number of members, and need not know the one that leads now.
+/// A replica may outlive any number of members, and may not know the current leader.
 #[test]
 fn replica_accepts_a_new_sender_after_many_unknown_ones() {
     let dir = TempDir::new().unwrap();
@@ -248,16 +248,16 @@ fn replica_accepts_a_new_sender_after_many_unknown_ones() {
         alone.hear(3, GroupEpoch(1), replica, term, body);
         alone.poll();
         alone.step();
-        alone.host.steps[0].replicas().next().expect("it runs").core.term()
+        alone.host.steps[0].replicas().next().expect("the replica is running").core.term()
     };
-    for stranger in 1000..1400 {
-        ask(stranger, 1, true);
+    for unknown in 1000..1400 {
+        ask(unknown, 1, true);
     }
     assert_eq!(ask(2000, 6, false), Term(6));
 }
 
 #[test]
-fn reads_end_though_an_answer_takes_longer_than_heartbeats() {
+fn reads_complete_when_responses_are_slower_than_heartbeats() {
     const TAKES_MILLIS: u64 = 80;
     let dir = TempDir::new().unwrap();
     let mut alone = Alone::open(dir.path());
@@ -287,5 +287,5 @@ fn reads_end_though_an_answer_takes_longer_than_heartbeats() {
             Err(open) => read = Some(open),
         }
     }
-    panic!("it asks again and again");
+    panic!("the read never completed");
 }

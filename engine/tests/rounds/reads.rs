@@ -1,4 +1,4 @@
-//! Reads while much else waits, and when answers get lost.
+//! Reads behind a backlog of writes, and reads whose responses are lost.
 
 use crate::alone::{Alone, MILLI, voters};
 use crate::list::List;
@@ -17,7 +17,7 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     let mut trio = Trio::voters();
     let leader = trio.leader();
     trio.put_on(leader, 0..1);
-    // Entries reach nobody; heartbeats do.
+    // Drop appends with entries, but deliver heartbeats.
     trio.wires.filter(|frame| {
         let is_append = |body: &Body| matches!(body, Body::Append { runs, .. } if !runs.is_empty());
         let has_entries = wire::messages(frame.bytes.clone()).flatten().any(|m| is_append(&m.message.body));
@@ -26,9 +26,9 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     let shared = Arc::clone(&trio.one(leader).shared);
     let deadline = trio.clock.now().plus_nanos(60_000 * MILLI);
     for value in 0..WRITES {
-        // Each is a chunk of its own, as it is to be proposed in another way than the one before.
+        // Alternate the options, so that each proposal gets its own chunk.
         let options = ProposeOptions { forward: value % 2 == 0, ..ProposeOptions::default() };
-        shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), options, deadline).expect("there is room");
+        shared.enqueue::<OnDisk<Shelf>>([value].into_iter(), options, deadline).expect("the queue has capacity");
         if value % 200 == 199 {
             trio.round();
         }
@@ -40,7 +40,7 @@ fn a_leader_answers_reads_while_many_writes_wait_for_a_majority() {
     assert_eq!(read, Ok(vec![0]));
 }
 
-/// All were on one connection that broke.
+/// All the requests were on one connection that broke.
 #[test]
 fn reads_lost_together_are_retried_promptly() {
     const READS: u64 = 6;
@@ -61,5 +61,5 @@ fn reads_lost_together_are_retried_promptly() {
         alone.pass(1);
         asked += alone.said().iter().filter(|m| matches!(m.body, Body::ReadIndex { .. })).count() as u64;
     }
-    assert!(asked > 2 * READS, "asked {asked} times for {READS} reads in 16 heartbeats");
+    assert!(asked > 2 * READS, "only {asked} requests for {READS} reads in 16 heartbeat intervals");
 }

@@ -1,4 +1,4 @@
-//! What holds from the moment that a replacement is reported done.
+//! The guarantees of a replacement once it is reported as complete.
 
 use crate::alone::MILLI;
 use crate::trio::{Trio, member};
@@ -9,12 +9,12 @@ use longboat_rsm::Pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Replica 4 takes the place of one whose host is gone for good. Once that is reported done, the leader's host starts anew and the
-/// other of the old hosts is lost, too: two of the three members are left.
+/// Replica 4 replaces a member whose host is permanently lost. As soon as that completes, the leader's host restarts
+/// and the other original host is lost too, leaving two of the three members.
 ///
-/// Seed 7462 of the simulator.
+/// Simulator seed 7462.
 #[test]
-fn a_group_stands_the_loss_of_a_host_from_the_moment_that_a_replacement_is_done() {
+fn group_survives_a_host_loss_as_soon_as_a_replacement_completes() {
     let mut trio = Trio::down(4, |_| {});
     let all = Arc::new(Membership::from_voters((1..=3).map(|id| (ReplicaId(id), member(id)))));
     (1..=3).for_each(|id| trio.start(id, Start::Bootstrap(Arc::clone(&all))));

@@ -1,4 +1,4 @@
-//! Replicas that are quarantined: those of which a part is damaged on the disk, and those that were told what can't be.
+//! Replicas that are quarantined because of corruption on disk or an invariant violation.
 
 use crate::alone::{Alone, GROUP, MILLI, voters};
 use crate::list::List;
@@ -13,7 +13,7 @@ use longboat_rsm::{OnDisk, RequestError};
 use smallvec::smallvec;
 use tempfile::TempDir;
 
-/// A host whose store says that the group is quarantined, and was here as this replica.
+/// A host whose store lists the group as quarantined, with this replica id.
 fn quarantined(dir: &TempDir, replica: ReplicaId) -> Alone {
     let alone = Alone::open(dir.path());
     let bootstrap = Bootstrap { replica, ..Bootstrap::default() };
@@ -28,32 +28,33 @@ fn a_quarantined_replica_is_not_started() {
     let alone = quarantined(&dir, ReplicaId(1));
     let known = QuarantinedReplica { group: GROUP, replica: Some(ReplicaId(1)), record: 7 };
     assert_eq!(alone.host.starter.quarantined(), [known]);
-    assert!(alone.host.starter.stored().is_empty(), "nobody is to restart it");
-    // Neither as what it was, nor as another one beside it.
+    assert!(alone.host.starter.stored().is_empty(), "a quarantined replica was listed for restart");
+    // The group starts neither with the same replica id nor with another.
     for id in [1, 2] {
-        let refused = alone.start(id, voters(3)).expect_err("it never runs again");
+        let refused = alone.start(id, voters(3)).expect_err("a quarantined group must not start");
         assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), record: 7, .. }), "{refused}");
     }
-    assert!(alone.host.starter.remove_data(GROUP).is_ok(), "its data may go");
+    assert!(alone.host.starter.remove_data(GROUP).is_ok(), "a quarantined replica must be removable");
 }
 
 #[test]
 fn unknown_replica_is_not_removed() {
     let dir = TempDir::new().unwrap();
     let alone = quarantined(&dir, REPLICA_NOT_KNOWN);
-    let refused = alone.start(1, voters(3)).expect_err("it may be the one that was here");
+    let refused = alone.start(1, voters(3)).expect_err("the quarantined replica may have had this id");
     assert!(matches!(refused, StartError::RottenUnknown { record: 7, .. }), "{refused}");
-    let refused = alone.host.starter.remove_data(GROUP).map(|_| ()).expect_err("under which id?");
+    let refused =
+        alone.host.starter.remove_data(GROUP).map(|_| ()).expect_err("the replica id for the tombstone is unknown");
     assert_eq!(refused, RequestError::ReplicaNotKnown(GROUP));
 }
 
-/// A host with a journal that is soon used up.
-fn short(apply_workers: usize) -> EngineConfig {
+/// Settings with a small journal.
+fn small_journal(apply_workers: usize) -> EngineConfig {
     EngineConfig { payload_bytes_max: 8 << 10, apply_workers, ..Alone::engine() }
 }
 
-/// Gives the group's replica a vote in term 6, and three entries of which the first is committed.
-fn hear_of_entries(alone: &mut Alone) {
+/// Makes the replica vote in term 6 and append three entries, of which the first is committed.
+fn vote_and_append(alone: &mut Alone) {
     let mut entries = RunBuilder::new();
     (0..3).for_each(|_| entries.push(EntryKind::Empty, 0, b""));
     let runs = smallvec![entries.seal(Term(6), Index(1), Origin::default())];
@@ -67,15 +68,15 @@ fn hear(alone: &mut Alone, body: Body) {
     alone.pass(2);
 }
 
-/// Another group writes many times what the journal holds, which must be used anew for that.
-fn write_much(alone: &mut Alone, group: GroupId) {
+/// Writes several times the journal's capacity in another group, which forces segments to be reused.
+fn wrap_journal(alone: &mut Alone, group: GroupId) {
     let config = ReplicaConfig { group, ..Alone::config(1) };
     let other = alone.start_machine(config, voters(1), List::default());
     alone.pass(300);
     for _ in 0..300 {
         let deadline = alone.clock.now().plus_nanos(1000 * MILLI);
         let values = vec![7; 200].into_iter();
-        drop(other.enqueue::<List>(values, ProposeOptions::default(), deadline).expect("the host takes proposals"));
+        drop(other.enqueue::<List>(values, ProposeOptions::default(), deadline).expect("the host accepts proposals"));
         alone.pass(5);
         alone.run_jobs();
     }
@@ -84,53 +85,53 @@ fn write_much(alone: &mut Alone, group: GroupId) {
     assert!(stats.pressure_percent < 100, "{stats:?}");
 }
 
-/// What [`hear_of_entries`] has left is there when the host starts again.
-fn has_forgotten_nothing(dir: &TempDir, config: EngineConfig) {
+/// Reopens the host and checks that the vote and entries from [`vote_and_append`] survived.
+fn assert_vote_and_entries_survived(dir: &TempDir, config: EngineConfig) {
     let alone = Alone::open_set(dir.path(), config);
-    let found = alone.found.iter().find(|state| state.group == GROUP).expect("it is here");
+    let found = alone.found.iter().find(|state| state.group == GROUP).expect("the group is stored");
     let voted = HardState { term: Term(6), vote: ReplicaId(3), commit: Index(1) };
     assert_eq!((found.hard_state, found.last.index), (voted, Index(3)));
 }
 
-/// It was stopped, and can't be started again, as its storage is still in use.
+/// The stopped replica cannot restart, because its storage is still in use.
 #[test]
 fn stopped_replica_with_a_stalled_machine_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();
-    // Of two apply workers only the first has rounds here.
-    let mut alone = Alone::open_set(dir.path(), short(2));
+    // The test runs only the first of the two apply workers.
+    let mut alone = Alone::open_set(dir.path(), small_journal(2));
     let shared = alone.start_machine(Alone::config(1), voters(3), OnDisk(Shelf::on(&Storage::default())));
     assert_eq!(shared.apply_worker(), 1);
     alone.pass(5);
-    hear_of_entries(&mut alone);
+    vote_and_append(&mut alone);
     assert!(alone.host.starter.stop(GROUP));
     alone.pass(5);
-    assert!(alone.host.shared.group(GROUP).is_some(), "its storage is in use");
-    write_much(&mut alone, GroupId(2));
+    assert!(alone.host.shared.group(GROUP).is_some(), "the replica must stay registered while its storage is in use");
+    wrap_journal(&mut alone, GroupId(2));
     drop((alone, shared));
-    has_forgotten_nothing(&dir, short(2));
+    assert_vote_and_entries_survived(&dir, small_journal(2));
 }
 
-/// Its vote and its entries, which may not be committed, are written again, so that the segment with them may be used anew.
+/// Its vote and its possibly uncommitted entries are rewritten, so that their segment can be reused.
 #[test]
 fn replica_stopped_by_a_protocol_violation_does_not_pin_the_journal() {
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open_set(dir.path(), short(1));
+    let mut alone = Alone::open_set(dir.path(), small_journal(1));
     alone.start(1, voters(3)).unwrap();
     alone.pass(5);
-    hear_of_entries(&mut alone);
-    // Of entries that it never acknowledged a leader says that they are committed.
+    vote_and_append(&mut alone);
+    // The leader claims a commit index beyond the entries that the replica has acknowledged.
     hear(&mut alone, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
     assert!(alone.host.shared.registry.is_quarantined(GROUP));
-    write_much(&mut alone, GroupId(2));
+    wrap_journal(&mut alone, GroupId(2));
     drop(alone);
-    has_forgotten_nothing(&dir, short(1));
+    assert_vote_and_entries_survived(&dir, small_journal(1));
 }
 
 #[test]
 fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     const PAYLOAD: &[u8] = b"an uncommitted command";
     let dir = TempDir::new().unwrap();
-    let mut alone = Alone::open_set(dir.path(), short(1));
+    let mut alone = Alone::open_set(dir.path(), small_journal(1));
     alone.start(1, voters(3)).unwrap();
     alone.pass(5);
     let mut entries = RunBuilder::new();
@@ -144,9 +145,10 @@ fn a_quarantined_replica_whose_tail_is_corrupt_does_not_pin_the_journal() {
     let at = bytes.windows(PAYLOAD.len()).position(|window| window == PAYLOAD).unwrap();
     bytes[at] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    write_much(&mut alone, GroupId(2));
+    wrap_journal(&mut alone, GroupId(2));
     drop(alone);
-    let refused = Alone::open_set(dir.path(), short(1)).start(1, voters(3)).expect_err("it has lost an entry");
+    let refused =
+        Alone::open_set(dir.path(), small_journal(1)).start(1, voters(3)).expect_err("the replica has lost an entry");
     assert!(matches!(refused, StartError::Rotten { replica: ReplicaId(1), .. }), "{refused}");
 }
 

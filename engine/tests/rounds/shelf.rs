@@ -1,4 +1,4 @@
-//! An on-disk state machine whose storage the test holds.
+//! An on-disk state machine whose storage the test can inspect and change.
 
 use longboat_raft::Index;
 use longboat_rsm::{Commands, DiskMachine, MachineError, SavePart, StopSignal};
@@ -7,32 +7,32 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What is written for each value, so that a state takes several chunks.
+/// The bytes saved per value, so that a snapshot takes several chunks.
 const VALUE_BYTES: usize = 4096;
 
-/// What a test does as storage is opened, or within the saving of a view.
+/// A callback that runs while the storage is opened or a view is saved.
 pub type Hook = Box<dyn FnOnce() + Send>;
 
-/// What the storage holds, and what was done with it.
+/// The storage's contents, fault settings and call counters.
 #[derive(Default)]
 pub struct Stored {
     pub values: Vec<u64>,
     pub applied: u64,
     pub open: bool,
-    /// It says that all is durable, so that no save has to sync it.
+    /// Report everything as durable, so that a save needs no sync.
     pub is_durable: bool,
     pub when_opened: Option<Hook>,
-    /// It was told to stop while it was opened.
+    /// Whether the stop signal was set during `open`.
     pub told_to_stop: bool,
-    /// Runs once half of a view was written.
+    /// Runs when half of a view has been written.
     pub when_halfway: Arc<Mutex<Option<Hook>>>,
-    /// The next views can't be made.
+    /// How many of the next attempts to create a view fail.
     pub fails: usize,
-    /// Views that were made.
+    /// The number of views created.
     pub views: usize,
-    /// States that it was replaced by.
+    /// The number of recoveries from a snapshot.
     pub recovered: usize,
-    /// Views that there are, and the most that there were at once.
+    /// The number of open views, and its maximum so far.
     live: Arc<AtomicUsize>,
     pub live_max: usize,
 }
@@ -44,7 +44,7 @@ pub fn hash_of(values: &[u64]) -> u64 {
     values.iter().fold(values.len() as u64, |hash, value| hash.rotate_left(5).wrapping_mul(31) ^ value)
 }
 
-/// The state machine.
+/// A state machine that appends each command to its [`Storage`].
 pub struct Shelf {
     storage: Storage,
 }
@@ -55,7 +55,7 @@ impl Shelf {
     }
 }
 
-/// The state at one moment.
+/// A point-in-time copy of the state.
 pub struct View {
     values: Vec<u64>,
     applied: u64,
@@ -80,7 +80,7 @@ impl DiskMachine for Shelf {
 
     fn open(&mut self, stop: &StopSignal) -> Result<Index, MachineError> {
         let mut storage = self.storage.lock();
-        assert!(!std::mem::replace(&mut storage.open, true), "opened by two at once");
+        assert!(!std::mem::replace(&mut storage.open, true), "the storage was opened twice");
         if let Some(hook) = storage.when_opened.take() {
             hook();
         }
@@ -99,7 +99,7 @@ impl DiskMachine for Shelf {
     fn apply_batch(&mut self, commands: &mut Commands<'_, u64>, outputs: &mut Vec<usize>) -> Result<(), MachineError> {
         let mut storage = self.storage.lock();
         for (index, value) in commands {
-            assert!(index.0 > storage.applied, "{index} is given after {}", storage.applied);
+            assert!(index.0 > storage.applied, "{index} was applied after {}", storage.applied);
             storage.values.push(value);
             storage.applied = index.0;
             outputs.push(storage.values.len());

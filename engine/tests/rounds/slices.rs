@@ -15,13 +15,13 @@ const BATCH: usize = 2000;
 #[derive(Clone, Copy)]
 pub enum Style {
     Iterates,
-    /// Consumes a batch before it works on it.
+    /// Collects a whole batch before applying it.
     Collects,
     /// Spends this many milliseconds before each batch.
     SetsUp(u64),
 }
 
-/// Commands and queries are their own duration in milliseconds.
+/// Each command or query is a number of milliseconds, by which it advances the clock.
 pub struct Timed(pub Arc<TestClock>, pub Style);
 
 impl StateMachine for Timed {

@@ -1,5 +1,5 @@
-//! State machines whose calls do not return: they keep their thread, and no other group waits. What a second thread would do
-//! is done here within the call that hangs, so that nothing depends on time.
+//! A stalled state machine call keeps its thread, but blocks no other group. The work of the other threads runs inside
+//! the stalled call, so the tests do not depend on timing.
 
 use crate::alone::{Alone, GROUP, MILLI, voters};
 use longboat_engine::apply::ApplyWorker;
@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 type Hook = Box<dyn FnOnce() + Send>;
 
-/// Keeps values; a call finds a hook that is to be run within it.
+/// A list of values. The next `apply` runs the hook, if one is set.
 #[derive(Default)]
 struct Hooked {
     values: Arc<Mutex<Vec<u64>>>,
@@ -46,26 +46,26 @@ impl StateMachine for Hooked {
     }
 
     fn recover(&mut self, _: &mut dyn Read) -> Result<(), MachineError> {
-        Err(MachineError::user("nobody asked for it"))
+        Err(MachineError::user("these tests do not recover from snapshots"))
     }
 }
 
-/// One group of the stage.
+/// One group of the fixture.
 struct Member {
     shared: Arc<GroupShared>,
     values: Arc<Mutex<Vec<u64>>>,
     hook: Arc<Mutex<Option<Hook>>>,
 }
 
-/// A host with some groups, which all share the one apply worker.
-struct Stage {
+/// A host whose groups share one apply worker.
+struct Fixture {
     _dir: TempDir,
     alone: Mutex<Alone>,
     members: Vec<Member>,
     watch: Mutex<StallWatch>,
 }
 
-impl Stage {
+impl Fixture {
     fn new(groups: u64) -> Arc<Self> {
         let dir = TempDir::new().unwrap();
         let mut alone = Alone::open(dir.path());
@@ -79,12 +79,12 @@ impl Stage {
         };
         let members: Vec<_> = (1..=groups).map(start).collect();
         alone.pass(500);
-        assert!(members.iter().all(|m| m.shared.leader().is_some()), "each group has its leader");
+        assert!(members.iter().all(|m| m.shared.leader().is_some()), "every group must have a leader");
         let watch = Mutex::new(StallWatch::new(&alone.host.shared));
         Arc::new(Self { _dir: dir, alone: Mutex::new(alone), members, watch })
     }
 
-    /// The worker that the host came with.
+    /// The host's original apply worker.
     fn first(&self) -> ApplyWorker {
         let alone = self.alone.lock();
         ApplyWorker::new(0, Arc::clone(&alone.host.shared), Arc::clone(&alone.host.snapshots))
@@ -98,7 +98,7 @@ impl Stage {
         self.alone.lock().clock.0.fetch_add(millis * MILLI, Ordering::Relaxed);
     }
 
-    /// Proposes a value in each of these groups (from 0), and does all but apply it.
+    /// Proposes and commits a value in the groups at these positions, without applying it.
     fn put(&self, groups: impl IntoIterator<Item = usize>, value: u64) {
         for group in groups {
             let options = ProposeOptions::default();
@@ -121,23 +121,23 @@ impl Stage {
         self.members[group].values.lock().clone()
     }
 
-    /// The next call of this group runs `hook`.
+    /// Makes the group's next `apply` run `hook`.
     fn hook(self: &Arc<Self>, group: usize, hook: impl FnOnce(&Arc<Self>) + Send + 'static) {
-        let stage = Arc::downgrade(self);
-        let hook = move || hook(&stage.upgrade().expect("the test holds it"));
+        let fixture = Arc::downgrade(self);
+        let hook = move || hook(&fixture.upgrade().expect("the fixture is alive"));
         *self.members[group].hook.lock() = Some(Box::new(hook));
     }
 
-    /// The worker that takes the place of the one that hangs, if there is one.
+    /// Checks for a stall, and returns the spare worker that takes over, if any.
     fn spare(&self) -> Option<ApplyWorker> {
         let stalled = self.watch.lock().look(self.now());
         let [(at, stalled)] = stalled[..] else { return None };
         self.first().replacing(at, &stalled)
     }
 
-    /// As [`Stage::spare`], when the call has lasted for long enough.
-    fn spare_in_time(&self) -> Option<ApplyWorker> {
-        assert!(self.spare().is_none(), "the call has only begun");
+    /// Like [`Fixture::spare`], after the stall timeout has elapsed.
+    fn spare_after_timeout(&self) -> Option<ApplyWorker> {
+        assert!(self.spare().is_none(), "replaced a call that has only just started");
         self.later(1000);
         self.spare()
     }
@@ -146,180 +146,190 @@ impl Stage {
         self.alone.lock().host.shared.stalls.list().iter().map(|s| (s.group, s.others_go_on)).collect()
     }
 
-    /// What was told of machines that hang.
-    fn told(&self) -> Vec<(GroupId, ReplicaEvent)> {
+    /// The stall and resume events reported so far.
+    fn reported(&self) -> Vec<(GroupId, ReplicaEvent)> {
         let events = &self.alone.lock().host.shared.events;
         events.close();
-        let told = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
+        let reported = std::iter::from_fn(|| events.next()).filter_map(|event| match event {
             HostEvent::Replica { group, what, .. } => Some((group, what)),
             _ => None,
         });
-        told.filter(|(_, e)| matches!(e, ReplicaEvent::MachineStalled { .. } | ReplicaEvent::MachineReturned)).collect()
+        reported
+            .filter(|(_, e)| matches!(e, ReplicaEvent::MachineStalled { .. } | ReplicaEvent::MachineReturned))
+            .collect()
     }
 }
 
 #[test]
-fn a_call_that_hangs_keeps_its_group_and_no_other() {
-    let stage = Stage::new(3);
-    let mut worker = stage.first();
+fn stalled_call_blocks_only_its_own_group() {
+    let fixture = Fixture::new(3);
+    let mut worker = fixture.first();
     let spare: Arc<Mutex<Option<ApplyWorker>>> = Arc::default();
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let (kept, told) = (Arc::clone(&spare), Arc::clone(&seen));
-    stage.hook(0, move |stage| {
-        assert!(stage.spare().is_none(), "nobody was seen yet");
-        stage.later(999);
-        assert!(stage.spare().is_none(), "it has not lasted for long enough");
-        stage.later(1);
-        let mut next = stage.spare().expect("there are spares");
-        let in_use = stage.alone.lock().host.shared.apply[0].in_use();
-        assert!(in_use.iter().any(|u| u.0 == GROUP), "the group is in the hands of the call");
-        next.run_round(stage.now());
-        told.lock().push((stage.values(0), stage.values(1), stage.values(2)));
-        stage.put(0..3, 2);
-        next.run_round(stage.now());
-        told.lock().push((stage.values(0), stage.values(1), stage.values(2)));
-        assert_eq!(stage.stalled(), [(GROUP, true)]);
+    let (kept, reported) = (Arc::clone(&spare), Arc::clone(&seen));
+    fixture.hook(0, move |fixture| {
+        assert!(fixture.spare().is_none(), "replaced a call when it was first observed");
+        fixture.later(999);
+        assert!(fixture.spare().is_none(), "replaced a call before the stall timeout");
+        fixture.later(1);
+        let mut next = fixture.spare().expect("a spare is available");
+        let in_use = fixture.alone.lock().host.shared.apply[0].in_use();
+        assert!(in_use.iter().any(|u| u.0 == GROUP), "the stalled call must still own its group");
+        next.run_round(fixture.now());
+        reported.lock().push((fixture.values(0), fixture.values(1), fixture.values(2)));
+        fixture.put(0..3, 2);
+        next.run_round(fixture.now());
+        reported.lock().push((fixture.values(0), fixture.values(1), fixture.values(2)));
+        assert_eq!(fixture.stalled(), [(GROUP, true)]);
         *kept.lock() = Some(next);
     });
-    stage.put(0..3, 1);
-    worker.run_round(stage.now());
-    assert_eq!(*seen.lock(), [(vec![], vec![1], vec![1]), (vec![], vec![1, 2], vec![1, 2])], "the others went on");
-    assert_eq!(stage.values(0), [1, 2], "the group went on when its call returned, in order");
-    assert_eq!(stage.stalled(), []);
-    let mut next = spare.lock().take().expect("it took the place");
-    stage.put(0..3, 3);
-    next.run_round(stage.now());
+    fixture.put(0..3, 1);
+    worker.run_round(fixture.now());
+    assert_eq!(
+        *seen.lock(),
+        [(vec![], vec![1], vec![1]), (vec![], vec![1, 2], vec![1, 2])],
+        "the other groups must keep applying"
+    );
+    assert_eq!(fixture.values(0), [1, 2], "the group must resume in order when its call returns");
+    assert_eq!(fixture.stalled(), []);
+    let mut next = spare.lock().take().expect("the spare took over");
+    fixture.put(0..3, 3);
+    next.run_round(fixture.now());
     for group in 0..3 {
-        assert_eq!(stage.values(group), [1, 2, 3]);
+        assert_eq!(fixture.values(group), [1, 2, 3]);
     }
-    let told = stage.told();
-    assert_eq!(told[0], (GROUP, ReplicaEvent::MachineStalled { others_go_on: true }));
-    assert_eq!(told[1..], [(GROUP, ReplicaEvent::MachineReturned)]);
+    let reported = fixture.reported();
+    assert_eq!(reported[0], (GROUP, ReplicaEvent::MachineStalled { others_go_on: true }));
+    assert_eq!(reported[1..], [(GROUP, ReplicaEvent::MachineReturned)]);
 }
 
 #[test]
 fn a_worker_that_was_replaced_does_nothing_more() {
-    let stage = Stage::new(2);
-    let mut worker = stage.first();
+    let fixture = Fixture::new(2);
+    let mut worker = fixture.first();
     let spare: Arc<Mutex<Option<ApplyWorker>>> = Arc::default();
     let kept = Arc::clone(&spare);
-    stage.hook(0, move |stage| *kept.lock() = stage.spare_in_time());
-    stage.put(0..2, 1);
-    worker.run_round(stage.now());
+    fixture.hook(0, move |fixture| *kept.lock() = fixture.spare_after_timeout());
+    fixture.put(0..2, 1);
+    worker.run_round(fixture.now());
     assert!(worker.is_replaced());
-    assert_eq!((stage.values(0), stage.values(1)), (vec![1], vec![]), "what it had not begun is not its own");
-    worker.run_round(stage.now());
-    assert_eq!(stage.values(1), []);
-    spare.lock().as_mut().expect("it took the place").run_round(stage.now());
-    assert_eq!(stage.values(1), [1]);
+    assert_eq!(
+        (fixture.values(0), fixture.values(1)),
+        (vec![1], vec![]),
+        "the replaced worker started another group's task"
+    );
+    worker.run_round(fixture.now());
+    assert_eq!(fixture.values(1), []);
+    spare.lock().as_mut().expect("the spare took over").run_round(fixture.now());
+    assert_eq!(fixture.values(1), [1]);
 }
 
-/// As its thread: a round ends after some time, though there is more to apply.
-fn rounds(worker: &mut ApplyWorker, stage: &Stage) {
-    while worker.run_round(stage.now()).again {}
+/// Runs rounds as the worker's thread does, because a round may end at its time limit with work left.
+fn rounds(worker: &mut ApplyWorker, fixture: &Fixture) {
+    while worker.run_round(fixture.now()).again {}
 }
 
-/// A call in each of five groups hangs, each found by the spare of the one before.
+/// Five groups stall in turn, each on the spare that replaced the previous worker.
 #[test]
 fn fifth_stall_blocks_other_groups_and_is_reported() {
-    fn hang(stage: &Arc<Stage>, group: usize, last: Arc<Mutex<Vec<ApplyWorker>>>) {
-        stage.hook(group, move |stage| match stage.spare_in_time() {
+    fn stall(fixture: &Arc<Fixture>, group: usize, last: Arc<Mutex<Vec<ApplyWorker>>>) {
+        fixture.hook(group, move |fixture| match fixture.spare_after_timeout() {
             Some(mut spare) => {
                 assert!(group < 4);
-                hang(stage, group + 1, Arc::clone(&last));
-                rounds(&mut spare, stage);
+                stall(fixture, group + 1, Arc::clone(&last));
+                rounds(&mut spare, fixture);
                 last.lock().push(spare);
             }
             None => {
-                assert_eq!(group, 4, "there are four spares");
+                assert_eq!(group, 4, "expected exactly four spares");
                 let five: Vec<_> = (1..=5).map(|g| (GroupId(g), g < 5)).collect();
-                assert_eq!(stage.stalled(), five);
+                assert_eq!(fixture.stalled(), five);
             }
         });
     }
-    let stage = Stage::new(6);
+    let fixture = Fixture::new(6);
     let spares: Arc<Mutex<Vec<ApplyWorker>>> = Arc::default();
-    hang(&stage, 0, Arc::clone(&spares));
-    stage.put(0..6, 1);
-    let mut worker = stage.first();
-    rounds(&mut worker, &stage);
-    assert!((0..6).all(|group| stage.values(group) == [1]), "each was applied once");
-    assert!(stage.spare().is_none(), "nobody hangs any more");
-    assert_eq!(stage.stalled(), []);
+    stall(&fixture, 0, Arc::clone(&spares));
+    fixture.put(0..6, 1);
+    let mut worker = fixture.first();
+    rounds(&mut worker, &fixture);
+    assert!((0..6).all(|group| fixture.values(group) == [1]), "each value must be applied once");
+    assert!(fixture.spare().is_none(), "no call must be stalled any more");
+    assert_eq!(fixture.stalled(), []);
     let spares = std::mem::take(&mut *spares.lock());
     let replaced: Vec<_> = spares.iter().map(ApplyWorker::is_replaced).collect();
-    assert_eq!(replaced, [false, true, true, true], "the last that took over is the worker");
-    let told = stage.told();
-    assert_eq!(told.iter().filter(|t| t.1 == ReplicaEvent::MachineReturned).count(), 5);
-    assert!(told.contains(&(GroupId(5), ReplicaEvent::MachineStalled { others_go_on: false })));
+    assert_eq!(replaced, [false, true, true, true], "only the last spare must remain the worker");
+    let reported = fixture.reported();
+    assert_eq!(reported.iter().filter(|t| t.1 == ReplicaEvent::MachineReturned).count(), 5);
+    assert!(reported.contains(&(GroupId(5), ReplicaEvent::MachineStalled { others_go_on: false })));
 }
 
-/// What a hanging group was to do goes on with a save, which has its state machine for itself: the thread is done with the
-/// group, and what came meanwhile waits for the save.
+/// After the stalled call, the group's next item is a save that needs the state machine exclusively. The replaced
+/// thread gives up the group, and later entries wait for the save.
 #[test]
-fn a_group_whose_call_returns_may_go_on_with_a_save() {
-    let stage = Stage::new(2);
-    let mut worker = stage.first();
+fn group_continues_with_a_save_after_its_stalled_call_returns() {
+    let fixture = Fixture::new(2);
+    let mut worker = fixture.first();
     let spare: Arc<Mutex<Option<ApplyWorker>>> = Arc::default();
     let kept = Arc::clone(&spare);
-    stage.hook(0, move |stage| {
-        let mut next = stage.spare_in_time().expect("there are spares");
-        stage.put(0..2, 2);
-        next.run_round(stage.now());
-        assert_eq!((stage.values(0), stage.values(1)), (vec![], vec![1, 2]));
+    fixture.hook(0, move |fixture| {
+        let mut next = fixture.spare_after_timeout().expect("a spare is available");
+        fixture.put(0..2, 2);
+        next.run_round(fixture.now());
+        assert_eq!((fixture.values(0), fixture.values(1)), (vec![], vec![1, 2]));
         *kept.lock() = Some(next);
     });
-    stage.put(0..2, 1);
-    // Asked for while the value is on its way to be applied: it goes behind it.
-    let shared = &stage.members[0].shared;
+    fixture.put(0..2, 1);
+    // The first value is committed but not applied, so the save queues behind it.
+    let shared = &fixture.members[0].shared;
     let asked = shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX)).unwrap();
-    stage.commit();
-    worker.run_round(stage.now());
+    fixture.commit();
+    worker.run_round(fixture.now());
     assert!(worker.is_replaced());
-    assert_eq!(stage.values(0), [1], "the other value came behind the save");
-    let mut next = spare.lock().take().expect("it took the place");
-    next.run_round(stage.now());
-    assert_eq!(stage.values(0), [1], "the save has the state machine for itself");
+    assert_eq!(fixture.values(0), [1], "the second value must queue behind the save");
+    let mut next = spare.lock().take().expect("the spare took over");
+    next.run_round(fixture.now());
+    assert_eq!(fixture.values(0), [1], "applied a value during an exclusive save");
     for _ in 0..4 {
-        stage.alone.lock().run_jobs();
-        stage.commit();
-        next.run_round(stage.now());
+        fixture.alone.lock().run_jobs();
+        fixture.commit();
+        next.run_round(fixture.now());
     }
     let saved = crate::alone::outcome(asked);
     assert!(matches!(saved, Ok(SnapshotOutcome::Saved { .. })), "{saved:?}");
-    assert_eq!(stage.values(0), [1, 2]);
-    stage.put(0..2, 3);
-    next.run_round(stage.now());
-    assert_eq!((stage.values(0), stage.values(1)), (vec![1, 2, 3], vec![1, 2, 3]));
+    assert_eq!(fixture.values(0), [1, 2]);
+    fixture.put(0..2, 3);
+    next.run_round(fixture.now());
+    assert_eq!((fixture.values(0), fixture.values(1)), (vec![1, 2, 3], vec![1, 2, 3]));
 }
 
-/// A replica in memory may begin again while a call of its former life hangs, and may hang again: that is another one, with a
-/// spare of its own, and the end of the one is not the end of the other.
+/// An in-memory replica may restart while a call of its previous incarnation is stalled, and then stall again. The two
+/// stalls are tracked separately, each with its own spare.
 #[test]
-fn a_replica_that_begins_again_while_it_hangs_may_hang_again() {
-    let stage = Stage::new(1);
-    let mut worker = stage.first();
+fn replica_restarted_during_a_stall_can_stall_again() {
+    let fixture = Fixture::new(1);
+    let mut worker = fixture.first();
     let seen = Arc::<Mutex<Vec<usize>>>::default();
-    let told = Arc::clone(&seen);
-    stage.hook(0, move |stage| {
-        let mut spare = stage.spare_in_time().expect("there are spares");
-        assert!(stage.alone.lock().host.starter.stop(GROUP));
-        stage.alone.lock().pass(20);
+    let reported = Arc::clone(&seen);
+    fixture.hook(0, move |fixture| {
+        let mut spare = fixture.spare_after_timeout().expect("a spare is available");
+        assert!(fixture.alone.lock().host.starter.stop(GROUP));
+        fixture.alone.lock().pass(20);
         let again = Hooked::default();
-        let (hangs, within) = (Arc::downgrade(stage), Arc::clone(&told));
+        let (weak, within) = (Arc::downgrade(fixture), Arc::clone(&reported));
         *again.hook.lock() = Some(Box::new(move || {
-            let stage = hangs.upgrade().expect("the test holds it");
-            drop(stage.spare_in_time().expect("there are spares"));
-            within.lock().push(stage.stalled().len());
+            let fixture = weak.upgrade().expect("the fixture is alive");
+            drop(fixture.spare_after_timeout().expect("a spare is available"));
+            within.lock().push(fixture.stalled().len());
         }));
-        let shared = stage.alone.lock().start_machine(Alone::config(1), longboat_engine::Start::Restart, again);
-        stage.alone.lock().pass(500);
+        let shared = fixture.alone.lock().start_machine(Alone::config(1), longboat_engine::Start::Restart, again);
+        fixture.alone.lock().pass(500);
         assert!(shared.leader().is_some());
-        spare.run_round(stage.now());
-        told.lock().push(stage.stalled().len());
+        spare.run_round(fixture.now());
+        reported.lock().push(fixture.stalled().len());
     });
-    stage.put([0], 1);
-    worker.run_round(stage.now());
-    seen.lock().push(stage.stalled().len());
-    assert_eq!(*seen.lock(), [2, 1, 0], "within both, after the second, after the first");
+    fixture.put([0], 1);
+    worker.run_round(fixture.now());
+    seen.lock().push(fixture.stalled().len());
+    assert_eq!(*seen.lock(), [2, 1, 0], "stalls during both calls, after the second, and after the first");
 }

@@ -1,4 +1,4 @@
-//! Storage of on-disk state machines: who opens it when, and what may be said and saved of it.
+//! The storage of on-disk state machines: when it is opened, when it is trusted, and what may be saved from it.
 
 use crate::alone::{Alone, GROUP, MILLI, voters};
 use crate::shelf::{Shelf, Storage};
@@ -27,16 +27,16 @@ fn start(alone: &Alone, storage: &Storage) -> Result<Arc<GroupShared>, StartErro
 fn storage_that_may_be_in_use_is_not_opened() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
-    // What was stopped for a contradiction is gone from the table at once; jobs of it may still be at work.
+    // A replica stopped by an invariant violation is unregistered at once, but its jobs may still be running.
     alone.host.shared.registry.quarantine(GROUP, Default::default(), Arc::default());
     assert!(matches!(start(&alone, &storage), Err(StartError::Quarantined(GROUP))));
-    assert!(!storage.lock().open, "opened while its former life may use it");
+    assert!(!storage.lock().open, "opened storage that the previous incarnation may be using");
 }
 
-/// Started along with another one, whose group is 2, so that it is recorded whatever its storage says.
+/// Joins together with group 2, so that the replica is recorded even if its storage fails to open.
 fn join_with_another(alone: &Alone, storage: &Storage) {
     let started = start_with_another(alone, storage, || Start::Join);
-    assert_eq!(started.expect("one of them runs").len(), 2);
+    assert_eq!(started.expect("one of the groups starts").len(), 2);
 }
 
 fn start_with_another(
@@ -57,27 +57,26 @@ fn start_with_another(
 fn storage_that_can_not_be_opened_when_its_replica_joins_is_not_trusted_later() {
     let dir = TempDir::new().unwrap();
     let (mut alone, storage) = (Alone::open(dir.path()), Storage::default());
-    // A replica of before, of whose history nobody knows, is still at work on it.
+    // An earlier replica with an unknown history is still using the storage.
     (storage.lock().open, storage.lock().applied) = (true, 50);
     join_with_another(&alone, &storage);
     alone.listen(5);
     storage.lock().open = false;
     let machine = OnDisk(Shelf::on(&storage));
     let shared = alone.start_machine(Alone::config(1), Start::Restart, machine);
-    assert!(shared.machine.is_lost(), "it is to get the state of its leader");
+    assert!(shared.machine.is_lost(), "the replica must wait for its leader's state");
 }
 
 #[test]
 fn a_new_group_does_not_begin_on_storage_that_can_not_be_opened() {
     let dir = TempDir::new().unwrap();
     let (alone, storage) = (Alone::open(dir.path()), Storage::default());
-    // Commands of a group of before, whose replica is still at work on it.
+    // The storage holds an earlier group's commands, and that group's replica is still using it.
     (storage.lock().open, storage.lock().applied) = (true, 50);
     let refused = start_with_another(&alone, &storage, || voters(1));
-    let refused =
-        refused.map(|_| ()).expect_err("once it can be opened, the group's first 50 commands would be skipped");
+    let refused = refused.map(|_| ()).expect_err("the group would later skip its first 50 commands");
     assert!(matches!(&refused, StartError::Machine { group: GROUP, .. }), "{refused}");
-    assert!(alone.host.shared.group(GroupId(2)).is_none(), "either all start or none");
+    assert!(alone.host.shared.group(GroupId(2)).is_none(), "either all groups must start or none");
     (storage.lock().open, storage.lock().applied) = (false, 0);
     start_with_another(&alone, &storage, || voters(1)).expect("nothing was recorded, and its storage is empty");
 }
@@ -100,17 +99,16 @@ fn a_replica_whose_storage_took_too_long_to_open_is_not_started() {
     let shared = Arc::clone(&alone.host.shared);
     storage.lock().when_opened = Some(Box::new(move || shared.health.begin_closing()));
     assert!(matches!(start(&alone, &storage), Err(StartError::Closed(_))));
-    assert!(storage.lock().told_to_stop, "it may take long to open what nobody needs any more");
-    assert!(alone.host.shared.group(GROUP).is_none(), "nobody would stop it any more");
+    assert!(storage.lock().told_to_stop, "the state machine's open was not signalled to stop");
+    assert!(alone.host.shared.group(GROUP).is_none(), "a replica started on a closed host");
 }
 
-/// A follower that has applied all of 0..305, restarted with this many commands in its storage that its log lacks, and
-/// heard by nobody.
+/// A follower that has applied 0..305, restarted in isolation with `by` more commands in its storage than in its log.
 fn ahead(by: u64) -> (Trio, Index) {
     let (mut trio, _) = led(1);
     trio.join(2);
     trio.until_values(2, 0..300);
-    // The leader tells a host that forwards at once what is committed: it is saved with the entries.
+    // The leader sends the commit index to a forwarding host at once, so it is persisted with the entries.
     trio.put_on(2, 300..305);
     trio.until_values(2, 0..305);
     trio.wires.filter(|_| None);
@@ -141,7 +139,7 @@ fn storage_that_is_ahead_of_the_log_is_not_exported() {
 fn snapshot_needs_no_later_command() {
     let (mut trio, applied) = ahead(50);
     assert_eq!(trio.save(2), Ok(applied));
-    // A power loss takes what was not synced, none of which the snapshot stands for.
+    // A power loss drops the unsynced commands, all of which are after the snapshot.
     trio.restart(2, |storage| {
         let mut stored = storage.lock();
         stored.values.truncate(305);
@@ -150,10 +148,13 @@ fn snapshot_needs_no_later_command() {
         storage
     });
     trio.pass(20);
-    assert!(!trio.one(2).shared.published.needs_snapshot.load(Ordering::Relaxed), "all that it needs is here");
+    assert!(
+        !trio.one(2).shared.published.needs_snapshot.load(Ordering::Relaxed),
+        "requested a snapshot although nothing it needs was lost"
+    );
 }
 
-/// A follower that lost the storage for which the log before this index has gone, and is heard by nobody.
+/// An isolated follower that has lost its storage. Its log is compacted through the returned index.
 fn lost() -> (Trio, Index) {
     let (mut trio, _) = led(1);
     trio.join(2);
@@ -172,7 +173,7 @@ fn a_snapshot_without_files_brings_no_state_back() {
     let (mut trio, index) = lost();
     let shared = Arc::clone(&trio.one(2).shared);
     let term = Term(shared.published.term.load(Ordering::Relaxed));
-    // It was refused as known before the state was lost, and raft hears of it after.
+    // The transfer was declined as redundant before the state was lost, but its Raft message arrives afterwards.
     let membership = Membership::clone(&shared.membership.lock());
     let meta = SnapshotMeta { pos: LogPos::new(term, index), membership };
     let (from, to, body) = (ReplicaId(1), ReplicaId(2), Body::Snapshot(Box::new(meta)));
@@ -187,7 +188,7 @@ fn a_snapshot_without_files_brings_no_state_back() {
         message,
     });
     trio.pass(50);
-    assert_eq!(installed(), before, "nothing came that could take the log's place");
+    assert_eq!(installed(), before, "installed a snapshot that has no files");
     trio.check();
     trio.wires.open();
     trio.until_values(2, 0..305);
@@ -199,7 +200,7 @@ fn wait_applied_does_not_resolve_on_lost_state() {
     let deadline = trio.clock.now().plus_nanos(60_000 * MILLI);
     let waits = trio.one(2).shared.enqueue_wait(index, deadline).unwrap();
     trio.pass(50);
-    let waits = waits.wait_timeout(Duration::ZERO).expect_err("nothing is applied here");
+    let waits = waits.wait_timeout(Duration::ZERO).expect_err("the replica has applied nothing");
     trio.wires.open();
     trio.until_values(2, 0..305);
     trio.pass(20);
@@ -213,7 +214,7 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     let shared = start(&alone, &storage).expect("starts");
     alone.pass(300);
     assert_eq!(shared.leader().map(|l| l.1), Some(ReplicaId(1)));
-    // A task that stands at another place than the state machine.
+    // Queue a save whose index differs from the state machine's applied index.
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(999)), membership: Default::default() };
     let request = SnapshotRequest::periodic(&shared);
     let save = Box::new(SaveTask { meta, previous: Index::ZERO, request });
@@ -222,5 +223,5 @@ fn an_assertion_in_an_apply_worker_stops_one_replica() {
     alone.host.applies[0].run_round(alone.clock.now());
     alone.pass(10);
     assert!(matches!(shared.refusal(), Some(RequestError::MachineFailed { .. })), "{:?}", shared.refusal());
-    assert!(alone.host.shared.group(GROUP).is_none(), "it has stopped in order");
+    assert!(alone.host.shared.group(GROUP).is_none(), "the replica must stop cleanly");
 }

@@ -1,4 +1,4 @@
-//! Hosts that come back with another store than they had.
+//! Hosts that come back with a wiped or rolled-back store.
 
 use crate::alone::{Alone, voters};
 use longboat_engine::{HostEvent, STORE_NOT_KNOWN, Start};
@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 const BEFORE: StoreId = StoreId(20);
 const AFTER: StoreId = StoreId(21);
 
-/// A candidate with a long log, of a later term than anybody's, speaks.
+/// Delivers a vote request from `replica`, with a long log and a higher term.
 fn hear_candidate(alone: &mut Alone, replica: u64) {
     let last = LogPos::new(Term(5), Index(100));
     alone.hear(replica, GroupEpoch(1), replica, 6, Body::RequestVote { pre: false, transfer: true, last });
@@ -19,11 +19,11 @@ fn hear_candidate(alone: &mut Alone, replica: u64) {
 }
 
 fn term(alone: &Alone) -> Term {
-    let replica = alone.host.steps[0].replicas().next().expect("it runs");
+    let replica = alone.host.steps[0].replicas().next().expect("the replica is running");
     replica.core.term()
 }
 
-/// A host that was wiped is not believed in what it says for its former replicas, nor after a restart of this one; others are.
+/// Messages from a wiped host's former replicas are dropped, also after this host restarts. Other hosts are unaffected.
 #[test]
 fn wiped_host_is_fenced() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -37,11 +37,11 @@ fn wiped_host_is_fenced() {
     alone.host.shared.events.listen();
     alone.connect(2, AFTER);
     alone.host.shared.events.close();
-    let told: Vec<HostEvent> = std::iter::from_fn(|| alone.host.shared.events.next()).collect();
+    let reported: Vec<HostEvent> = std::iter::from_fn(|| alone.host.shared.events.next()).collect();
     let event = HostEvent::StoreReplaced { host: HostId(2), before: BEFORE, now: AFTER };
-    assert!(told.contains(&event), "{told:?}");
+    assert!(reported.contains(&event), "{reported:?}");
     hear_candidate(&mut alone, 2);
-    assert!(term(&alone) < Term(6), "it heard a replica that forgot what it said");
+    assert!(term(&alone) < Term(6), "accepted a message from a replica that lost its store");
     assert_eq!(alone.host.shared.counters.dropped_fenced.load(Ordering::Relaxed), 1);
     alone.run_jobs();
     drop(alone);
@@ -51,12 +51,13 @@ fn wiped_host_is_fenced() {
     alone.pass(5);
     alone.connect(2, AFTER);
     hear_candidate(&mut alone, 2);
-    assert!(term(&alone) < Term(6), "after a restart it is believed");
+    assert!(term(&alone) < Term(6), "the fence did not survive a restart");
     hear_candidate(&mut alone, 3);
-    assert_eq!(term(&alone), Term(6), "whoever kept its store is heard");
+    assert_eq!(term(&alone), Term(6), "a host that kept its store was fenced");
 }
 
-/// After an import no membership says which stores its members have: the first one that a host shows is its members'. They need not speak.
+/// An imported membership names no stores, so each member is bound to the first store that its host presents, even if
+/// the member sends nothing.
 #[test]
 fn imported_member_is_trusted_from_one_store() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -79,14 +80,14 @@ fn imported_member_is_trusted_from_one_store() {
     }
     for wiped in 2..=3 {
         hear_candidate(&mut alone, wiped);
-        assert!(term(&alone) < Term(6), "it heard a replica that forgot what it said");
+        assert!(term(&alone) < Term(6), "accepted a message from a replica that lost its store");
     }
-    // Its directory was made for the import, as far as anybody knows.
+    // Host 4 has presented no earlier store, so this one is assumed to be the import's.
     hear_candidate(&mut alone, 4);
     assert_eq!(term(&alone), Term(6));
 }
 
-/// Its host lost its directory after its connections broke, and was given another one for the import.
+/// The member's host lost its directory after disconnecting, and got a new one for the import.
 #[test]
 fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -99,10 +100,10 @@ fn an_imported_member_is_not_bound_to_a_store_that_its_host_had_once() {
     alone.pass(5);
     alone.connect(2, AFTER);
     hear_candidate(&mut alone, 2);
-    assert_eq!(term(&alone), Term(6), "a healthy member is never heard again");
+    assert_eq!(term(&alone), Term(6), "a healthy member was fenced");
 }
 
-/// A replica that joined a wiped host under an id of its own is heard.
+/// A replica that joined on a wiped host with a new id is not fenced.
 #[test]
 fn new_replica_on_a_wiped_host_is_trusted() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -118,7 +119,7 @@ fn new_replica_on_a_wiped_host_is_trusted() {
     assert_eq!(term(&alone), Term(6));
 }
 
-/// A wiped host is not believed either in what it says for a group that was quarantined here when it came back.
+/// The fence also applies to a group that was quarantined here when the wiped host reconnected.
 #[test]
 fn wiped_host_is_fenced_by_a_group_that_was_quarantined() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -127,7 +128,7 @@ fn wiped_host_is_fenced_by_a_group_that_was_quarantined() {
     alone.pass(5);
     alone.connect(2, BEFORE);
     alone.run_jobs();
-    // Of entries that it never acknowledged a leader says that they are committed.
+    // The leader claims a commit index beyond the entries that the replica has acknowledged.
     alone.hear(3, GroupEpoch(1), 3, 1, Body::Heartbeat { commit: Index(50), read_round: 0, delegate: false });
     alone.poll();
     alone.step();
@@ -140,12 +141,12 @@ fn wiped_host_is_fenced_by_a_group_that_was_quarantined() {
     alone.start(1, Start::Restart).expect("starts");
     alone.pass(5);
     hear_candidate(&mut alone, 2);
-    assert!(term(&alone) < Term(6), "it heard a replica that forgot what it said");
+    assert!(term(&alone) < Term(6), "accepted a message from a replica that lost its store");
     hear_candidate(&mut alone, 3);
     assert_eq!(term(&alone), Term(6));
 }
 
-/// Nothing else is wrong with the directory: with the byte as it was the host opens.
+/// Restoring the byte lets the host open again, which shows that the corruption caused the refusal.
 #[test]
 fn host_refuses_to_open_with_a_corrupt_peers_or_openings_file() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -157,31 +158,31 @@ fn host_refuses_to_open_with_a_corrupt_peers_or_openings_file() {
     drop(alone);
     for name in ["peers", "openings"] {
         let path = dir.path().join(name);
-        let whole = std::fs::read(&path).expect("it is there");
+        let whole = std::fs::read(&path).expect("the file exists");
         for at in [0, whole.len() / 2, whole.len() - 1] {
             let mut damaged = whole.clone();
             damaged[at] ^= 1;
             std::fs::write(&path, &damaged).expect("written");
-            assert!(Alone::try_open(dir.path()).is_none(), "it was opened with another byte {at} in {name}");
-            assert_eq!(std::fs::read(&path).expect("it is there"), damaged, "{name} was replaced");
+            assert!(Alone::try_open(dir.path()).is_none(), "opened although byte {at} of {name} is corrupt");
+            assert_eq!(std::fs::read(&path).expect("the file exists"), damaged, "{name} was replaced");
         }
         std::fs::write(&path, whole).expect("written");
-        let alone = Alone::try_open(dir.path()).expect("nothing is damaged");
-        assert_eq!(alone.found.len(), 1, "its replica is gone");
+        let alone = Alone::try_open(dir.path()).expect("the files are intact");
+        assert_eq!(alone.found.len(), 1, "the replica was lost");
     }
 }
 
-fn beat(alone: &Alone, from: u64, incarnation: u64, place: u64) {
-    let beat = HostHeartbeat { incarnation, interval_nanos: 1_000_000, place, ..HostHeartbeat::default() };
-    alone.arrive(from, HostMessage::Heartbeat(beat).encode());
+fn host_heartbeat(alone: &Alone, from: u64, incarnation: u64, place: u64) {
+    let heartbeat = HostHeartbeat { incarnation, interval_nanos: 1_000_000, place, ..HostHeartbeat::default() };
+    alone.arrive(from, HostMessage::Heartbeat(heartbeat).encode());
 }
 
-fn told(alone: &Alone) -> Vec<HostEvent> {
+fn reported(alone: &Alone) -> Vec<HostEvent> {
     std::iter::from_fn(|| alone.host.shared.events.next()).collect()
 }
 
-/// A host that starts anew is not heard before it has said that its store has all that it had; nor is one that says that it
-/// has not, or whose process was put back with its memory.
+/// A restarted host is fenced until it confirms that its store has lost nothing. So is a host that reports a loss, or
+/// whose process was restored from a memory image.
 #[test]
 fn rolled_back_host_is_fenced() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -189,7 +190,7 @@ fn rolled_back_host_is_fenced() {
     alone.start(1, voters(3)).expect("starts");
     alone.pass(5);
     alone.connect_as(2, BEFORE, 7);
-    beat(&alone, 2, 7, 50);
+    host_heartbeat(&alone, 2, 7, 50);
     alone.poll();
     alone.run_jobs();
     alone.said_to_hosts();
@@ -198,43 +199,43 @@ fn rolled_back_host_is_fenced() {
     let asked = HostMessage::RollbackCheck { store: BEFORE, incarnation: 7, place: 50 };
     assert!(alone.said_to_hosts().contains(&asked));
     hear_candidate(&mut alone, 2);
-    assert!(term(&alone) < Term(6), "it heard a host of which nobody knows what it has");
+    assert!(term(&alone) < Term(6), "accepted a message from an unverified host");
     let dropped = |alone: &Alone| alone.host.shared.counters.dropped_doubted.load(Ordering::Relaxed);
     assert_eq!(dropped(&alone), 0);
     let answer = |follows| HostMessage::RollbackReply { asked: 7, place: 50, incarnation: 9, follows };
-    // A lost question is put again.
+    // An unanswered rollback check is retried.
     alone.sleep(60);
     alone.poll();
     assert!(alone.said_to_hosts().contains(&asked));
     alone.arrive(2, answer(false).encode());
     alone.arrive(2, answer(false).encode());
     alone.poll();
-    assert_eq!(dropped(&alone), 1, "what was held back");
+    assert_eq!(dropped(&alone), 1, "the held message must be dropped");
     hear_candidate(&mut alone, 2);
-    assert!(term(&alone) < Term(6), "it heard a host with an older copy of its store");
+    assert!(term(&alone) < Term(6), "accepted a message from a host with an older copy of its store");
     assert_eq!(dropped(&alone), 2);
     alone.arrive(2, answer(true).encode());
     hear_candidate(&mut alone, 2);
     assert_eq!(term(&alone), Term(6));
-    // The same incarnation, with less than it had.
-    beat(&alone, 2, 9, 60);
-    beat(&alone, 2, 9, 40);
+    // The same incarnation reports a lower store position than before.
+    host_heartbeat(&alone, 2, 9, 60);
+    host_heartbeat(&alone, 2, 9, 40);
     alone.poll();
     assert!(alone.said_to_hosts().contains(&HostMessage::RollbackCheck { store: BEFORE, incarnation: 9, place: 60 }));
     alone.host.shared.events.close();
     let event = HostEvent::StoreRolledBack { host: HostId(2) };
-    assert_eq!(told(&alone).into_iter().filter(|e| *e == event).count(), 1);
-    // A new connection does not make it whole.
+    assert_eq!(reported(&alone).into_iter().filter(|e| *e == event).count(), 1);
+    // Reconnecting does not lift the fence.
     alone.connect_as(2, BEFORE, 9);
     let heartbeat = Body::Heartbeat { commit: Index(1), read_round: 0, delegate: false };
     alone.hear(2, GroupEpoch(1), 2, 9, heartbeat);
     alone.poll();
     alone.step();
-    assert_eq!(term(&alone), Term(6), "it heard a process that was put back with its memory");
+    assert_eq!(term(&alone), Term(6), "accepted a message from a process restored from a memory image");
 }
 
-/// What a host says before it has shown its store is heard once it has: a forwarded proposal would not be said again. Of what it
-/// said in a former life nothing is.
+/// Frames that arrive before verification are delivered afterwards, because a forwarded proposal is never resent.
+/// Frames from an earlier incarnation are dropped.
 #[test]
 fn frames_of_a_restarted_host_are_held_until_it_is_verified() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -242,10 +243,10 @@ fn frames_of_a_restarted_host_are_held_until_it_is_verified() {
     alone.start(1, voters(3)).expect("starts");
     alone.pass(5);
     alone.connect_as(2, BEFORE, 7);
-    beat(&alone, 2, 7, 50);
+    host_heartbeat(&alone, 2, 7, 50);
     alone.poll();
     let answer = |alone: &mut Alone, incarnation| {
-        let known = alone.host.shared.stores.standing(HostId(2)).expect("it is known");
+        let known = alone.host.shared.stores.standing(HostId(2)).expect("the peer is known");
         let answer =
             HostMessage::RollbackReply { asked: known.incarnation, place: known.place, incarnation, follows: true };
         alone.arrive(2, answer.encode());
@@ -257,17 +258,17 @@ fn frames_of_a_restarted_host_are_held_until_it_is_verified() {
     alone.connect_as(2, BEFORE, 9);
     answer(&mut alone, 9);
     alone.step();
-    assert!(term(&alone) < Term(6), "what it said before it started anew again");
+    assert!(term(&alone) < Term(6), "delivered a frame from an earlier incarnation");
 
     alone.connect_as(2, BEFORE, 10);
     hear_candidate(&mut alone, 2);
     assert!(term(&alone) < Term(6));
     answer(&mut alone, 10);
     alone.step();
-    assert_eq!(term(&alone), Term(6), "what it said was thrown away");
+    assert_eq!(term(&alone), Term(6), "a held frame was dropped");
 }
 
-/// What is known of another host's store outlives a restart of this one.
+/// A peer's known store position survives a restart of this host.
 #[test]
 fn former_stores_of_a_host_are_remembered() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -275,7 +276,7 @@ fn former_stores_of_a_host_are_remembered() {
     alone.start(1, voters(3)).expect("starts");
     alone.pass(5);
     alone.connect_as(2, BEFORE, 7);
-    beat(&alone, 2, 7, 50);
+    host_heartbeat(&alone, 2, 7, 50);
     alone.poll();
     alone.sleep(11_000);
     alone.poll();
@@ -287,8 +288,8 @@ fn former_stores_of_a_host_are_remembered() {
     assert!(alone.said_to_hosts().contains(&HostMessage::RollbackCheck { store: BEFORE, incarnation: 7, place: 50 }));
 }
 
-/// A host learns that others have seen more of its store than it has: it serves no more, and is not opened again. Whoever knows
-/// less than it has is answered so.
+/// A host that learns that a peer has seen a later position of its store stops serving, and refuses to reopen. A check
+/// for a position that it has reached gets a positive reply.
 #[test]
 fn a_host_that_was_rolled_back_serves_no_more() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -309,13 +310,13 @@ fn a_host_that_was_rolled_back_serves_no_more() {
             .next_back()
     };
     assert_eq!(ask(&mut alone, own, place), Some(true));
-    assert_eq!(ask(&mut alone, AFTER, place + 1), None, "that was a store which this host had before");
+    assert_eq!(ask(&mut alone, AFTER, place + 1), None, "replied to a check about another store");
     assert!(!alone.host.shared.health.has_failed());
     alone.host.shared.events.listen();
-    assert_eq!(ask(&mut alone, own, place + 1), Some(false), "it never had that");
+    assert_eq!(ask(&mut alone, own, place + 1), Some(false), "confirmed a position that it never reached");
     alone.host.shared.events.close();
-    assert!(told(&alone).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
-    assert!(alone.host.shared.health.has_failed(), "it goes on");
+    assert!(reported(&alone).contains(&HostEvent::RolledBack { told_by: HostId(2) }));
+    assert!(alone.host.shared.health.has_failed(), "the rolled-back host kept running");
     drop(alone);
-    assert!(Alone::try_open(dir.path()).is_none(), "the directory was marked");
+    assert!(Alone::try_open(dir.path()).is_none(), "the rolled-back directory was reopened");
 }

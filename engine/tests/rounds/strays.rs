@@ -1,4 +1,4 @@
-//! Snapshots that nobody has a use for any more, and what takes their names.
+//! Cleanup of unneeded snapshots, name collisions with new ones, and transfers that must be refused.
 
 use crate::alone::GROUP;
 use crate::transfers::{answered, decoded, hold_chunks, led};
@@ -21,12 +21,12 @@ fn a_snapshot_that_is_received_again_outlives_the_removal_of_the_one_before() {
     trio.join(2);
     let now = trio.clock.now();
     let two = trio.one(2);
-    // It moves in. One of this index came in vain, and the pool is not done with it.
+    // Load the replica, and queue the deletion of an unneeded snapshot at the same index in the paused pool.
     two.host.steps[0].run_round(now);
     two.pool_stands = true;
     two.host.steps[0].replicas().next().unwrap().discard_snapshot(&two.host.snapshots, index);
     trio.pass(200);
-    // Whatever the pool takes first, the removal comes last.
+    // Run every other job before the deletion.
     let jobs = std::sync::Arc::clone(&trio.one(2).jobs);
     for _ in 0..200 {
         jobs.step_all_but_the_oldest();
@@ -35,13 +35,13 @@ fn a_snapshot_that_is_received_again_outlives_the_removal_of_the_one_before() {
     trio.one(2).pool_stands = false;
     trio.until("an install", |trio| trio.recorded(2) >= index);
     trio.pass(20);
-    assert!(trio.files(2).contains(&trio.recorded(2)), "the record names what is there");
+    assert!(trio.files(2).contains(&trio.recorded(2)), "the recorded snapshot was deleted");
     trio.until_values(2, 0..300);
     assert_eq!(trio.one(2).storage.lock().recovered, 1);
 }
 
-/// All of a snapshot has arrived, and raft is about to be told.
-fn received_and_not_told() -> (Trio, Index, Vec<Command>) {
+/// A snapshot has been received in full, but its message has not been delivered to Raft yet.
+fn received_but_not_delivered() -> (Trio, Index, Vec<Command>) {
     let (mut trio, _) = led(1);
     trio.join(2);
     trio.until("a transfer", |trio| !trio.one(2).host.shared.transfers.list().is_empty());
@@ -54,20 +54,20 @@ fn received_and_not_told() -> (Trio, Index, Vec<Command>) {
         }
     }
     (0..20).for_each(|_| trio.pass_without_steps_of(2));
-    let [index] = found[..] else { panic!("one snapshot: {found:?}") };
+    let [index] = found[..] else { panic!("expected one snapshot: {found:?}") };
     let commands = trio.one(2).host.shared.workers[0].take_commands();
-    assert!(commands.iter().any(|c| matches!(c, Command::Deliver { .. })), "raft is about to be told");
+    assert!(commands.iter().any(|c| matches!(c, Command::Deliver { .. })), "the snapshot message must be queued");
     (trio, index, commands)
 }
 
 #[test]
 fn snapshot_received_for_a_stopped_replica_is_deleted() {
-    let (mut trio, index, commands) = received_and_not_told();
+    let (mut trio, index, commands) = received_but_not_delivered();
     let two = trio.one(2);
     assert!(two.host.starter.stop(GROUP));
     commands.into_iter().for_each(|command| two.host.shared.command(0, command));
     trio.pass(20);
-    assert_eq!(trio.files(2), [], "nobody will ever name {index}");
+    assert_eq!(trio.files(2), [], "unrecorded snapshot {index} was not deleted");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     trio.put(0..10);
     let saved = trio.save(1).unwrap();
     trio.put(10..20);
-    // A save then leaves the state machine to the applies.
+    // With durable storage, a save does not block applies.
     trio.one(1).storage.lock().is_durable = true;
     trio.one(1).pool_stands = true;
     let shared = std::sync::Arc::clone(&trio.one(1).shared);
@@ -85,12 +85,17 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     trio.pass(5);
     trio.put(20..30);
     let second = ask();
-    // The second is ignored because the first is under way; that is aborted, and the worker hears of that first.
+    // The second request is ignored because the first is in progress. The first is then aborted, and the worker gets
+    // that result first.
     trio.pass_without_steps_after_apply_of(1);
     assert!(shared.abort_snapshots());
     trio.one(1).jobs.step_all();
     let mut ended = trio.one(1).host.shared.workers[0].take_commands();
-    assert_eq!(ended.iter().filter(|c| matches!(c, Command::SnapshotSaved(..))).count(), 2, "both have ended");
+    assert_eq!(
+        ended.iter().filter(|c| matches!(c, Command::SnapshotSaved(..))).count(),
+        2,
+        "both requests must have ended"
+    );
     ended.reverse();
     ended.into_iter().for_each(|command| trio.one(1).host.shared.command(0, command));
     trio.one(1).pool_stands = false;
@@ -99,12 +104,12 @@ fn a_failed_save_leaves_no_trace_in_the_request_after_it() {
     assert_eq!(outcome(first), Err(RequestError::SnapshotAborted));
     assert_eq!(outcome(second), Ok(SnapshotOutcome::Ignored));
     let last: Index = trio.one(1).host.steps[0].replicas().next().unwrap().snapshots().last_request();
-    assert_eq!(last, saved, "the last request that came to something");
+    assert_eq!(last, saved, "the last request must be the last successful one");
 }
 
 #[test]
 fn rejected_snapshot_is_deleted() {
-    let (mut trio, index, mut commands) = received_and_not_told();
+    let (mut trio, index, mut commands) = received_but_not_delivered();
     trio.wires.filter(|_| None);
     for command in &mut commands {
         if let Command::Deliver { from, .. } = command {
@@ -113,19 +118,19 @@ fn rejected_snapshot_is_deleted() {
     }
     commands.into_iter().for_each(|command| trio.one(2).host.shared.command(0, command));
     trio.pass(20);
-    assert_eq!(trio.files(2), [], "nobody will ever name {index}");
+    assert_eq!(trio.files(2), [], "unrecorded snapshot {index} was not deleted");
     trio.wires.open();
     trio.until_values(2, 0..300);
 }
 
 #[test]
-fn a_stream_comes_from_where_its_sender_lives() {
+fn stream_is_accepted_only_from_its_senders_host() {
     let mut trio = Trio::voters();
     let leader = trio.leader();
     let (other, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     trio.put_on(leader, 0..10);
     trio.until_values(other, 0..10);
-    // A snapshot of what is yet to come, in the name of a replica that lives elsewhere.
+    // A chunk of a future snapshot that names the leader as its sender. Only the leader's host may send it.
     let pos = LogPos::new(Term(1), Index(1000));
     let chunk = Chunk {
         group: GROUP,
@@ -154,7 +159,7 @@ fn a_stream_comes_from_where_its_sender_lives() {
 }
 
 #[test]
-fn a_transfer_is_ended_by_its_receiver_alone() {
+fn only_the_receiving_host_can_refuse_a_transfer() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
     trio.join(2);
@@ -165,10 +170,10 @@ fn a_transfer_is_ended_by_its_receiver_alone() {
     trio.pass(5);
     trio.wires.open();
     trio.until_values(2, 0..300);
-    assert_eq!(trio.one(1).storage.lock().views, 1, "another host ended it");
+    assert_eq!(trio.one(1).storage.lock().views, 1, "a refusal from another host ended the transfer");
 }
 
-/// What hosts keep free on their disks.
+/// Each host's disk reserve.
 const RESERVE: u64 = 4 << 20;
 
 /// Two hosts with simulated disks.
@@ -185,16 +190,16 @@ fn simulated() -> Trio {
 }
 
 #[test]
-fn a_snapshot_leaves_the_log_its_room() {
+fn received_snapshot_leaves_disk_space_for_the_log() {
     let mut trio = simulated();
-    // Slow enough for the room to be looked at meanwhile.
+    // Slow the transfer down, so that free space is checked while it runs.
     trio.engine = |config| (config.disk_reserve_bytes, config.snapshot_receive_bytes_per_s) = (RESERVE, 1 << 20);
     trio.begin();
     trio.put(0..300);
     trio.save(1).unwrap();
     trio.join(2);
     trio.until("a transfer", |trio| !trio.one(2).host.shared.transfers.list().is_empty());
-    // The state would leave next to nothing.
+    // The snapshot would use up almost all the free space.
     let disk = trio.disks[1].clone();
     disk.fill_to(5 << 18);
     let free = move || disk.process().free_bytes(Path::new("/data")).unwrap();
@@ -203,13 +208,13 @@ fn a_snapshot_leaves_the_log_its_room() {
         free()
     });
     let least = least.min().unwrap();
-    assert!(least >= RESERVE / 8, "{least} bytes were left");
+    assert!(least >= RESERVE / 8, "only {least} bytes were free");
     assert_eq!(trio.files(2), []);
     trio.disks[1].set_capacity(u64::MAX);
     trio.until_values(2, 0..300);
 }
 
-/// Half of it would fit, again and again.
+/// Otherwise every attempt would write half of the snapshot and fail.
 #[test]
 fn a_snapshot_that_does_not_fit_is_not_begun() {
     let mut trio = simulated();
@@ -220,14 +225,14 @@ fn a_snapshot_that_does_not_fit_is_not_begun() {
     trio.wires.filter(|frame| (frame.lane != Lane::Snapshot).then_some(frame));
     trio.join(2);
     trio.pass(50);
-    // The state has a megabyte, and a quarter of the reserve is to be left.
+    // The snapshot is 1 MiB, and a quarter of the reserve must stay free.
     trio.disks[1].fill_to(RESERVE / 4 + (1 << 19));
     trio.wires.open();
-    // What was lost is sent again after a second.
+    // Lost chunks are resent after a second.
     for _ in 0..2500 {
         trio.pass(1);
         let received = trio.one(2).host.shared.transfers.list();
-        assert!(received.is_empty(), "it takes the room that the log needs: {received:?}");
+        assert!(received.is_empty(), "the transfer uses disk space that the log needs: {received:?}");
     }
     trio.disks[1].set_capacity(u64::MAX);
     trio.until_values(2, 0..100);

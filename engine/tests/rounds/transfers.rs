@@ -1,4 +1,4 @@
-//! For each guard of a transfer, an install and a recovery, a scenario that fails when the guard is gone.
+//! The safeguards of snapshot transfers, installs and recoveries. Each test fails if its safeguard is removed.
 
 use crate::alone::{Alone, GROUP, MILLI, outcome};
 use crate::list::List;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tempfile::TempDir;
 
-/// A leader with a state of several chunks, whose log begins behind its snapshot.
+/// A leader whose state takes several chunks, and whose log is compacted through its snapshot.
 pub fn led(others: u64) -> (Trio, Index) {
     let mut trio = Trio::new(others, |_| {});
     trio.put(0..300);
@@ -46,7 +46,7 @@ fn encoded(like: &Frame, chunk: &Chunk) -> Frame {
     Frame { bytes: bytes.freeze(), ..like.clone() }
 }
 
-/// Keeps chunks from the given one on in a list, and lets the others through.
+/// Lets the first `from` chunks through, and holds back the rest in the returned list.
 pub fn hold_chunks(trio: &Trio, from: usize) -> Arc<Mutex<Vec<Frame>>> {
     let held = Arc::new(Mutex::new(Vec::new()));
     let (keeps, count) = (Arc::clone(&held), AtomicUsize::new(0));
@@ -60,7 +60,7 @@ pub fn hold_chunks(trio: &Trio, from: usize) -> Arc<Mutex<Vec<Frame>>> {
     held
 }
 
-/// Says this of a chunk, in the name of its receiver.
+/// Builds the receiver's response to a chunk.
 pub fn answered(frame: &Frame, chunk: &Chunk, outcome: ChunkOutcome) -> Frame {
     let Chunk { group, history, from, to, term, stream_id, .. } = *chunk;
     let epoch = history.epoch();
@@ -81,7 +81,7 @@ pub fn answered(frame: &Frame, chunk: &Chunk, outcome: ChunkOutcome) -> Frame {
     Frame { from: frame.to, to: frame.from, bytes: bytes.freeze(), ..frame.clone() }
 }
 
-/// Replica 2 joins, and is sent a snapshot; its log writer stands before the record is written.
+/// Joins replica 2 and sends it a snapshot, with its log writer paused so that the record is not written.
 fn installed_and_not_recorded(trio: &mut Trio, index: Index) {
     trio.join(2);
     trio.pass(5);
@@ -97,7 +97,7 @@ fn entries_wait_while_a_state_machine_recovers() {
     trio.one(2).pool_stands = true;
     trio.one(2).writer_stands = false;
     trio.until("an install", |trio| trio.recorded(2) >= index);
-    // The recovery is in the pool, and the pool stands. What is committed meanwhile reaches the host.
+    // The recovery is queued in the paused pool, while newly committed entries reach the host.
     trio.put(300..310);
     trio.pass(100);
     assert_eq!(trio.values(2), Vec::<u64>::new());
@@ -118,7 +118,7 @@ fn a_state_is_not_replaced_by_an_older_one() {
     let one = trio.one(2);
     let meta = SnapshotMeta { pos: LogPos::new(Term(1), installed), ..SnapshotMeta::default() };
     let items = vec![ApplyItem::Recover(Box::new(meta))];
-    // The storage says that it has less, as one would that lost its newest writes.
+    // Queue another recovery from the installed snapshot, which is now older than the state.
     let shared = Arc::clone(&one.shared);
     one.host.shared.apply[0].push(&mut vec![ApplyTask { shared, items: items.into() }]);
     trio.pass(20);
@@ -140,7 +140,11 @@ fn one_view_is_sent_at_a_time() {
     let events = &trio.one(1).host.shared.events;
     events.close();
     let failed = |e: &HostEvent| matches!(e, HostEvent::Replica { what: ReplicaEvent::SnapshotSent { .. }, .. });
-    assert_eq!(std::iter::from_fn(|| events.next()).filter(failed).count(), 0, "who waits is no failure");
+    assert_eq!(
+        std::iter::from_fn(|| events.next()).filter(failed).count(),
+        0,
+        "a queued transfer was reported as failed"
+    );
     assert_eq!(trio.one(1).storage.lock().live_max, 1);
     trio.wires.open();
     trio.until_values(2, 0..300);
@@ -157,7 +161,7 @@ fn machine_that_is_not_ready_is_retried() {
     assert_eq!(trio.one(1).storage.lock().fails, 0);
 }
 
-/// A receiver without room is asked by empty chunks, and sent the same bytes when it has some.
+/// The sender polls a busy receiver with empty chunks, and sends the same view once it has capacity.
 #[test]
 fn receiver_without_capacity_is_retried() {
     let (mut trio, _) = led(1);
@@ -173,18 +177,18 @@ fn receiver_without_capacity_is_retried() {
         None => Some(frame),
     });
     trio.join(2);
-    trio.until("three questions", |_| asked.lock().len() == 3);
-    // Of what was sent before it had said so, the receiver knows no stream.
-    let question = asked.lock()[0].clone();
-    trio.wires.inject(answered(&question, &decoded(&question).unwrap(), ChunkOutcome::Refused));
+    trio.until("three polls", |_| asked.lock().len() == 3);
+    // The receiver refuses the chunks sent before its Busy response, because it does not know their stream.
+    let poll = asked.lock()[0].clone();
+    trio.wires.inject(answered(&poll, &decoded(&poll).unwrap(), ChunkOutcome::Refused));
     trio.pass(5);
     assert_eq!(trio.one(1).host.shared.transfers.list().len(), 1);
     trio.wires.open();
     trio.until_values(2, 0..300);
-    assert_eq!(trio.one(1).storage.lock().views, 1, "the transfer that waited is the one that arrived");
+    assert_eq!(trio.one(1).storage.lock().views, 1, "the transfer was restarted instead of resumed");
 }
 
-/// Its limit lets one full chunk through in nearly three seconds.
+/// The rate limit admits one full chunk in nearly three seconds.
 #[test]
 fn a_receiver_that_is_slow_is_sent_nothing_twice() {
     let mut trio = Trio::new(1, |_| {});
@@ -203,7 +207,7 @@ fn a_receiver_that_is_slow_is_sent_nothing_twice() {
     trio.until_values(2, 0..300);
 }
 
-/// Who has waited for room for long makes place for another, and comes back.
+/// After a long wait the transfer releases its permit, and is retried later.
 #[test]
 fn transfer_waiting_for_capacity_releases_its_permit() {
     let (mut trio, _) = led(1);
@@ -217,7 +221,7 @@ fn transfer_waiting_for_capacity_releases_its_permit() {
     trio.until_values(2, 0..300);
 }
 
-/// The first chunk of the first stream, and a world in which that stream has come to its end.
+/// A cluster in which a snapshot stream has completed, and that stream's first chunk.
 fn after_a_stream() -> (Trio, Frame, Index) {
     let (mut trio, index) = led(1);
     let first = Arc::new(Mutex::new(None));
@@ -239,12 +243,12 @@ fn stream_of_an_existing_snapshot_is_refused() {
     let (mut trio, frame, _) = after_a_stream();
     trio.pass(100);
     assert!(trio.one(2).host.shared.transfers.list().is_empty());
-    // The very same chunk again, and one of another stream of the same snapshot.
+    // Replay the same chunk, and then one from another stream of the same snapshot.
     let other = Chunk { stream_id: 77, ..decoded(&frame).unwrap() };
     for late in [frame.clone(), encoded(&frame, &other)] {
         trio.wires.inject(late);
         trio.pass(2);
-        assert_eq!(trio.one(2).host.shared.transfers.list(), [], "a place is taken by what is of no use");
+        assert_eq!(trio.one(2).host.shared.transfers.list(), [], "a redundant stream took a receive permit");
     }
     trio.put(300..305);
     trio.until_values(2, 0..305);
@@ -285,11 +289,11 @@ fn file_that_differs_from_its_announcement_is_refused() {
     trio.join(2);
     trio.until_values(2, 0..300);
     let membership = trio.one(2).shared.membership.lock().clone();
-    assert!(!membership.removed.contains(&ReplicaId(99)), "what the file did not say was believed");
+    assert!(!membership.removed.contains(&ReplicaId(99)), "adopted a membership that is not in the snapshot file");
 }
 
 #[test]
-fn the_log_behind_a_running_install_stays() {
+fn log_after_a_snapshot_is_retained_during_its_install() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
     trio.join(2);
@@ -297,7 +301,7 @@ fn the_log_behind_a_running_install_stays() {
     let sent = trio.one(1).host.shared.transfers.list()[0].index;
     trio.put(300..320);
     trio.save(1).unwrap();
-    assert_eq!(trio.start_index(1), sent, "what comes after the snapshot is kept for its receiver");
+    assert_eq!(trio.start_index(1), sent, "compacted entries that the snapshot's receiver needs");
     let shared = Arc::clone(&trio.one(1).shared);
     let asked: Pending<LogInfo> =
         shared.request(Time(u64::MAX), |reply| AdminRequest::Log(LogRequest::Info(reply))).unwrap();
@@ -307,8 +311,8 @@ fn the_log_behind_a_running_install_stays() {
     assert_eq!(info.slowest.map(|(id, has)| (id, has < sent)), Some((ReplicaId(2), true)));
     trio.wires.open();
     trio.until_values(2, 0..320);
-    assert_eq!(trio.one(2).storage.lock().recovered, 1, "one install was enough");
-    // It has gone on: the log need not be kept any more.
+    assert_eq!(trio.one(2).storage.lock().recovered, 1, "the follower needed a second install");
+    // The follower has caught up, so the log can be compacted.
     trio.put(320..325);
     trio.until_values(2, 0..325);
     let index = trio.save(1).unwrap();
@@ -318,9 +322,9 @@ fn the_log_behind_a_running_install_stays() {
 #[test]
 fn a_recovery_begins_when_its_record_is_durable() {
     let (mut trio, index) = led(1);
-    // The whole file is there, and raft has taken it.
+    // The whole file has arrived, and Raft has accepted the snapshot.
     installed_and_not_recorded(&mut trio, index);
-    assert_eq!(trio.one(2).storage.lock().recovered, 0, "a crash now would leave storage ahead of its log");
+    assert_eq!(trio.one(2).storage.lock().recovered, 0, "recovered before the install record was durable");
     trio.one(2).writer_stands = false;
     trio.until_values(2, 0..300);
 }
@@ -338,7 +342,7 @@ fn storage_that_was_lost_is_filled_by_the_leader() {
     trio.until_values(2, 0..310);
     trio.put(310..320);
     trio.until_values(2, 0..320);
-    // With all that it needs, it is sent nothing.
+    // After a restart with intact storage, the follower needs no snapshot.
     trio.restart(2, |storage| storage);
     trio.put(320..325);
     trio.until_values(2, 0..325);
@@ -352,7 +356,7 @@ fn a_save_that_an_install_has_overtaken_leaves_no_record() {
     trio.until_values(2, 0..300);
     trio.put(300..305);
     trio.until_values(2, 0..305);
-    // A save waits in the pool of a follower that is cut off, and the log goes on without it.
+    // A save waits in the pool of a partitioned follower, while the leader writes and compacts its log.
     trio.one(2).pool_stands = true;
     let asked = trio.one(2).shared.enqueue_snapshot(Default::default(), Time(u64::MAX)).unwrap();
     trio.pass(5);
@@ -360,7 +364,7 @@ fn a_save_that_an_install_has_overtaken_leaves_no_record() {
     trio.put(305..400);
     let newer = trio.save(1).unwrap();
     trio.wires.open();
-    // The receiving job comes first, the save's after the install.
+    // Run the receive job first, so that the save runs after the install.
     trio.until("an install", |trio| {
         trio.one(2).jobs.step_all_but_the_oldest();
         trio.recorded(2) >= newer
@@ -368,7 +372,7 @@ fn a_save_that_an_install_has_overtaken_leaves_no_record() {
     trio.one(2).pool_stands = false;
     trio.until_values(2, 0..400);
     trio.pass(50);
-    assert!(asked.wait_timeout(std::time::Duration::ZERO).expect("resolved").is_err(), "it was overtaken");
+    assert!(asked.wait_timeout(std::time::Duration::ZERO).expect("resolved").is_err(), "the superseded save must fail");
     assert_eq!(trio.files(2), [trio.recorded(2)]);
     trio.restart(2, |storage| storage);
     trio.put(400..405);
@@ -379,12 +383,12 @@ fn a_save_that_an_install_has_overtaken_leaves_no_record() {
 fn snapshots_that_no_record_names_go_at_the_start() {
     let dir = TempDir::new().unwrap();
     drop(Alone::open(dir.path()));
-    let place = dir.path().join("snapshots").join(GROUP.0.to_string()).join("1");
+    let replica_dir = dir.path().join("snapshots").join(GROUP.0.to_string()).join("1");
     for name in ["snapshot-7", "snapshot-9-1.tmp"] {
-        std::fs::create_dir_all(place.join(name)).unwrap();
+        std::fs::create_dir_all(replica_dir.join(name)).unwrap();
     }
     drop(Alone::open(dir.path()));
-    assert!(!place.exists(), "a crash's leavings stay for ever");
+    assert!(!replica_dir.exists(), "snapshots left by a crash were not deleted");
 }
 
 #[test]
@@ -407,39 +411,39 @@ fn snapshot_restored_by_a_power_loss_is_deleted_at_startup() {
 }
 
 #[test]
-fn the_end_of_a_former_transfer_is_not_taken_for_a_later_ones() {
+fn result_of_an_earlier_transfer_does_not_end_a_later_one() {
     let (mut trio, _) = led(1);
     hold_chunks(&trio, 2);
     trio.join(2);
     trio.until("a view", |trio| trio.one(1).storage.lock().views == 1);
     trio.pass(50);
-    // One that began in an earlier leadership, and stood since.
+    // Deliver the result of a transfer that started in an earlier term and was delayed.
     let shared = Arc::clone(&trio.one(1).shared);
     let former = Command::SnapshotSent { shared, to: ReplicaId(2), number: 0, ok: false };
     trio.one(1).host.shared.workers[0].command(former);
     trio.pass(200);
-    assert_eq!(trio.one(1).storage.lock().views, 1, "another transfer began beside the one that is under way");
+    assert_eq!(trio.one(1).storage.lock().views, 1, "a second transfer started while the first is running");
     trio.put(300..320);
     let index = trio.save(1).unwrap();
-    assert!(trio.start_index(1) < index, "the log behind the running transfer has gone");
+    assert!(trio.start_index(1) < index, "compacted entries that the running transfer needs");
     trio.wires.open();
     trio.until_values(2, 0..320);
 }
 
 #[test]
-fn a_snapshot_that_came_in_vain_takes_no_recorded_one_with_it() {
+fn discarding_a_received_snapshot_keeps_the_recorded_one() {
     let (mut trio, index) = led(0);
     trio.put(300..320);
-    // A newer one is on its way to the disk, and does not reach it.
+    // A newer snapshot's record is submitted, but never becomes durable.
     trio.one(1).writer_stands = true;
     let asked = trio.one(1).shared.enqueue_snapshot(Default::default(), Time(u64::MAX)).unwrap();
     trio.pass(50);
-    // One at the index of the recorded one was received, and raft had no use for it.
+    // Discard a received snapshot that has the same index as the recorded one.
     let one = trio.one(1);
     let replica = one.host.steps[0].replicas().next().unwrap();
     replica.discard_snapshot(&one.host.snapshots, index);
     trio.pass(50);
-    assert!(trio.files(1).contains(&index), "a crash now would leave a record of what is gone");
+    assert!(trio.files(1).contains(&index), "the recorded snapshot was deleted");
     drop(asked);
     trio.restart(1, |storage| storage);
     trio.pass(300);
@@ -448,12 +452,12 @@ fn a_snapshot_that_came_in_vain_takes_no_recorded_one_with_it() {
 }
 
 #[test]
-fn requests_end_at_their_deadline_while_the_disk_hangs() {
+fn requests_time_out_while_the_disk_is_stalled() {
     let (mut trio, index) = led(1);
     installed_and_not_recorded(&mut trio, index);
     trio.one(1).writer_stands = true;
     let deadline = trio.clock.now().plus_nanos(100 * MILLI);
-    // The one waits for the record of the install, the other for its own.
+    // The snapshot request waits for the install's record, and the compaction for its own.
     let saved = trio.one(2).shared.enqueue_snapshot(SnapshotOptions::default(), deadline).unwrap();
     let shared = Arc::clone(&trio.one(1).shared);
     let compacted: Pending<Compacted> =
@@ -466,7 +470,7 @@ fn requests_end_at_their_deadline_while_the_disk_hangs() {
     trio.until_values(2, 0..300);
 }
 
-/// Nothing is applied meanwhile, so that no other snapshot would be due.
+/// Nothing is applied meanwhile, so no other snapshot becomes due.
 #[test]
 fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     let mut trio = Trio::down(2, |_| {});
@@ -480,11 +484,11 @@ fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     trio.join(2);
     trio.until("the follower's state", |trio| trio.one(2).shared.published.applied.load(Ordering::Relaxed) >= index.0);
     trio.check();
-    assert_eq!(trio.files(1), [index], "it is of the same state");
+    assert_eq!(trio.files(1), [index], "the replacement must have the same index");
 }
 
 #[test]
-fn a_chunk_of_another_host_is_none_of_a_stream() {
+fn chunk_from_another_host_is_ignored() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
     trio.join(2);
@@ -496,14 +500,14 @@ fn a_chunk_of_another_host_is_none_of_a_stream() {
     trio.pass(5);
     trio.wires.open();
     trio.until_values(2, 0..300);
-    assert_eq!(trio.one(1).storage.lock().views, 1, "what another host sent broke the transfer");
+    assert_eq!(trio.one(1).storage.lock().views, 1, "a chunk from another host broke the transfer");
 }
 
 #[test]
 fn a_replica_that_stops_while_it_recovers_has_not_failed() {
     let (mut trio, index) = led(1);
     installed_and_not_recorded(&mut trio, index);
-    // Its recovery is the next thing that the pool would do.
+    // Leave the recovery queued in the paused pool.
     (trio.one(2).pool_stands, trio.one(2).writer_stands) = (true, false);
     trio.until("a record", |trio| trio.recorded(2) >= index);
     trio.pass(5);
@@ -512,42 +516,42 @@ fn a_replica_that_stops_while_it_recovers_has_not_failed() {
     trio.pass(5);
     trio.one(2).pool_stands = false;
     trio.pass(20);
-    assert!(trio.one(2).host.shared.group(GROUP).is_none(), "it has stopped");
+    assert!(trio.one(2).host.shared.group(GROUP).is_none(), "the replica did not stop");
     trio.check();
 }
 
 #[test]
 fn transfer_reports_its_progress() {
     let mut trio = Trio::new(1, |_| {});
-    // Of four kilobytes each: more than the bytes between two events.
+    // At 4 KiB per value, this exceeds the interval between two progress events.
     trio.put(0..4500);
     trio.save(1).unwrap();
     trio.one(1).host.shared.events.listen();
     trio.join(2);
     trio.one(2).host.shared.events.listen();
-    trio.until("a transfer on its way", |trio| {
+    trio.until("a transfer in progress", |trio| {
         let [sent, received] = [1, 2].map(|id| trio.one(id).host.shared.transfers.list());
-        let on_its_way = |list: &[TransferInfo]| list.iter().any(|t| t.bytes > 0 && t.total.is_none());
-        on_its_way(&sent) && on_its_way(&received)
+        let in_progress = |list: &[TransferInfo]| list.iter().any(|t| t.bytes > 0 && t.total.is_none());
+        in_progress(&sent) && in_progress(&received)
     });
     trio.until_values(2, 0..4500);
     for (id, way) in [(1, Direction::Sending), (2, Direction::Receiving)] {
         let events = &trio.one(id).host.shared.events;
         events.close();
-        let told = std::iter::from_fn(|| events.next()).find_map(|event| match event {
+        let reported = std::iter::from_fn(|| events.next()).find_map(|event| match event {
             HostEvent::Replica { what: ReplicaEvent::SnapshotProgress(info), .. } => Some(info),
             _ => None,
         });
-        assert!(told.is_some_and(|t| t.direction == way && t.bytes >= 16 << 20), "{told:?}");
+        assert!(reported.is_some_and(|t| t.direction == way && t.bytes >= 16 << 20), "{reported:?}");
     }
 }
 
 #[test]
-fn a_broken_connection_costs_only_time() {
+fn transfer_resumes_after_lost_chunks_and_responses() {
     let (mut trio, _) = led(1);
     let count = AtomicUsize::new(0);
     let answers = AtomicUsize::new(0);
-    // Chunks 2 and 3 are lost, and so is every second answer.
+    // Drop chunks 2 and 3, and every second response.
     trio.wires.filter(move |frame| {
         let lost = match decoded(&frame) {
             Some(_) => (1..3).contains(&count.fetch_add(1, Ordering::Relaxed)),
@@ -557,11 +561,11 @@ fn a_broken_connection_costs_only_time() {
     });
     trio.join(2);
     trio.until_values(2, 0..300);
-    assert_eq!(trio.one(1).storage.lock().views, 1, "the view can't be made a second time");
+    assert_eq!(trio.one(1).storage.lock().views, 1, "the transfer must resume from the same view");
 }
 
-/// With the sum that its chunk had, so that the frame is none; and with one that is right, as if the sender had read it so: then only the
-/// file's own sums tell.
+/// With the chunk's original checksum, the frame is rejected. With a recomputed one, as if the sender had read corrupt
+/// data, only the file's own checksums detect the damage.
 #[test]
 fn snapshot_corrupted_in_transit_is_sent_again() {
     for is_summed in [false, true] {
@@ -585,13 +589,17 @@ fn snapshot_corrupted_in_transit_is_sent_again() {
         trio.join(2);
         trio.until_values(2, 0..300);
         let bad_frames = trio.one(2).host.shared.counters.bad_frames.load(Ordering::Relaxed);
-        let is_begun_anew = trio.one(1).storage.lock().views > 1;
-        assert_eq!((bad_frames, is_begun_anew), if is_summed { (0, true) } else { (1, false) }, "nobody has noticed");
+        let was_restarted = trio.one(1).storage.lock().views > 1;
+        assert_eq!(
+            (bad_frames, was_restarted),
+            if is_summed { (0, true) } else { (1, false) },
+            "the corruption was not detected as expected"
+        );
     }
 }
 
 #[test]
-fn a_stream_that_stands_gives_up_its_places() {
+fn stalled_stream_releases_its_permits_after_a_timeout() {
     let (mut trio, _) = led(1);
     let held = hold_chunks(&trio, 1);
     trio.join(2);
@@ -600,7 +608,7 @@ fn a_stream_that_stands_gives_up_its_places() {
     let begun = trio.one(2).host.shared.transfers.list();
     trio.pass(15_000);
     assert_eq!(trio.one(2).host.shared.transfers.list(), begun);
-    trio.until("free places", |trio| trio.one(2).host.shared.transfers.list().is_empty());
+    trio.until("the receive permit to be released", |trio| trio.one(2).host.shared.transfers.list().is_empty());
     trio.wires.open();
     trio.until_values(2, 0..300);
     assert!(trio.one(1).storage.lock().views >= 2);
@@ -660,7 +668,7 @@ fn a_sender_dies_and_another_leader_streams() {
     let begun = trio.one(behind).host.shared.transfers.list();
     assert_eq!((begun.len(), begun[0].host), (1, without));
     trio.kill(old);
-    // The next leader's stream takes the place of the dead one's, which would be held for half a minute.
+    // The new leader's stream replaces the dead leader's, which would otherwise be kept for half a minute.
     trio.wires.open();
     assert_eq!(trio.leader(), next);
     let from = trio.clock.0.load(Ordering::Relaxed);

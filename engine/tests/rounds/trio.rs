@@ -1,4 +1,4 @@
-//! Several hosts driven by hand, whose frames pass through the test: it may drop, keep, change and replay them.
+//! Several hosts that the test drives. It can drop, hold, modify and replay their frames.
 
 use crate::alone::{Alone, GROUP, Jobs, MILLI, TestClock, damage_file};
 use crate::list::List;
@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Rounds of a log writer before what it submitted completes.
+/// The most rounds that a helper runs in one loop.
 const ROUNDS_MAX: usize = 50;
 
-/// A frame on its way.
+/// A frame in flight.
 #[derive(Clone, Debug)]
 pub struct Frame {
     pub from: HostId,
@@ -35,7 +35,7 @@ pub struct Frame {
     pub bytes: Bytes,
 }
 
-/// What a test does with a frame: what it returns arrives.
+/// Maps each sent frame to the frame to deliver, if any.
 pub type Filter = Box<dyn FnMut(Frame) -> Option<Frame> + Send>;
 
 /// The network between the hosts.
@@ -47,7 +47,7 @@ pub struct Wires {
 }
 
 impl Wires {
-    /// A frame arrives, whatever the filter says.
+    /// Delivers a frame, bypassing the filter.
     pub fn inject(&self, frame: Frame) {
         let mut arrived = self.arrived.lock();
         if let Some(queue) = arrived.get_mut(frame.to.0 as usize - 1) {
@@ -55,17 +55,17 @@ impl Wires {
         }
     }
 
-    /// From now on every frame goes through this.
+    /// Sets the filter for all later frames.
     pub fn filter(&self, filter: impl FnMut(Frame) -> Option<Frame> + Send + 'static) {
         *self.filter.lock() = Some(Box::new(filter));
     }
 
-    /// Whether who sends a frame that the filter drops is told so.
+    /// Sets whether the sender of a dropped frame gets `Sent::Unreachable`.
     pub fn says_what_is_lost(&self, says: bool) {
         self.says.store(says, Ordering::Relaxed);
     }
 
-    /// All frames arrive again.
+    /// Removes the filter.
     pub fn open(&self) {
         *self.filter.lock() = None;
     }
@@ -117,38 +117,38 @@ pub struct One {
     pub dir: TempDir,
     pub shared: Arc<GroupShared>,
     pub storage: Storage,
-    /// Its log writer does not run.
+    /// Pauses the log writer.
     pub writer_stands: bool,
-    /// Its snapshot pool does not run.
+    /// Pauses the snapshot pool.
     pub pool_stands: bool,
 }
 
-/// The log writer does all that there is, and what it submits to a simulated disk completes.
+/// Runs the log writer until it is idle, completing its writes if the disk is simulated.
 pub fn write(one: &mut One, disk: Option<&SimDisk>, now: Time) {
     for _ in 0..ROUNDS_MAX {
-        // With a simulated disk it has more to do until what it submitted completes.
+        // Bound the loop: on a simulated disk the writer reports more work until its write completes.
         (0..ROUNDS_MAX).find(|_| !one.host.writer.run_round(now).again);
         match disk.and_then(|disk| disk.next_completion()) {
-            Some(at) => disk.expect("it has a completion").set_now(at),
+            Some(at) => disk.expect("the disk is simulated").set_now(at),
             None => return,
         }
     }
 }
 
-/// Hosts with one on-disk group: the first has the only voter, the others are non-voting members that have not started.
+/// Hosts that share one group, by default with an on-disk state machine.
 pub struct Trio {
     pub clock: Arc<TestClock>,
     pub wires: Arc<Wires>,
-    /// By position; those that are not started are `None`.
+    /// The hosts by position; `None` if not running.
     pub hosts: Vec<Option<One>>,
     pub change: fn(&mut ReplicaConfig),
     /// The hosts' disks, if they are simulated.
     pub disks: Vec<SimDisk>,
-    /// The state machine is a [`List`] in memory, in place of a [`Shelf`].
+    /// Use an in-memory [`List`] as the state machine instead of a [`Shelf`].
     pub in_memory: bool,
-    /// The hosts' own settings.
+    /// Adjusts each host's settings.
     pub engine: fn(&mut EngineConfig),
-    /// Hosts keep no log in memory, and their journals are so short that it is soon settled.
+    /// Disable the log cache, and use a journal so small that it is checkpointed early.
     pub short: bool,
 }
 
@@ -157,14 +157,14 @@ pub fn member(host: u64) -> Member {
 }
 
 impl Trio {
-    /// The first host leads, with the others' replicas as non-voting members.
+    /// The first host leads. The others are learners that have not started yet.
     pub fn new(others: u64, change: fn(&mut ReplicaConfig)) -> Self {
         let mut trio = Self::down(others + 1, change);
         trio.begin();
         trio
     }
 
-    /// The first host starts and leads, with the others' replicas as non-voting members.
+    /// Starts the first host as the only voter, and adds the others as learners.
     pub fn begin(&mut self) {
         let first = Membership::from_voters([(ReplicaId(1), member(1))]);
         self.start(1, Start::Bootstrap(Arc::new(first)));
@@ -181,7 +181,7 @@ impl Trio {
         trio
     }
 
-    /// So many hosts, none of which has started.
+    /// A cluster of `count` hosts, none of which has started.
     pub fn down(count: u64, change: fn(&mut ReplicaConfig)) -> Self {
         let clock = Arc::new(TestClock(AtomicU64::new(1000 * MILLI)));
         let wires = Arc::new(Wires::default());
@@ -190,7 +190,7 @@ impl Trio {
         Self { clock, wires, hosts, change, disks: Vec::new(), in_memory: false, engine: |_| {}, short: false }
     }
 
-    /// All hosts start, each with a voter.
+    /// Starts all hosts, each with a voter.
     pub fn bootstrap(&mut self) {
         let count = self.hosts.len() as u64;
         for id in 1..=count {
@@ -199,7 +199,7 @@ impl Trio {
         }
     }
 
-    /// The host that leads, once all that are up agree on it.
+    /// Waits until all running hosts agree on a running leader, and returns its host.
     pub fn leader(&mut self) -> u64 {
         let agreed = |trio: &Self| {
             let mut up = trio.hosts.iter().flatten().map(|one| one.shared.leader());
@@ -211,12 +211,12 @@ impl Trio {
         agreed(self).expect("just found")
     }
 
-    /// A host is gone for good.
+    /// Removes a host permanently.
     pub fn kill(&mut self, id: u64) {
         self.hosts[id as usize - 1] = None;
     }
 
-    /// A host with a simulated disk dies, with its power or without. What it leaves is given back.
+    /// Kills a host with a simulated disk, or cuts its power. Returns its directory and storage.
     pub fn die(&mut self, id: u64, power: bool) -> (TempDir, Storage) {
         let disk = &self.disks[id as usize - 1];
         if power {
@@ -232,12 +232,12 @@ impl Trio {
         (dir, storage)
     }
 
-    /// Host `id` starts its replica, with new directories.
+    /// Starts host `id` and its replica in a new directory.
     pub fn start(&mut self, id: u64, start: Start) {
         self.start_on(id, start, TempDir::new().unwrap(), Storage::default());
     }
 
-    /// Host `id` is killed and starts again, with what this makes of its storage.
+    /// Kills and restarts host `id`. The closure may modify or replace its storage.
     pub fn restart(&mut self, id: u64, storage: impl FnOnce(Storage) -> Storage) {
         let One { host, shared, dir, storage: was, .. } = self.hosts[id as usize - 1].take().unwrap();
         drop((host, shared));
@@ -245,7 +245,7 @@ impl Trio {
         self.start_on(id, Start::Restart, dir, storage(was));
     }
 
-    /// Host `id` starts its replica on what is there.
+    /// Starts host `id` and its replica on an existing directory and storage.
     pub fn start_on(&mut self, id: u64, start: Start, dir: TempDir, storage: Storage) {
         let (disk, path): (SharedDisk, &Path) = match self.disks.get(id as usize - 1) {
             Some(disk) => (disk.process(), Path::new("/data")),
@@ -298,7 +298,7 @@ impl Trio {
         StartSpec { start, config, machine, machine_type }
     }
 
-    /// Host `id` stops its replica and starts it again, when its clock says `at`.
+    /// Stops the replica on host `id`, and restarts it with the clock temporarily set to `at`.
     pub fn next_life(&mut self, id: u64, at: Time) {
         let storage = Arc::clone(&self.one(id).storage);
         assert!(self.one(id).host.starter.stop(GROUP));
@@ -310,7 +310,7 @@ impl Trio {
         let spec = self.spec(id, Start::Restart, &storage);
         let now = self.clock.0.swap(at.0, Ordering::Relaxed);
         let one = self.one(id);
-        one.shared = one.host.starter.start(vec![spec]).expect("it has stopped").remove(0);
+        one.shared = one.host.starter.start(vec![spec]).expect("the replica has stopped").remove(0);
         self.clock.0.store(now, Ordering::Relaxed);
     }
 
@@ -327,12 +327,12 @@ impl Trio {
         pending.wait_timeout(Duration::ZERO).expect("resolved").expect("added");
     }
 
-    /// Host `id` starts its replica, which joins.
+    /// Starts host `id` with a joining replica.
     pub fn join(&mut self, id: u64) {
         self.start(id, Start::Join);
     }
 
-    /// Lets this much time pass.
+    /// Advances the clock, running one round per millisecond.
     pub fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
             self.clock.0.fetch_add(MILLI, Ordering::Relaxed);
@@ -340,7 +340,7 @@ impl Trio {
         }
     }
 
-    /// One round of every worker that does not stand.
+    /// Runs one round of every worker that is not paused.
     pub fn round(&mut self) {
         let now = self.clock.now();
         for (at, one) in self.hosts.iter_mut().enumerate() {
@@ -358,9 +358,9 @@ impl Trio {
         }
     }
 
-    /// Passes a millisecond in which the step worker of host `id` does nothing.
+    /// Advances one millisecond without running the step worker or log writer of host `id`.
     pub fn pass_without_steps_of(&mut self, id: u64) {
-        let mut one = self.hosts[id as usize - 1].take().expect("it is up");
+        let mut one = self.hosts[id as usize - 1].take().expect("the host is running");
         self.pass(1);
         let now = self.clock.now();
         one.host.poller.run_round(now);
@@ -369,7 +369,7 @@ impl Trio {
         self.hosts[id as usize - 1] = Some(one);
     }
 
-    /// The step worker of host `id` does what there is to do, and then its apply worker: what that says is not heard yet.
+    /// Runs the step worker of host `id` and then its apply worker, whose results stay queued.
     pub fn pass_without_steps_after_apply_of(&mut self, id: u64) {
         let now = self.clock.now();
         let one = self.one(id);
@@ -379,7 +379,7 @@ impl Trio {
         one.host.applies[0].run_round(now);
     }
 
-    /// Passes time until this holds.
+    /// Advances time until `done` holds.
     pub fn until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) {
         for _ in 0..20_000 {
             if done(self) {
@@ -387,7 +387,7 @@ impl Trio {
             }
             self.pass(1);
         }
-        panic!("no {what}");
+        panic!("timed out waiting for {what}");
     }
 
     /// Proposes these values on the first host and waits until they are applied there.
@@ -412,7 +412,7 @@ impl Trio {
         }
     }
 
-    /// Saves a snapshot on host `id`; the log goes behind it.
+    /// Saves a snapshot on host `id`, which by default also compacts its log.
     pub fn save(&mut self, id: u64) -> Result<Index, RequestError> {
         let asked = self.one(id).shared.enqueue_snapshot(SnapshotOptions::default(), Time(u64::MAX))?;
         self.pass(20);
@@ -422,7 +422,7 @@ impl Trio {
         }
     }
 
-    /// Lets go of the log behind the newest snapshot of host `id`.
+    /// Compacts the log of host `id` up to its newest snapshot.
     pub fn compact(&mut self, id: u64) {
         let deadline = self.clock.now().plus_nanos(1000 * MILLI);
         let compact = |reply| AdminRequest::Log(LogRequest::Compact(None, reply));
@@ -430,18 +430,18 @@ impl Trio {
         self.pass(50);
     }
 
-    /// Changes a byte of a snapshot of host `id`.
+    /// Corrupts a snapshot of host `id`.
     pub fn damage_snapshot(&mut self, id: u64, index: Index) {
         let file = format!("snapshots/{GROUP}/{id}/snapshot-{index}/snapshot.bin");
         damage_file(&self.one(id).dir.path().join(file));
     }
 
-    /// The values that a host's storage has.
+    /// The values in a host's on-disk storage.
     pub fn values(&mut self, id: u64) -> Vec<u64> {
         self.one(id).storage.lock().values.clone()
     }
 
-    /// What a host's state machine holds.
+    /// The values in a host's state machine, of either kind.
     pub fn state(&mut self, id: u64) -> Vec<u64> {
         if !self.in_memory {
             return self.values(id);
@@ -459,7 +459,7 @@ impl Trio {
         self.check();
     }
 
-    /// Nothing has gone wrong anywhere.
+    /// Asserts that no host has had a failure or an invariant violation.
     pub fn check(&self) {
         for one in self.hosts.iter().flatten() {
             let counters = &one.host.shared.counters;
@@ -479,7 +479,7 @@ impl Trio {
         Index(self.one(id).shared.published.start.load(Ordering::Relaxed))
     }
 
-    /// The indexes of the snapshots that a host has files of.
+    /// The indexes of the snapshots on a host's disk.
     pub fn files(&mut self, id: u64) -> Vec<Index> {
         self.one(id).host.snapshots.store().list(GROUP, ReplicaId(id)).unwrap()
     }

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 const ALL: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
-/// Asks for a comparison on host `id`, for this long.
+/// Starts a consistency check on host `id`, with this timeout.
 fn compare(trio: &mut Trio, id: u64, millis: u64) -> Pending<Verdict> {
     let deadline = trio.clock.now().plus_nanos(millis * MILLI);
     trio.one(id).shared.enqueue_check(deadline).expect("taken")
 }
 
-/// Passes time until there is a verdict.
+/// Advances time until the consistency report is ready.
 fn verdict(trio: &mut Trio, pending: Pending<Verdict>) -> Verdict {
     let mut pending = Some(pending);
     for _ in 0..20_000 {
@@ -31,19 +31,19 @@ fn verdict(trio: &mut Trio, pending: Pending<Verdict>) -> Verdict {
         }
         trio.pass(1);
     }
-    panic!("no verdict");
+    panic!("the consistency check never completed");
 }
 
 fn hashes(verdict: &Verdict) -> Vec<(ReplicaId, u64)> {
     verdict.hashes.iter().map(|(id, hash)| (*id, *hash)).collect()
 }
 
-/// Whether a message of a frame is like this.
+/// Whether any message in the frame matches.
 fn has(frame: &Frame, is: fn(&Body) -> bool) -> bool {
     frame.lane != Lane::Snapshot && wire::messages(Bytes::clone(&frame.bytes)).flatten().any(|m| is(&m.message.body))
 }
 
-/// Three voters that have 0..100.
+/// Three voters that have applied 0..100.
 fn filled() -> Trio {
     let mut trio = Trio::voters();
     let leader = trio.leader();
@@ -58,7 +58,7 @@ fn replicas_are_compared_at_the_check_index_despite_later_writes() {
     for (round, asked) in (1..=3).enumerate() {
         let before = trio.values(asked);
         let pending = compare(&mut trio, asked, 5000);
-        // Written behind it, all the time.
+        // Keep writing while the check runs.
         let first = 100 + 100 * round as u64;
         let shared = Arc::clone(&trio.one(asked).shared);
         for value in first..first + 100 {
@@ -97,7 +97,7 @@ fn storage_that_is_ahead_of_a_check_is_not_compared() {
     let pending = compare(&mut trio, leader, 5000);
     trio.put_on(leader, 100..200);
     trio.until_values(third, 0..200);
-    // Its log is handed out again from the start.
+    // After the restart, the log is handed out again from its start.
     trio.restart(third, |storage| storage);
     trio.pass(50);
     trio.wires.open();
@@ -114,7 +114,7 @@ fn a_replica_that_lags_is_compared_once_it_has_caught_up() {
     trio.wires.filter(move |frame| (frame.to.0 != third || frame.lane != Lane::Bulk).then_some(frame));
     let pending = compare(&mut trio, leader, 5000);
     trio.pass(100);
-    let pending = pending.wait_timeout(Duration::ZERO).expect_err("one was not compared yet");
+    let pending = pending.wait_timeout(Duration::ZERO).expect_err("the lagging replica has not been compared yet");
     trio.wires.open();
     let verdict = verdict(&mut trio, pending);
     assert_eq!(hashes(&verdict).len(), 3, "{verdict:?}");
@@ -128,7 +128,7 @@ fn partial_report_is_returned_at_the_deadline() {
     let (lags, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let applied = Index(trio.one(lags).shared.published.applied.load(std::sync::atomic::Ordering::Relaxed));
     let pending = compare(&mut trio, leader, 500);
-    // The check is committed with the help of the one that goes down then; the other never gets it.
+    // One follower helps commit the check and then crashes. The other never receives it.
     trio.wires.filter(move |frame| (frame.to.0 != lags || frame.lane != Lane::Bulk).then_some(frame));
     let before = trio.clock.now();
     trio.until("the check to be committed", |trio| {
@@ -136,7 +136,10 @@ fn partial_report_is_returned_at_the_deadline() {
     });
     trio.kill(down);
     let verdict = verdict(&mut trio, pending);
-    assert!(trio.clock.now().nanos_since(before) >= 490 * MILLI, "it waits for them until then");
+    assert!(
+        trio.clock.now().nanos_since(before) >= 490 * MILLI,
+        "the check must wait for the missing replicas until its deadline"
+    );
     let why = BTreeMap::from([(ReplicaId(lags), NotCompared::Behind(applied)), (ReplicaId(down), NotCompared::Silent)]);
     assert_eq!(verdict.not_compared, why);
     assert_eq!(hashes(&verdict), [(ReplicaId(leader), hash_of(&(0..100).collect::<Vec<_>>()))]);

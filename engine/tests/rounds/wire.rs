@@ -1,4 +1,4 @@
-//! The other hosts, which are not there: what they would say is put on the wire, and what is said to them is read from it.
+//! Simulated peers for [`Alone`]: the test injects their messages and inspects what the host sends to them.
 
 use crate::alone::{Alone, GROUP, MILLI};
 use bytes::{Bytes, BytesMut};
@@ -12,14 +12,14 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Keeps what is sent, and hands over what a test lets arrive.
+/// A transport that records sent frames and delivers injected ones.
 #[derive(Default)]
 pub struct Wire {
     sent: Mutex<Vec<(HostId, Bytes)>>,
     arriving: Mutex<VecDeque<(HostId, Lane, Bytes)>>,
     connected: Mutex<Vec<(HostId, StoreId, u64)>>,
     disconnected: Mutex<Vec<HostId>>,
-    /// Whoever reads next panics.
+    /// Makes the next poll panic.
     pub panics: AtomicBool,
 }
 
@@ -53,17 +53,17 @@ impl Transport for Wire {
 }
 
 impl Alone {
-    /// Moves the clock alone.
+    /// Advances the clock without running any worker.
     pub fn sleep(&self, millis: u64) {
         self.clock.0.fetch_add(millis * MILLI, Ordering::Relaxed);
     }
 
-    /// A round of the polling thread.
+    /// Runs one round of the poller.
     pub fn poll(&mut self) {
         self.host.poller.run_round(self.clock.now());
     }
 
-    /// As [`Alone::pass`], and the host listens.
+    /// Like [`Alone::pass`], but also polls the network.
     pub fn listen(&mut self, millis: u64) {
         for _ in 0..millis {
             self.poll();
@@ -73,35 +73,35 @@ impl Alone {
         self.step();
     }
 
-    /// A host connects, and shows its store.
+    /// Connects a peer with this store.
     pub fn connect(&mut self, from: u64, store: StoreId) {
         self.connect_as(from, store, 1);
     }
 
-    /// The connections of a host break.
+    /// Disconnects a peer.
     pub fn disconnect(&mut self, from: u64) {
         self.wire.disconnected.lock().push(HostId(from));
         self.poll();
     }
 
-    /// As [`Alone::connect`], in this incarnation.
+    /// Like [`Alone::connect`], with this incarnation.
     pub fn connect_as(&mut self, from: u64, store: StoreId, incarnation: u64) {
         self.wire.connected.lock().push((HostId(from), store, incarnation));
         self.poll();
         self.step();
     }
 
-    /// A frame of `from` arrives.
+    /// Injects a frame from host `from`.
     pub fn arrive(&self, from: u64, frame: Bytes) {
         self.arrive_on(from, Lane::Control, frame);
     }
 
-    /// As [`Alone::arrive`], on this lane.
+    /// Like [`Alone::arrive`], on this lane.
     pub fn arrive_on(&self, from: u64, lane: Lane, frame: Bytes) {
         self.wire.arriving.lock().push_back((HostId(from), lane, frame));
     }
 
-    /// A replica's message to replica 1 arrives from host `from`.
+    /// Injects a Raft message to replica 1, sent by `replica` on host `from`.
     pub fn hear(&self, from: u64, epoch: GroupEpoch, replica: u64, term: u64, body: Body) {
         let message = Message { from: ReplicaId(replica), to: ReplicaId(1), term: Term(term), body };
         let mut frame = FrameBuilder::new();
@@ -109,21 +109,21 @@ impl Alone {
         self.arrive(from, joined(&frame.finish()));
     }
 
-    /// Takes what was sent to other replicas since the last time.
+    /// Drains the sent frames, and returns their Raft messages.
     pub fn said(&self) -> Vec<Message> {
         let frames = std::mem::take(&mut *self.wire.sent.lock());
         let of_groups = frames.into_iter().filter(|(_, frame)| !HostMessage::is_one(frame));
         of_groups.flat_map(|(_, frame)| wire::messages(frame)).map(|m| m.expect("well formed").message).collect()
     }
 
-    /// Takes what was sent to other hosts as such since the last time.
+    /// Drains the sent frames, and returns their host messages.
     pub fn said_to_hosts(&self) -> Vec<HostMessage> {
         let frames = std::mem::take(&mut *self.wire.sent.lock());
         let of_hosts = frames.into_iter().filter(|(_, frame)| HostMessage::is_one(frame));
         of_hosts.map(|(_, frame)| HostMessage::decode(&frame).expect("well formed")).collect()
     }
 
-    /// Takes what was sent since the last time, and counts the beats.
+    /// Drains the sent frames, and counts the host heartbeats.
     pub fn beats(&self) -> usize {
         let frames = std::mem::take(&mut *self.wire.sent.lock());
         let is_beat = |(_, frame): &&(HostId, Bytes)| {

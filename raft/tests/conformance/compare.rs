@@ -1,4 +1,4 @@
-//! What must be equal of the messages between two nodes, on both sides of the comparison.
+//! The properties of the traffic between two nodes that must match etcd's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,25 +8,25 @@ pub type Entries = BTreeMap<u64, (u64, String)>;
 /// Messages from one node to another since they were last compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Votes, pre-votes, their answers, TimeoutNow and snapshots, as lines.
+    /// Vote and pre-vote requests and responses, TimeoutNow and snapshots, as formatted lines.
     pub exact: Vec<String>,
     /// Appends: the union of their entries.
     pub entries: Entries,
     /// Appends: the highest commit index.
     pub commit: Option<u64>,
-    /// Append answers: the highest index.
+    /// Append responses: the highest accepted index.
     pub accepted: Option<u64>,
-    /// Append answers: each rejection, as (index, hint, hint's term). As appends are not counted, one that is only
-    /// repeated counts once.
+    /// Append responses: each rejection, as (index, hint, hint's term). Appends are not counted, so neither are
+    /// duplicate rejections.
     pub rejected: BTreeSet<(u64, u64, u64)>,
     pub heartbeats: bool,
-    pub heartbeat_answers: bool,
+    pub heartbeat_responses: bool,
 }
 
 /// All traffic, by (from, to).
 pub type Traffics = BTreeMap<(u64, u64), Traffic>;
 
-/// What a message is, in etcd's terms.
+/// A message in etcd's terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sent {
     pub from: u64,
@@ -38,11 +38,11 @@ pub struct Sent {
     pub commit: u64,
     pub rejected: Option<u64>,
     pub entries: Vec<(u64, u64, String)>,
-    /// The snapshot's line.
+    /// The snapshot, formatted as etcd prints it.
     pub snapshot: String,
 }
 
-/// The kinds of message between nodes that are compared or known.
+/// The types of node-to-node messages that the harness knows.
 pub const KINDS: &[&str] = &[
     "MsgApp",
     "MsgAppResp",
@@ -70,17 +70,17 @@ impl Traffic {
                 None => self.accepted = self.accepted.max(Some(m.index)),
             },
             "MsgHeartbeat" => self.heartbeats = true,
-            "MsgHeartbeatResp" => self.heartbeat_answers = true,
+            "MsgHeartbeatResp" => self.heartbeat_responses = true,
             "MsgSnap" => self.exact.push(format!("MsgSnap term {} {}", m.term, m.snapshot)),
             "MsgProp" => {}
             kind => self.exact.push(format!("{kind} term {} log {}/{}{refused}", m.term, m.log_term, m.index)),
         }
     }
 
-    /// Whether `ours` is as good as what was expected. `acknowledged` is the highest index acknowledged before.
+    /// Whether `ours` matches this expected traffic. `acknowledged` is the highest index acknowledged earlier.
     pub fn matches(&self, ours: &Self, acknowledged: u64) -> bool {
         let mut ours = ours.clone();
-        // A commit index that moves alone is not acknowledged here: etcd's answer says again what was said before.
+        // etcd answers a commit-only append by repeating its last acknowledgement. Longboat sends no response.
         let repeated = self.accepted.is_some_and(|index| index <= acknowledged);
         if ours.accepted.is_none() && repeated {
             ours.accepted = self.accepted;

@@ -1,4 +1,4 @@
-//! The form of the scripts: comments, a command with arguments, input lines, `----`, the expected output.
+//! Parses the script format: comments, a command with arguments, input lines, `----`, and the expected output.
 
 /// One command and what it must print.
 #[derive(Debug, Default)]
@@ -45,7 +45,6 @@ pub fn flag(text: &str) -> Result<bool, String> {
     text.parse().map_err(|_| format!("{text:?} is neither true nor false"))
 }
 
-/// Takes a script apart.
 pub fn parse(text: &str) -> Result<Vec<Case>, String> {
     let lines: Vec<&str> = text.lines().collect();
     let (mut cases, mut at) = (Vec::new(), 0);
@@ -60,7 +59,7 @@ pub fn parse(text: &str) -> Result<Vec<Case>, String> {
         while command.ends_with('\\') {
             at += 1;
             command.pop();
-            command.push_str(lines.get(at).ok_or("command goes on after the end")?.trim());
+            command.push_str(lines.get(at).ok_or("line continuation at the end of the script")?.trim());
         }
         (case.command, case.args) = parse_command(&command)?;
         at += 1;
@@ -73,7 +72,7 @@ pub fn parse(text: &str) -> Result<Vec<Case>, String> {
             return Err(format!("line {}: no ---- after the command", case.line));
         }
         at += 1;
-        // Output with empty lines in it stands between two doubled separators.
+        // Output that contains empty lines is enclosed in doubled separators.
         let doubled = lines.get(at) == Some(&"----");
         at += usize::from(doubled);
         while at < lines.len() {

@@ -1,12 +1,12 @@
-//! Drives whole groups of nodes by a script and compares what the script expects.
+//! Runs a script on a group of nodes and compares the result with the expected output.
 //!
-//! Each node has a core and a clock of its own, which only the tick commands move. After each input the round ends, so
-//! one input gives one broadcast; output is moved out by `process-ready`, in `stabilize` for as long as there is any.
+//! Each node has its own core and clock, and only the tick commands advance the clock. Every input ends the round, so
+//! one input causes one broadcast. `process-ready` takes a node's output once; `stabilize` repeats until there is none.
 
 use crate::compare::{Sent, Traffics};
 use crate::datadriven::{Case, flag, number};
 use crate::expect::{self, Processed, Section};
-use crate::node::{self, ELECTION_TICKS, Flying, HEARTBEAT_TICKS, Node, TICK};
+use crate::node::{self, ELECTION_TICKS, HEARTBEAT_TICKS, InFlight, Node, TICK};
 use crate::pure::parse_changes;
 use longboat_raft::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,20 +14,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 #[derive(Default)]
 pub struct Env {
     nodes: BTreeMap<u64, Node>,
-    net: VecDeque<Flying>,
+    net: VecDeque<InFlight>,
     hidden: bool,
-    /// Commit indexes that move alone travel in empty appends, as etcd's do.
+    /// Send commit-only updates as empty appends, as etcd does.
     commit_by_append: bool,
-    /// Messages sent since they were last compared: what the script says, and what was.
+    /// The expected and the actual messages since the last comparison.
     expected: Traffics,
     sent: Traffics,
-    /// The highest index that `from` acknowledged to `to`, ever.
+    /// The highest index ever acknowledged, by (from, to).
     acknowledged: BTreeMap<(u64, u64), u64>,
-    /// The last hard state that the script told of a node.
+    /// The last hard state that the script showed for each node.
     hard_states: BTreeMap<u64, (u64, u64, u64)>,
-    /// Nodes whose committed entries the script showed in full since they were last compared, and which entries.
+    /// The committed entries that the script showed for each node since the last comparison.
     committed: BTreeMap<u64, BTreeMap<u64, (u64, String)>>,
-    /// How far each node had handed out when that was last compared.
+    /// Each node's handed-out index at the last comparison.
     handed: BTreeMap<u64, u64>,
 }
 
@@ -36,21 +36,21 @@ pub fn run(cases: &[Case], commit_by_append: bool) -> Result<(), String> {
     for case in cases {
         env.case(case).map_err(|e| format!("line {}: {}: {e}", case.line, case.command))?;
     }
-    // Scripts that never come to rest are compared where they end.
+    // Compare what is left, for scripts that do not end with `stabilize`.
     let senders: Vec<u64> = env.nodes.keys().copied().collect();
     env.compare_messages(&senders).map_err(|e| format!("at the end: {e}"))
 }
 
 impl Env {
     fn case(&mut self, case: &Case) -> Result<(), String> {
-        let quiet = case.values("log-level").map(|v| is_silent(&v.concat())).transpose()?;
+        let quiet = case.values("log-level").map(|v| hides_output(&v.concat())).transpose()?;
         let hidden = quiet.unwrap_or(self.hidden);
         let ids = || case.numbers();
         match case.command.as_str() {
-            // Where a debugger would stop.
+            // A debugger breakpoint in etcd's harness.
             "_breakpoint" => return Ok(()),
             "log-level" => {
-                self.hidden = is_silent(case.args.first().map(|a| a.key.as_str()).unwrap_or_default())?;
+                self.hidden = hides_output(case.args.first().map(|a| a.key.as_str()).unwrap_or_default())?;
                 return Ok(());
             }
             "add-nodes" => return self.add_nodes(case),
@@ -74,7 +74,7 @@ impl Env {
                 let end = |key| case.values(key).map_or(Err("no from or to".to_owned()), |v| number(&v[0]));
                 let (from, to) = (end("from")?, end("to")?);
                 self.input(from, |node| {
-                    // etcd gives a transfer up for another. Here that is asked for.
+                    // In etcd a new transfer aborts the pending one. Longboat requires an explicit abort.
                     if let Err(TransferRefused::Busy(_)) = node.core.transfer_leader(node.clock, ReplicaId(to)) {
                         node.core.give_up_transfer(node.clock);
                         _ = node.core.transfer_leader(node.clock, ReplicaId(to));
@@ -83,7 +83,7 @@ impl Env {
             }
             "compact" => {
                 let [id, to] = ids()?[..] else {
-                    return Err("wants a node and an index".to_owned());
+                    return Err("expected a node and an index".to_owned());
                 };
                 let got = self.node(id)?.compact(Index(to))?;
                 return if hidden { Ok(()) } else { self.equal(case, got) };
@@ -105,7 +105,7 @@ impl Env {
                 case.only(&["log-level"])?;
                 let ids = if ids()?.is_empty() { self.nodes.keys().copied().collect() } else { ids()? };
                 self.stabilize(&ids)?;
-                self.learn(case, hidden)?;
+                self.record_expected(case, hidden)?;
                 return if hidden { Ok(()) } else { self.compare(&ids) };
             }
             "raft-state" => return self.equal(case, self.nodes.values().map(Node::state_text).collect()),
@@ -116,14 +116,14 @@ impl Env {
             "status" => return self.status(case),
             other => return Err(format!("operation {other} is not known")),
         }
-        self.learn(case, hidden)
+        self.record_expected(case, hidden)
     }
 
     fn node(&mut self, id: u64) -> Result<&mut Node, String> {
         self.nodes.get_mut(&id).ok_or_else(|| format!("no node {id}"))
     }
 
-    /// An input, and the end of its round.
+    /// Gives a node one input and ends its round.
     fn input(&mut self, id: u64, act: impl FnOnce(&mut Node)) -> Result<(), String> {
         let node = self.node(id)?;
         act(node);
@@ -162,7 +162,7 @@ impl Env {
         let unchecked = on("disable-conf-change-validation")?;
         let bootstrap = ["voters", "learners", "index", "content"].iter().any(|key| case.values(key).is_some());
         if bootstrap && index <= 1 {
-            return self.says(case, "index must be specified as > 1 due to bootstrap");
+            return self.expect_error(case, "index must be specified as > 1 due to bootstrap");
         }
         let membership = Membership { voters: ids("voters")?, learners: ids("learners")?, ..Membership::default() };
         let start = LogPos::new(Term(u64::from(index > 0)), Index(index));
@@ -182,7 +182,7 @@ impl Env {
                 pre_vote: on("prevote")?,
                 check_quorum: on("checkquorum")?,
                 step_down_on_removal: on("step-down-on-removal")?,
-                // etcd tells removed nodes nothing.
+                // etcd does not notify removed nodes.
                 see_off_removed: false,
                 ..CoreConfig::default()
             };
@@ -193,8 +193,8 @@ impl Env {
         Ok(())
     }
 
-    /// What a command prints when it is refused.
-    fn says(&self, case: &Case, text: &str) -> Result<(), String> {
+    /// Checks that the script expects this error message.
+    fn expect_error(&self, case: &Case, text: &str) -> Result<(), String> {
         if case.expected.contains(text) { Ok(()) } else { Err(format!("expected {}got {text}", case.expected)) }
     }
 
@@ -210,7 +210,7 @@ impl Env {
 
     fn propose(&mut self, case: &Case) -> Result<(), String> {
         let [id, data] = &case.args[..] else {
-            return Err("wants a node and data".to_owned());
+            return Err("expected a node and data".to_owned());
         };
         let mut chunk = RunBuilder::new();
         chunk.push(EntryKind::Command, 0, data.key.as_bytes());
@@ -229,7 +229,7 @@ impl Env {
         let v1 = case.values("v1").map_or(Ok(false), |v| flag(&v.concat()))?;
         let changes = parse_changes(&case.input)?;
         if v1 && (changes.len() != 1 || case.values("transition").is_some_and(|v| v != ["auto"])) {
-            return self.says(case, "v1 conf change can only have one operation and no transition");
+            return self.expect_error(case, "v1 conf change can only have one operation and no transition");
         }
         let transition = match case.values("transition").map(|v| v[0].as_str()) {
             None | Some("auto") => Transition::Auto,
@@ -242,7 +242,7 @@ impl Env {
         let origin = Origin::default();
         match node.core.propose_change(node.clock, change, 0, origin, ProposeOptions::default()) {
             Ok(_) => {}
-            // etcd makes an empty entry of a change that it refuses.
+            // etcd replaces a rejected config change with an empty entry.
             Err(Refused { reason: RefusedWhy::ConfigChange(_), .. }) => {
                 let mut chunk = RunBuilder::new();
                 chunk.push(EntryKind::Empty, 0, b"");
@@ -257,28 +257,28 @@ impl Env {
         Ok(())
     }
 
-    /// A snapshot is sent behind the leader's back: the script tells of it, no node does.
+    /// Injects a snapshot without the leader's knowledge, so it does not count as traffic sent by a node.
     fn send_snapshot(&mut self, case: &Case, hidden: bool) -> Result<(), String> {
         let [from, to] = case.numbers()?[..] else {
-            return Err("wants two nodes".to_owned());
+            return Err("expected two nodes".to_owned());
         };
         let node = self.node(from)?;
         let message = node.snapshot_message(ReplicaId(to), node.snapshot());
         let sent = node::describe(&message).expect("etcd has snapshots");
-        self.net.push_back(Flying::Message(message));
+        self.net.push_back(InFlight::Message(message));
         if !hidden && !case.expected.contains(&sent.snapshot) {
             return Err(format!("expected {}got {}", case.expected, sent.snapshot));
         }
         Ok(())
     }
 
-    /// Messages leave a node.
+    /// Records the messages and puts them on the network.
     fn dispatch(&mut self, messages: Vec<Message>) {
         for message in messages {
             if let Some(sent) = node::describe(&message) {
                 self.sent.entry((sent.from, sent.to)).or_default().add(sent);
             }
-            self.net.push_back(Flying::Message(message));
+            self.net.push_back(InFlight::Message(message));
         }
     }
 
@@ -307,11 +307,11 @@ impl Env {
             return Ok(false);
         };
         self.dispatch(held);
-        self.net.push_back(Flying::Durable(id, token));
+        self.net.push_back(InFlight::Durable(id, token));
         Ok(true)
     }
 
-    /// Completes the batches that the script's lines name; lines that only move the commit index have none here.
+    /// Completes the batches that the script lists. Longboat writes no batch for a commit-only update.
     fn process_append_threads(&mut self, case: &Case, ids: &[u64], hidden: bool) -> Result<(), String> {
         if hidden {
             return ids.iter().try_for_each(|id| self.process_append(*id).map(drop));
@@ -337,7 +337,7 @@ impl Env {
             }
             return Ok(());
         }
-        let persist = front.and_then(|b| b.persist.as_ref()).ok_or("no batch where the script has one")?;
+        let persist = front.and_then(|b| b.persist.as_ref()).ok_or("the script expects a batch, but none is queued")?;
         let last = persist.runs.last().map(|r| (r.last().0, r.term().0));
         let wanted = line.entries.last().map(|(index, term, _)| (*index, *term));
         let ballot = (persist.hard_state.term.0, persist.hard_state.vote.0);
@@ -351,7 +351,7 @@ impl Env {
         let Some(index) = self.node(id)?.apply_work.pop_front() else {
             return Ok(false);
         };
-        self.net.push_back(Flying::Applied(id, index));
+        self.net.push_back(InFlight::Applied(id, index));
         Ok(true)
     }
 
@@ -371,25 +371,27 @@ impl Env {
         for id in to {
             self.deliver(id, kind)?;
         }
-        // What a node says to itself is never lost.
+        // Local storage and apply responses are never dropped.
         self.net.retain(|f| {
-            !dropped.contains(&f.to()) || matches!(f, Flying::Durable(..) | Flying::Applied(..)) || !is_kind(f, kind)
+            !dropped.contains(&f.to())
+                || matches!(f, InFlight::Durable(..) | InFlight::Applied(..))
+                || !is_kind(f, kind)
         });
         Ok(())
     }
 
-    /// Delivers what is on its way to a node now. Whether there was anything.
+    /// Delivers the messages currently in flight to a node. Returns whether there were any.
     fn deliver(&mut self, id: u64, kind: Option<&str>) -> Result<bool, String> {
-        let mine = |f: &Flying| f.to() == id && is_kind(f, kind);
+        let mine = |f: &InFlight| f.to() == id && is_kind(f, kind);
         let (now, later): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.net).into_iter().partition(mine);
         self.net = later;
         let any = !now.is_empty();
-        for flying in now {
+        for in_flight in now {
             let mut violation = None;
-            self.input(id, |node| match flying {
-                Flying::Message(message) => violation = node.core.step(node.clock, message).err(),
-                Flying::Durable(_, token) => violation = node.core.persisted(token).err(),
-                Flying::Applied(_, index) => node.core.applied(index),
+            self.input(id, |node| match in_flight {
+                InFlight::Message(message) => violation = node.core.step(node.clock, message).err(),
+                InFlight::Durable(_, token) => violation = node.core.persisted(token).err(),
+                InFlight::Applied(_, index) => node.core.applied(index),
             })?;
             if let Some(violation) = violation {
                 return Err(format!("node {id}: {violation}"));
@@ -421,11 +423,11 @@ impl Env {
                 return Ok(());
             }
         }
-        Err("nodes do not come to rest".to_owned())
+        Err("the nodes did not stabilize".to_owned())
     }
 
-    /// Notes what the script says happened. After output that it hides, what was compared starts afresh.
-    fn learn(&mut self, case: &Case, hidden: bool) -> Result<(), String> {
+    /// Records the command's expected output. If the script hides the output, resets the comparison instead.
+    fn record_expected(&mut self, case: &Case, hidden: bool) -> Result<(), String> {
         if hidden {
             self.expected.clear();
             self.note_acknowledgements(|_| true);
@@ -455,7 +457,7 @@ impl Env {
         Ok(())
     }
 
-    /// Forgets the messages from nodes that `of` tells, and keeps what they acknowledged.
+    /// Discards the traffic from the nodes that `of` selects, keeping only their highest acknowledgements.
     fn note_acknowledgements(&mut self, of: impl Fn(u64) -> bool) {
         for (ends, traffic) in &self.sent {
             if of(ends.0) {
@@ -467,7 +469,7 @@ impl Env {
         self.expected.retain(|ends, _| !of(ends.0));
     }
 
-    /// The nodes came to rest: what they said, have committed and hold as hard state must be what the script says.
+    /// Checks the messages, committed entries and hard state of stabilized nodes against the script.
     fn compare(&mut self, ids: &[u64]) -> Result<(), String> {
         self.compare_messages(ids)?;
         ids.iter().try_for_each(|id| self.compare_node(*id))
@@ -511,7 +513,7 @@ impl Env {
         if expected.trim_end() == got.trim_end() { Ok(()) } else { Err(format!("expected\n{expected}got\n{got}")) }
     }
 
-    /// Of a status, the state, match and pending snapshot of each member.
+    /// Compares each member's progress state, match index and pending snapshot.
     fn status(&mut self, case: &Case) -> Result<(), String> {
         let kept = |line: &str| {
             let words: Vec<&str> = line.split(' ').collect();
@@ -520,15 +522,15 @@ impl Env {
             let pending = pending.map_or(String::new(), |p| format!(" {p}"));
             format!("{} {} {matched}{pending}", words[0], words.get(1).copied().unwrap_or_default())
         };
-        // Who does not lead has nothing to tell.
+        // A node that is not the leader prints only "ok".
         let expected: Vec<String> = case.expected.lines().filter(|l| *l != "ok").map(kept).collect();
         let got = self.node(case.numbers()?[0])?.status();
         if expected == got { Ok(()) } else { Err(format!("expected {expected:#?}, got {got:#?}")) }
     }
 }
 
-/// Whether output of this level hides everything.
-fn is_silent(level: &str) -> Result<bool, String> {
+/// Whether this log level hides all output.
+fn hides_output(level: &str) -> Result<bool, String> {
     match level.to_lowercase().as_str() {
         "none" => Ok(true),
         "debug" | "info" | "warn" | "error" | "fatal" => Ok(false),
@@ -536,13 +538,13 @@ fn is_silent(level: &str) -> Result<bool, String> {
     }
 }
 
-/// What a node's disk and state machine say to it.
+/// The responses from a node's own disk and state machine.
 const LOCAL_KINDS: &[&str] = &["MsgStorageAppendResp", "MsgStorageApplyResp"];
 
-fn is_kind(flying: &Flying, kind: Option<&str>) -> bool {
-    kind.is_none_or(|kind| match flying {
-        Flying::Message(message) => node::describe(message).is_some_and(|sent| sent.kind == kind),
-        Flying::Durable(..) => kind == LOCAL_KINDS[0],
-        Flying::Applied(..) => kind == LOCAL_KINDS[1],
+fn is_kind(in_flight: &InFlight, kind: Option<&str>) -> bool {
+    kind.is_none_or(|kind| match in_flight {
+        InFlight::Message(message) => node::describe(message).is_some_and(|sent| sent.kind == kind),
+        InFlight::Durable(..) => kind == LOCAL_KINDS[0],
+        InFlight::Applied(..) => kind == LOCAL_KINDS[1],
     })
 }

@@ -1,14 +1,14 @@
-//! What the scripts expect, taken apart: sections per node, and in them hard states, entries and messages.
+//! Parses a script's expected output into per-node sections of hard states, entries and messages.
 
 use crate::compare::{KINDS, Sent};
 
-/// What one command's output says of one node, in order.
+/// The part of a command's output that concerns one node.
 #[derive(Debug, Default)]
 pub struct Section {
     pub node: u64,
     pub hard_state: Option<(u64, u64, u64)>,
     pub committed: Vec<(u64, u64, String)>,
-    /// Messages that leave the node.
+    /// Messages that the node sends.
     pub sent: Vec<Sent>,
     /// The batches that an append thread processes.
     pub processed: Vec<Processed>,
@@ -35,7 +35,7 @@ enum Part {
     Responses,
 }
 
-/// Takes output apart. `only` is the node that it is about when it has no sections of its own.
+/// Splits output into sections. `only` names the node if the output has no section headers.
 pub fn sections(output: &str, only: Option<u64>) -> Result<Vec<Section>, String> {
     let mut sections: Vec<Section> = Vec::new();
     if let Some(node) = only {
@@ -49,7 +49,7 @@ pub fn sections(output: &str, only: Option<u64>) -> Result<Vec<Section>, String>
         if let Some(rest) = line.strip_prefix("> ") {
             let node = crate::datadriven::number(rest.split(' ').next().unwrap_or_default())?;
             sections.push(Section { node, ..Section::default() });
-            // Messages that arrive were seen when they left.
+            // Received messages were already recorded when they were sent.
             part = Part::Other;
             continue;
         }
@@ -83,7 +83,7 @@ struct Raw {
 
 fn gather(line: &str, lines: &[&str], at: &mut usize) -> Raw {
     let mut raw = Raw { line: line.to_owned(), entries: Vec::new(), snapshot: String::new() };
-    // Responses named with a batch that is only queued leave later: they are skipped with their brackets.
+    // Skip the responses attached to a queued batch: they are listed again when they are sent.
     let responses = line.ends_with("Responses:[");
     let head = line.split(" Responses:[").next().unwrap_or(line).to_owned();
     if let Some(inline) = head.split_once("Entries:[").map(|(_, e)| e) {
@@ -186,9 +186,9 @@ fn message(raw: &Raw) -> Result<Sent, String> {
     })
 }
 
-/// The ends of a message are printed in hexadecimal.
+/// Parses a message's sender or receiver, which etcd prints in hexadecimal.
 fn hexadecimal(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|_| format!("{text:?} is no node"))
+    u64::from_str_radix(text, 16).map_err(|_| format!("{text:?} is not a node id"))
 }
 
 fn field(line: &str, name: &str) -> Result<Option<u64>, String> {

@@ -24,16 +24,16 @@ use libtest_mimic::{Arguments, Completion, Trial};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Where our answers may differ from etcd's, and why. None touches hard state, entries or what is committed.
+/// The accepted differences from etcd's behaviour. None affects hard state, log entries or what is committed.
 pub const ACCEPTED_DIFFERENCES: &[&str] = &[
-    "RequestVote leaves when its term and vote are durable, etcd's at once: the harness lets it out when etcd does",
-    "a commit index that moves alone is not acknowledged: the same acknowledgement repeated is not missed",
-    "the number of heartbeats and of appends, and where they are cut, are not compared; nor, then, of equal rejections",
-    "a commit index that moves alone travels in an empty append here as there; what ships may send it by itself",
-    "what a step-down of check-quorum one interval earlier than etcd's leaves out: heartbeats",
+    "RequestVote waits for a durable term and vote, while etcd sends it at once: the harness follows etcd",
+    "a commit-only update is not acknowledged, while etcd repeats its last acknowledgement",
+    "the numbers of heartbeats, appends and duplicate rejections, and append boundaries, are not compared",
+    "the harness sends commit-only updates as empty appends, as etcd does; production may use Commit messages",
+    "check-quorum steps down one interval earlier than in etcd, so that interval's heartbeats are missing",
 ];
 
-/// Scripts that need not pass yet, and what they wait for. This list only shrinks: one that passes fails the test.
+/// Scripts that are expected to fail, with the reason. The test fails if one of them passes.
 const NOT_REQUIRED_YET: &[(&str, &str)] =
     &[("interaction/forget_leader_read_only_lease_based.txt", "lease reads are not specified yet")];
 
@@ -53,8 +53,8 @@ fn main() -> ExitCode {
     let trials = vec![
         script_trial("etcd_scripts_pass", scripts, etcd_scripts_pass),
         script_trial("etcd_scripts_pass_with_commit_messages", selection, etcd_scripts_pass_with_commit_messages),
-        trial("the_harness_passes_a_true_script", the_harness_passes_a_true_script),
-        trial("the_harness_fails_scripts_that_are_not_true", the_harness_fails_scripts_that_are_not_true),
+        trial("harness_accepts_a_correct_script", harness_accepts_a_correct_script),
+        trial("harness_rejects_incorrect_scripts", harness_rejects_incorrect_scripts),
         trial("the_list_of_accepted_differences_is_short", the_list_of_accepted_differences_is_short),
     ];
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
@@ -104,13 +104,13 @@ fn etcd_scripts_pass(dir: &Path) {
     let (mut passed, mut waiting, mut wrong) = (0, 0, Vec::new());
     for family in ["interaction", "quorum", "confchange"] {
         for (name, text) in scripts_of(dir, family) {
-            // A panic fails its script, and does not keep the others from being run.
+            // A panic fails only its own script.
             let outcome = std::panic::catch_unwind(|| run_script(family, &text))
                 .unwrap_or_else(|_| Err("panicked; the reason is above".to_owned()));
             let waits_for = NOT_REQUIRED_YET.iter().find(|(n, _)| *n == name).map(|(_, why)| *why);
             match (outcome, waits_for) {
                 (Ok(()), None) => passed += 1,
-                (Ok(()), Some(_)) => wrong.push(format!("{name} passes: take it off the list of those not required")),
+                (Ok(()), Some(_)) => wrong.push(format!("{name} passes: remove it from NOT_REQUIRED_YET")),
                 (Err(_), Some(why)) => {
                     waiting += 1;
                     eprintln!("not required yet: {name}: {why}");
@@ -124,15 +124,15 @@ fn etcd_scripts_pass(dir: &Path) {
     assert!(passed > 0, "no scripts in {}", dir.display());
 }
 
-/// A script of our own, in the same form: two of three nodes replicate an entry.
+/// Our own script in etcd's format: three nodes elect a leader and replicate an entry.
 const OWN: &str = include_str!("own_script.txt");
 
-fn the_harness_passes_a_true_script() {
+fn harness_accepts_a_correct_script() {
     run_script("interaction", OWN).unwrap();
     run_script_with("interaction", OWN, false).unwrap();
 }
 
-fn the_harness_fails_scripts_that_are_not_true() {
+fn harness_rejects_incorrect_scripts() {
     for (from, to) in [
         ("1/4 EntryNormal \"x\"", "1/4 EntryNormal \"y\""),
         ("Vote:1 Commit:2", "Vote:2 Commit:2"),

@@ -1,4 +1,4 @@
-//! One node of a script: a core, its clock, its disk, its state machine, and what it has yet to do.
+//! One node of a script: its core, clock, disk, state machine and pending work.
 
 use crate::compare::Sent;
 use longboat_raft::*;
@@ -9,23 +9,23 @@ pub const TICK: u64 = 1_000_000;
 pub const HEARTBEAT_TICKS: u64 = 1;
 pub const ELECTION_TICKS: u64 = 3;
 
-/// A batch on its way to the disk.
+/// A batch waiting to be written.
 pub struct Batch {
     pub persist: Option<Persist>,
     pub token: PersistToken,
     pub held: Vec<Message>,
 }
 
-/// What is on its way to a node.
-pub enum Flying {
+/// A message or local response waiting to be delivered to a node.
+pub enum InFlight {
     Message(Message),
-    /// The disk's word that a batch is durable.
+    /// The disk reports that a batch is durable.
     Durable(u64, PersistToken),
-    /// The state machine's word.
+    /// The state machine reports its applied index.
     Applied(u64, Index),
 }
 
-impl Flying {
+impl InFlight {
     pub fn to(&self) -> u64 {
         match self {
             Self::Message(m) => m.to.0,
@@ -64,11 +64,11 @@ impl Node {
         })
     }
 
-    /// The round ends. Returns what leaves at once; `None` when there was nothing at all to do.
+    /// Takes the round's output. Returns the messages to send at once, or `None` if there was no output.
     pub fn ready(&mut self) -> Option<Vec<Message>> {
         let mut out = Output::default();
         self.core.take_output(self.clock, &mut out);
-        // A snapshot that is wanted is there, at what is applied.
+        // Requested snapshots are available immediately, at the applied index.
         for to in std::mem::take(&mut out.snapshots_wanted) {
             let meta = self.snapshot();
             self.core.snapshot_sending(to, meta.pos);
@@ -85,8 +85,8 @@ impl Node {
             self.apply_work.push_back(run.last());
         }
         if let Some(token) = out.token.take() {
-            // etcd's vote requests leave before the vote is durable. Here they would leave with the batch; the scripts
-            // deliver them before.
+            // etcd sends vote requests before the vote is durable, and its scripts rely on that. Longboat holds them
+            // until the batch is written, so release them early.
             let (votes, held) =
                 out.held.drain(..).partition(|m| matches!(m.body, Body::RequestVote { pre: false, .. }));
             leaves.extend::<Vec<Message>>(votes);
@@ -95,7 +95,7 @@ impl Node {
         Some(leaves)
     }
 
-    /// The oldest batch reaches the disk.
+    /// Writes the oldest batch.
     pub fn write(&mut self) -> Option<(PersistToken, Vec<Message>)> {
         let batch = self.append_work.pop_front()?;
         if let Some(persist) = &batch.persist {
@@ -121,7 +121,7 @@ impl Node {
 
     pub fn snapshot(&self) -> SnapshotMeta {
         let index = self.core.applied_index();
-        let term = self.core.term_at(index).expect("what is applied is in the log or its start");
+        let term = self.core.term_at(index).expect("the applied index is within the log");
         SnapshotMeta { pos: LogPos::new(term, index), membership: self.core.membership().clone() }
     }
 
@@ -130,13 +130,13 @@ impl Node {
         Message { from: self.core.replica(), to, term: self.core.term(), body }
     }
 
-    /// Forgets the log through `to`. Returns what remains, as it is printed.
+    /// Compacts the log through `to`. Returns the remaining log as the scripts print it.
     pub fn compact(&mut self, to: Index) -> Result<String, String> {
         if to <= self.start.index {
             return Ok("requested index is unavailable due to compaction".to_owned());
         }
         if to > self.core.applied_index() {
-            return Err(format!("compacts through {to}, applied is {}", self.core.applied_index()));
+            return Err(format!("cannot compact through {to}: the applied index is {}", self.core.applied_index()));
         }
         self.core.compact(to);
         self.start = self.core.start();
@@ -190,7 +190,7 @@ fn entry_text(entry: &EntryRef<'_>) -> String {
     if entry.kind != EntryKind::Config {
         return format!("EntryNormal {:?}", String::from_utf8_lossy(entry.payload));
     }
-    let change = ConfigChange::decode(entry.payload).expect("a config entry of the log");
+    let change = ConfigChange::decode(entry.payload).expect("the log holds a valid config entry");
     let step = |c: &Change| {
         let kind = match c.kind {
             ChangeKind::AddVoter => 'v',
@@ -204,7 +204,7 @@ fn entry_text(entry: &EntryRef<'_>) -> String {
     format!("EntryConfChange{}", change.changes.iter().map(step).collect::<String>())
 }
 
-/// A message in etcd's terms. What has no counterpart there is told apart by `None`.
+/// Converts a message to etcd's terms. Returns `None` if etcd has no counterpart.
 pub fn describe(message: &Message) -> Option<Sent> {
     let mut sent = Sent { from: message.from.0, to: message.to.0, term: message.term.0, ..Sent::default() };
     match &message.body {
@@ -237,9 +237,9 @@ pub fn describe(message: &Message) -> Option<Sent> {
         Body::TimeoutNow => sent.kind = "MsgTimeoutNow",
         Body::ReadIndex { .. } | Body::ReadIndexResponse { .. } | Body::ForwardRefused { .. } => return None,
         Body::CloseForwards { .. } | Body::ForwardsClosed { .. } => return None,
-        // The scripts' groups never fall silent.
+        // The scripts' groups never quiesce.
         Body::Quiesce { .. } | Body::QuiesceResponse { .. } => return None,
-        // Nor have they witnesses, full hosts, or replicas that lost a part of what they had.
+        // They also have no witnesses, overloaded hosts, or replicas that lost data.
         Body::AppendPaused { .. } | Body::SnapshotNeeded { .. } | Body::WitnessSnapshot(_) => return None,
         Body::Removed { .. } | Body::Transfer { .. } | Body::TransferAnswer { .. } => return None,
         Body::Check { .. } | Body::CheckAnswer { .. } => return None,

@@ -29,7 +29,7 @@ fn quorum_case(case: &Case) -> Result<String, String> {
         values.iter().filter(|v| *v != "zero").map(|v| number(v)).collect()
     };
     let (incoming, outgoing) = (ids("cfg")?, ids("cfgj")?);
-    // What is given is given for the voters of both halves in order, each once.
+    // The script gives one value per distinct voter, in order of first appearance in the two halves.
     let mut voters: Vec<u64> = Vec::new();
     for id in incoming.iter().chain(&outgoing) {
         if !voters.contains(id) {
@@ -91,7 +91,7 @@ pub fn parse_changes(text: &str) -> Result<Vec<Change>, String> {
 
 pub fn confchange(cases: &[Case]) -> Result<(), String> {
     let mut membership = Membership::default();
-    // Where each member's progress begins: at the last index of when it became one, which the scripts count up.
+    // Each member's next index: the last index when it was added. The scripts increment that with every command.
     let mut next: BTreeMap<ReplicaId, u64> = BTreeMap::new();
     for (last_index, case) in cases.iter().enumerate() {
         case.only(&["autoleave"]).map_err(|e| at(case, &e))?;

@@ -3,7 +3,7 @@
 use longboat_raft::*;
 use std::collections::BTreeSet;
 
-/// The bytes of a fuzzer's input, as decisions. Out of bytes everything is decided the first way.
+/// Fuzzer input, read as a sequence of choices. Exhausted input yields zeros.
 pub struct Input<'a>(pub &'a [u8]);
 
 impl Input<'_> {
@@ -27,7 +27,7 @@ impl Input<'_> {
         of[self.roll(of.len() as u64) as usize]
     }
 
-    /// A number near `base`, mostly; sometimes a small one, sometimes any at all.
+    /// Usually a number near `base`; sometimes a small, huge or arbitrary one.
     pub fn near(&mut self, base: u64) -> u64 {
         match self.byte() {
             b @ 0..=159 => base.saturating_add(u64::from(b % 10)).saturating_sub(5),
@@ -91,7 +91,7 @@ pub fn any_membership(b: &mut Input<'_>) -> Membership {
     }
 }
 
-/// A message to `core`, of numbers near its own.
+/// An arbitrary message to `core`, with terms and indexes near its own.
 pub fn any_message(b: &mut Input<'_>, core: &Core) -> Message {
     let (term, last, commit) = (core.term().0, core.last(), core.commit().0);
     let index = |b: &mut Input<'_>| {

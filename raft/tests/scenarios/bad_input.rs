@@ -20,9 +20,9 @@ fn violation(message: Message) -> Option<Violation> {
 
 #[test]
 fn a_heartbeat_that_commits_past_the_log_is_a_violation() {
-    let beat = Body::Heartbeat { commit: Index(9), read_round: 0, delegate: false };
+    let heartbeat = Body::Heartbeat { commit: Index(9), read_round: 0, delegate: false };
     let expected = Violation::CommitPastLog { from: id(1), commit: Index(9), last: Index(3) };
-    assert_eq!(violation(message(1, 2, 2, beat)), Some(expected));
+    assert_eq!(violation(message(1, 2, 2, heartbeat)), Some(expected));
 }
 
 #[test]
@@ -43,21 +43,20 @@ fn leader_that_rewrites_sent_entries_is_a_violation() {
 }
 
 #[test]
-fn a_snapshot_of_another_history_is_a_violation() {
+fn snapshot_that_conflicts_with_a_committed_entry_is_a_violation() {
     let meta = SnapshotMeta { pos: pos(2, 2), membership: voters(&[1, 2, 3]) };
     let expected = Violation::Snapshot { snapshot: pos(2, 2), term: Term(1) };
     assert_eq!(violation(message(1, 2, 2, Body::Snapshot(Box::new(meta)))), Some(expected));
 }
 
 #[test]
-fn a_change_that_cannot_be_read_is_a_violation() {
+fn undecodable_config_change_is_a_violation() {
     let mut chunk = RunBuilder::new();
     chunk.push(EntryKind::Config, 0, &[0xff, 0xff]);
     let run = chunk.seal(Term(2), Index(4), Origin::default());
     assert_eq!(violation(append(1, 2, 2, pos(1, 3), 0, &[run])), Some(Violation::ConfigEntry { index: Index(4) }));
 }
 
-/// Committed entries are never overwritten, wherever the append that would do it starts.
 #[test]
 fn overwriting_a_committed_entry_is_refused() {
     let mut c = follower();
@@ -70,29 +69,29 @@ fn overwriting_a_committed_entry_is_refused() {
 fn invalid_messages_are_dropped_and_counted() {
     let gap = [run(2, 4, &["x"]), run(2, 6, &["y"])];
     let falling = [run(2, 4, &["x"]), run(1, 5, &["y"])];
-    let nonsense = [
-        ("for somebody else", message(1, 3, 2, Body::TimeoutNow)),
-        ("from nobody", message(0, 2, 2, Body::TimeoutNow)),
+    let invalid = [
+        ("addressed to another replica", message(1, 3, 2, Body::TimeoutNow)),
+        ("from replica zero", message(0, 2, 2, Body::TimeoutNow)),
         ("from itself", message(2, 2, 2, Body::Commit { commit: Index(3) })),
         ("of term zero", append(1, 2, 0, pos(1, 3), 0, &[])),
-        ("of a term where none belongs", message(1, 2, 2, Body::ReadIndex { context: 1 })),
+        ("with a term, although its type has none", message(1, 2, 2, Body::ReadIndex { context: 1 })),
         ("of an earlier term", message(1, 2, 1, Body::Commit { commit: Index(3) })),
-        ("of a term that cannot be counted on", append(1, 2, u64::MAX, pos(1, 3), 0, &[])),
-        ("at an index that cannot be counted on", append(1, 2, 2, pos(1, u64::MAX), 0, &[])),
+        ("with a term that is too large", append(1, 2, u64::MAX, pos(1, 3), 0, &[])),
+        ("with an index that is too large", append(1, 2, 2, pos(1, u64::MAX), 0, &[])),
         ("with a gap before its entries", append(1, 2, 2, pos(1, 3), 0, &[run(2, 5, &["x"])])),
         ("with a gap among its entries", append(1, 2, 2, pos(1, 3), 0, &gap)),
-        ("with falling terms", append(1, 2, 2, pos(1, 3), 0, &falling)),
+        ("with decreasing terms", append(1, 2, 2, pos(1, 3), 0, &falling)),
         ("with entries of a later term", append(1, 2, 2, pos(1, 3), 0, &[run(3, 4, &["x"])])),
         ("with entries of term zero", append(1, 2, 2, pos(0, 0), 0, &[run(0, 1, &["x"])])),
-        ("an acknowledgement to who does not lead", message(1, 2, 2, Body::AppendAccepted { matched: Index(1) })),
-        ("a vote that was not asked for", message(1, 2, 2, Body::VoteResponse { pre: false, granted: true })),
-        ("an answer to no read", message(1, 2, 0, Body::ReadIndexResponse { context: 1, index: None })),
+        ("an acknowledgement sent to a follower", message(1, 2, 2, Body::AppendAccepted { matched: Index(1) })),
+        ("an unsolicited vote", message(1, 2, 2, Body::VoteResponse { pre: false, granted: true })),
+        ("an unsolicited read response", message(1, 2, 0, Body::ReadIndexResponse { context: 1, index: None })),
     ];
-    for (what, message) in nonsense {
+    for (what, message) in invalid {
         let mut c = follower();
         let before = c.core(2).clone();
         let now = c.now;
-        // Some of it is for another addressee, so it is given to the core directly.
+        // Step the core directly, because one message is addressed to another replica.
         c.core(2).step(now, message).unwrap();
         assert_eq!(c.core(2).dropped(), before.dropped() + 1, "{what}");
         assert_eq!((c.core(2).hard_state(), c.core(2).last()), (before.hard_state(), before.last()), "{what}");
@@ -101,8 +100,8 @@ fn invalid_messages_are_dropped_and_counted() {
     }
 }
 
-/// Gives the messages to node `n` and expects that each is dropped, counted, answered by nothing and without effect.
-fn are_dropped(c: &mut Cluster, n: u64, messages: Vec<Message>) {
+/// Checks that node `n` drops and counts each message, without a response or a change of state.
+fn assert_dropped(c: &mut Cluster, n: u64, messages: Vec<Message>) {
     c.end_round(n);
     c.net.clear();
     for m in messages {
@@ -121,7 +120,7 @@ fn are_dropped(c: &mut Cluster, n: u64, messages: Vec<Message>) {
     }
 }
 
-/// Leader 1 of term 1, with two entries that all have.
+/// Leader 1 in term 1, with two fully replicated entries.
 fn leader() -> Cluster {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
@@ -130,7 +129,7 @@ fn leader() -> Cluster {
 }
 
 #[test]
-fn answers_of_unknown_replicas_are_dropped() {
+fn responses_from_unknown_replicas_are_dropped() {
     let mut c = leader();
     let bodies = [
         Body::AppendAccepted { matched: Index(2) },
@@ -138,14 +137,14 @@ fn answers_of_unknown_replicas_are_dropped() {
         Body::AppendPaused { matched: Index(2) },
         Body::HeartbeatResponse { read_round: 0, overloaded: true, delegated: false },
     ];
-    are_dropped(&mut c, 1, bodies.into_iter().map(|body| message(9, 1, 1, body)).collect());
+    assert_dropped(&mut c, 1, bodies.into_iter().map(|body| message(9, 1, 1, body)).collect());
 }
 
 #[test]
 fn requests_of_unknown_replicas_are_dropped() {
     let mut c = leader();
     let bodies = [Body::ReadIndex { context: 1 }, Body::Forward(run(1, 0, &["x"]))];
-    are_dropped(&mut c, 1, bodies.into_iter().map(|body| message(9, 1, 0, body)).collect());
+    assert_dropped(&mut c, 1, bodies.into_iter().map(|body| message(9, 1, 0, body)).collect());
     assert_eq!(c.core(1).last().index, Index(2));
 }
 
@@ -160,11 +159,11 @@ fn messages_from_a_leader_of_a_lower_term_are_dropped() {
         Body::Snapshot(Box::new(meta)),
         Body::TimeoutNow,
     ];
-    are_dropped(&mut c, 2, bodies.into_iter().map(|body| message(1, 2, 1, body)).collect());
+    assert_dropped(&mut c, 2, bodies.into_iter().map(|body| message(1, 2, 1, body)).collect());
 }
 
 #[test]
-fn answers_to_a_lower_term_are_dropped() {
+fn responses_with_a_lower_term_are_dropped() {
     let mut c = leader();
     c.elect(2);
     c.write(2, &["b"]);
@@ -175,19 +174,19 @@ fn answers_to_a_lower_term_are_dropped() {
         Body::VoteResponse { pre: false, granted: true },
         Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false },
     ];
-    are_dropped(&mut c, 1, bodies.into_iter().map(|body| message(2, 1, 1, body)).collect());
+    assert_dropped(&mut c, 1, bodies.into_iter().map(|body| message(2, 1, 1, body)).collect());
 }
 
 #[test]
 fn an_acknowledgement_after_the_last_entry_is_dropped() {
     let mut c = leader();
     let messages = [3, 4, 1 << 40].map(|i| message(2, 1, 1, Body::AppendAccepted { matched: Index(i) }));
-    are_dropped(&mut c, 1, messages.to_vec());
+    assert_dropped(&mut c, 1, messages.to_vec());
 }
 
-/// The log of a leader begins after 5; an answer that speaks of what is before moves nothing.
+/// The leader's log is compacted through index 5. Responses about earlier entries leave its progress unchanged.
 #[test]
-fn answers_about_entries_before_the_first_change_nothing() {
+fn responses_about_compacted_entries_change_nothing() {
     let mut c = leader();
     for i in 0..6 {
         c.write(1, &[&format!("{i}")]);
@@ -217,7 +216,7 @@ fn append_before_the_first_entry_is_answered_with_the_commit_index() {
 }
 
 #[test]
-fn an_append_after_the_last_entry_is_refused_with_where_the_log_ends() {
+fn append_past_the_log_is_rejected_with_the_last_position() {
     let mut c = follower();
     c.give(append(1, 2, 2, pos(2, 9), 9, &[run(2, 10, &["x"])]));
     let refused = Body::AppendRejected { rejected: Index(9), hint: pos(1, 3) };
@@ -234,11 +233,11 @@ fn entries_out_of_order_are_dropped() {
         &[run(2, 4, &["x"]), run(1, 5, &["y"])],
     ];
     let messages = orders.iter().map(|runs| append(1, 2, 2, pos(1, 3), 3, runs)).collect();
-    are_dropped(&mut follower(), 2, messages);
+    assert_dropped(&mut follower(), 2, messages);
 }
 
 #[test]
-fn a_term_of_zero_is_dropped_where_one_is_claimed_and_in_entries() {
+fn term_zero_is_dropped_in_messages_and_entries() {
     let meta = |term| SnapshotMeta { pos: pos(term, 9), membership: voters(&[1, 2, 3]) };
     let messages = vec![
         append(1, 2, 0, pos(1, 3), 3, &[run(2, 4, &["x"])]),
@@ -249,11 +248,11 @@ fn a_term_of_zero_is_dropped_where_one_is_claimed_and_in_entries() {
         message(1, 2, 0, Body::Snapshot(Box::new(meta(1)))),
         message(1, 2, 2, Body::Snapshot(Box::new(meta(0)))),
     ];
-    are_dropped(&mut follower(), 2, messages);
+    assert_dropped(&mut follower(), 2, messages);
 }
 
 #[test]
-fn a_witness_takes_no_payload() {
+fn witness_drops_messages_with_payloads() {
     let mut c = Cluster::new(&[]);
     let membership = Membership { witnesses: [id(2)].into(), ..voters(&[1, 2, 3]) };
     c.add(config(2), Disk { membership: membership.clone(), ..Disk::default() });
@@ -265,7 +264,7 @@ fn a_witness_takes_no_payload() {
         message(1, 2, 2, Body::Snapshot(Box::new(meta))),
     ];
     c.give(message(1, 2, 2, Body::Heartbeat { commit: Index(0), read_round: 0, delegate: false }));
-    are_dropped(&mut c, 2, messages);
+    assert_dropped(&mut c, 2, messages);
     c.give(append(1, 2, 2, LogPos::ZERO, 0, &[full.strip()]));
     assert_eq!(c.core(2).last(), pos(2, 1));
 }
@@ -273,28 +272,28 @@ fn a_witness_takes_no_payload() {
 #[test]
 fn full_replica_rejects_a_run_without_payloads() {
     let stripped = run(2, 4, &["payload"]).strip();
-    are_dropped(&mut follower(), 2, vec![append(1, 2, 2, pos(1, 3), 3, &[stripped])]);
+    assert_dropped(&mut follower(), 2, vec![append(1, 2, 2, pos(1, 3), 3, &[stripped])]);
 }
 
-/// Found by the fuzzer: a leader without voters takes everything for committed.
+/// Found by the fuzzer: a leader without voters considered every entry committed.
 #[test]
-fn a_snapshot_whose_membership_contradicts_itself_is_dropped() {
+fn snapshot_with_an_inconsistent_membership_is_dropped() {
     let fine = voters(&[1, 2, 3]);
     let set = |list: &[u64]| list.iter().map(|n| id(*n)).collect::<std::collections::BTreeSet<_>>();
-    let nonsense = [
+    let invalid = [
         ("no voters", Membership { voters: set(&[]), outgoing: set(&[1, 2]), ..fine.clone() }),
         ("replica zero", Membership { voters: set(&[0, 1, 2]), ..fine.clone() }),
         ("two roles", Membership { learners: set(&[3]), ..fine.clone() }),
         ("two roles in a joint half", Membership { outgoing: set(&[4]), learners: set(&[4]), ..fine.clone() }),
         (
-            "a voter that becomes non-voting",
+            "an incoming voter in learners_next",
             Membership { outgoing: set(&[3]), learners_next: set(&[3]), ..fine.clone() },
         ),
-        ("who becomes non-voting was nobody", Membership { learners_next: set(&[4]), ..fine.clone() }),
+        ("a non-member in learners_next", Membership { learners_next: set(&[4]), ..fine.clone() }),
         ("a removed voter", Membership { removed: set(&[2]), ..fine.clone() }),
         ("a witness that does not vote", Membership { witnesses: set(&[7]), ..fine.clone() }),
     ];
-    for (what, membership) in nonsense {
+    for (what, membership) in invalid {
         let mut c = follower();
         let before = (c.core(2).last(), c.core(2).membership().clone(), c.core(2).dropped());
         let meta = SnapshotMeta { pos: pos(2, 20), membership };
@@ -309,9 +308,9 @@ fn a_snapshot_whose_membership_contradicts_itself_is_dropped() {
     assert!(fine.is_consistent());
 }
 
-/// Each number that a message carries, alone too large to count on from there.
+/// Each message has exactly one number that is too large to increment safely.
 #[test]
-fn numbers_that_cannot_be_counted_on_are_dropped_wherever_they_stand() {
+fn oversized_terms_and_indexes_are_dropped_in_every_field() {
     const HUGE: u64 = (1 << 62) + 1;
     let voters = || voters(&[1, 2, 3]);
     let bodies = [
@@ -330,9 +329,9 @@ fn numbers_that_cannot_be_counted_on_are_dropped_wherever_they_stand() {
         Body::Snapshot(Box::new(SnapshotMeta { pos: pos(2, HUGE), membership: voters() })),
         Body::Snapshot(Box::new(SnapshotMeta { pos: pos(HUGE, 9), membership: voters() })),
     ];
-    are_dropped(&mut follower(), 2, bodies.iter().map(|body| message(1, 2, 2, body.clone())).collect());
-    // A later term would be entered, were the message not dropped before.
-    are_dropped(&mut follower(), 2, bodies.into_iter().map(|body| message(1, 2, 3, body)).collect());
+    assert_dropped(&mut follower(), 2, bodies.iter().map(|body| message(1, 2, 2, body.clone())).collect());
+    // The message must be dropped before its higher term is adopted.
+    assert_dropped(&mut follower(), 2, bodies.into_iter().map(|body| message(1, 2, 3, body)).collect());
 }
 
 fn any_number() -> impl Strategy<Value = u64> {
@@ -365,8 +364,10 @@ fn any_body() -> impl Strategy<Value = Body> {
         4 => appends.prop_map(|(prev, commit, runs)| Body::Append { prev, commit, runs: runs.into() }),
         3 => index().prop_map(|matched| Body::AppendAccepted { matched }),
         1 => (index(), any_pos()).prop_map(|(rejected, hint)| Body::AppendRejected { rejected, hint }),
-        1 => (index(), any_number()).prop_map(|(commit, read_round)| Body::Heartbeat { commit, read_round, delegate: false }),
-        1 => any_number().prop_map(|n| Body::HeartbeatResponse { read_round: n, overloaded: n % 7 == 0, delegated: false }),
+        1 => (index(), any_number())
+            .prop_map(|(commit, read_round)| Body::Heartbeat { commit, read_round, delegate: false }),
+        1 => any_number()
+            .prop_map(|n| Body::HeartbeatResponse { read_round: n, overloaded: n % 7 == 0, delegated: false }),
         1 => index().prop_map(|commit| Body::Commit { commit }),
         2 => (any::<bool>(), any::<bool>(), any_pos())
             .prop_map(|(pre, transfer, last)| Body::RequestVote { pre, transfer, last }),
@@ -415,7 +416,8 @@ fn any_input() -> impl Strategy<Value = Input> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever arrives, in whatever order: a violation at worst, and what is promised stays promised.
+    /// Any input sequence yields at worst a violation. Term and commit index never decrease, and no vote changes within
+    /// a term.
     #[test]
     fn no_sequence_of_inputs_panics(
         inputs in prop::collection::vec(any_input(), 1..60),

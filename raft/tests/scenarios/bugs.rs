@@ -30,7 +30,7 @@ fn change_run(term: u64, index: u64, change: &ConfigChange) -> Run {
     chunk.seal(Term(term), Index(index), Origin::default())
 }
 
-/// `n` campaigns, and gets the votes of `by`; what it says meanwhile is lost.
+/// Elects `n` with the votes of `by`, and drops the messages that it sends meanwhile.
 fn win(c: &mut Cluster, n: u64, by: &[u64]) {
     let now = c.now;
     c.core(n).campaign(now);
@@ -43,7 +43,7 @@ fn win(c: &mut Cluster, n: u64, by: &[u64]) {
 
 /// Known bug: import or restore with a config change id taken from the snapshot's index.
 #[test]
-fn a_snapshots_change_id_is_that_of_its_last_change() {
+fn snapshot_keeps_the_change_id_of_its_last_change() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let membership = Membership { change_id: Index(7), ..voters(&[1, 2, 3]) };
     c.give(snapshot(1, 2, 1, pos(1, 20), membership));
@@ -51,16 +51,16 @@ fn a_snapshots_change_id_is_that_of_its_last_change() {
     win(&mut c, 2, &[3]);
     c.give(accepted(3, 2, 2, 21));
     let after = |index| ConfigChange { after: Some(Index(index)), ..ConfigChange::remove(id(3)) };
-    c.change(2, after(20)).expect_err("nothing was changed at the snapshot's index");
+    c.change(2, after(20)).expect_err("the change id must not be the snapshot's index");
     c.change(2, after(7)).unwrap();
 }
 
 /// Known bug: an uncommitted config covered by a later snapshot stays effective.
 #[test]
-fn a_change_that_a_snapshot_covers_is_not_in_effect_beside_it() {
+fn snapshot_overrides_an_uncommitted_change_that_it_covers() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 0, &[change_run(1, 1, &add(9))]));
-    assert!(!c.core(2).membership().contains(id(9)), "in effect before it is committed");
+    assert!(!c.core(2).membership().contains(id(9)), "the change took effect before it was committed");
     // The next leader never had that entry.
     c.give(snapshot(3, 2, 2, pos(2, 5), voters(&[1, 2, 3])));
     assert_eq!(c.core(2).membership(), &voters(&[1, 2, 3]));
@@ -76,7 +76,7 @@ fn no_campaign_before_a_committed_change_takes_effect() {
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[change_run(1, 1, &add(4))]));
     assert_eq!((c.core(2).commit(), c.core(2).handed()), (Index(1), Index(0)));
     c.pass(5 * ELECTION);
-    assert_eq!(c.core(2).role(), Role::Follower, "campaigns by a configuration that is over");
+    assert_eq!(c.core(2).role(), Role::Follower, "campaigned under a superseded configuration");
     c.complete_all(2);
     c.campaign(2);
     assert_eq!(c.core(2).role(), Role::Candidate);
@@ -121,7 +121,7 @@ fn a_restored_joint_configuration_needs_both_majorities() {
 
 /// Known bug: joint config left before it commits.
 #[test]
-fn a_joint_configuration_is_not_left_before_that_is_committed() {
+fn joint_configuration_is_not_left_before_the_leave_entry_commits() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let mut swap = add(4);
@@ -130,7 +130,7 @@ fn a_joint_configuration_is_not_left_before_that_is_committed() {
     swap.changes.extend(ConfigChange::remove(id(3)).changes);
     swap.transition = Transition::JointExplicit;
     c.change(1, swap).unwrap();
-    c.change(1, ConfigChange::leave_joint()).expect_err("left before it was entered");
+    c.change(1, ConfigChange::leave_joint()).expect_err("left the joint configuration before entering it");
     c.settle();
     assert!(c.core(1).membership().is_joint());
     c.net.clear();
@@ -138,16 +138,19 @@ fn a_joint_configuration_is_not_left_before_that_is_committed() {
     c.end_round(1);
     c.net.clear();
     let last = c.core(1).last().index;
-    // The whole new half has it, and nobody of the old one but the leader.
+    // The entry is on all incoming voters, but the leader is the only outgoing voter that has it.
     for n in [4, 5] {
         c.give(accepted(n, 1, 1, last.0));
     }
-    assert!(c.core(1).commit() < last && c.core(1).membership().is_joint(), "left by one half of the configuration");
+    assert!(
+        c.core(1).commit() < last && c.core(1).membership().is_joint(),
+        "left the joint configuration without the outgoing majority"
+    );
     c.give(accepted(2, 1, 1, last.0));
     assert!(c.core(1).commit() == last && !c.core(1).membership().is_joint());
 }
 
-/// Known bug: the commit forgotten at power loss makes an old configuration elect.
+/// Known bug: a commit index lost in a power failure lets an old configuration elect a leader.
 ///
 /// {1,2,3} grows by 4 and 5. 1 and 2 lose power: if they forgot what is committed, they would elect each other.
 #[test]
@@ -169,14 +172,14 @@ fn power_loss_brings_no_old_configuration_back() {
     }
     for n in [1, 2, 1, 2] {
         c.campaign(n);
-        assert_eq!(c.leaders(), [3], "an old majority elected");
+        assert_eq!(c.leaders(), [3], "a majority of the old configuration elected a leader");
     }
 }
 
 /// Known bug: a delayed ack after remove and re-add in one term sets a false match.
 #[test]
 fn a_removed_replica_is_never_counted_again() {
-    // Also by a leader whose owner checks changes by itself, and lets this one through.
+    // This also holds if the core's checks are off and the application lets the change through.
     for checks in [ChangeChecks::Full, ChangeChecks::Nothing] {
         let mut c = Cluster::with(&[1, 2, 3], |config| config.change_checks = checks);
         c.elect(1);
@@ -188,7 +191,7 @@ fn a_removed_replica_is_never_counted_again() {
         assert_eq!(back.is_err(), checks == ChangeChecks::Full);
         c.settle();
         c.give(late);
-        assert_eq!(c.core(1).progress(id(3)), None, "a match that the replica's second life never had");
+        assert_eq!(c.core(1).progress(id(3)), None, "a late acknowledgement created progress for a removed replica");
         assert!(!c.core(1).membership().contains(id(3)));
     }
 }
@@ -201,7 +204,7 @@ fn remaining_voter_of_two_is_not_stranded_when_its_leader_leaves() {
     c.change(1, ConfigChange::remove(id(1))).unwrap();
     c.end_round(1);
     while let Some(m) = c.net.pop_front() {
-        // Not even the commit index of its removal arrives.
+        // Replica 2 never learns that the removal is committed.
         if m.to == id(1) || !matches!(m.body, Body::Commit { .. }) {
             c.give(m);
         }
@@ -232,7 +235,7 @@ fn vote_of_another_term_is_not_counted() {
     c.end_round(1);
     c.net.clear();
     c.give(granted(2, 1, 1));
-    // Granted in a later term it may be, but not to this candidate of an earlier one.
+    // A vote granted in a later term does not count for this campaign.
     c.give(granted(3, 1, 5));
     assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Follower, Term(5)));
     c.core(1).campaign(now);
@@ -240,7 +243,7 @@ fn vote_of_another_term_is_not_counted() {
     let term = c.core(1).term().0;
     c.give(granted(2, 1, term));
     c.give(ask(3, 1, term + 1, LogPos::ZERO));
-    assert_eq!(c.core(1).role(), Role::Follower, "asked for a vote of a later term, and took it for one");
+    assert_eq!(c.core(1).role(), Role::Follower, "a vote request of a later term was counted as a vote");
     for n in [2, 3, 4] {
         c.give(granted(n, 1, term));
     }
@@ -255,7 +258,7 @@ fn an_acknowledgement_of_a_reverted_log_counts_for_nothing() {
     c.isolate(1);
     c.propose(1, &["lost", "lost too"]).unwrap();
     c.settle();
-    // 3 had taken and acknowledged those; the answer is late. Then 2 led, and reverted them everywhere.
+    // 3 acknowledged those entries, but its response is delayed. Then 2 becomes leader and overwrites them.
     let late = accepted(3, 1, 1, 3);
     c.elect(2);
     c.heal();
@@ -282,9 +285,9 @@ fn leader_counts_only_its_durable_entries() {
         c.end_round(1);
     }
     c.give(accepted(2, 1, 1, 3));
-    assert_eq!(c.core(1).commit(), Index(1), "committed what one disk has");
+    assert_eq!(c.core(1).commit(), Index(1), "committed an entry that is durable on only one replica");
     c.complete(1);
-    assert_eq!(c.core(1).commit(), Index(2), "committed with a write what the next one brings");
+    assert_eq!(c.core(1).commit(), Index(2), "the first write must commit only its own entry");
     c.complete_all(1);
     assert_eq!(c.core(1).commit(), Index(3));
 }
@@ -301,8 +304,8 @@ fn no_append_is_sent_without_its_predecessor() {
     c.core(1).trim();
     c.heal();
     c.pass(2 * HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("what left memory is read");
-    // The read fails, because what it was for is compacted.
+    let fetch = c.node(1).fetches.pop().expect("evicted entries are fetched");
+    // The fetch fails because the entries have been compacted.
     c.core(1).compact(Index(9));
     c.core(1).fetched(fetch.ticket, Err(FetchError::Gone));
     c.core(1).snapshot_finished(id(3), false);
@@ -318,7 +321,11 @@ fn no_append_is_sent_without_its_predecessor() {
             c.give(m);
         }
     }
-    assert_eq!(c.node(1).snapshots_wanted, [id(3), id(3)], "once after the read, once after the snapshot failed");
+    assert_eq!(
+        c.node(1).snapshots_wanted,
+        [id(3), id(3)],
+        "expected one request after the failed fetch and one after the failed snapshot"
+    );
     assert_eq!(c.core(3).last().index, Index(1));
 }
 
@@ -335,7 +342,11 @@ fn non_voter_of_a_later_term_does_not_depose_the_leader() {
     for (pre, transfer) in [(false, false), (true, false), (false, true)] {
         for from in [4, 77] {
             c.give(message(from, 1, 9, Body::RequestVote { pre, transfer, last: pos(8, 80) }));
-            assert_eq!((c.core(1).role(), c.core(1).term()), (Role::Leader, Term(1)), "unseated by {from}");
+            assert_eq!(
+                (c.core(1).role(), c.core(1).term()),
+                (Role::Leader, Term(1)),
+                "the leader was deposed by {from}"
+            );
         }
     }
 }
@@ -352,7 +363,7 @@ fn pre_vote_does_not_block_a_transfer() {
         c.end_round(1);
         let asks = |m: &Message| matches!(m.body, Body::RequestVote { pre: true, .. });
         while let Some(m) = c.net.pop_front() {
-            assert!(!asks(&m), "the target asks whether it may");
+            assert!(!asks(&m), "the transfer target started a pre-vote");
             c.give(m);
         }
         assert_eq!(c.leaders(), [2]);
@@ -369,7 +380,7 @@ fn a_new_leader_serves_no_read_before_it_has_committed() {
     let now = c.now;
     c.core(2).read_index(now, 1);
     c.end_round(2);
-    // A majority follows it. It does not know yet what that means for the commit index.
+    // A majority confirms the leader, but its commit index may be stale until it commits in its own term.
     for round in 0..3 {
         c.give(message(3, 2, 2, Body::HeartbeatResponse { read_round: round, overloaded: false, delegated: false }));
     }
@@ -387,14 +398,14 @@ fn response_to_an_abandoned_read_resolves_no_other() {
     c.core(2).read_index(now, 7);
     c.settle();
     let late = message(1, 2, 0, Body::ReadIndexResponse { context: 7, index: Some(Index(2)) });
-    // Another leader commits more, and the read is asked again under a new number.
+    // Another leader commits more, and the read is retried with a new context.
     c.elect(3);
     c.write(3, &["b"]);
     assert_eq!(c.node(2).reads.pop(), Some(ReadReady { context: 7, index: None }));
     let now = c.now;
     c.core(2).read_index(now, 8);
     c.give(late);
-    assert!(c.node(2).reads.is_empty(), "an index from before the write: {:?}", c.node(2).reads);
+    assert!(c.node(2).reads.is_empty(), "the read got an index from before the write: {:?}", c.node(2).reads);
     c.settle();
     assert_eq!(c.node(2).reads, [ReadReady { context: 8, index: Some(Index(4)) }]);
 }
@@ -407,7 +418,7 @@ fn an_empty_append_after_term_zero_matches_nothing() {
     c.net.clear();
     for index in [1, 2, 3, 9] {
         c.give(append(3, 2, 2, pos(0, index), index, &[]));
-        assert_eq!(c.flying(|m| matches!(m.body, Body::AppendAccepted { .. })), 0, "matched at 0/{index}");
+        assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::AppendAccepted { .. })), 0, "matched at 0/{index}");
         assert_eq!(c.core(2).commit(), Index(0));
     }
 }
@@ -451,7 +462,7 @@ fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
     c.add_with_log(3, &members, 3, 1, &[common, run(2, 2, &["x", "y", "z", "zz"])]);
     c.cut.extend([(1, 3), (3, 1)]);
     c.elect(1);
-    // First what is sent to it is lost, then its answers, more than once.
+    // Alternately drop the messages to 3 and its responses.
     for lost in [(1, 3), (3, 1), (1, 3), (3, 1)] {
         c.heal();
         c.cut.insert(lost);
@@ -465,7 +476,7 @@ fn a_conflicting_tail_is_replaced_though_messages_were_lost() {
 
 /// Known bug: endless vote loop.
 ///
-/// 1 has the newer log, 2 the later term. Nobody else is there: 2 can't win, and 1 only in a term that it has to learn.
+/// 1 has the newer log, 2 has the higher term, and 3 is down. Only 1 can win, and only after it learns 2's term.
 #[test]
 fn only_electable_replica_learns_the_current_term() {
     for check_quorum in [false, true] {
@@ -484,7 +495,8 @@ fn only_electable_replica_learns_the_current_term() {
     }
 }
 
-/// Seed 8076. 2 has no state, so that it does not campaign, and has heard of a candidate of term 5 that is no more.
+/// Simulator seed 8076. Replica 2 cannot campaign because it lost its state machine, and it has adopted term 5 from a
+/// failed candidate.
 #[test]
 fn replica_that_cannot_campaign_reports_a_later_term_to_its_leader() {
     let mut c = Cluster::with(&[1, 2, 3], |c| (c.pre_vote, c.check_quorum) = (false, false));
@@ -497,7 +509,7 @@ fn replica_that_cannot_campaign_reports_a_later_term_to_its_leader() {
     assert_eq!((c.core(1).term(), c.core(2).term()), (Term(1), Term(5)));
     c.pass(10 * ELECTION);
     let leader = c.leaders()[0];
-    assert_eq!(c.core(2).leader(), Some(id(leader)), "2 hears nobody");
+    assert_eq!(c.core(2).leader(), Some(id(leader)), "2 never learned of a leader");
 }
 
 /// Known bug: a removed node returns with a higher term.
@@ -513,11 +525,11 @@ fn removed_replica_with_a_later_term_does_not_disrupt_the_group() {
     c.heal();
     c.pass(10 * ELECTION);
     for n in [1, 2, 3] {
-        assert_eq!((c.core(n).term(), c.core(n).leader()), (Term(1), Some(id(1))), "{n} was disturbed");
+        assert_eq!((c.core(n).term(), c.core(n).leader()), (Term(1), Some(id(1))), "{n} was disrupted");
     }
 }
 
-/// Known bug: a laggard and an up-to-date witness elect somebody.
+/// Known bug: a lagging voter is elected with the vote of an up-to-date witness.
 #[test]
 fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
     let mut c = Cluster::new(&[]);
@@ -534,8 +546,8 @@ fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
     c.heal();
     c.isolate(1);
     c.pass(30 * ELECTION);
-    assert_eq!(c.leaders(), [1], "{:?} leads without what is committed, or without a state machine", c.leaders());
-    assert!(c.core(2).term() > Term(1), "2 tried");
+    assert_eq!(c.leaders(), [1], "a lagging voter or a witness was elected: {:?}", c.leaders());
+    assert!(c.core(2).term() > Term(1), "2 must have campaigned");
     assert_ne!(c.core(3).role(), Role::Candidate);
     c.heal();
     c.pass(10 * ELECTION);
@@ -546,13 +558,13 @@ fn lagging_voter_and_up_to_date_witness_elect_no_leader() {
 
 /// Known bug: the single-server change bug of 2015.
 ///
-/// Two leaders that each change the configuration they began from, one voter at a time, end with majorities that do not
-/// meet, if a change counts before it is committed, or if one is made on top of an unknown one.
+/// Two leaders that each change the same configuration by one voter can end up with disjoint majorities. This happens
+/// if a change takes effect before it commits, or if a leader proposes one while an earlier one may be pending.
 #[test]
-fn a_new_leader_makes_no_change_on_top_of_one_that_it_may_have() {
+fn new_leader_refuses_a_change_while_its_tail_may_hold_one() {
     let mut c = Cluster::new(&[1, 2, 3, 4]);
     c.elect(1);
-    // 1 adds 5, and only it and 2 have that.
+    // 1 proposes to add 5, and the entry reaches only 2.
     c.change(1, add(5)).unwrap();
     c.end_round(1);
     c.net.retain(|m| m.to == id(2));
@@ -560,14 +572,14 @@ fn a_new_leader_makes_no_change_on_top_of_one_that_it_may_have() {
     c.net.clear();
     c.give(known);
     c.net.clear();
-    // 2 leads next, and is to remove 1.
+    // 2 becomes leader and is asked to remove 1.
     win(&mut c, 2, &[3, 4]);
-    let refused = c.change(2, ConfigChange::remove(id(1))).expect_err("the tail may hold a change, and does");
+    let refused = c.change(2, ConfigChange::remove(id(1))).expect_err("the uncommitted tail may hold a change");
     assert_eq!(refused.reason, RefusedWhy::ConfigChange(ChangeError::InFlight));
     c.give(accepted(3, 2, 2, 3));
     c.give(accepted(4, 2, 2, 3));
     assert_eq!((c.core(2).commit(), c.core(2).membership().voters.len()), (Index(3), 5));
-    // Now it may. Two of those four who are left are no majority of the five who decide on it.
+    // Now the change is accepted. It needs a majority of the five current voters, so two are not enough.
     c.change(2, ConfigChange::remove(id(1))).unwrap();
     c.end_round(2);
     c.give(accepted(3, 2, 2, 4));

@@ -7,7 +7,7 @@ pub const MS: u64 = 1_000_000;
 pub const ELECTION: u64 = 100 * MS;
 pub const HEARTBEAT: u64 = 10 * MS;
 
-/// A batch on its way to a node's disk.
+/// A batch waiting to be written to a node's disk.
 pub struct Batch {
     pub persist: Option<Persist>,
     pub token: PersistToken,
@@ -21,9 +21,9 @@ pub struct Disk {
     pub start: LogPos,
     pub runs: Vec<Run>,
     pub membership: Membership,
-    /// A snapshot that the state machine began from again, with the log as it was, and its membership.
+    /// The snapshot from which the state machine was recovered without resetting the log.
     pub recovered: Option<SnapshotMeta>,
-    /// What was lost and not made up for yet.
+    /// The data loss that has not been repaired yet.
     pub guard: Guard,
 }
 
@@ -43,7 +43,7 @@ impl Disk {
             }
         }
         for run in &persist.runs {
-            assert_eq!(run.first(), self.last().index.next(), "the disk is given a gap or an overlap");
+            assert_eq!(run.first(), self.last().index.next(), "the write leaves a gap or an overlap in the log");
             self.runs.push(run.clone());
         }
         self.hard_state = persist.hard_state;
@@ -105,10 +105,10 @@ pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     pub net: VecDeque<Message>,
     pub cut: BTreeSet<(u64, u64)>,
-    /// Messages that are lost on their way, besides those over a cut.
+    /// Selects messages to drop, in addition to those on a cut link.
     pub lost: fn(&Message) -> bool,
     pub now: Time,
-    /// Snapshots are there as soon as they are wanted, at what is applied, and travel like messages.
+    /// Create requested snapshots immediately, at the applied index, and deliver them like messages.
     pub auto_snapshots: bool,
     pub configs: BTreeMap<u64, CoreConfig>,
 }
@@ -143,7 +143,7 @@ pub fn commands(list: &[&str]) -> RunBuilder {
     chunk
 }
 
-/// One run of commands with a given place.
+/// A run of commands with the given term and first index.
 pub fn run(term: u64, first: u64, list: &[&str]) -> Run {
     commands(list).seal(Term(term), Index(first), Origin::default())
 }
@@ -206,7 +206,7 @@ impl Cluster {
         self.nodes.insert(n, node);
     }
 
-    /// A node whose log and hard state are given.
+    /// Adds a node with the given log and hard state.
     pub fn add_with_log(&mut self, n: u64, members: &[u64], term: u64, commit: u64, runs: &[Run]) {
         let hard_state = HardState { term: Term(term), vote: ReplicaId::ZERO, commit: Index(commit) };
         let disk = Disk { hard_state, runs: runs.to_vec(), membership: voters(members), ..Disk::default() };
@@ -266,7 +266,7 @@ impl Cluster {
                 if auto {
                     core.snapshot_sending(*to, pos);
                     if !core.progress(*to).is_some_and(|p| matches!(p.state(), ProgressState::Snapshot { .. })) {
-                        // Nothing else tells when it was there, or was lost.
+                        // The member is not in the snapshot state, so no response will end the transfer.
                         core.snapshot_finished(*to, true);
                     }
                     self.net.push_back(message(n, to.0, core.term().0, Body::Snapshot(Box::new(meta))));
@@ -285,7 +285,7 @@ impl Cluster {
         }
     }
 
-    /// The node's oldest batch becomes durable. Does not end the round. False if there was none.
+    /// Makes the node's oldest batch durable, without ending the round. Returns false if there is none.
     pub fn complete(&mut self, n: u64) -> bool {
         let node = self.nodes.get_mut(&n).unwrap();
         let Some(batch) = node.batches.pop_front() else {
@@ -304,7 +304,7 @@ impl Cluster {
         self.end_round(n);
     }
 
-    /// Gives a message to its addressee and ends that round.
+    /// Delivers a message and ends the receiver's round.
     pub fn give(&mut self, message: Message) {
         let (to, now) = (message.to.0, self.now);
         let Some(node) = self.nodes.get_mut(&to).filter(|n| n.violation.is_none()) else {
@@ -317,7 +317,7 @@ impl Cluster {
         self.end_round(to);
     }
 
-    /// Delivers until nothing is on its way; messages over a cut are lost.
+    /// Delivers messages until none is in flight. Messages on a cut link are dropped.
     pub fn settle(&mut self) {
         for n in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.end_round(n);
@@ -325,14 +325,14 @@ impl Cluster {
         let mut steps = 0;
         while let Some(message) = self.net.pop_front() {
             steps += 1;
-            assert!(steps < 100_000, "messages without end");
+            assert!(steps < 100_000, "the cluster does not stop sending messages");
             if !self.cut.contains(&(message.from.0, message.to.0)) && !(self.lost)(&message) {
                 self.give(message);
             }
         }
     }
 
-    /// A new replica that knows nothing, as a host that is told to join makes it; snapshots are there when they are wanted.
+    /// Adds a joining replica with an empty disk, and enables `auto_snapshots`.
     pub fn join(&mut self, n: u64, tune: impl Fn(&mut CoreConfig)) {
         self.auto_snapshots = true;
         let mut config = config(n);
@@ -340,7 +340,7 @@ impl Cluster {
         self.add(config, Disk::default());
     }
 
-    /// As [`Self::change`], until nothing is on its way and new members have been heard of.
+    /// Like [`Self::change`], then runs the cluster long enough for new members to respond.
     pub fn change_through(&mut self, n: u64, change: ConfigChange) {
         self.change(n, change).unwrap();
         self.settle();
@@ -364,10 +364,10 @@ impl Cluster {
         self.settle();
     }
 
-    /// `n` leads and everybody knows.
+    /// Makes `n` campaign, delivers all messages, and checks that it won.
     pub fn elect(&mut self, n: u64) {
         self.campaign(n);
-        assert_eq!(self.core(n).role(), Role::Leader, "{n} was to lead");
+        assert_eq!(self.core(n).role(), Role::Leader, "{n} was not elected");
     }
 
     pub fn propose(&mut self, n: u64, list: &[&str]) -> Result<Proposed, Refused> {
@@ -387,7 +387,7 @@ impl Cluster {
         self.core(n).propose_change(now, change, 1, origin, ProposeOptions::default())
     }
 
-    /// Time passes for everybody, in steps of a heartbeat.
+    /// Advances every node's clock, one heartbeat interval at a time, and delivers the messages.
     pub fn pass(&mut self, nanos: u64) {
         let end = self.now.plus_nanos(nanos);
         while self.now < end {
@@ -400,7 +400,7 @@ impl Cluster {
         }
     }
 
-    /// The node loses its memory and what its disk had not completed.
+    /// Restarts the node from its disk. Incomplete writes are lost.
     pub fn restart(&mut self, n: u64) {
         let disk = self.node(n).disk.clone();
         let config = self.configs[&n].clone();
@@ -408,7 +408,7 @@ impl Cluster {
         self.end_round(n);
     }
 
-    /// As [`Self::restart`], and the disk is as slow as it was.
+    /// Like [`Self::restart`], but keeps `slow_disk` and the record of applied entries.
     pub fn restart_slow(&mut self, n: u64) {
         let (slow, applied) = (self.node(n).slow_disk, std::mem::take(&mut self.node(n).applied));
         let disk = self.node(n).disk.clone();
@@ -419,7 +419,7 @@ impl Cluster {
         self.end_round(n);
     }
 
-    /// The node takes a snapshot of all that it has applied and forgets the log before it.
+    /// Compacts the node's log through its applied index.
     pub fn compact(&mut self, n: u64) {
         let node = self.nodes.get_mut(&n).unwrap();
         let index = node.core.applied_index();
@@ -441,7 +441,7 @@ impl Cluster {
         }
     }
 
-    /// Answers all cold reads of the node from its disk.
+    /// Serves the node's pending log fetches from its disk.
     pub fn serve_fetches(&mut self, n: u64) {
         for fetch in std::mem::take(&mut self.node(n).fetches) {
             let node = self.node(n);
@@ -453,8 +453,8 @@ impl Cluster {
         }
     }
 
-    /// What is on its way of the kind that `pick` tells, and stays there.
-    pub fn flying(&self, pick: impl Fn(&Message) -> bool) -> usize {
+    /// Counts the in-flight messages that match `pick`.
+    pub fn count_in_flight(&self, pick: impl Fn(&Message) -> bool) -> usize {
         self.net.iter().filter(|m| pick(m)).count()
     }
 

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use longboat_raft::{Index, Run, Term};
 
-/// The first byte says whether the checksums are to be right.
+/// The first byte selects whether the checksums are corrected before decoding.
 pub fn runs(data: &[u8]) {
     let Some((mode, bytes)) = data.split_first() else { return };
     let mut bytes = bytes.to_vec();
@@ -13,7 +13,7 @@ pub fn runs(data: &[u8]) {
     let mut input = Bytes::from(bytes.clone());
     let verified = Run::verify(&bytes);
     let Ok(run) = Run::decode(&mut input) else {
-        assert!(verified.is_err(), "verified, and not read");
+        assert!(verified.is_err(), "the run passes verification but does not decode");
         return;
     };
     assert_eq!(verified, Ok(run.encoded_len()));
@@ -32,7 +32,7 @@ pub fn runs(data: &[u8]) {
         part.encode(&mut bytes);
         part.strip().encode(&mut short);
         for bytes in [bytes, short] {
-            Run::decode(&mut bytes.freeze()).expect("a part of a run is one");
+            Run::decode(&mut bytes.freeze()).expect("a slice of a run decodes");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Delegated failure detection and paced elections: what needs no messages, and what restarts them.
+//! Delegated failure detection and paced elections: when heartbeats stop, and what restarts them.
 
 use crate::cluster::*;
 use longboat_raft::*;
@@ -11,7 +11,7 @@ fn tune(config: &mut CoreConfig) {
     config.quiesce_after_nanos = IDLE;
 }
 
-/// Three voters led by the first, which rests.
+/// Three voters. Leader 1 has delegated failure detection and sends no heartbeats.
 fn resting_group() -> Cluster {
     let mut c = Cluster::with(&[1, 2, 3], tune);
     c.elect(1);
@@ -24,7 +24,7 @@ fn is_heartbeat(message: &Message) -> bool {
     matches!(message.body, Body::Heartbeat { .. } | Body::HeartbeatResponse { .. })
 }
 
-/// Passes time without delivering anything, and returns what was sent meanwhile.
+/// Advances time without delivering anything, and returns the messages sent meanwhile.
 fn sent_during(c: &mut Cluster, nanos: u64) -> Vec<Message> {
     for _ in 0..nanos / HEARTBEAT {
         c.now = c.now.plus_nanos(HEARTBEAT);
@@ -70,7 +70,7 @@ fn a_quiesced_group_is_written_without_heartbeats_and_read_without_waking() {
         assert!((1..=3).all(|n| c.core(n).is_quiesced()));
     }
     c.propose(1, &["b"]).unwrap();
-    assert_eq!(c.flying(is_heartbeat), 0);
+    assert_eq!(c.count_in_flight(is_heartbeat), 0);
     c.settle();
     assert!(c.core(1).is_resting() && c.node(3).payloads() == ["a", "b"]);
 }
@@ -113,7 +113,7 @@ fn a_leader_that_suspects_its_quorum_steps_down_and_releases_its_followers() {
         c.pass(idle);
         suspect(&mut c, 1, 2, true);
         suspect(&mut c, 1, 3, true);
-        // Its messages still arrive.
+        // The leader can still send, but receives nothing.
         c.lost = |message| message.to == id(1);
         c.pass(6 * ELECTION);
         assert!(matches!(c.leaders()[..], [2 | 3]), "{:?}", c.leaders());

@@ -1,8 +1,8 @@
 //! Edge cases: exact deadlines, repeated inputs, and messages about the wrong member.
 
 use crate::cluster::*;
-use crate::quiesce::silent_group;
-use crate::removal::told_to_go;
+use crate::quiesce::quiesced_group;
+use crate::removal::got_removal_notice;
 use crate::transfers::transfers;
 use longboat_raft::*;
 
@@ -20,15 +20,19 @@ fn catch_up_round_of_a_whole_election_timeout_does_not_promote() {
     add.changes[0].promotion = Promotion::WhenCaughtUp;
     c.change(1, add).unwrap();
     c.settle();
-    // The round begins with the first heartbeat, and what it is to receive arrives with the last but one in time.
+    // The catch-up round starts at the first heartbeat, and the learner gets its entries just as the timeout elapses.
     c.pass(ELECTION - HEARTBEAT);
     c.heal();
     c.pass(HEARTBEAT);
-    assert_eq!(c.core(4).last(), c.core(1).last(), "it has caught up");
+    assert_eq!(c.core(4).last(), c.core(1).last(), "the learner must have caught up");
     c.pass(HEARTBEAT);
-    assert_eq!(kind(&mut c, 1, 4), Some(ReplicaKind::NonVoting), "promoted after a whole timeout");
+    assert_eq!(
+        kind(&mut c, 1, 4),
+        Some(ReplicaKind::NonVoting),
+        "promoted although the round took a whole election timeout"
+    );
     c.pass(HEARTBEAT);
-    assert_eq!(kind(&mut c, 1, 4), Some(ReplicaKind::Voter), "the next round was short");
+    assert_eq!(kind(&mut c, 1, 4), Some(ReplicaKind::Voter), "not promoted although the next round was short");
 }
 
 #[test]
@@ -40,7 +44,8 @@ fn transfer_attempts_reset_only_after_the_longest_backoff() {
         while c.core(1).transferee().is_none() {
             c.pass(HEARTBEAT);
         }
-        // A full host is not handed leadership. The answer to the last heartbeat says that it has room again.
+        // Leadership is not transferred to an overloaded host. The last heartbeat response reports that it has
+        // recovered.
         let now = c.now;
         c.core(3).set_overloaded(now, true);
         c.pass(256 * ELECTION + late * HEARTBEAT - 2 * HEARTBEAT);
@@ -73,7 +78,7 @@ fn preferred_leader_can_change_while_the_group_runs() {
 
 #[test]
 fn stopped_follower_does_not_cause_an_election() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     let now = c.now;
     c.core(2).replica_gone(now, id(3));
     assert_eq!((c.core(2).leader(), c.core(2).is_quiesced()), (Some(id(1)), true));
@@ -95,10 +100,10 @@ fn removed_learner_that_missed_its_notice_requests_it() {
     c.change_through(1, ConfigChange::remove(id(4)));
     c.pass(100 * HEARTBEAT);
     c.heal();
-    // Whoever removed it says no more: it is heard because it asks.
-    assert!(!told_to_go(&mut c, 4));
+    // The leader has stopped sending removal notices, so the learner has to ask.
+    assert!(!got_removal_notice(&mut c, 4));
     c.pass(4 * ELECTION);
-    assert!(told_to_go(&mut c, 4), "never asked");
+    assert!(got_removal_notice(&mut c, 4), "the learner never requested its removal notice");
 }
 
 #[test]
@@ -114,9 +119,9 @@ fn needed_snapshot_is_requested_once_until_it_is_sent() {
 }
 
 #[test]
-fn a_change_that_is_refused_gives_nothing_back_to_propose_again() {
+fn refused_change_returns_no_entries() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    let refused = c.change(2, ConfigChange::remove(id(3))).expect_err("nobody leads");
+    let refused = c.change(2, ConfigChange::remove(id(3))).expect_err("there is no leader");
     assert_eq!((refused.reason, refused.chunk.count()), (RefusedWhy::NoLeader, 0));
 }
 
@@ -147,7 +152,7 @@ fn an_output_that_was_cleared_is_empty() {
 }
 
 #[test]
-fn each_number_of_a_message_must_be_countable_and_not_just_one_of_them() {
+fn one_oversized_number_is_enough_to_drop_a_message() {
     let huge = |term| LogPos::new(Term(term), Index(u64::MAX));
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
@@ -165,6 +170,6 @@ fn each_number_of_a_message_must_be_countable_and_not_just_one_of_them() {
 }
 
 #[test]
-fn only_the_start_of_the_clock_is_no_moment() {
+fn only_time_zero_is_zero() {
     assert!(Time::ZERO.is_zero() && !Time(1).is_zero());
 }

@@ -3,12 +3,12 @@
 use crate::cluster::*;
 use longboat_raft::*;
 
-fn ask(from: u64, to: u64, term: u64, last: LogPos) -> Message {
+fn request_vote(from: u64, to: u64, term: u64, last: LogPos) -> Message {
     message(from, to, term, Body::RequestVote { pre: false, transfer: false, last })
 }
 
 fn answer(c: &mut Cluster) -> (u64, Body) {
-    let m = c.net.pop_front().expect("an answer");
+    let m = c.net.pop_front().expect("a response");
     (m.term.0, m.body)
 }
 
@@ -44,7 +44,7 @@ fn reachable_leader_keeps_its_term() {
 }
 
 #[test]
-fn a_replica_alone_elects_itself_once_its_vote_is_durable() {
+fn single_replica_elects_itself_once_its_vote_is_durable() {
     let mut c = Cluster::new(&[1]);
     c.node(1).slow_disk = true;
     c.campaign(1);
@@ -56,21 +56,21 @@ fn a_replica_alone_elects_itself_once_its_vote_is_durable() {
 #[test]
 fn one_vote_is_granted_per_term_and_repeated_on_request() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(ask(1, 3, 5, LogPos::ZERO));
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
     assert_eq!(answer(&mut c), (5, YES));
-    c.give(ask(2, 3, 5, LogPos::ZERO));
+    c.give(request_vote(2, 3, 5, LogPos::ZERO));
     assert_eq!(answer(&mut c), (5, NO));
-    c.give(ask(1, 3, 5, LogPos::ZERO));
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
     assert_eq!(answer(&mut c), (5, YES));
 }
 
 #[test]
 fn a_vote_survives_a_restart() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(ask(1, 3, 5, LogPos::ZERO));
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
     assert_eq!(answer(&mut c), (5, YES));
     c.restart(3);
-    c.give(ask(2, 3, 5, LogPos::ZERO));
+    c.give(request_vote(2, 3, 5, LogPos::ZERO));
     assert_eq!(answer(&mut c), (5, NO));
 }
 
@@ -80,19 +80,19 @@ fn vote_is_granted_only_to_a_log_at_least_as_new() {
     c.add_with_log(1, &[1, 2, 3], 3, 0, &[run(2, 1, &["a"]), run(3, 2, &["b"])]);
     for (last, expected) in [(pos(3, 1), NO), (pos(2, 9), NO), (pos(3, 2), YES)] {
         let term = c.core(1).term().0 + 1;
-        c.give(ask(2, 1, term, last));
+        c.give(request_vote(2, 1, term, last));
         assert_eq!(answer(&mut c), (term, expected), "{last:?}");
     }
-    c.give(ask(3, 1, 9, pos(4, 1)));
+    c.give(request_vote(3, 1, 9, pos(4, 1)));
     assert_eq!(answer(&mut c), (9, YES));
 }
 
 #[test]
 fn a_vote_in_an_earlier_term_is_not_answered() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(ask(1, 3, 5, LogPos::ZERO));
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
     c.net.clear();
-    c.give(ask(2, 3, 4, LogPos::ZERO));
+    c.give(request_vote(2, 3, 4, LogPos::ZERO));
     assert!(c.net.is_empty());
 }
 
@@ -101,7 +101,7 @@ fn no_vote_is_granted_in_a_term_that_has_a_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 3, 5, LogPos::ZERO, 0, &[]));
     c.net.clear();
-    c.give(ask(2, 3, 5, pos(4, 9)));
+    c.give(request_vote(2, 3, 5, pos(4, 9)));
     assert_eq!(answer(&mut c), (5, NO));
 }
 
@@ -120,7 +120,7 @@ fn split_vote_is_resolved_by_a_timeout() {
 }
 
 #[test]
-fn a_candidate_gives_up_for_the_leader_of_its_term() {
+fn candidate_steps_down_for_the_leader_of_its_term() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let now = c.now;
     c.core(1).campaign(now);
@@ -153,13 +153,13 @@ fn duplicate_vote_response_is_counted_once() {
     }
     assert_eq!(c.core(1).role(), Role::Candidate);
     c.give(message(9, 1, 1, YES));
-    assert_eq!(c.core(1).role(), Role::Candidate, "a stranger's vote counts");
+    assert_eq!(c.core(1).role(), Role::Candidate, "a non-member's vote was counted");
     c.give(message(3, 1, 1, YES));
     assert_eq!(c.core(1).role(), Role::Leader);
 }
 
 #[test]
-fn a_vote_of_a_later_term_is_no_vote() {
+fn vote_response_of_a_later_term_ends_the_campaign() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let now = c.now;
     c.core(1).campaign(now);
@@ -183,7 +183,7 @@ fn lagging_pre_candidate_does_not_disrupt_the_group() {
     c.isolate(3);
     c.write(1, &["a"]);
     c.pass(10 * ELECTION);
-    assert_eq!(c.core(3).term(), Term(1), "terms rise while nobody hears");
+    assert_eq!(c.core(3).term(), Term(1), "an isolated pre-candidate raised its term");
     c.heal();
     c.campaign(3);
     assert_eq!((c.leaders(), c.core(1).term()), (vec![1], Term(1)));
@@ -192,7 +192,7 @@ fn lagging_pre_candidate_does_not_disrupt_the_group() {
 #[test]
 fn a_pre_vote_changes_neither_term_nor_vote() {
     let mut c = Cluster::new(&[1, 2, 3]);
-    c.give(ask(1, 3, 5, LogPos::ZERO));
+    c.give(request_vote(1, 3, 5, LogPos::ZERO));
     c.net.clear();
     let before = c.core(3).hard_state();
     c.give(message(2, 3, 6, Body::RequestVote { pre: true, transfer: false, last: LogPos::ZERO }));
@@ -223,27 +223,27 @@ fn a_leader_without_a_majority_steps_down_with_check_quorum() {
 }
 
 #[test]
-fn a_leader_that_half_of_the_group_answers_stays_with_check_quorum() {
+fn leader_with_an_active_quorum_passes_check_quorum() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
     c.elect(1);
     c.isolate(3);
     c.pass(10 * ELECTION - HEARTBEAT);
     assert_eq!(c.core(1).role(), Role::Leader);
     let answers = [2, 3].map(|n| c.core(1).progress(id(n)).unwrap().is_active());
-    assert_eq!(answers, [true, false], "of 2 and 3");
+    assert_eq!(answers, [true, false], "only 2 must be active");
 }
 
 #[test]
 fn with_check_quorum_a_follower_with_a_leader_rejects_disruptors() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
     c.elect(1);
-    c.give(ask(3, 2, 9, pos(8, 99)));
+    c.give(request_vote(3, 2, 9, pos(8, 99)));
     assert!(c.net.is_empty());
     assert_eq!(c.core(2).term(), Term(1));
 }
 
 #[test]
-fn a_forgotten_leader_does_not_keep_a_vote_back() {
+fn follower_that_forgot_its_leader_grants_votes() {
     let mut c = Cluster::with(&[1, 2, 3], |config| (config.check_quorum, config.pre_vote) = (true, true));
     c.elect(1);
     c.core(2).forget_leader();
@@ -326,13 +326,13 @@ fn leadership_is_not_transferred_to_a_non_voter() {
 }
 
 #[test]
-fn a_transfer_after_which_a_third_replica_leads_was_lost() {
+fn transfer_reports_lost_leadership_if_a_third_replica_wins() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let now = c.now;
     c.core(1).transfer_leader(now, id(2)).unwrap();
     c.end_round(1);
-    // Before its target hears of it, 3 is elected.
+    // 3 is elected before the target learns of the transfer.
     c.net.clear();
     c.elect(3);
     let lost = Event::TransferEnded { to: id(2), outcome: TransferOutcome::LostLeadership };
@@ -340,7 +340,7 @@ fn a_transfer_after_which_a_third_replica_leads_was_lost() {
 }
 
 #[test]
-fn another_replica_may_be_preferred_from_now_on() {
+fn newly_preferred_replica_becomes_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.pass(5 * ELECTION);
@@ -355,21 +355,25 @@ fn roles_and_leaders_are_reported_only_on_change() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let term = Term(1);
-    let told = |c: &mut Cluster, n| std::mem::take(&mut c.node(n).events);
+    let events = |c: &mut Cluster, n| std::mem::take(&mut c.node(n).events);
     let role = |role, term| Event::RoleChanged { role, term };
     let leader = |leader: u64, term| Event::LeaderChanged { leader: Some(id(leader)), term };
-    assert_eq!(told(&mut c, 1), [role(Role::Candidate, term), role(Role::Leader, term), leader(1, term)]);
-    assert_eq!(told(&mut c, 2), [leader(1, term)]);
+    assert_eq!(events(&mut c, 1), [role(Role::Candidate, term), role(Role::Leader, term), leader(1, term)]);
+    assert_eq!(events(&mut c, 2), [leader(1, term)]);
     c.write(1, &["a"]);
     c.pass(3 * HEARTBEAT);
-    assert_eq!((told(&mut c, 1), told(&mut c, 2)), (vec![], vec![]), "nothing changed");
+    assert_eq!(
+        (events(&mut c, 1), events(&mut c, 2)),
+        (vec![], vec![]),
+        "events were reported although nothing changed"
+    );
     c.core(2).forget_leader();
     c.end_round(2);
-    assert_eq!(told(&mut c, 2), [Event::LeaderChanged { leader: None, term }]);
+    assert_eq!(events(&mut c, 2), [Event::LeaderChanged { leader: None, term }]);
     c.elect(3);
     let later = Term(2);
-    assert_eq!(told(&mut c, 1).last(), Some(&leader(3, later)));
-    assert_eq!(told(&mut c, 2).last(), Some(&leader(3, later)));
+    assert_eq!(events(&mut c, 1).last(), Some(&leader(3, later)));
+    assert_eq!(events(&mut c, 2).last(), Some(&leader(3, later)));
 }
 
 #[test]
@@ -396,20 +400,20 @@ fn follower_deadline_moves_with_each_message_from_the_leader() {
     assert!(c.core(1).deadline() <= c.now.plus_nanos(HEARTBEAT));
 }
 
-fn asks_first(config: &mut CoreConfig) {
+fn with_pre_vote(config: &mut CoreConfig) {
     (config.pre_vote, config.check_quorum) = (true, true);
 }
 
 #[test]
-fn replicas_that_have_just_started_elect_early_and_by_turns() {
+fn newly_started_replicas_campaign_early_and_in_turn() {
     for first in 1..=3u64 {
-        let mut c = Cluster::with(&[1, 2, 3], asks_first);
+        let mut c = Cluster::with(&[1, 2, 3], with_pre_vote);
         for n in 1..=3 {
             // The positions are 0, 1 and 2: with this spread, `first` has turn 0.
             c.core(n).start_early(4 - first);
         }
         let timeout = c.core(1).deadline().min(c.core(2).deadline()).min(c.core(3).deadline());
-        assert_eq!(c.core(first).deadline(), timeout, "{first} is the first to ask");
+        assert_eq!(c.core(first).deadline(), timeout, "{first} must be the first to campaign");
         c.pass(config(1).election_timeout_nanos / 2);
         assert_eq!(c.leaders(), [first]);
     }
@@ -417,7 +421,7 @@ fn replicas_that_have_just_started_elect_early_and_by_turns() {
 
 #[test]
 fn a_replica_that_starts_early_does_not_disturb_a_leader() {
-    let mut c = Cluster::with(&[1, 2, 3], asks_first);
+    let mut c = Cluster::with(&[1, 2, 3], with_pre_vote);
     c.elect(1);
     let term = c.core(1).term();
     c.restart(3);

@@ -1,4 +1,4 @@
-//! Probing, pipelining within bounds, lost messages, and entries that left memory.
+//! Flow control: probing, bounded pipelining, lost messages, and entries evicted from the log cache.
 
 use crate::cluster::*;
 use bytes::BytesMut;
@@ -25,8 +25,12 @@ fn a_new_leader_probes_with_one_append_at_a_time() {
         c.end_round(1);
     }
     assert_eq!(state(&mut c, 3), ProgressState::Probe);
-    assert_eq!(c.flying(|m| appends(m) && m.to == id(3)), 0, "a second probe while the first is not answered");
-    assert_eq!(c.flying(|m| appends(m) && m.to == id(2)), 2);
+    assert_eq!(
+        c.count_in_flight(|m| appends(m) && m.to == id(3)),
+        0,
+        "sent a second probe before the first was answered"
+    );
+    assert_eq!(c.count_in_flight(|m| appends(m) && m.to == id(2)), 2);
 }
 
 #[test]
@@ -37,7 +41,7 @@ fn no_more_than_the_bound_of_appends_is_in_flight() {
         c.propose(1, &[&format!("{i}")]).unwrap();
         c.end_round(1);
     }
-    assert_eq!(c.flying(|m| appends(m) && m.to == id(2)), 3);
+    assert_eq!(c.count_in_flight(|m| appends(m) && m.to == id(2)), 3);
     c.settle();
     assert_eq!(c.node(2).payloads().len(), 10);
 }
@@ -51,8 +55,8 @@ fn no_more_than_the_bound_of_bytes_is_in_flight() {
         c.propose(1, &[&text]).unwrap();
         c.end_round(1);
     }
-    // A bound that is reached stops, and one append may go over it.
-    assert_eq!(c.flying(|m| appends(m) && m.to == id(2)), 3);
+    // Sending stops once the limit is reached, so the last append may exceed it.
+    assert_eq!(c.count_in_flight(|m| appends(m) && m.to == id(2)), 3);
     c.settle();
     assert_eq!(c.node(2).payloads().len(), 10);
 }
@@ -83,7 +87,7 @@ fn an_append_is_no_larger_than_its_bound() {
 }
 
 #[test]
-fn one_entry_may_be_larger_than_an_append_should_be() {
+fn single_entry_may_exceed_the_append_limit() {
     let mut c = Cluster::with(&[1, 2], |config| config.append_bytes_max = 100);
     c.elect(1);
     c.write(1, &[&"x".repeat(5000), "y", &"z".repeat(5000)]);
@@ -105,13 +109,13 @@ fn lost_appends_are_noticed_by_the_next_heartbeat() {
     assert_eq!(state(&mut c, 3), ProgressState::Replicate);
 }
 
-/// Only the timer's heartbeats are far enough apart to take what was not answered by then for lost.
+/// Only timer heartbeats are far enough apart to conclude that an unanswered probe was lost.
 #[test]
-fn a_probe_is_not_repeated_for_an_answer_that_confirms_a_read() {
+fn read_confirmation_does_not_repeat_a_probe() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.core(1).report_unreachable(id(3));
-    let probes = |c: &Cluster| c.flying(|m| appends(m) && m.to == id(3));
+    let probes = |c: &Cluster| c.count_in_flight(|m| appends(m) && m.to == id(3));
     c.propose(1, &["a"]).unwrap();
     c.end_round(1);
     assert_eq!(probes(&c), 1);
@@ -119,7 +123,7 @@ fn a_probe_is_not_repeated_for_an_answer_that_confirms_a_read() {
     c.core(1).read_index(now, 7);
     c.end_round(1);
     c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 1, overloaded: false, delegated: false }));
-    assert_eq!((c.node(1).reads.len(), probes(&c)), (1, 1), "the first one is still on its way");
+    assert_eq!((c.node(1).reads.len(), probes(&c)), (1, 1), "repeated a probe that is still in flight");
 }
 
 #[test]
@@ -130,9 +134,9 @@ fn replication_resumes_as_soon_as_a_member_reports_capacity() {
     c.propose(1, &["a"]).unwrap();
     c.end_round(1);
     for (overloaded, sent) in [(true, 0), (false, 1)] {
-        // No heartbeat of the timer is out: this confirms reads.
+        // No timer heartbeat is outstanding, so this is a response to a read round.
         c.give(message(3, 1, 1, Body::HeartbeatResponse { read_round: 0, overloaded, delegated: false }));
-        assert_eq!(c.flying(|m| appends(m) && m.to == id(3)), sent);
+        assert_eq!(c.count_in_flight(|m| appends(m) && m.to == id(3)), sent);
     }
 }
 
@@ -187,7 +191,7 @@ fn a_stale_rejection_moves_nothing_back() {
 }
 
 #[test]
-fn a_slow_member_costs_the_others_nothing() {
+fn slow_member_does_not_delay_the_others() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_appends_max = 4);
     c.elect(1);
     c.isolate(3);
@@ -197,7 +201,7 @@ fn a_slow_member_costs_the_others_nothing() {
     assert_eq!((c.node(1).payloads().len(), c.node(2).payloads().len()), (100, 100));
 }
 
-/// A leader with ten entries, none of them in memory, and a member that has none of them.
+/// A leader with ten entries, all evicted from memory, and a member that has only the first.
 fn evicted() -> Cluster {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.log_cache_bytes_max = 0);
     c.elect(1);
@@ -215,11 +219,11 @@ fn evicted() -> Cluster {
 fn evicted_entries_are_fetched_for_a_member_that_needs_them() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a cold read");
+    let fetch = c.node(1).fetches.pop().expect("a log fetch");
     assert_eq!((fetch.lo, fetch.hi), (Index(2), Index(10)));
-    assert!(c.core(1).progress(id(3)).unwrap().is_paused(), "nothing more is sent meanwhile");
+    assert!(c.core(1).progress(id(3)).unwrap().is_paused(), "replication must pause during the fetch");
     c.pass(3 * HEARTBEAT);
-    assert!(c.node(1).fetches.is_empty(), "asked twice");
+    assert!(c.node(1).fetches.is_empty(), "the entries were fetched twice");
     let found: Vec<Run> = c.node(1).disk.runs.iter().filter(|r| r.first() >= fetch.lo).cloned().collect();
     c.core(1).fetched(fetch.ticket, Ok(found));
     c.settle();
@@ -240,21 +244,21 @@ fn each_of_two_members_receives_its_own_fetched_entries() {
     c.pass(HEARTBEAT);
     let fetches = std::mem::take(&mut c.node(1).fetches);
     assert_eq!(fetches.iter().map(|f| f.lo).collect::<Vec<_>>(), [Index(2), Index(4)]);
-    // The second one is done first.
+    // Complete the second fetch first.
     for fetch in fetches.iter().rev() {
         let found: Vec<Run> = c.node(1).disk.runs.iter().filter(|r| r.first() >= fetch.lo).cloned().collect();
         c.core(1).fetched(fetch.ticket, Ok(found));
         c.settle();
     }
     assert_eq!((c.node(4).payloads().len(), c.node(5).payloads().len()), (4, 4));
-    assert!(c.node(1).fetches.is_empty(), "read again");
+    assert!(c.node(1).fetches.is_empty(), "the entries were fetched twice");
 }
 
 #[test]
 fn no_snapshot_is_sent_that_ends_before_a_corrupt_entry() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a cold read");
+    let fetch = c.node(1).fetches.pop().expect("a log fetch");
     c.core(1).fetched(fetch.ticket, Err(FetchError::Damaged));
     c.settle();
     assert_eq!((&c.node(1).snapshots_wanted[..], fetch.lo), (&[id(3)][..], Index(2)));
@@ -265,7 +269,7 @@ fn no_snapshot_is_sent_that_ends_before_a_corrupt_entry() {
 fn entries_compacted_during_a_fetch_need_a_snapshot() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a cold read");
+    let fetch = c.node(1).fetches.pop().expect("a log fetch");
     c.core(1).compact(Index(5));
     c.core(1).fetched(fetch.ticket, Err(FetchError::Gone));
     c.settle();
@@ -273,10 +277,10 @@ fn entries_compacted_during_a_fetch_need_a_snapshot() {
 }
 
 #[test]
-fn response_to_an_unknown_read_is_ignored() {
+fn result_of_an_unknown_fetch_is_ignored() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a cold read");
+    let fetch = c.node(1).fetches.pop().expect("a log fetch");
     let found = c.node(1).disk.runs.clone();
     let before = c.core(1).clone();
     c.core(1).fetched(fetch.ticket + 7, Ok(found));
@@ -287,11 +291,11 @@ fn response_to_an_unknown_read_is_ignored() {
 fn fetched_entries_of_another_log_are_not_sent() {
     let mut c = evicted();
     c.pass(HEARTBEAT);
-    let fetch = c.node(1).fetches.pop().expect("a cold read");
+    let fetch = c.node(1).fetches.pop().expect("a log fetch");
     c.core(1).fetched(fetch.ticket, Ok(vec![run(9, 2, &["not", "ours"])]));
     c.net.clear();
     c.end_round(1);
-    assert_eq!(c.flying(|m| matches!(&m.body, Body::Append { runs, .. } if !runs.is_empty())), 0);
+    assert_eq!(c.count_in_flight(|m| matches!(&m.body, Body::Append { runs, .. } if !runs.is_empty())), 0);
 }
 
 #[test]
@@ -315,13 +319,13 @@ fn restart_without_cached_entries_fetches_those_to_apply() {
     let restored = Restored { runs: Vec::new(), ..disk.restored() };
     c.node(1).core = Core::new(config(1), restored, c.now).unwrap();
     c.campaign(1);
-    assert_eq!(c.core(1).role(), Role::Follower, "campaigned without knowing what the entries are");
-    let fetch = c.node(1).fetches.pop().expect("a cold read");
+    assert_eq!(c.core(1).role(), Role::Follower, "campaigned before fetching its committed entries");
+    let fetch = c.node(1).fetches.pop().expect("a log fetch");
     assert_eq!((fetch.lo, fetch.hi), (Index(1), Index(3)));
     c.core(1).fetched(fetch.ticket, Ok(vec![runs[0].clone()]));
     c.settle();
     assert_eq!(c.node(1).payloads(), ["a", "b"]);
-    let fetch = c.node(1).fetches.pop().expect("the rest");
+    let fetch = c.node(1).fetches.pop().expect("a fetch of the remaining entry");
     assert_eq!(fetch.lo, Index(3));
     c.core(1).fetched(fetch.ticket, Ok(vec![runs[1].clone()]));
     c.settle();
@@ -330,11 +334,12 @@ fn restart_without_cached_entries_fetches_those_to_apply() {
 }
 
 #[test]
-fn a_member_to_which_entries_flow_needs_no_heartbeat_and_gets_one_when_they_stop() {
+fn heartbeats_are_skipped_while_a_member_acknowledges_appends() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
-    let heartbeats = |c: &Cluster, to| c.flying(|m| matches!(m.body, Body::Heartbeat { .. }) && m.to == id(to));
-    // Writes at less than the heartbeat's distance, acknowledged by 2; 3 hears of them and its answers are lost.
+    let heartbeats =
+        |c: &Cluster, to| c.count_in_flight(|m| matches!(m.body, Body::Heartbeat { .. }) && m.to == id(to));
+    // Write more often than the heartbeat interval. 2 acknowledges the writes, and 3 is cut off.
     for _ in 0..4 {
         c.isolate(3);
         c.write(1, &["a"]);
@@ -344,14 +349,14 @@ fn a_member_to_which_entries_flow_needs_no_heartbeat_and_gets_one_when_they_stop
         c.core(1).advance(now);
         c.end_round(1);
     }
-    assert_eq!(heartbeats(&c, 2), 0, "entries and acknowledgements flow");
-    assert!(heartbeats(&c, 3) > 0, "no acknowledgement comes from there");
+    assert_eq!(heartbeats(&c, 2), 0, "a member that acknowledges appends needs no heartbeat");
+    assert!(heartbeats(&c, 3) > 0, "a member that acknowledges nothing needs heartbeats");
     c.settle();
     c.now = c.now.plus_nanos(2 * HEARTBEAT);
     let now = c.now;
     c.core(1).advance(now);
     c.end_round(1);
-    assert_eq!(heartbeats(&c, 2), 1, "nothing flows any more");
+    assert_eq!(heartbeats(&c, 2), 1, "heartbeats must resume when the writes stop");
 }
 
 #[test]
@@ -361,14 +366,14 @@ fn entries_count_as_in_flight_until_the_member_responds() {
     c.isolate(2);
     c.write(1, &["a"]);
     c.write(1, &["b"]);
-    let under_way = |c: &mut Cluster, n| c.core(1).progress(id(n)).expect("a member").inflight();
-    assert_eq!((under_way(&mut c, 2), under_way(&mut c, 3)), (2, 0));
+    let inflight = |c: &mut Cluster, n| c.core(1).progress(id(n)).expect("a member").inflight();
+    assert_eq!((inflight(&mut c, 2), inflight(&mut c, 3)), (2, 0));
     c.heal();
     c.pass(3 * HEARTBEAT);
-    assert_eq!(under_way(&mut c, 2), 0);
+    assert_eq!(inflight(&mut c, 2), 0);
 }
 
-/// Runs of one small command each: a message has room for so many of them, however small they are.
+/// The number of runs in a message is limited, however small they are.
 #[test]
 fn a_member_that_lacks_many_runs_is_sent_them_in_several_appends() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.append_runs_max = 3);
@@ -404,9 +409,9 @@ fn applied_entries_stay_in_memory_only_at_a_leader_whose_follower_lacks_them() {
     assert_eq!(held(&mut c), [false; 3]);
 }
 
-/// It came in a buffer with much else, which would stay in memory for as long as the run does.
+/// Otherwise the run would keep the whole receive buffer alive.
 #[test]
-fn a_forwarded_run_is_taken_out_of_the_buffer_that_it_came_in() {
+fn forwarded_run_is_copied_out_of_its_receive_buffer() {
     let mut buffer = BytesMut::new();
     commands(&["x".repeat(200).as_str()]).seal(Term::ZERO, Index::ZERO, Origin::default()).encode(&mut buffer);
     let buffer = buffer.freeze();
@@ -417,9 +422,9 @@ fn a_forwarded_run_is_taken_out_of_the_buffer_that_it_came_in() {
     assert_eq!(adopted.payload(), came.payload());
 }
 
-/// It starts with a log that is not in memory, and its state machine takes its time.
+/// The replica starts with no entries in memory, and its state machine is slow.
 #[test]
-fn more_is_read_for_a_state_machine_when_it_has_applied_some() {
+fn next_fetch_waits_until_the_fetched_entries_are_applied() {
     let restored = Restored {
         hard_state: HardState { term: Term(1), vote: id(2), commit: Index(4) },
         membership: voters(&[1, 2, 3]).into(),
@@ -435,20 +440,20 @@ fn more_is_read_for_a_state_machine_when_it_has_applied_some() {
     let mut out = Output::default();
     for index in 1..=4 {
         core.take_output(Time::ZERO, &mut out);
-        let fetch = out.fetches.pop().expect("a cold read");
+        let fetch = out.fetches.pop().expect("a log fetch");
         assert_eq!(fetch.lo, Index(index));
         core.fetched(fetch.ticket, Ok(vec![run(1, index, &["x"])]));
         core.take_output(Time::ZERO, &mut out);
         assert_eq!(out.committed.pop().map(|run| run.last()), Some(Index(index)));
-        assert!(out.fetches.is_empty(), "nothing of what was read before is applied");
+        assert!(out.fetches.is_empty(), "fetched more before the last entries were applied");
         assert!(index == 4 || core.reads_on_when_applied() == Some(Index(index)));
         core.applied(Index(index));
     }
 }
 
-/// It led before, and the member still answers what it was sent then: with the new term, and of no entry.
+/// A re-elected leader can get responses to appends from its earlier term. They carry the new term and index zero.
 #[test]
-fn an_answer_to_an_earlier_terms_append_answers_no_probe() {
+fn response_to_an_earlier_terms_append_does_not_end_a_probe() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a", "b"]);
@@ -460,10 +465,14 @@ fn an_answer_to_an_earlier_terms_append_answers_no_probe() {
     let next = c.core(1).progress(id(3)).unwrap().next();
     c.give(message(3, 1, term, Body::AppendAccepted { matched: Index::ZERO }));
     let progress = c.core(1).progress(id(3)).unwrap();
-    assert_eq!((progress.state(), progress.next()), (ProgressState::Probe, next), "the log is sent from its beginning");
+    assert_eq!(
+        (progress.state(), progress.next()),
+        (ProgressState::Probe, next),
+        "the stale response rewound the member's progress"
+    );
 }
 
-/// Another voter is gone: without its acknowledgements nothing would be committed for as long as the snapshot takes.
+/// The third voter is down, so without this member's acknowledgements nothing would commit during the transfer.
 #[test]
 fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
     let mut c = Cluster::new(&[1, 2, 3]);
@@ -474,21 +483,21 @@ fn a_member_that_lost_its_state_gets_entries_while_it_is_sent_a_snapshot() {
     c.give(asks.clone());
     c.write(1, &["b"]);
     c.give(asks.clone());
-    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "it waits for the first one");
+    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "requested a second snapshot while the first is being prepared");
     c.core(1).snapshot_sending(id(2), pos(1, 2));
     c.write(1, &["c"]);
     c.give(asks.clone());
     c.write(1, &["d"]);
-    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "it is on its way");
+    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "requested a second snapshot while the first is being sent");
     assert_eq!((c.node(1).payloads().len(), state(&mut c, 2)), (4, ProgressState::Replicate));
     c.core(1).snapshot_finished(id(2), false);
     c.give(asks);
-    assert_eq!(c.node(1).snapshots_wanted, [id(2), id(2)], "it did not arrive");
+    assert_eq!(c.node(1).snapshots_wanted, [id(2), id(2)], "a failed snapshot must be requested again");
 }
 
-/// It is read again once there is a state machine to apply it.
+/// The entries are fetched again once there is a state machine to apply them.
 #[test]
-fn a_member_without_state_keeps_no_log_in_memory_for_it() {
+fn member_without_a_state_machine_caches_no_entries() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -501,7 +510,7 @@ fn a_member_without_state_keeps_no_log_in_memory_for_it() {
 }
 
 #[test]
-fn a_full_host_is_sent_no_entries_until_it_has_room() {
+fn overloaded_member_gets_no_entries_until_it_recovers() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let now = c.now;
@@ -512,9 +521,9 @@ fn a_full_host_is_sent_no_entries_until_it_has_room() {
     c.pass(3 * HEARTBEAT);
     c.propose(1, &["b"]).unwrap();
     c.end_round(1);
-    assert_eq!(c.flying(|m| m.to == id(3) && matches!(m.body, Body::Append { .. })), 0);
+    assert_eq!(c.count_in_flight(|m| m.to == id(3) && matches!(m.body, Body::Append { .. })), 0);
     c.settle();
-    // It still votes, and answers heartbeats.
+    // An overloaded member still responds to heartbeats, which is how it reports its recovery.
     let now = c.now;
     c.core(3).set_overloaded(now, false);
     c.pass(2 * HEARTBEAT);
@@ -522,7 +531,7 @@ fn a_full_host_is_sent_no_entries_until_it_has_room() {
 }
 
 #[test]
-fn a_leader_on_a_full_host_takes_changes_and_no_proposals() {
+fn overloaded_leader_accepts_changes_but_no_proposals() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let now = c.now;

@@ -1,4 +1,4 @@
-//! Forwarded proposals that are lost or late while their leader goes on leading.
+//! Forwarded proposals that are lost or delayed while the leader stays the same.
 
 use crate::cluster::*;
 use longboat_raft::*;
@@ -10,7 +10,7 @@ fn forwards(commands: u64, changes: u64) -> Forwards {
     Forwards { start: START, commands, changes }
 }
 
-/// A run with these numbers, as replica 3 forwards it to the leader of a term.
+/// A run with these sequence numbers, forwarded by replica 3 to replica 1 in `term`.
 fn forward(term: u64, numbers: std::ops::Range<u64>, start: u64) -> Message {
     let mut chunk = RunBuilder::new();
     numbers.for_each(|n| chunk.push(EntryKind::Command, n, format!("c{n}").as_bytes()));
@@ -26,7 +26,7 @@ fn change(number: u64) -> Message {
     message(3, 1, 0, Body::Forward(run))
 }
 
-/// Replica 3 asks what became of its forwarded proposals.
+/// Replica 3 asks the leader to close its forwarded proposals.
 fn ask(c: &mut Cluster, forwards: Forwards) {
     let now = c.now;
     assert!(c.core(3).close_forwards(now, forwards));
@@ -46,26 +46,26 @@ fn lost_forward_is_reported_closed_and_never_appended_later() {
     c.propose(3, &["a", "b"]).unwrap();
     c.end_round(3);
     let late = c.net.pop_back().unwrap();
-    assert!(c.net.is_empty(), "only the forwarded run was on its way");
+    assert!(c.net.is_empty(), "only the forwarded run must be in flight");
     ask(&mut c, forwards(2, 0));
     let end = c.core(1).last().index;
     assert_eq!(c.node(3).closed, [ClosedForwards { term: Term(1), forwards: forwards(2, 0), end }]);
     assert_eq!(c.core(3).handed(), end);
-    // The run comes in the end, by a connection that was slow.
+    // The delayed run finally arrives.
     c.give(late);
     c.settle();
     assert_eq!(c.core(1).last().index, end);
     assert!(c.node(3).payloads().is_empty());
-    assert_eq!(c.node(3).refused, [], "whether it is a duplicate of one that is in the log nobody knows");
+    assert_eq!(c.node(3).refused, [], "a fenced run may duplicate a logged one, so it must not be rejected");
     c.give(forward(1, 2..3, START));
     c.settle();
-    assert_eq!(c.node(3).payloads(), ["c2"], "what was not asked about is taken");
+    assert_eq!(c.node(3).payloads(), ["c2"], "a run above the fence must be accepted");
 }
 
 #[test]
 fn appended_forward_precedes_the_reported_end() {
     let mut c = led();
-    // The leader's entries are not committed yet: its followers hear nothing.
+    // Appends are dropped, so the leader cannot commit the entry yet.
     c.propose(3, &["a"]).unwrap();
     c.end_round(3);
     c.lost = |m| matches!(m.body, Body::Append { .. });
@@ -74,14 +74,14 @@ fn appended_forward_precedes_the_reported_end() {
     assert!(commit < last);
     ask(&mut c, forwards(1, 0));
     assert_eq!(c.node(3).closed[0].end, last);
-    assert!(c.core(3).handed() < last, "the origin has to wait until it was handed that");
+    assert!(c.core(3).handed() < last, "the origin must not have reached the reported end yet");
     c.lost = |_| false;
     c.pass(3 * HEARTBEAT);
     assert_eq!(c.node(3).payloads(), ["a"]);
 }
 
 #[test]
-fn no_leader_speaks_for_another_term() {
+fn leader_ignores_a_close_request_for_another_term() {
     let mut c = led();
     c.elect(2);
     c.elect(1);
@@ -93,30 +93,30 @@ fn no_leader_speaks_for_another_term() {
     }
     c.give(forward(3, 0..1, START));
     c.settle();
-    assert_eq!(c.node(3).payloads(), ["c0"], "nothing was barred");
+    assert_eq!(c.node(3).payloads(), ["c0"], "a request for another term raised the fence");
 }
 
 #[test]
-fn commands_and_changes_are_closed_apart() {
+fn commands_and_changes_are_closed_separately() {
     let mut c = led();
     ask(&mut c, forwards(5, 0));
     c.give(forward(1, 3..5, START));
     c.give(change(1 << 63 | 2));
     c.settle();
     assert!(c.node(3).payloads().is_empty());
-    assert!(c.core(1).membership().contains(id(4)), "no change was closed");
+    assert!(c.core(1).membership().contains(id(4)), "closing commands also fenced a config change");
     ask(&mut c, forwards(0, 1 << 63 | 4));
     let last = c.core(1).last().index;
     c.give(change(1 << 63 | 3));
     c.give(forward(1, 4..5, START));
-    assert_eq!(c.core(1).last().index, last, "the lower bar for commands took nothing back");
+    assert_eq!(c.core(1).last().index, last, "a later request lowered the fence for commands");
     c.give(forward(1, 5..6, START));
     c.settle();
     assert_eq!(c.node(3).payloads(), ["c5"]);
 }
 
 #[test]
-fn a_run_that_reaches_over_the_bar_is_closed_whole() {
+fn run_that_straddles_the_fence_is_closed_whole() {
     let mut c = led();
     ask(&mut c, forwards(5, 0));
     c.give(forward(1, 4..7, START));
@@ -125,7 +125,7 @@ fn a_run_that_reaches_over_the_bar_is_closed_whole() {
 }
 
 #[test]
-fn another_life_of_the_same_replica_is_not_closed() {
+fn fence_does_not_apply_to_another_incarnation() {
     let mut c = led();
     ask(&mut c, forwards(5, 0));
     c.give(forward(1, 1..2, START + 1));
@@ -133,11 +133,11 @@ fn another_life_of_the_same_replica_is_not_closed() {
     assert_eq!(c.node(3).payloads(), ["c1"]);
     c.give(forward(1, 1..2, START));
     c.settle();
-    assert_eq!(c.node(3).payloads(), ["c1"], "the earlier life's are closed as they were");
+    assert_eq!(c.node(3).payloads(), ["c1"], "the earlier incarnation must stay fenced");
 }
 
 #[test]
-fn a_leader_that_lost_its_bars_with_its_term_takes_nothing_of_that_term() {
+fn reelected_leader_rejects_forwards_of_its_earlier_term() {
     let mut c = led();
     ask(&mut c, forwards(5, 0));
     c.elect(2);
@@ -151,7 +151,7 @@ fn a_leader_that_lost_its_bars_with_its_term_takes_nothing_of_that_term() {
 }
 
 #[test]
-fn a_leader_that_restarts_takes_nothing_of_its_term() {
+fn restarted_leader_rejects_forwards_of_its_term() {
     let mut c = led();
     ask(&mut c, forwards(5, 0));
     c.restart(1);
@@ -171,7 +171,7 @@ fn leader_or_leaderless_replica_sends_no_query() {
 }
 
 #[test]
-fn strangers_close_nothing_and_many_lives_are_too_many() {
+fn non_members_cannot_close_forwards_and_fences_are_bounded() {
     let mut c = led();
     let close = |from, start| {
         message(
@@ -191,10 +191,10 @@ fn strangers_close_nothing_and_many_lives_are_too_many() {
     c.settle();
     c.give(forward(1, 0..1, 399));
     c.settle();
-    assert_eq!(c.node(3).payloads(), ["c0"], "who got no answer was not closed");
+    assert_eq!(c.node(3).payloads(), ["c0"], "an unanswered request raised a fence");
 }
 
-/// What replica 3 forwarded, or appended as a leader, and waits for: by number, the term in which it went.
+/// Tracks replica 3's pending and lost proposals. Both map the sequence number to the term of the proposal.
 #[derive(Default)]
 struct Origin3 {
     next: u64,
@@ -205,12 +205,16 @@ struct Origin3 {
 }
 
 impl Origin3 {
-    fn look(&mut self, c: &mut Cluster) -> usize {
+    fn update(&mut self, c: &mut Cluster) -> usize {
         let node = c.node(3);
         for text in node.payloads().split_off(self.seen) {
             self.seen += 1;
             let number: u64 = text[1..].parse().unwrap();
-            assert!(self.open.remove(&number).is_some(), "{number} is applied, lost: {:?}", self.lost);
+            assert!(
+                self.open.remove(&number).is_some(),
+                "{number} was applied but is not pending; lost: {:?}",
+                self.lost
+            );
         }
         let handed = node.core.handed();
         let before = self.lost.len();
@@ -227,8 +231,9 @@ impl Origin3 {
     }
 }
 
-/// Forwards, losses, delays, questions and elections in any order. Returns how many were found to be lost, and applied.
-fn play(seed: u64) -> (usize, usize) {
+/// Runs a random schedule of forwards, losses, delays, close requests and elections. Returns the numbers of proposals
+/// reported lost and applied.
+fn run_seed(seed: u64) -> (usize, usize) {
     let mut rng = Rng::new(seed);
     let mut roll = |sides| rng.below(sides);
     let mut c = led();
@@ -276,22 +281,22 @@ fn play(seed: u64) -> (usize, usize) {
                 }
             }
         }
-        found += o.look(&mut c);
+        found += o.update(&mut c);
     }
     c.settle();
     late.into_iter().for_each(|message| c.give(message));
     c.settle();
     c.pass(10 * HEARTBEAT);
-    found += o.look(&mut c);
+    found += o.update(&mut c);
     (found, o.seen)
 }
 
 #[test]
-fn nothing_that_counts_as_lost_is_ever_applied() {
+fn proposal_reported_lost_is_never_applied() {
     let (mut lost, mut applied) = (0, 0);
     for seed in 1..=300 {
-        let (l, a) = play(seed);
+        let (l, a) = run_seed(seed);
         (lost, applied) = (lost + l, applied + a);
     }
-    assert!(lost > 300 && applied > 3000, "{lost} lost, {applied} applied: this does not look");
+    assert!(lost > 300 && applied > 3000, "too little coverage: {lost} lost, {applied} applied");
 }

@@ -1,11 +1,11 @@
-//! What the fuzz targets do with the bytes that they are given. Here, and not in `fuzz/`, so that the tests of this crate
-//! compile it and play the committed corpus again.
+//! The bodies of the fuzz targets. They live here rather than in `fuzz/`, so that this crate's tests compile them and
+//! replay the committed corpus.
 //!
-//! A violation is a fine outcome: it is what a core has to say when messages contradict each other. A panic is a bug.
+//! A violation is the correct response to contradictory messages. A panic is a bug.
 
 use crate::anything::{Input, any_change, any_message, any_run};
 use crate::cluster::*;
-use crate::random::{self, Dice, Promises};
+use crate::random::{self, Dice, Invariants};
 use longboat_raft::*;
 
 impl Dice for Input<'_> {
@@ -14,7 +14,7 @@ impl Dice for Input<'_> {
     }
 }
 
-/// A group of so many, of which `witness` keeps no payloads if it is one of them.
+/// A group of `members` voters. Replica `witness`, if it exists, is a witness.
 fn group(members: u64, witness: u64, flags: u8) -> Cluster {
     let ids: Vec<u64> = (1..=members).collect();
     let mut membership = voters(&ids);
@@ -23,14 +23,14 @@ fn group(members: u64, witness: u64, flags: u8) -> Cluster {
     for n in ids {
         let mut config = config(n);
         tune(&mut config, flags);
-        // As its owner does: a witness that was removed is one in no membership.
+        // Set the flag as the engine does, because a removed witness appears in no membership.
         config.witness = n == witness;
         c.add(config, Disk { membership: membership.clone(), ..Disk::default() });
     }
     c
 }
 
-/// What its owner may do to a core. Errors are violations.
+/// Makes one arbitrary call on node `n`'s core.
 fn act(b: &mut Input<'_>, c: &mut Cluster, n: u64) -> Result<(), Violation> {
     let now = c.now;
     match b.roll(28) {
@@ -54,7 +54,7 @@ fn act(b: &mut Input<'_>, c: &mut Cluster, n: u64) -> Result<(), Violation> {
         15 => _ = c.core(n).transfer_leader(now, id(b.roll(5))),
         16 => c.core(n).report_unreachable(id(b.roll(5))),
         17 => {
-            // An owner sends what it has applied, or less.
+            // The engine never sends a snapshot beyond the applied index.
             let at = b.near(c.core(n).last().index.0).min(c.core(n).applied_index().0);
             c.core(n).snapshot_sending(id(b.roll(5)), pos(1, at));
         }
@@ -93,7 +93,7 @@ fn tune(config: &mut CoreConfig, flags: u8) {
     config.quiesce_after_nanos = if flags & 2 != 0 { 3 * HEARTBEAT } else { 0 };
 }
 
-/// One core, and whatever anybody may send it or ask of it.
+/// One core under arbitrary messages and requests.
 pub fn one_core(data: &[u8]) {
     let mut b = Input(data);
     let (flags, members, witness) = (b.byte(), b.pick(&[1, 2, 3, 3, 5]), b.pick(&[0, 0, 1, 2]));
@@ -116,23 +116,24 @@ pub fn one_core(data: &[u8]) {
     }
 }
 
-/// A group of three and those that join it, their network, disks and restarts. Nobody lies: promises are kept.
+/// A group of three with joins, network faults, slow disks and restarts. No message is forged, so Raft's safety
+/// properties must hold.
 pub fn whole_group(data: &[u8]) {
     let mut b = Input(data);
     let flags = b.byte();
     let mut c = group(3, 0, flags | 4);
     c.auto_snapshots = flags & 128 == 0;
-    let (mut next_id, mut promises) = (100, Promises::default());
+    let (mut next_id, mut invariants) = (100, Invariants::default());
     for _ in 0..2000 {
         if b.0.is_empty() {
             break;
         }
         random::step(&mut c, &mut b, &mut next_id, true);
-        promises.check(&mut c);
+        invariants.check(&mut c);
     }
 }
 
-/// A group of three whose members are also sent messages that nobody sent.
+/// A group of three whose members also receive forged messages.
 pub fn group_with_a_liar(data: &[u8]) {
     let mut b = Input(data);
     let flags = b.byte();
@@ -160,10 +161,10 @@ pub fn group_with_a_liar(data: &[u8]) {
 mod tests {
     use super::*;
 
-    /// Every input that a fuzzer found worth keeping, and some that nobody chose.
+    /// Replays the fuzz corpus and some random inputs.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test may read files; the core does not")]
-    fn the_fuzz_corpus_and_random_bytes_bring_nothing_but_violations() {
+    fn fuzz_corpus_and_random_inputs_do_not_panic() {
         type Target = fn(&[u8]);
         let targets: [(&str, Target); 4] = [
             ("one_core", one_core),

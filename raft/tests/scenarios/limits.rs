@@ -5,112 +5,112 @@ use crate::quiesce::*;
 use longboat_raft::*;
 use std::sync::Arc;
 
-fn asks(from: u64, to: u64, term: u64, pre: bool) -> Message {
+fn request_vote(from: u64, to: u64, term: u64, pre: bool) -> Message {
     message(from, to, term, Body::RequestVote { pre, transfer: true, last: LogPos::ZERO })
 }
 
-/// Else one with a short log, asking again and again, would keep those from campaigning who could win.
+/// Otherwise repeated requests from a candidate with a short log would keep electable replicas from campaigning.
 #[test]
 fn a_voter_that_refuses_a_short_log_keeps_its_own_election_timeout() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
     c.isolate(1);
-    // A later term: nobody leads in it.
-    c.give(asks(3, 2, 7, false));
+    // Move to a later term that has no leader.
+    c.give(request_vote(3, 2, 7, false));
     let before = c.core(2).deadline();
     c.now = c.now.plus_nanos(ELECTION / 2);
-    c.give(asks(3, 2, 7, false));
+    c.give(request_vote(3, 2, 7, false));
     assert_eq!(c.core(2).deadline(), before);
 }
 
 #[test]
-fn a_replica_that_does_not_vote_helps_out_only_without_a_leader_and_waits_only_once() {
+fn non_voter_schedules_one_campaign_and_only_without_a_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.join(4, |_| {});
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     c.write(1, &["a"]);
     let never = Time(u64::MAX);
-    c.give(asks(2, 4, 2, true));
-    assert_eq!(c.core(4).deadline(), never, "it hears its leader");
-    c.give(asks(2, 4, 7, false));
-    let helps = c.core(4).deadline();
-    assert_ne!(helps, never, "the one that asks needs what only it may have");
+    c.give(request_vote(2, 4, 2, true));
+    assert_eq!(c.core(4).deadline(), never, "a learner with a leader must not schedule a campaign");
+    c.give(request_vote(2, 4, 7, false));
+    let campaign_at = c.core(4).deadline();
+    assert_ne!(campaign_at, never, "the candidate may need entries that only the learner has");
     c.now = c.now.plus_nanos(ELECTION / 2);
-    c.give(asks(2, 4, 7, false));
-    assert_eq!(c.core(4).deadline(), helps, "asked again, it would never come to it");
+    c.give(request_vote(2, 4, 7, false));
+    assert_eq!(c.core(4).deadline(), campaign_at, "a repeated request postponed the learner's campaign");
 }
 
 #[test]
-fn a_witness_does_not_help_out() {
+fn removed_witness_schedules_no_campaign() {
     let mut c = crate::witnesses::with_witness(|_| {});
     c.elect(1);
     c.write(1, &["a"]);
     c.change_through(1, ConfigChange::remove(id(3)));
     assert!(!c.core(3).is_voter());
     let before = c.core(3).deadline();
-    c.give(asks(2, 3, 7, false));
+    c.give(request_vote(2, 3, 7, false));
     assert_eq!(c.core(3).deadline(), before);
 }
 
 #[test]
 fn unsolicited_removal_notices_are_bounded() {
-    const TOLD_MAX: u64 = 64;
+    const NOTICES_MAX: u64 = 64;
     let mut c = Cluster::with(&[1], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.elect(1);
     let change = |kind: fn(ReplicaId) -> ConfigChange, ids: std::ops::RangeInclusive<u64>| {
         let changes = ids.flat_map(|n| kind(id(n)).changes).collect();
         ConfigChange { changes, ..kind(id(2)) }
     };
-    let last = TOLD_MAX + 8;
+    let last = NOTICES_MAX + 8;
     c.change_through(1, change(|r| ConfigChange::add_learner(r, Member::default()), 2..=last));
-    // The messages are to replicas that are not here.
-    let mut told = std::collections::BTreeSet::new();
-    for removed in [2..=TOLD_MAX - 2, TOLD_MAX - 1..=last] {
+    // The removed replicas do not exist in this cluster, so none responds.
+    let mut notified = std::collections::BTreeSet::new();
+    for removed in [2..=NOTICES_MAX - 2, NOTICES_MAX - 1..=last] {
         c.change(1, change(ConfigChange::remove, removed)).unwrap();
         for _ in 0..4 {
             c.end_round(1);
-            told.extend(c.net.drain(..).filter(|m| matches!(m.body, Body::Removed { .. })).map(|m| m.to.0));
+            notified.extend(c.net.drain(..).filter(|m| matches!(m.body, Body::Removed { .. })).map(|m| m.to.0));
             c.now = c.now.plus_nanos(HEARTBEAT);
             let now = c.now;
             c.core(1).advance(now);
         }
     }
-    assert_eq!(told, (2..=TOLD_MAX + 1).collect());
+    assert_eq!(notified, (2..=NOTICES_MAX + 1).collect());
 }
 
-/// After 0, 1, 2, 4 and so on up to 64 heartbeats, and a new term is no reason to begin again.
+/// Notices are sent after 0, 1, 2, 4 and so on up to 64 heartbeats. A new term does not restart the sequence.
 #[test]
 fn unresponsive_removed_replica_is_notified_eight_times() {
     let mut c = Cluster::with(&[1], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.elect(1);
     c.change_through(1, ConfigChange::add_learner(id(2), Member::default()));
     c.change(1, ConfigChange::remove(id(2))).unwrap();
-    let told_within = |c: &mut Cluster, beats: u64| {
-        let mut told = 0;
-        for _ in 0..beats {
+    let notices_within = |c: &mut Cluster, heartbeats: u64| {
+        let mut notified = 0;
+        for _ in 0..heartbeats {
             c.end_round(1);
-            told += c.net.drain(..).filter(|m| matches!(m.body, Body::Removed { .. })).count();
+            notified += c.net.drain(..).filter(|m| matches!(m.body, Body::Removed { .. })).count();
             c.now = c.now.plus_nanos(HEARTBEAT);
             let now = c.now;
             c.core(1).advance(now);
         }
-        told
+        notified
     };
-    let before = told_within(&mut c, 20);
+    let before = notices_within(&mut c, 20);
     let later = c.core(1).term().0 + 1;
     c.give(message(2, 1, later, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
     assert_eq!(c.core(1).role(), Role::Follower);
     let now = c.now;
     c.core(1).campaign(now);
-    let after = told_within(&mut c, 100);
+    let after = notices_within(&mut c, 100);
     assert_eq!((c.core(1).role(), before, after), (Role::Leader, 6, 2));
 }
 
 #[test]
 fn only_another_member_can_be_marked_as_stopped() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     let now = c.now;
     for replica in [id(1), id(9)] {
         c.core(1).replica_gone(now, replica);
@@ -122,7 +122,7 @@ fn only_another_member_can_be_marked_as_stopped() {
 
 #[test]
 fn group_whose_preferred_leader_can_never_lead_quiesces() {
-    // A witness is a voter all the same, and 9 is nobody.
+    // Replica 3 is a witness, although it votes, and 9 is not a member.
     for preferred in [3, 9] {
         let mut c = crate::witnesses::with_witness(|config| {
             (config.preferred, config.quiesce_after_nanos) = (Some(id(preferred)), IDLE);
@@ -131,41 +131,41 @@ fn group_whose_preferred_leader_can_never_lead_quiesces() {
         c.elect(1);
         c.write(1, &["a"]);
         c.pass(3 * IDLE);
-        assert_eq!(silent(&mut c), [1, 2, 3], "with {preferred} preferred");
+        assert_eq!(quiesced(&mut c), [1, 2, 3], "with {preferred} preferred");
     }
 }
 
 #[test]
-fn a_group_whose_preferred_replica_is_still_to_lead_stays_awake() {
+fn group_stays_awake_until_its_preferred_replica_leads() {
     let mut c = Cluster::with(&[1, 2, 3], |config| {
         (config.preferred, config.quiesce_after_nanos) = (Some(id(3)), IDLE);
         (config.pre_vote, config.check_quorum) = (true, true);
     });
-    // It refuses to campaign, in effect: what asks it to is lost.
+    // Dropping TimeoutNow makes every transfer to the preferred replica fail.
     c.lost = |m| m.body == Body::TimeoutNow;
     c.elect(1);
     c.write(1, &["a"]);
-    // Between two attempts there is time for silence.
+    // The group is idle long enough between two attempts to quiesce.
     for _ in 0..60 {
         c.pass(ELECTION / 2);
-        assert_eq!(silent(&mut c), [], "it would never be handed leadership");
+        assert_eq!(quiesced(&mut c), [], "quiesced before the preferred replica became leader");
     }
 }
 
 #[test]
 fn quiesced_replica_quiesces_again_after_a_restart_without_a_write() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     c.restart(2);
     c.node(2).slow_disk = true;
-    // It hears nobody, asks, and wakes its leader.
+    // The restarted replica times out, and its pre-vote wakes the leader.
     c.pass(5 * ELECTION);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
-    assert!(c.node(2).batches.is_empty(), "its commit index was durable already");
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
+    assert!(c.node(2).batches.is_empty(), "rewrote a commit index that was already durable");
 }
 
 #[test]
 fn unsolicited_quiesce_response_is_counted_and_dropped() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     let term = c.core(2).term().0;
     for n in 1..=2 {
         let before = c.core(n).dropped();
@@ -175,7 +175,7 @@ fn unsolicited_quiesce_response_is_counted_and_dropped() {
     }
 }
 
-/// As many as are said, at a leader without a quorum and at a follower; the next one is told to ask again.
+/// The limit applies at a leader without a quorum and at a follower. Further reads are told to retry.
 #[test]
 fn open_reads_are_counted_and_bounded() {
     const READS_MAX: u64 = 64 * 1024;
@@ -207,9 +207,9 @@ fn idle_core_reports_no_output() {
     assert!(c.core(1).has_output());
 }
 
-/// The slower of two followers answers when the faster one's answer has committed, and told, all that there is.
+/// The slower follower responds after the faster one's response has committed everything and that was broadcast.
 #[test]
-fn acknowledgement_without_effect_needs_no_visit() {
+fn acknowledgement_without_effect_produces_no_output() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.propose(1, &["a"]).unwrap();
@@ -222,7 +222,7 @@ fn acknowledgement_without_effect_needs_no_visit() {
     }
 }
 
-/// It could do nothing with it: it takes no more of the index than what it has of the leader's log.
+/// A follower cannot commit past the entries that it has, so the message would be useless.
 #[test]
 fn commit_index_is_not_sent_past_a_members_entries() {
     let mut c = Cluster::with(&[1, 2, 3, 4, 5], |config| config.round_bytes_max = 1);
@@ -234,7 +234,7 @@ fn commit_index_is_not_sent_past_a_members_entries() {
         out.token.into_iter().for_each(|token| c.core(1).persisted(token).unwrap());
         out.early
     };
-    // One member in each round.
+    // The byte limit allows one member per round.
     let sent: Vec<u64> = [round(&mut c), round(&mut c)].iter().flatten().map(|m| m.to.0).collect();
     assert_eq!(sent.len(), 2);
     for n in &sent {
@@ -242,11 +242,11 @@ fn commit_index_is_not_sent_past_a_members_entries() {
         c.core(1).step(now, message(*n, 1, 1, Body::AppendAccepted { matched: Index(2) })).unwrap();
     }
     assert_eq!(c.core(1).commit(), Index(2));
-    let told = round(&mut c).into_iter().filter(|m| matches!(m.body, Body::Commit { .. })).map(|m| m.to.0);
-    assert!(told.eq([2, 3, 4, 5].into_iter().filter(|n| sent.contains(n))));
+    let notified = round(&mut c).into_iter().filter(|m| matches!(m.body, Body::Commit { .. })).map(|m| m.to.0);
+    assert!(notified.eq([2, 3, 4, 5].into_iter().filter(|n| sent.contains(n))));
 }
 
-/// Groups of one host with equal settings have them in memory once.
+/// Groups on one host share one copy of equal settings.
 #[test]
 fn only_equal_values_are_shared() {
     let mut c = Cluster::with(&[1, 2, 3], |_| {});
@@ -261,7 +261,7 @@ fn only_equal_values_are_shared() {
     assert!(Arc::ptr_eq(core.shared_membership(), &of_2) && Arc::ptr_eq(core.shared_config(), &config_of_2));
 }
 
-/// A heartbeat's answer says that the member is there, and not that it has what was sent: that counts as under way.
+/// A heartbeat response shows that the member is alive, not that it got the appends, so they remain in flight.
 #[test]
 fn a_full_window_stays_full_while_only_heartbeats_are_answered() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.inflight_appends_max = 2);
@@ -278,7 +278,7 @@ fn a_full_window_stays_full_while_only_heartbeats_are_answered() {
 }
 
 #[test]
-fn leadership_is_left_only_to_a_voter() {
+fn removed_leader_transfers_only_to_a_voter() {
     let mut c =
         Cluster::with(&[1, 2, 3], |config| (config.see_off_removed, config.step_down_on_removal) = (true, true));
     c.elect(1);
@@ -286,22 +286,22 @@ fn leadership_is_left_only_to_a_voter() {
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     c.write(1, &["a"]);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
-    let mut told = Vec::new();
+    let mut notified = Vec::new();
     c.end_round(1);
-    // The one that does not vote is the first to have the whole log.
+    // Deliver the learner's messages first, so that it is the first to have the whole log.
     let learners = |m: &Message| m.from == id(4) || m.to == id(4);
     while !c.net.is_empty() {
         let at = c.net.iter().position(learners).unwrap_or(0);
         let m = c.net.remove(at).unwrap();
-        told.extend((m.body == Body::TimeoutNow).then_some(m.to));
+        notified.extend((m.body == Body::TimeoutNow).then_some(m.to));
         c.give(m);
     }
-    assert!(told == [id(2)] || told == [id(3)], "{told:?}");
+    assert!(notified == [id(2)] || notified == [id(3)], "{notified:?}");
 }
 
-/// Witnesses that are a majority are refused where members change, and a membership may be older than that.
+/// Membership changes refuse a majority of witnesses, but a stored membership may predate that check.
 #[test]
-fn a_leader_whose_disk_hangs_stays_with_witnesses_that_are_a_majority() {
+fn leader_with_a_stalled_disk_stays_if_witnesses_are_a_majority() {
     let mut c = Cluster::new(&[]);
     let mut membership = voters(&[1, 2, 3]);
     membership.witnesses.extend([id(2), id(3)]);
@@ -328,14 +328,14 @@ fn voters_take_turns_for_any_spread_value() {
         }
         deadlines.sort_unstable();
         let turns: Vec<u64> = deadlines.iter().map(|d| (d.1 - 1 + spread % 3) % 3).collect();
-        assert_eq!(turns, [0, 1, 2], "by {spread}");
+        assert_eq!(turns, [0, 1, 2], "spread {spread}");
     }
 }
 
-/// Turns are half an election timeout apart, chance takes half of the way to the next, and who comes after the fourth comes
-/// with it.
+/// Turns are half an election timeout apart, with jitter of up to half that distance. All replicas after the fourth
+/// share its turn.
 #[test]
-fn turns_to_start_early_are_apart_and_their_beginnings_spread() {
+fn early_campaigns_are_staggered_and_jittered() {
     let apart = ELECTION / 2;
     let ids = [1, 2, 3, 4, 5, 6];
     let mut waits = std::collections::BTreeSet::new();

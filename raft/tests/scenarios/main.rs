@@ -1,4 +1,4 @@
-//! Scenarios over the core alone: several cores, a network of messages in a queue and disks that complete when told.
+//! Scenario tests of the Raft core, with an in-memory message queue and disks that complete writes on demand.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod anything;

@@ -1,4 +1,4 @@
-//! Membership changes: paper section 6, thesis chapter 4, and when a change takes effect here.
+//! Membership changes (paper section 6, thesis chapter 4), and when they take effect.
 
 use crate::cluster::*;
 use longboat_raft::*;
@@ -8,7 +8,7 @@ fn add(n: u64) -> ConfigChange {
     ConfigChange::add_voter(id(n), Member { host: HostId(n), ..Member::default() })
 }
 
-fn why(refused: Result<Proposed, Refused>) -> RefusedWhy {
+fn refusal(refused: Result<Proposed, Refused>) -> RefusedWhy {
     refused.expect_err("refused").reason
 }
 
@@ -31,7 +31,7 @@ fn a_voter_is_added_and_catches_up() {
     c.settle();
     c.pass(2 * HEARTBEAT);
     c.write(1, &["b"]);
-    // It began from a snapshot: the log alone does not tell whom the group began with.
+    // The new voter starts from a snapshot, because the log does not record the initial members.
     assert_eq!((c.node(3).installs.len(), c.node(3).payloads()), (1, vec!["b".to_owned()]));
     for n in [1, 2, 3] {
         assert_eq!(c.core(n).membership().voters, set(&[1, 2, 3]), "node {n}");
@@ -41,7 +41,7 @@ fn a_voter_is_added_and_catches_up() {
 }
 
 #[test]
-fn a_replica_that_joins_takes_no_log_without_a_membership_to_begin_from() {
+fn joining_replica_accepts_no_entries_before_a_snapshot() {
     let mut c = Cluster::new(&[1, 2]);
     c.elect(1);
     c.add(config(3), Disk::default());
@@ -61,12 +61,12 @@ fn a_change_takes_effect_when_it_is_handed_out_and_not_before() {
     c.isolate(2);
     c.change(1, add(3)).unwrap();
     c.settle();
-    assert_eq!(c.core(1).membership().voters, set(&[1, 2]), "in effect before it is committed");
+    assert_eq!(c.core(1).membership().voters, set(&[1, 2]), "the change took effect before it was committed");
     c.node(1).slow_disk = true;
     c.heal();
     c.pass(HEARTBEAT);
     assert_eq!(c.core(1).membership().voters, set(&[1, 2, 3]));
-    // A follower that has committed the change and not written it does not act on it.
+    // A committed change does not take effect at a follower until it is durable there.
     let mut c = Cluster::new(&[1, 2, 3]);
     let mut chunk = RunBuilder::new();
     chunk.push(EntryKind::Config, 0, &add(4).encode());
@@ -85,7 +85,7 @@ fn one_change_at_a_time() {
     c.elect(1);
     c.isolate(1);
     c.change(1, add(4)).unwrap();
-    assert_eq!(why(c.change(1, add(5))), RefusedWhy::ConfigChange(ChangeError::InFlight));
+    assert_eq!(refusal(c.change(1, add(5))), RefusedWhy::ConfigChange(ChangeError::InFlight));
     c.heal();
     c.pass(2 * HEARTBEAT);
     c.change(1, add(5)).unwrap();
@@ -99,7 +99,7 @@ fn a_new_leader_counts_its_whole_tail_as_pending_changes() {
     c.net.clear();
     c.give(message(2, 1, 2, Body::VoteResponse { pre: false, granted: true }));
     assert_eq!(c.core(1).role(), Role::Leader);
-    assert_eq!(why(c.change(1, add(4))), RefusedWhy::ConfigChange(ChangeError::InFlight));
+    assert_eq!(refusal(c.change(1, add(4))), RefusedWhy::ConfigChange(ChangeError::InFlight));
     c.give(message(2, 1, 2, Body::AppendAccepted { matched: Index(3) }));
     c.change(1, add(4)).unwrap();
 }
@@ -134,10 +134,10 @@ fn no_campaign_with_an_unapplied_committed_change() {
     assert_eq!(c.core(2).role(), Role::Candidate);
 }
 
-/// {1,2,3} grows by 4 and 5; 1 and 2 lose power. They must not elect each other under the old three, which is why the
-/// commit index that the second change carried is saved with it.
+/// {1,2,3} grows by 4 and 5, then 1 and 2 lose power. They must not elect a leader under the old configuration, so the
+/// second change is persisted with the commit index that it carried.
 #[test]
-fn the_commit_index_that_survives_power_loss_keeps_an_old_majority_from_electing() {
+fn persisted_commit_index_prevents_an_election_by_an_old_majority() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(3);
     for n in [4, 5] {
@@ -166,9 +166,9 @@ fn removed_leader_leads_until_its_followers_know_and_steps_down_if_configured() 
         c.change(1, ConfigChange::remove(id(1))).unwrap();
         c.settle();
         assert_eq!(c.core(1).role() == Role::Leader, !step_down);
-        assert!(matches!(why(c.propose(1, &["x"])), RefusedWhy::NoLeader));
+        assert!(matches!(refusal(c.propose(1, &["x"])), RefusedWhy::NoLeader));
         for n in [2, 3] {
-            assert_eq!(c.core(n).membership().voters, set(&[2, 3]), "{n} never learned of it");
+            assert_eq!(c.core(n).membership().voters, set(&[2, 3]), "{n} never learned of the removal");
         }
         c.elect(2);
         c.write(2, &["y"]);
@@ -176,7 +176,7 @@ fn removed_leader_leads_until_its_followers_know_and_steps_down_if_configured() 
     }
 }
 
-/// As above, and the leader stays as a non-voting member: with its longer log it refuses the other its vote for ever.
+/// The demoted leader stays as a learner, and its longer log makes it reject the other replica's vote requests.
 #[test]
 fn making_the_leader_of_two_non_voting_does_not_strand_the_other() {
     let mut c = Cluster::with(&[1, 2], |config| config.step_down_on_removal = true);
@@ -184,7 +184,7 @@ fn making_the_leader_of_two_non_voting_does_not_strand_the_other() {
     c.change(1, ConfigChange::add_learner(id(1), Member::default())).unwrap();
     c.end_round(1);
     let append = c.net.pop_front().unwrap();
-    // 2 takes the change, but nothing of what comes after it, and never hears that it is committed.
+    // 2 receives the change, but neither later entries nor its commit index.
     c.propose(1, &["later"]).unwrap();
     c.end_round(1);
     c.net.clear();
@@ -192,7 +192,7 @@ fn making_the_leader_of_two_non_voting_does_not_strand_the_other() {
     let accepted = c.net.pop_front().unwrap();
     c.give(accepted);
     c.net.clear();
-    assert_eq!(c.leaders(), [0; 0], "1 is no voter any more");
+    assert_eq!(c.leaders(), [0; 0], "1 must step down once it is a learner");
     assert!(c.core(1).last() > c.core(2).last());
     c.pass(60 * ELECTION);
     assert_eq!(c.leaders(), [2]);
@@ -206,7 +206,7 @@ fn removing_the_leader_of_two_does_not_strand_the_other() {
     c.elect(1);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
     c.end_round(1);
-    // 2 takes the change, and never hears that it is committed.
+    // 2 receives the change, but never learns that it is committed.
     while let Some(m) = c.net.pop_front() {
         if m.to == id(1) || matches!(m.body, Body::Append { .. }) {
             c.give(m);
@@ -217,9 +217,10 @@ fn removing_the_leader_of_two_does_not_strand_the_other() {
     assert_eq!(c.core(2).membership().voters, set(&[2]));
 }
 
-/// The leader that was removed has the longest log, and the other needs its vote because it does not know of the removal.
+/// The removed leader has the longest log. The other replica does not know of the removal, so it needs that leader's
+/// vote.
 #[test]
-fn a_removed_replica_that_is_needed_once_more_helps_out() {
+fn removed_replica_campaigns_when_its_log_is_still_needed() {
     let mut c = Cluster::with(&[1, 2], |config| (config.step_down_on_removal, config.pre_vote) = (true, true));
     c.elect(1);
     c.change(1, ConfigChange::remove(id(1))).unwrap();
@@ -227,8 +228,8 @@ fn a_removed_replica_that_is_needed_once_more_helps_out() {
     let append = c.net.pop_front().unwrap();
     c.give(append);
     let accepted = c.net.pop_front().unwrap();
-    // Entries that only the leader has, proposed before it learns that the change is committed; then what it says is lost,
-    // that commit index with it.
+    // The leader appends more entries before it learns that the change is committed. Then all its messages are lost,
+    // including that commit index.
     c.propose(1, &["only", "here"]).unwrap();
     c.give(accepted);
     c.net.clear();
@@ -242,7 +243,7 @@ fn a_removed_replica_that_is_needed_once_more_helps_out() {
 }
 
 #[test]
-fn a_removed_replica_does_not_campaign_and_is_not_listened_to() {
+fn removed_replica_does_not_campaign_and_is_ignored() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(3))).unwrap();
@@ -255,7 +256,7 @@ fn a_removed_replica_does_not_campaign_and_is_not_listened_to() {
 }
 
 #[test]
-fn a_stranger_does_not_unseat_a_leader() {
+fn non_member_does_not_depose_a_leader() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.give(message(9, 1, 50, Body::RequestVote { pre: false, transfer: true, last: pos(40, 99) }));
@@ -293,7 +294,7 @@ fn a_non_voting_member_is_promoted() {
     c.isolate(3);
     c.isolate(2);
     c.write(1, &["a"]);
-    assert!(c.node(1).payloads().is_empty(), "two of four committed");
+    assert!(c.node(1).payloads().is_empty(), "two of four voters committed an entry");
 }
 
 fn swap(out: u64, joins: u64, transition: Transition) -> ConfigChange {
@@ -333,19 +334,19 @@ fn in_a_joint_configuration_both_majorities_decide() {
     c.settle();
     c.pass(3 * HEARTBEAT);
     assert!(c.core(1).membership().is_joint());
-    // The outgoing majority alone.
+    // Only the outgoing majority is reachable.
     c.isolate(4);
     c.isolate(5);
     c.write(1, &["a"]);
-    assert!(c.node(1).payloads().is_empty(), "the incoming half did not agree");
+    assert!(c.node(1).payloads().is_empty(), "committed without the incoming majority");
     c.heal();
     c.pass(2 * HEARTBEAT);
     assert_eq!(c.node(1).payloads(), ["a"]);
-    // The incoming majority alone.
+    // Only the incoming majority is reachable.
     c.isolate(2);
     c.isolate(3);
     c.write(1, &["b"]);
-    assert_eq!(c.node(1).payloads(), ["a"], "the outgoing half did not agree");
+    assert_eq!(c.node(1).payloads(), ["a"], "committed without the outgoing majority");
 }
 
 #[test]
@@ -357,11 +358,11 @@ fn an_explicit_joint_configuration_stays_until_it_is_left() {
     c.settle();
     c.pass(3 * HEARTBEAT);
     assert!(c.core(1).membership().is_joint());
-    assert_eq!(why(c.change(1, add(5))), RefusedWhy::ConfigChange(ChangeError::AlreadyJoint));
+    assert_eq!(refusal(c.change(1, add(5))), RefusedWhy::ConfigChange(ChangeError::AlreadyJoint));
     c.change(1, ConfigChange::leave_joint()).unwrap();
     c.settle();
     assert!(!c.core(1).membership().is_joint());
-    assert_eq!(why(c.change(1, ConfigChange::leave_joint())), RefusedWhy::ConfigChange(ChangeError::NotJoint));
+    assert_eq!(refusal(c.change(1, ConfigChange::leave_joint())), RefusedWhy::ConfigChange(ChangeError::NotJoint));
 }
 
 #[test]
@@ -371,7 +372,7 @@ fn a_new_leader_leaves_the_joint_configuration_that_its_predecessor_entered() {
     joining(&mut c, 4);
     c.change(1, swap(3, 4, Transition::JointImplicit)).unwrap();
     c.end_round(1);
-    // The change is committed by 2 and 3, and its leader is cut off before it can propose to leave.
+    // The change reaches 2 and 3, but the leader is cut off before it can propose to leave.
     let appends: Vec<Message> = c.net.drain(..).collect();
     appends.into_iter().for_each(|m| c.give(m));
     c.isolate(1);
@@ -391,7 +392,7 @@ fn changes_that_cannot_be_made_are_refused_with_their_reason() {
     c.elect(1);
     c.change(1, ConfigChange::remove(id(3))).unwrap();
     c.settle();
-    let mut refuses = |change, error| assert_eq!(why(c.change(1, change)), RefusedWhy::ConfigChange(error));
+    let mut refuses = |change, error| assert_eq!(refusal(c.change(1, change)), RefusedWhy::ConfigChange(error));
     refuses(add(3), ChangeError::Removed(id(3)));
     refuses(add(2), ChangeError::Exists(id(2)));
     refuses(add(0), ChangeError::ZeroReplica);
@@ -442,8 +443,8 @@ fn a_follower_learns_why_its_change_was_refused() {
     ] {
         c.change(2, change.clone()).unwrap();
         c.settle();
-        let told = c.node(2).refused.pop().expect("an answer").reason;
-        assert_eq!(told, RefusedReason::ConfigChange(error));
+        let reported = c.node(2).refused.pop().expect("a response").reason;
+        assert_eq!(reported, RefusedReason::ConfigChange(error));
         let here = c.change(1, change).expect_err("refused at the leader too").reason;
         assert_eq!(here, RefusedWhy::ConfigChange(error));
     }

@@ -5,7 +5,7 @@ use longboat_raft::*;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Voters of a configuration of replica 1 and others, joint or not.
+/// A simple or joint configuration that includes replica 1.
 fn any_voters() -> impl Strategy<Value = Membership> {
     let half = || prop::collection::btree_set(2u64..8, 0..6);
     (half(), half(), any::<bool>(), any::<bool>()).prop_map(|(incoming, outgoing, joint, in_both)| {
@@ -17,10 +17,11 @@ fn any_voters() -> impl Strategy<Value = Membership> {
     })
 }
 
-/// Whether majorities of both halves are among those of whom `is` holds. An empty half has no say.
-fn decide(m: &Membership, is: impl Fn(u64) -> bool) -> bool {
-    let most = |half: &BTreeSet<ReplicaId>| half.iter().filter(|v| is(v.0)).count() * 2 > half.len() || half.is_empty();
-    most(&m.voters) && most(&m.outgoing)
+/// Whether the voters that satisfy `is` form a majority of both halves. An empty half always agrees.
+fn has_quorum(m: &Membership, is: impl Fn(u64) -> bool) -> bool {
+    let majority =
+        |half: &BTreeSet<ReplicaId>| half.iter().filter(|v| is(v.0)).count() * 2 > half.len() || half.is_empty();
+    majority(&m.voters) && majority(&m.outgoing)
 }
 
 fn group(membership: &Membership) -> Cluster {
@@ -35,7 +36,7 @@ fn campaign(c: &mut Cluster) {
     c.end_round(1);
 }
 
-/// Replica 1 leads, by everybody's vote.
+/// A cluster in which every voter has voted for replica 1.
 fn leader(membership: &Membership) -> Cluster {
     let mut c = group(membership);
     campaign(&mut c);
@@ -56,17 +57,17 @@ proptest! {
     ) {
         let mut c = group(&membership);
         campaign(&mut c);
-        // The first answer of each counts, and what is decided stays.
-        let mut said: BTreeMap<u64, bool> = BTreeMap::from([(1, true)]);
+        // Only each voter's first response counts, and the outcome is final.
+        let mut votes: BTreeMap<u64, bool> = BTreeMap::from([(1, true)]);
         let mut expected = Role::Candidate;
         for answer in std::iter::once(None).chain(answers.into_iter().map(Some)) {
             if let Some((voter, granted)) = answer {
                 c.give(message(voter, 1, 1, Body::VoteResponse { pre: false, granted }));
-                said.entry(voter).or_insert(granted);
+                votes.entry(voter).or_insert(granted);
             }
             if expected == Role::Candidate {
-                let won = decide(&membership, |v| said.get(&v) == Some(&true));
-                let can_win = decide(&membership, |v| said.get(&v) != Some(&false));
+                let won = has_quorum(&membership, |v| votes.get(&v) == Some(&true));
+                let can_win = has_quorum(&membership, |v| votes.get(&v) != Some(&false));
                 expected = if won { Role::Leader } else if can_win { Role::Candidate } else { Role::Follower };
             }
             prop_assert_eq!(c.core(1).role(), expected);
@@ -88,12 +89,12 @@ proptest! {
             let last = c.core(1).last().index.0;
             has.insert(1, last);
             c.give(message(from, 1, 1, Body::AppendAccepted { matched: Index(matched) }));
-            // Nobody acknowledges what the leader never had; what was acknowledged stays so.
+            // Acknowledgements past the leader's log are ignored, and a match index never decreases.
             if matched <= last {
                 let before = has.entry(from).or_default();
                 *before = matched.max(*before);
             }
-            let reached = |index: u64| decide(&membership, |v| has.get(&v).is_some_and(|i| *i >= index));
+            let reached = |index: u64| has_quorum(&membership, |v| has.get(&v).is_some_and(|i| *i >= index));
             let expected = (0..=last).rev().find(|i| reached(*i)).unwrap_or(0);
             prop_assert_eq!(c.core(1).commit(), Index(expected));
         }
@@ -109,7 +110,8 @@ proptest! {
             c.give(message(voter.0, 1, 1, Body::AppendAccepted { matched: Index(1) }));
         }
         prop_assert_eq!(c.core(1).commit(), Index(1));
-        // The round that each read waits for, those not in one yet, and the newest round that each member confirmed.
+        // Track the round that each read waits for, the reads without a round yet, and each member's newest confirmed
+        // round.
         let (mut waiting, mut gathered): (BTreeMap<u64, u64>, Vec<u64>) = (BTreeMap::new(), Vec::new());
         let (mut newest, mut confirmed): (u64, BTreeMap<u64, u64>) = (0, BTreeMap::from([(1, u64::MAX)]));
         let (mut expected, mut context) = (BTreeSet::new(), 0);
@@ -137,8 +139,8 @@ proptest! {
                 newest += u64::from(!gathered.is_empty());
                 waiting.extend(gathered.drain(..).map(|read| (read, newest)));
             }
-            let sure = |round: u64| decide(&membership, |v| confirmed.get(&v).is_some_and(|r| *r >= round));
-            expected.extend(waiting.iter().filter(|(_, round)| sure(**round)).map(|(read, _)| *read));
+            let is_confirmed = |round: u64| has_quorum(&membership, |v| confirmed.get(&v).is_some_and(|r| *r >= round));
+            expected.extend(waiting.iter().filter(|(_, round)| is_confirmed(**round)).map(|(read, _)| *read));
             let answered: BTreeSet<u64> = c.node(1).reads.iter().map(|r| r.context).collect();
             prop_assert_eq!(&answered, &expected);
             prop_assert!(c.node(1).reads.iter().all(|r| r.index == Some(Index(1))));

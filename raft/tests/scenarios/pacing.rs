@@ -81,7 +81,7 @@ fn a_member_that_makes_no_progress_is_retried_with_backoff_and_reported_once() {
         }
         let stalled = Event::ReplicationStalled { to: id(3), matched: Index(1) };
         assert_eq!(c.node(1).events.iter().filter(|event| **event == stalled).count(), 1);
-        // The followers hear their leader before their timers run.
+        // Send the followers a heartbeat first, so that their election timers do not fire.
         for to in [2, 3] {
             c.give(message(1, to, 1, Body::Heartbeat { commit: Index(1), read_round: 0, delegate: false }));
         }

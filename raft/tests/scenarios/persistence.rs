@@ -10,7 +10,7 @@ fn a_leader_counts_its_own_log_when_it_is_durable() {
     c.node(1).slow_disk = true;
     c.isolate(3);
     c.write(1, &["a"]);
-    // 2 has it; one of three is no majority as long as the leader's own write is under way.
+    // 2 has the entry, but that is not a majority until the leader's own write completes.
     assert_eq!((c.core(1).commit(), c.core(1).progress(id(2)).unwrap().matched()), (Index(1), Index(2)));
     c.complete_all(1);
     assert_eq!(c.core(1).commit(), Index(2));
@@ -45,7 +45,7 @@ fn stepping_continues_during_a_write() {
 }
 
 #[test]
-fn a_commit_index_that_moves_alone_writes_nothing() {
+fn commit_only_update_writes_nothing() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.propose(1, &["a"]).unwrap();
@@ -59,7 +59,7 @@ fn a_commit_index_that_moves_alone_writes_nothing() {
     }
     c.settle();
     assert_eq!(c.core(3).commit(), Index(2));
-    assert!(c.nodes.values().all(|n| n.batches.is_empty()), "a commit index cost a write");
+    assert!(c.nodes.values().all(|n| n.batches.is_empty()), "a commit-only update caused a write");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn truncation_is_persisted_with_the_replacing_entries() {
 }
 
 #[test]
-fn entries_overwritten_before_they_were_written_cost_the_disk_no_cut() {
+fn overwriting_unwritten_entries_needs_no_truncation() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let now = c.now;
     c.core(2).step(now, append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a", "b"])])).unwrap();
@@ -122,7 +122,7 @@ fn entries_overwritten_before_they_were_written_cost_the_disk_no_cut() {
 }
 
 #[test]
-fn answers_of_several_appends_leave_as_one() {
+fn responses_to_several_appends_are_coalesced() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let now = c.now;
     c.core(2).step(now, append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a"])])).unwrap();
@@ -138,17 +138,17 @@ fn a_rejection_waits_for_the_disk_too() {
     c.give(append(1, 2, 3, pos(1, 7), 0, &[]));
     assert!(c.net.is_empty());
     c.complete(2);
-    assert_eq!(c.flying(|m| matches!(m.body, Body::AppendRejected { .. })), 1);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::AppendRejected { .. })), 1);
 }
 
 #[test]
-fn leaders_messages_and_heartbeat_answers_do_not_wait() {
+fn appends_and_heartbeat_responses_do_not_wait_for_the_disk() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.node(1).slow_disk = true;
     c.propose(1, &["a"]).unwrap();
     c.end_round(1);
-    assert_eq!(c.flying(|m| matches!(m.body, Body::Append { .. })), 2);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Append { .. })), 2);
     c.node(2).slow_disk = true;
     c.net.clear();
     c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(0), read_round: 3, delegate: false }));
@@ -171,7 +171,7 @@ fn idle_group_produces_no_output() {
 }
 
 #[test]
-fn restored_state_that_contradicts_itself_is_refused() {
+fn inconsistent_restored_state_is_refused() {
     let membership = voters(&[1]);
     let good = Restored { membership: membership.into(), ..Restored::default() };
     let past = HardState { commit: Index(3), ..HardState::default() };
@@ -199,7 +199,7 @@ fn follower() -> Cluster {
 fn an_append_is_acknowledged_when_it_is_durable() {
     let mut c = follower();
     c.give(append(1, 2, 1, pos(1, 1), 0, &[run(1, 2, &["b"])]));
-    assert_eq!(c.flying(accepted), 0, "acknowledged before it is on the disk");
+    assert_eq!(c.count_in_flight(accepted), 0, "acknowledged before the entry is durable");
     c.complete_all(2);
     let answer = message(2, 1, 1, Body::AppendAccepted { matched: Index(2) });
     assert_eq!(c.net.pop_front(), Some(answer));
@@ -210,7 +210,7 @@ fn vote_is_sent_once_it_is_durable() {
     let mut c = follower();
     let ask = Body::RequestVote { pre: false, transfer: false, last: pos(1, 9) };
     c.give(message(3, 2, 2, ask));
-    assert!(c.net.is_empty(), "answered before the vote is on the disk");
+    assert!(c.net.is_empty(), "responded before the vote is durable");
     c.complete_all(2);
     assert_eq!(c.net.pop_front(), Some(message(2, 3, 2, Body::VoteResponse { pre: false, granted: true })));
 }
@@ -221,29 +221,29 @@ fn a_repeated_append_waits_for_the_first() {
     let again = append(1, 2, 1, pos(1, 1), 0, &[run(1, 2, &["b"])]);
     c.give(again.clone());
     c.give(again);
-    assert_eq!(c.flying(accepted), 0, "the repeated append is acknowledged while the first is in flight");
-    // The repeated one persists nothing of its own; its answer rides behind the first one's batch.
+    assert_eq!(c.count_in_flight(accepted), 0, "the repeated append is acknowledged while the first is in flight");
+    // The duplicate persists nothing itself. Its response is queued behind the first append's batch.
     assert_eq!(c.node(2).batches.len(), 2);
     assert!(c.node(2).batches[1].persist.is_none());
     c.complete(2);
-    assert_eq!(c.flying(accepted), 1);
+    assert_eq!(c.count_in_flight(accepted), 1);
 }
 
 #[test]
 fn votes_are_requested_once_the_own_vote_is_durable() {
     let mut c = follower();
     c.campaign(2);
-    assert!(c.net.is_empty(), "asked before the candidate's term is on the disk");
+    assert!(c.net.is_empty(), "requested votes before the candidate's term is durable");
     c.complete(2);
-    assert_eq!(c.flying(|m| matches!(m.body, Body::RequestVote { pre: false, .. })), 2);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::RequestVote { pre: false, .. })), 2);
 }
 
-/// Known bug: ABA: the ack of overwritten entries marks newer ones stable.
+/// Known bug (ABA): the completed write of overwritten entries marks their replacements durable.
 #[test]
 fn a_write_of_overwritten_entries_makes_nothing_durable() {
     let mut c = follower();
     c.give(append(1, 2, 1, pos(1, 1), 0, &[run(1, 2, &["old"])]));
-    // Another leader overwrites the entry while its write is under way, and commits what it wrote there.
+    // Another leader overwrites the entry while its write is in flight, and commits the replacement.
     c.give(append(3, 2, 2, pos(1, 1), 2, &[run(2, 2, &["new"])]));
     assert_eq!(c.node(2).batches.len(), 2);
     c.complete(2);
@@ -257,11 +257,11 @@ fn a_write_of_overwritten_entries_makes_nothing_durable() {
 }
 
 #[test]
-fn entries_are_applied_when_they_are_durable_here() {
+fn entries_are_applied_only_once_locally_durable() {
     let mut c = follower();
     c.give(append(1, 2, 1, pos(1, 1), 2, &[run(1, 2, &["b"])]));
     assert_eq!(c.core(2).commit(), Index(2));
-    assert_eq!(c.node(2).payloads(), ["a"], "applied what is not on the disk");
+    assert_eq!(c.node(2).payloads(), ["a"], "applied an entry that is not durable");
     c.complete_all(2);
     assert_eq!(c.node(2).payloads(), ["a", "b"]);
 }

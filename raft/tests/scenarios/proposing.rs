@@ -12,7 +12,7 @@ fn leader_reports_the_index_of_a_proposal() {
 }
 
 #[test]
-fn without_a_leader_a_proposal_comes_back_whole() {
+fn proposal_without_a_leader_is_returned_intact() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let refused = c.propose(2, &["a", "b"]).unwrap_err();
     assert_eq!((refused.reason, refused.chunk.count()), (RefusedWhy::NoLeader, 2));
@@ -46,7 +46,7 @@ fn non_leader_refuses_forwarded_proposals() {
     c.elect(1);
     c.propose(3, &["a", "b"]).unwrap();
     c.end_round(3);
-    // The leader changed while the proposal was on its way.
+    // The leader changes while the proposal is in flight.
     let forward = c.net.pop_back().unwrap();
     c.elect(2);
     c.give(forward);
@@ -57,7 +57,7 @@ fn non_leader_refuses_forwarded_proposals() {
 }
 
 #[test]
-fn a_stranger_forwards_nothing() {
+fn forward_from_a_non_member_is_dropped() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let last = c.core(1).last();
@@ -93,7 +93,7 @@ fn a_change_hidden_among_commands_is_refused() {
 }
 
 #[test]
-fn a_leader_that_cannot_commit_is_busy_in_the_end() {
+fn leader_that_cannot_commit_eventually_reports_busy() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.isolate(1);
@@ -106,7 +106,7 @@ fn a_leader_that_cannot_commit_is_busy_in_the_end() {
         }
         c.end_round(1);
         c.net.clear();
-        assert!(taken < 100, "never busy");
+        assert!(taken < 100, "the leader never reported Busy");
     };
     assert_eq!((refused.reason, refused.chunk.count()), (RefusedWhy::Busy, 1));
     c.heal();
@@ -122,11 +122,12 @@ fn a_proposal_for_another_term_is_refused() {
     let (now, origin) = (c.now, Origin { replica: id(1), start: 7 });
     for n in [1, 2] {
         let options = ProposeOptions { expected_term: Some(Term(7)), ..ProposeOptions::default() };
-        let refused = c.core(n).propose(now, commands(&["x"]), origin, options).expect_err("another term");
+        let refused =
+            c.core(n).propose(now, commands(&["x"]), origin, options).expect_err("the expected term does not match");
         assert_eq!((refused.reason, refused.chunk.count()), (RefusedWhy::TermChanged { current: Term(1) }, 1));
     }
     let options = ProposeOptions { expected_term: Some(Term(1)), forward: false };
     c.core(1).propose(now, commands(&["y"]), origin, options).unwrap();
-    let refused = c.core(2).propose(now, commands(&["y"]), origin, options).expect_err("not to be forwarded");
+    let refused = c.core(2).propose(now, commands(&["y"]), origin, options).expect_err("forwarding is disabled");
     assert_eq!(refused.reason, RefusedWhy::NotLeader);
 }

@@ -6,7 +6,7 @@ use longboat_raft::*;
 const NEVER: Time = Time(u64::MAX);
 pub const IDLE: u64 = 3 * HEARTBEAT;
 
-/// Members that fall silent, with the guards of a real group on.
+/// A group with quiescence, pre-vote and check-quorum enabled, and one committed write.
 pub fn idle_group(members: &[u64]) -> Cluster {
     let mut c = Cluster::with(members, |config| {
         config.quiesce_after_nanos = IDLE;
@@ -18,41 +18,41 @@ pub fn idle_group(members: &[u64]) -> Cluster {
     c
 }
 
-/// An idle group, all of it silent.
-pub fn silent_group(members: &[u64]) -> Cluster {
+/// An idle group whose replicas have all quiesced.
+pub fn quiesced_group(members: &[u64]) -> Cluster {
     let mut c = idle_group(members);
     c.pass(3 * IDLE);
-    assert_eq!(silent(&mut c), members);
+    assert_eq!(quiesced(&mut c), members);
     c
 }
 
-pub fn silent(c: &mut Cluster) -> Vec<u64> {
+pub fn quiesced(c: &mut Cluster) -> Vec<u64> {
     c.nodes.iter().filter(|(_, n)| n.core.is_quiesced()).map(|(n, _)| *n).collect()
 }
 
-pub fn question(c: &Cluster, to: u64) -> Message {
-    let asked = c.net.iter().find(|m| m.to == id(to) && matches!(m.body, Body::Quiesce { .. }));
-    asked.expect("a question").clone()
+pub fn quiesce_request(c: &Cluster, to: u64) -> Message {
+    let request = c.net.iter().find(|m| m.to == id(to) && matches!(m.body, Body::Quiesce { .. }));
+    request.expect("a quiesce request").clone()
 }
 
-/// Passes time until leader 1 asks; the questions are on their way.
-pub fn until_asked(c: &mut Cluster) {
+/// Advances time until leader 1 sends quiesce requests, and leaves them in flight.
+pub fn run_until_quiesce_requested(c: &mut Cluster) {
     for _ in 0..1000 {
         c.now = c.now.plus_nanos(HEARTBEAT);
         let now = c.now;
         c.core(1).advance(now);
         c.end_round(1);
-        if c.flying(|m| matches!(m.body, Body::Quiesce { .. })) > 0 {
+        if c.count_in_flight(|m| matches!(m.body, Body::Quiesce { .. })) > 0 {
             return;
         }
         c.settle();
     }
-    panic!("leader 1 never asks");
+    panic!("leader 1 never sent a quiesce request");
 }
 
 #[test]
 fn idle_group_quiesces_and_sets_no_deadline() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     for n in 1..=3 {
         assert_eq!(c.core(n).deadline(), NEVER);
         assert_eq!(c.core(n).leader(), Some(id(1)));
@@ -62,7 +62,7 @@ fn idle_group_quiesces_and_sets_no_deadline() {
     let now = c.now;
     (1..=3).for_each(|n| c.core(n).advance(now));
     (1..=3).for_each(|n| c.end_round(n));
-    assert!(c.net.is_empty(), "silence is without messages: {:?}", c.net);
+    assert!(c.net.is_empty(), "a quiesced group sent messages: {:?}", c.net);
     assert_eq!(terms, (1..=3).map(|n| c.core(n).term()).collect::<Vec<_>>());
 }
 
@@ -71,7 +71,7 @@ fn group_with_quiescence_disabled_stays_awake() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.pass(100 * ELECTION);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn follower_with_quiescence_disabled_keeps_its_group_awake() {
         Cluster::with(&[1, 2, 3], |config| config.quiesce_after_nanos = if config.replica.0 < 3 { IDLE } else { 0 });
     c.elect(1);
     c.pass(10 * ELECTION);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
     assert_eq!(c.leaders(), [1]);
 }
 
@@ -90,37 +90,37 @@ fn a_group_that_is_used_is_not_idle() {
     for _ in 0..30 {
         c.write(1, &["b"]);
         c.pass(IDLE - HEARTBEAT);
-        assert_eq!(silent(&mut c), []);
+        assert_eq!(quiesced(&mut c), []);
     }
     for context in 1..30 {
         let now = c.now;
         c.core(2).read_index(now, context);
         c.settle();
         c.pass(IDLE - HEARTBEAT);
-        assert_eq!(silent(&mut c), [], "reads are use");
+        assert_eq!(quiesced(&mut c), [], "reads must keep the group awake");
     }
 }
 
 #[test]
 fn single_replica_quiesces() {
-    let mut c = silent_group(&[1]);
+    let mut c = quiesced_group(&[1]);
     c.write(1, &["b"]);
     assert_eq!(c.node(1).payloads(), ["a", "b"]);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
 }
 
 #[test]
 fn a_proposal_wakes_the_group_and_is_committed() {
     for at in 1..=3 {
-        let mut c = silent_group(&[1, 2, 3]);
+        let mut c = quiesced_group(&[1, 2, 3]);
         c.write(at, &["b"]);
-        assert_eq!(silent(&mut c), [], "all are awake");
+        assert_eq!(quiesced(&mut c), [], "the proposal must wake every replica");
         for n in 1..=3 {
             assert_eq!(c.node(n).payloads(), ["a", "b"]);
             assert!(c.core(n).deadline() < NEVER);
         }
         c.pass(3 * IDLE);
-        assert_eq!(silent(&mut c), [1, 2, 3], "and silent again");
+        assert_eq!(quiesced(&mut c), [1, 2, 3], "the group must quiesce again");
         assert_eq!(c.core(2).term(), Term(1));
     }
 }
@@ -128,12 +128,12 @@ fn a_proposal_wakes_the_group_and_is_committed() {
 #[test]
 fn a_read_wakes_the_group_and_is_answered() {
     for at in 1..=3 {
-        let mut c = silent_group(&[1, 2, 3]);
+        let mut c = quiesced_group(&[1, 2, 3]);
         let now = c.now;
         c.core(at).read_index(now, 9);
         c.settle();
         assert_eq!(c.node(at).reads, [ReadReady { context: 9, index: Some(Index(2)) }]);
-        assert_eq!(silent(&mut c), []);
+        assert_eq!(quiesced(&mut c), []);
     }
 }
 
@@ -141,23 +141,23 @@ fn a_read_wakes_the_group_and_is_answered() {
 #[test]
 fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
     // The leader wakes, and its first heartbeats are lost.
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     let now = c.now;
     c.core(1).wake(now);
     c.end_round(1);
     c.net.clear();
-    assert_eq!(silent(&mut c), [2, 3]);
+    assert_eq!(quiesced(&mut c), [2, 3]);
     c.pass(2 * HEARTBEAT);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
     c.pass(10 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
-    // A follower wakes, and what it wants from the leader is lost.
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
+    // A follower wakes, and its messages to the leader are lost.
     for lost in 0..3 {
-        let mut c = silent_group(&[1, 2, 3]);
+        let mut c = quiesced_group(&[1, 2, 3]);
         c.propose(2, &["b"]).unwrap();
         c.end_round(2);
         c.net.clear();
-        assert_eq!(silent(&mut c), [1, 3]);
+        assert_eq!(quiesced(&mut c), [1, 3]);
         for _ in 0..lost {
             c.now = c.now.plus_nanos(2 * ELECTION);
             let now = c.now;
@@ -166,83 +166,87 @@ fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
             c.net.clear();
         }
         c.pass(2 * ELECTION);
-        assert_eq!((c.leaders(), c.core(1).term()), (vec![1], Term(1)), "who is not heard asks, and disturbs nobody");
+        assert_eq!(
+            (c.leaders(), c.core(1).term()),
+            (vec![1], Term(1)),
+            "the follower's pre-votes disrupted the leader"
+        );
         c.write(2, &["c"]);
         c.pass(5 * IDLE);
-        assert_eq!(silent(&mut c), [1, 2, 3]);
+        assert_eq!(quiesced(&mut c), [1, 2, 3]);
     }
 }
 
 #[test]
 fn lost_quiesce_request_is_retried() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
+    run_until_quiesce_requested(&mut c);
     c.net.retain(|m| m.to != id(3));
     c.settle();
-    assert_eq!(silent(&mut c), [2]);
+    assert_eq!(quiesced(&mut c), [2]);
     c.pass(ELECTION);
     c.pass(4 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
     assert_eq!(c.core(3).term(), Term(1));
 }
 
 #[test]
 fn lost_quiesce_response_strands_no_replica() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let questions: Vec<Message> = c.net.drain(..).collect();
-    questions.into_iter().for_each(|m| c.give(m));
+    run_until_quiesce_requested(&mut c);
+    let requests: Vec<Message> = c.net.drain(..).collect();
+    requests.into_iter().for_each(|m| c.give(m));
     c.net.retain(|m| m.from != id(3));
     c.settle();
-    assert_eq!(silent(&mut c), [2, 3], "the leader waits for 3");
+    assert_eq!(quiesced(&mut c), [2, 3], "the leader must wait for 3's response");
     c.now = c.now.plus_nanos(ELECTION / 2);
     let now = c.now;
     c.core(1).advance(now);
     c.settle();
-    assert_eq!(silent(&mut c), [], "given up: its heartbeats woke them");
+    assert_eq!(quiesced(&mut c), [], "the leader must abandon the round and wake its followers");
     c.pass(4 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
 }
 
 #[test]
 fn late_quiesce_request_has_no_lasting_effect() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let late = question(&c, 3);
+    run_until_quiesce_requested(&mut c);
+    let late = quiesce_request(&c, 3);
     c.settle();
     c.write(1, &["b"]);
     c.give(late);
-    assert_eq!(silent(&mut c), [], "its log is another one by now");
+    assert_eq!(quiesced(&mut c), [], "quiesced on a request for an outdated log");
     c.pass(5 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
 }
 
 #[test]
-fn a_late_question_with_the_same_log_is_corrected_by_the_next_heartbeat() {
+fn late_quiesce_request_with_the_same_log_is_undone_by_the_next_heartbeat() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let late = question(&c, 3);
+    run_until_quiesce_requested(&mut c);
+    let late = quiesce_request(&c, 3);
     c.settle();
     let now = c.now;
     c.core(1).wake(now);
     c.settle();
     c.give(late);
-    assert_eq!(silent(&mut c), [3]);
+    assert_eq!(quiesced(&mut c), [3]);
     c.pass(HEARTBEAT);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
 }
 
 #[test]
-fn an_answer_to_an_earlier_round_does_not_count() {
+fn response_to_an_earlier_quiesce_round_does_not_count() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
+    run_until_quiesce_requested(&mut c);
     let early =
         Message { from: id(3), to: id(1), term: Term(1), body: Body::QuiesceResponse { round: 1, agreed: true } };
     c.net.clear();
     c.pass(ELECTION / 2);
-    assert!(!c.core(1).is_quiescing(), "the round was given up");
-    until_asked(&mut c);
-    assert!(matches!(question(&c, 2).body, Body::Quiesce { round: 2.., .. }));
+    assert!(!c.core(1).is_quiescing(), "the round must have timed out");
+    run_until_quiesce_requested(&mut c);
+    assert!(matches!(quiesce_request(&c, 2).body, Body::Quiesce { round: 2.., .. }));
     c.net.retain(|m| m.to != id(3));
     c.settle();
     c.give(early);
@@ -252,23 +256,23 @@ fn an_answer_to_an_earlier_round_does_not_count() {
 #[test]
 fn duplicate_quiesce_messages_wake_no_replica() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let asked = question(&c, 3);
+    run_until_quiesce_requested(&mut c);
+    let request = quiesce_request(&c, 3);
     c.settle();
-    assert_eq!(silent(&mut c), [1, 2, 3]);
-    c.give(asked);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
+    c.give(request);
     c.settle();
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
 }
 
 #[test]
 fn follower_that_campaigns_without_pre_vote_does_not_quiesce() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.quiesce_after_nanos = IDLE);
     c.elect(1);
-    until_asked(&mut c);
+    run_until_quiesce_requested(&mut c);
     c.node(2).slow_disk = true;
-    let asked = question(&c, 2);
-    c.give(asked);
+    let request = quiesce_request(&c, 2);
+    c.give(request);
     c.campaign(2);
     c.complete_all(2);
     assert_eq!((c.core(2).role(), c.core(2).is_quiesced()), (Role::Candidate, false));
@@ -277,7 +281,7 @@ fn follower_that_campaigns_without_pre_vote_does_not_quiesce() {
 #[test]
 fn leader_deposed_during_a_quiesce_round_waits_for_its_successor() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
+    run_until_quiesce_requested(&mut c);
     c.net.clear();
     c.give(message(2, 1, 7, Body::HeartbeatResponse { read_round: 0, overloaded: false, delegated: false }));
     assert_eq!((c.core(1).role(), c.core(1).is_quiescing()), (Role::Follower, false));
@@ -285,7 +289,7 @@ fn leader_deposed_during_a_quiesce_round_waits_for_its_successor() {
 }
 
 #[test]
-fn questions_are_counted_anew_in_a_new_term() {
+fn quiesce_rounds_restart_in_a_new_term() {
     let mut c = idle_group(&[1, 2, 3]);
     let (last, commit) = (c.core(2).last(), c.core(2).commit());
     let asks = |from, term, round| message(from, 2, term, Body::Quiesce { round, last, commit });
@@ -297,37 +301,37 @@ fn questions_are_counted_anew_in_a_new_term() {
 }
 
 #[test]
-fn a_follower_that_differs_refuses_and_is_helped() {
+fn follower_with_a_different_commit_index_refuses_to_quiesce() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let mut wrong = question(&c, 3);
+    run_until_quiesce_requested(&mut c);
+    let mut wrong = quiesce_request(&c, 3);
     c.net.clear();
-    let Body::Quiesce { commit, .. } = &mut wrong.body else { panic!("a question") };
+    let Body::Quiesce { commit, .. } = &mut wrong.body else { panic!("expected a quiesce request") };
     *commit = Index(1);
     c.give(wrong);
     assert_eq!(c.net.pop_back().map(|m| m.body), Some(Body::QuiesceResponse { round: 1, agreed: false }));
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
 }
 
 #[test]
 fn a_refusal_ends_the_round() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
+    run_until_quiesce_requested(&mut c);
     c.net.clear();
     c.give(message(3, 1, 1, Body::QuiesceResponse { round: 1, agreed: false }));
-    assert_eq!(c.flying(|m| matches!(m.body, Body::Heartbeat { .. })), 2);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Heartbeat { .. })), 2);
     assert!(!c.core(1).is_quiescing());
 }
 
 #[test]
 fn any_activity_aborts_a_quiesce_round() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let to_two = question(&c, 2);
+    run_until_quiesce_requested(&mut c);
+    let to_two = quiesce_request(&c, 2);
     c.give(to_two);
     c.propose(1, &["b"]).unwrap();
     c.settle();
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
     assert_eq!(c.node(2).payloads(), ["a", "b"]);
 }
 
@@ -337,10 +341,10 @@ fn leader_with_a_lagging_follower_starts_no_quiesce_round() {
     c.isolate(3);
     c.write(1, &["b"]);
     c.pass(20 * IDLE);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
     c.heal();
     c.pass(20 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
 }
 
 #[test]
@@ -353,16 +357,16 @@ fn members_on_suspected_hosts_are_left_out_and_listed() {
     c.pass(5 * IDLE);
     assert!(c.core(1).is_quiesced() && c.core(2).is_quiesced());
     assert_eq!(c.core(1).lagging(), [id(3)]);
-    // Back: the leader wakes and brings it up to date.
+    // When 3 is reachable again, the leader wakes and catches it up.
     c.heal();
     let now = c.now;
     c.core(1).set_suspected(now, id(3), false);
     assert!(!c.core(1).is_quiesced());
-    // What it lacks is not in memory any more.
+    // The entries that 3 lacks have been evicted.
     c.pass(3 * HEARTBEAT);
     c.serve_fetches(1);
     c.pass(10 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
     assert_eq!(c.node(3).payloads(), ["a", "b"]);
     assert!(c.core(1).lagging().is_empty());
 }
@@ -374,18 +378,18 @@ fn group_without_a_majority_does_not_quiesce() {
     c.core(1).set_suspected(now, id(2), true);
     c.core(1).set_suspected(now, id(3), true);
     c.pass(10 * IDLE);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
 }
 
 #[test]
 fn group_skips_a_stopped_replica_until_it_returns() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     c.isolate(3);
     let now = c.now;
     c.core(1).replica_gone(now, id(3));
     assert!(!c.core(1).is_quiesced() && c.core(1).is_gone(id(3)));
     c.pass(5 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
     assert_eq!(c.core(1).lagging(), [id(3)]);
     c.heal();
     c.restart(3);
@@ -397,7 +401,7 @@ fn group_skips_a_stopped_replica_until_it_returns() {
 
 #[test]
 fn followers_of_a_leader_that_has_stopped_elect_another() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     c.isolate(1);
     let now = c.now;
     for n in [2, 3] {
@@ -411,21 +415,21 @@ fn followers_of_a_leader_that_has_stopped_elect_another() {
 #[test]
 fn a_restarted_replica_is_awake_and_wakes_the_others() {
     for n in 1..=3 {
-        let mut c = silent_group(&[1, 2, 3]);
+        let mut c = quiesced_group(&[1, 2, 3]);
         c.restart(n);
         assert!(!c.core(n).is_quiesced() && c.core(n).deadline() < NEVER);
         c.pass(3 * ELECTION);
         assert_eq!(c.leaders().len(), 1);
         c.write(2, &["b"]);
         c.pass(5 * IDLE);
-        assert_eq!(silent(&mut c), [1, 2, 3]);
+        assert_eq!(quiesced(&mut c), [1, 2, 3]);
         assert_eq!(c.node(3).payloads().last().map(String::as_str), Some("b"));
     }
 }
 
 #[test]
 fn quiesced_group_keeps_its_commit_index_after_a_power_loss() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     (1..=3).for_each(|n| c.restart(n));
     for n in 1..=3 {
         assert_eq!(c.core(n).commit(), Index(2));
@@ -441,16 +445,16 @@ fn learners_quiesce_with_their_group() {
     c.change(1, ConfigChange::add_learner(id(4), Member { host: HostId(4), ..Member::default() })).unwrap();
     c.settle();
     c.pass(20 * IDLE);
-    assert_eq!(silent(&mut c), [1, 2, 3, 4]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3, 4]);
     c.write(4, &["b"]);
     assert_eq!(c.node(4).payloads().last().map(String::as_str), Some("b"));
 }
 
 #[test]
-fn a_question_of_an_earlier_term_is_answered_with_the_term() {
+fn quiesce_request_of_an_earlier_term_gets_the_current_term() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let late = question(&c, 3);
+    run_until_quiesce_requested(&mut c);
+    let late = quiesce_request(&c, 3);
     c.net.clear();
     c.isolate(1);
     c.pass(6 * ELECTION);
@@ -469,7 +473,7 @@ fn leader_of_a_joint_configuration_starts_no_quiesce_round() {
     c.change(1, change).unwrap();
     c.settle();
     c.pass(10 * IDLE);
-    assert_eq!(silent(&mut c), []);
+    assert_eq!(quiesced(&mut c), []);
     c.change(1, ConfigChange::leave_joint()).unwrap();
     c.settle();
     c.pass(10 * IDLE);
@@ -478,7 +482,7 @@ fn leader_of_a_joint_configuration_starts_no_quiesce_round() {
 
 #[test]
 fn quiesced_replica_frees_its_buffers() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     assert!((1..=3).all(|n| c.core(n).cached_bytes() == 0));
 }
 
@@ -491,7 +495,7 @@ fn leadership_moves_to_the_preferred_replica_before_quiescing() {
     c.elect(1);
     c.write(1, &["a"]);
     c.pass(20 * ELECTION);
-    assert_eq!((c.leaders(), silent(&mut c)), (vec![2], vec![1, 2, 3]));
+    assert_eq!((c.leaders(), quiesced(&mut c)), (vec![2], vec![1, 2, 3]));
 }
 
 #[test]
@@ -505,19 +509,19 @@ fn learner_is_promoted_before_quiescing() {
     c.change(1, add).unwrap();
     c.settle();
     c.pass(20 * ELECTION);
-    assert_eq!(silent(&mut c), [1, 2, 3, 4]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3, 4]);
     assert!(c.core(1).membership().voters.contains(&id(4)));
 }
 
 #[test]
 fn followers_of_a_suspected_leader_elect_another_at_once() {
-    let mut c = silent_group(&[1, 2, 3]);
+    let mut c = quiesced_group(&[1, 2, 3]);
     c.isolate(1);
     let now = c.now;
     c.core(2).suspect_leader(now);
     c.core(3).suspect_leader(now);
-    assert!(c.core(2).deadline() < now.plus_nanos(ELECTION), "an election timeout has passed already");
-    // Whoever is first wins: the other knows no leader whom it would stand by.
+    assert!(c.core(2).deadline() < now.plus_nanos(ELECTION), "the follower must not wait for a full election timeout");
+    // The first to time out wins, because the other has no leader whose lease would block its vote.
     let (first, other) = if c.core(2).deadline() < c.core(3).deadline() { (2, 3) } else { (3, 2) };
     c.now = c.core(first).deadline();
     let now = c.now;
@@ -540,22 +544,22 @@ fn no_replica_quiesces_before_its_commit_index_is_durable() {
         c.settle();
         for n in 1..=3 {
             let (quiet, saved) = (c.core(n).is_quiesced(), c.node(n).disk.hard_state.commit);
-            assert!(!quiet || saved == c.core(n).commit(), "{n} is silent with a durable commit index of {saved}");
+            assert!(!quiet || saved == c.core(n).commit(), "{n} quiesced with a durable commit index of only {saved}");
         }
         (1..=3).for_each(|n| c.complete_all(n));
         c.settle();
     }
-    assert_eq!(silent(&mut c), [1, 2, 3]);
+    assert_eq!(quiesced(&mut c), [1, 2, 3]);
 }
 
 #[test]
-fn a_follower_that_campaigns_takes_its_agreement_back() {
+fn campaigning_follower_withdraws_its_agreement_to_quiesce() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    // It agrees, but its disk hangs until it has missed its leader for too long.
+    run_until_quiesce_requested(&mut c);
+    // 2 agrees to quiesce, but its disk stalls until its election timeout has elapsed.
     c.node(2).slow_disk = true;
-    let asked = question(&c, 2);
-    c.give(asked);
+    let request = quiesce_request(&c, 2);
+    c.give(request);
     c.net.clear();
     c.isolate(2);
     c.now = c.core(2).deadline();
@@ -563,8 +567,8 @@ fn a_follower_that_campaigns_takes_its_agreement_back() {
     c.core(2).advance(now);
     assert_eq!(c.core(2).role(), Role::PreCandidate);
     c.complete_all(2);
-    assert!(!c.core(2).is_quiesced(), "it would be silent without a leader");
-    assert_ne!(c.core(2).deadline(), Time(u64::MAX), "it asks again");
+    assert!(!c.core(2).is_quiesced(), "quiesced without a leader");
+    assert_ne!(c.core(2).deadline(), Time(u64::MAX), "the pre-candidate must schedule another campaign");
 }
 
 #[test]
@@ -573,7 +577,7 @@ fn no_replica_quiesces_with_a_log_that_differs_from_the_leaders() {
     c.isolate(3);
     c.write(1, &["b"]);
     c.heal();
-    // Whatever would help 3 along is lost.
+    // Drop every message to 3 except quiesce requests.
     for _ in 0..50 {
         c.now = c.now.plus_nanos(HEARTBEAT);
         let now = c.now;
@@ -581,21 +585,21 @@ fn no_replica_quiesces_with_a_log_that_differs_from_the_leaders() {
         c.end_round(1);
         c.net.retain(|m| m.to != id(3) || matches!(m.body, Body::Quiesce { .. }));
         c.settle();
-        assert!(!c.core(3).is_quiesced(), "3 lacks what is committed, and falls silent");
-        assert!(!c.core(1).is_quiesced(), "3 lacks what is committed, and the leader falls silent");
+        assert!(!c.core(3).is_quiesced(), "3 quiesced without the committed entries");
+        assert!(!c.core(1).is_quiesced(), "the leader quiesced although 3 lacks committed entries");
     }
 }
 
-/// Its leader may not know that it lacks anything, and a silent one would tell nobody.
+/// The leader may not know that the replica needs a snapshot, and a quiesced replica would never request one.
 #[test]
 fn replica_waiting_for_its_state_does_not_quiesce() {
     let mut c = idle_group(&[1, 2, 3]);
-    until_asked(&mut c);
-    let question = question(&c, 2);
+    run_until_quiesce_requested(&mut c);
+    let quiesce_request = quiesce_request(&c, 2);
     let now = c.now;
     c.core(2).lose_machine(now);
-    c.give(question);
+    c.give(quiesce_request);
     c.settle();
     c.pass(3 * IDLE);
-    assert!(!silent(&mut c).contains(&2), "nobody will ever ask for its state");
+    assert!(!quiesced(&mut c).contains(&2), "quiesced without a state machine");
 }

@@ -1,14 +1,13 @@
-//! Whole groups under random schedules: messages lost, repeated and reordered, disks that lag, restarts that forget what
-//! was not durable, snapshots, membership changes. After every step what Raft promises is checked.
+//! Groups under random schedules: lost, duplicated and reordered messages, slow disks, restarts that lose unsynced
+//! writes, snapshots and membership changes. Raft's safety properties are checked after every step.
 //!
-//! A failure names its seed: `LONGBOAT_SEED=n cargo test --release -p longboat-raft --test scenarios random` plays it again.
-//! `LONGBOAT_SEEDS=n` plays the first n.
+//! A failure prints its seed. Set `LONGBOAT_SEED=n` to replay it, or `LONGBOAT_SEEDS=n` to run the first n seeds.
 
 use crate::cluster::*;
 use longboat_raft::*;
 use std::collections::BTreeMap;
 
-/// What decides at each step.
+/// The source of random choices.
 pub trait Dice {
     /// A number below `sides`.
     fn roll(&mut self, sides: u64) -> u64;
@@ -24,20 +23,20 @@ impl Dice for Rng {
     }
 }
 
-/// What was promised so far.
+/// The history against which the safety properties are checked.
 #[derive(Default)]
-pub struct Promises {
-    /// Who led in each term.
+pub struct Invariants {
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// What was committed at each index, as (term, payload).
     committed: BTreeMap<u64, (u64, Vec<u8>)>,
-    /// Whom each replica voted for in each term, as its messages said.
+    /// The vote of each (replica, term), as seen in its messages.
     votes: BTreeMap<(u64, u64), u64>,
-    /// How much of each node's applied entries was looked at.
-    looked_at: BTreeMap<u64, usize>,
+    /// How many of each node's applied entries have been checked.
+    checked: BTreeMap<u64, usize>,
 }
 
-impl Promises {
+impl Invariants {
     pub fn check(&mut self, c: &mut Cluster) {
         for (n, node) in &c.nodes {
             if let Some(violation) = &node.violation {
@@ -51,23 +50,23 @@ impl Promises {
         for (n, node) in &c.nodes {
             let core = &node.core;
             if core.role() == Role::Leader {
-                // Leader completeness: whoever leads the newest term has everything that was committed.
+                // Leader completeness: the leader of the newest term has every committed entry.
                 let newest = self.leaders.keys().next_back() == Some(&core.term().0);
                 if newest && let Some((index, (term, _))) = self.committed.last_key_value() {
                     let here = core.term_at(Index(*index)).map(|t| t.0);
                     assert!(here == Some(*term) || core.start().index.0 > *index, "leader {n} lacks {term}/{index}");
                 }
             }
-            let from = self.looked_at.entry(*n).or_default();
+            let from = self.checked.entry(*n).or_default();
             for (index, term, kind, payload) in &node.applied[*from..] {
                 if core.is_witness() && *kind != EntryKind::Config {
-                    // Of commands a witness knows the place.
+                    // A witness stores only the term and index of a command.
                     let known = self.committed.get(index).is_none_or(|known| known.0 == *term);
-                    assert!(known && payload.is_empty(), "witness {n} has another entry at {index}");
+                    assert!(known && payload.is_empty(), "witness {n} has a different entry at {index}");
                     continue;
                 }
                 let entry = self.committed.entry(*index).or_insert_with(|| (*term, payload.clone()));
-                assert_eq!((entry.0, &entry.1), (*term, payload), "node {n} applied another entry at {index}");
+                assert_eq!((entry.0, &entry.1), (*term, payload), "node {n} applied a different entry at {index}");
             }
             *from = node.applied.len();
             assert!(core.handed() <= core.durable() || core.handed() == core.start().index);
@@ -121,7 +120,7 @@ pub fn step(c: &mut Cluster, dice: &mut impl Dice, next_id: &mut u64, changes: b
     let now = c.now;
     match dice.roll(100) {
         0..60 if !c.net.is_empty() => {
-            // Mostly in order, sometimes not; now and then lost or repeated.
+            // Deliver mostly in order, and occasionally drop or duplicate a message.
             let at = if dice.roll(4) == 0 { dice.roll(c.net.len() as u64) as usize } else { 0 };
             let m = c.net.remove(at).expect("in range");
             match dice.roll(20) {
@@ -179,7 +178,7 @@ pub fn step(c: &mut Cluster, dice: &mut impl Dice, next_id: &mut u64, changes: b
     }
 }
 
-pub fn play(seed: u64, steps: u64, changes: bool) {
+pub fn run_seed(seed: u64, steps: u64, changes: bool) {
     let mut dice = Rng::new(seed);
     let flags = dice.roll(8);
     let members: Vec<u64> = (1..=*dice.pick(&[3, 3, 5])).collect();
@@ -187,7 +186,7 @@ pub fn play(seed: u64, steps: u64, changes: bool) {
         config.seed = seed ^ config.replica.0;
         config.pre_vote = flags & 1 != 0;
         config.check_quorum = flags & 2 != 0;
-        // A removed leader that goes on takes no proposals: whoever runs it has to stop it.
+        // A removed leader accepts no proposals, so it has to step down for the group to make progress.
         config.step_down_on_removal = changes || flags & 4 != 0;
         config.paced = seed.is_multiple_of(2);
         config.inflight_appends_max = 4;
@@ -196,18 +195,17 @@ pub fn play(seed: u64, steps: u64, changes: bool) {
     });
     c.auto_snapshots = true;
     let mut next_id = 100;
-    let mut promises = Promises::default();
+    let mut invariants = Invariants::default();
     for _ in 0..steps {
         step(&mut c, &mut dice, &mut next_id, changes);
-        promises.check(&mut c);
+        invariants.check(&mut c);
     }
-    // Faults end: the group must make progress. Replicas that were removed, or never joined, are not waited for.
+    // After the faults end, the group must make progress. Removed replicas and those that never joined are ignored.
     for n in c.nodes.keys().copied().collect::<Vec<_>>() {
         c.node(n).slow_disk = false;
         c.complete_all(n);
     }
-    // Without pre-vote a replica that can't win may disturb the others many times: elections end with high probability
-    // only.
+    // Without pre-vote, an unelectable replica can disrupt many elections, so allow many rounds.
     for round in 0..2000 {
         if round >= 60 && !c.leaders().is_empty() {
             break;
@@ -221,24 +219,24 @@ pub fn play(seed: u64, steps: u64, changes: bool) {
             }
             c.serve_fetches(n);
         }
-        promises.check(&mut c);
+        invariants.check(&mut c);
     }
     let newest = c.nodes.values().filter(|n| n.core.role() == Role::Leader).max_by_key(|n| n.core.term());
-    let leader = newest.expect("nobody leads after faults have ended").core.replica().0;
+    let leader = newest.expect("no leader after the faults ended").core.replica().0;
     let before = c.node(leader).applied.len();
     c.propose(leader, &["after the storm"]).unwrap();
     c.settle();
     c.serve_fetches(leader);
     c.settle();
     assert!(c.node(leader).applied.len() > before, "no progress after faults have ended");
-    promises.check(&mut c);
+    invariants.check(&mut c);
 }
 
 fn seeds(count: u64, steps: u64, changes: bool) {
     let number = |name| -> Option<u64> { std::env::var(name).ok().map(|s| s.parse().unwrap()) };
     let count = number("LONGBOAT_SEEDS").unwrap_or(count);
     for seed in number("LONGBOAT_SEED").map_or(1..count + 1, |s| s..s + 1) {
-        let outcome = std::panic::catch_unwind(|| play(seed, steps, changes));
+        let outcome = std::panic::catch_unwind(|| run_seed(seed, steps, changes));
         if let Err(panic) = outcome {
             eprintln!(
                 "seed {seed} failed: LONGBOAT_SEED={seed} cargo test --release -p longboat-raft --test scenarios random"
@@ -249,11 +247,11 @@ fn seeds(count: u64, steps: u64, changes: bool) {
 }
 
 #[test]
-fn promises_hold_under_random_faults() {
+fn invariants_hold_under_random_faults() {
     seeds(150, 3000, false);
 }
 
 #[test]
-fn promises_hold_while_the_membership_changes() {
+fn invariants_hold_while_the_membership_changes() {
     seeds(150, 3000, true);
 }

@@ -69,12 +69,12 @@ fn all_reads_of_a_round_share_one_round_of_heartbeats() {
         read(&mut c, 1, context);
     }
     c.end_round(1);
-    assert_eq!(c.flying(|m| matches!(m.body, Body::Heartbeat { .. })), 2);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Heartbeat { .. })), 2);
     c.settle();
     assert_eq!(answers(&mut c, 1).len(), 100);
 }
 
-/// Seed 5448 of the simulator: the read waited for ever, and the group never fell silent.
+/// Simulator seed 5448: the read never completed, and the group never quiesced.
 #[test]
 fn read_does_not_wait_for_a_stopped_member() {
     let mut c = Cluster::new(&[1, 2]);
@@ -109,7 +109,7 @@ fn a_read_is_not_confirmed_by_a_round_that_began_before_it() {
 }
 
 #[test]
-fn answers_to_rounds_that_never_were_confirm_nothing() {
+fn responses_for_unknown_rounds_confirm_no_read() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     read(&mut c, 1, 1);
@@ -122,7 +122,7 @@ fn answers_to_rounds_that_never_were_confirm_nothing() {
 }
 
 #[test]
-fn a_replica_alone_answers_at_once() {
+fn single_replica_answers_reads_at_once() {
     let mut c = Cluster::new(&[1]);
     c.elect(1);
     read(&mut c, 1, 1);

@@ -3,7 +3,7 @@
 use crate::cluster::*;
 use longboat_raft::*;
 
-/// Replicas 1 to 3, led by 1, of which `n` begins again without part of what it had.
+/// Replicas 1 to 3, led by 1. Replica `n` has restarted with the data loss that `guard` describes.
 fn guarded(n: u64, guard: Guard) -> Cluster {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
@@ -21,23 +21,23 @@ fn a_replica_without_a_snapshot_does_not_campaign() {
     c.isolate(3);
     c.pass(10 * ELECTION);
     assert_eq!((c.core(2).role(), c.core(2).term()), (Role::Follower, Term(1)));
-    // It votes, and acknowledges.
+    // It still votes and acknowledges appends.
     c.heal();
     let ask = Body::RequestVote { pre: false, transfer: true, last: pos(1, 9) };
     c.give(message(3, 2, 2, ask));
     assert_eq!(c.net.pop_front(), Some(message(2, 3, 2, Body::VoteResponse { pre: false, granted: true })));
     c.give(append(3, 2, 2, pos(1, 3), 2, &[run(2, 4, &["c"])]));
     assert!(c.net.contains(&message(2, 3, 2, Body::AppendAccepted { matched: Index(4) })), "{:?}", c.net);
-    assert!(c.node(2).payloads().is_empty(), "applied to a state machine that is not there");
+    assert!(c.node(2).payloads().is_empty(), "applied entries without a state machine");
 }
 
-/// A leader whose entries flow to a member sends it no heartbeats.
+/// A leader sends no heartbeats while a member acknowledges appends, so appends must trigger the request too.
 #[test]
 fn replica_with_lost_state_requests_a_snapshot_despite_appends() {
     let mut c = guarded(2, Guard::NeedsSnapshot { through: Index::ZERO });
     for (index, text) in [(4, "c"), (5, "d")] {
         c.give(append(1, 2, 1, pos(1, index - 1), 3, &[run(1, index, &[text])]));
-        let asked = c.flying(|m| matches!(m.body, Body::SnapshotNeeded { .. }) && m.to == id(1));
+        let asked = c.count_in_flight(|m| matches!(m.body, Body::SnapshotNeeded { .. }) && m.to == id(1));
         assert_eq!(asked, 1, "{:?}", c.net);
         c.net.clear();
     }
@@ -52,11 +52,11 @@ fn a_replica_behind_its_machine_does_not_campaign() {
     let (saved, last) = (restored.hard_state.commit, restored.last.index);
     assert_eq!((last, saved < last), (Index(3), true));
     let core = Core::new(config(2), restored, c.now).unwrap();
-    assert_eq!(core.commit(), last, "what the machine was given is committed");
+    assert_eq!(core.commit(), last, "entries that the state machine has applied are committed");
     let restored = Restored { machine: Index(7), ..c.node(2).disk.restored() };
     c.node(2).core = Core::new(config(2), restored, c.now).unwrap();
     c.end_round(2);
-    assert_eq!(c.core(2).commit(), saved, "this is not the log that the machine was given");
+    assert_eq!(c.core(2).commit(), saved, "the commit index must not move if the state machine is ahead of the log");
     c.campaign(2);
     assert_eq!(c.core(2).role(), Role::Follower);
     c.write(1, &["c", "d", "e", "f"]);
@@ -84,12 +84,15 @@ fn a_replica_that_lost_entries_does_not_vote() {
 }
 
 #[test]
-fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
+fn lost_entries_are_recovered_by_a_snapshot_that_covers_them() {
     let mut c = guarded(2, Guard::LostLog { through: Index(5) });
     let snapshot =
         |index| Body::Snapshot(Box::new(SnapshotMeta { pos: pos(1, index), membership: voters(&[1, 2, 3]) }));
     c.give(message(1, 2, 1, snapshot(4)));
-    assert!(c.net.is_empty() && c.core(2).guard() != Guard::None, "an old snapshot was enough");
+    assert!(
+        c.net.is_empty() && c.core(2).guard() != Guard::None,
+        "accepted a snapshot that does not cover the lost entries"
+    );
     assert_eq!(c.core(2).dropped(), 1);
     c.give(message(1, 2, 1, snapshot(5)));
     assert_eq!(c.net.pop_front(), Some(message(2, 1, 1, Body::AppendAccepted { matched: Index(5) })));
@@ -98,7 +101,7 @@ fn lost_entries_are_made_up_for_by_a_snapshot_that_covers_them() {
     assert_eq!(c.net.pop_front(), Some(message(2, 3, 2, Body::VoteResponse { pre: false, granted: true })));
 }
 
-/// The disk of node 2, which begins anew with nothing in memory, has the first entry and then one that is damaged.
+/// Node 2 restarts with an empty log cache. Its first entry is readable, and its second is corrupt.
 #[test]
 fn entries_after_a_corrupt_one_wait_for_a_snapshot_that_covers_it() {
     let mut c = Cluster::new(&[1, 2, 3]);
@@ -113,21 +116,21 @@ fn entries_after_a_corrupt_one_wait_for_a_snapshot_that_covers_it() {
     c.end_round(2);
     c.net.clear();
     let read = |c: &mut Cluster, answer| {
-        let fetch = c.node(2).fetches.pop().expect("a cold read");
+        let fetch = c.node(2).fetches.pop().expect("a log fetch");
         c.core(2).fetched(fetch.ticket, answer);
         c.end_round(2);
         fetch.lo
     };
     assert_eq!(read(&mut c, Ok(vec![first])), Index(1));
     assert_eq!(read(&mut c, Err(FetchError::Damaged)), Index(2));
-    assert!(c.node(2).fetches.is_empty(), "it is read again and again");
+    assert!(c.node(2).fetches.is_empty(), "the corrupt entry was fetched again");
     assert_eq!((c.core(2).guard(), c.core(2).handed()), (Guard::NeedsSnapshot { through: Index(2) }, Index(1)));
     c.give(message(1, 2, 1, Body::Heartbeat { commit: Index(3), read_round: 0, delegate: false }));
     assert!(c.net.contains(&message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(2) })), "{:?}", c.net);
     let snapshot =
         |index| Body::Snapshot(Box::new(SnapshotMeta { pos: pos(1, index), membership: voters(&[1, 2, 3]) }));
     c.give(message(1, 2, 1, snapshot(1)));
-    assert_ne!(c.core(2).guard(), Guard::None, "it would come to the same entry again");
+    assert_ne!(c.core(2).guard(), Guard::None, "accepted a snapshot that ends before the corrupt entry");
     c.give(message(1, 2, 1, snapshot(2)));
     assert_eq!((c.core(2).guard(), c.node(2).recovers.len(), c.core(2).last()), (Guard::None, 1, pos(1, 3)));
 }
@@ -146,7 +149,7 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
     assert_eq!(c.node(2).reads, [ReadReady { context: 9, index: None }]);
     c.pass(3 * HEARTBEAT);
     assert_eq!((c.node(2).recovers.len(), c.node(2).installs.len(), c.core(2).guard()), (1, 0, Guard::None));
-    assert_eq!(c.core(2).start(), LogPos::ZERO, "acknowledged entries were thrown away");
+    assert_eq!(c.core(2).start(), LogPos::ZERO, "acknowledged entries were discarded");
     c.core(1).snapshot_finished(id(2), true);
     c.write(1, &["c"]);
     c.pass(2 * HEARTBEAT);
@@ -154,9 +157,9 @@ fn replica_without_a_snapshot_recovers_from_the_leaders() {
     c.elect(2);
 }
 
-/// Else a crash could leave its state machine ahead of its log.
+/// Otherwise a crash could leave its state machine ahead of its log.
 #[test]
-fn a_replica_without_a_snapshot_takes_none_ahead_of_its_disk() {
+fn recovering_replica_drops_a_snapshot_ahead_of_its_durable_log() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.write(1, &["a"]);
@@ -174,12 +177,16 @@ fn a_replica_without_a_snapshot_takes_none_ahead_of_its_disk() {
 }
 
 #[test]
-fn a_snapshot_that_would_not_help_is_not_begun() {
+fn no_snapshot_is_requested_until_it_would_cover_the_needed_index() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     let before = c.core(1).dropped();
     c.give(message(9, 1, 1, Body::SnapshotNeeded { at_least: Index(1) }));
-    assert_eq!((c.core(1).dropped() - before, c.core(1).snapshot_floor(id(9))), (1, Index(0)), "of a stranger");
+    assert_eq!(
+        (c.core(1).dropped() - before, c.core(1).snapshot_floor(id(9))),
+        (1, Index(0)),
+        "a non-member's request must be dropped"
+    );
     c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
     assert!(c.node(1).snapshots_wanted.is_empty());
     assert_eq!(c.core(1).snapshot_floor(id(2)), Index(9));
@@ -187,8 +194,8 @@ fn a_snapshot_that_would_not_help_is_not_begun() {
     for _ in 0..2 {
         c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
     }
-    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "asked for twice");
+    assert_eq!(c.node(1).snapshots_wanted, [id(2)], "the snapshot must be requested exactly once");
     c.core(1).snapshot_sending(id(2), pos(1, 9));
     c.give(message(2, 1, 1, Body::SnapshotNeeded { at_least: Index(9) }));
-    assert_eq!(c.node(1).snapshots_wanted.len(), 1, "a second one while one is on its way");
+    assert_eq!(c.node(1).snapshots_wanted.len(), 1, "requested a second snapshot while the first is being sent");
 }

@@ -3,12 +3,12 @@
 use crate::cluster::*;
 use longboat_raft::*;
 
-fn sees_off(config: &mut CoreConfig) {
+fn with_removal_notices(config: &mut CoreConfig) {
     (config.see_off_removed, config.step_down_on_removal) = (true, true);
     (config.pre_vote, config.check_quorum) = (true, true);
 }
 
-pub fn told_to_go(c: &mut Cluster, n: u64) -> bool {
+pub fn got_removal_notice(c: &mut Cluster, n: u64) -> bool {
     c.node(n).events.iter().any(|e| matches!(e, Event::Removed { .. }))
 }
 
@@ -22,7 +22,7 @@ fn a_learner_that_lags_is_not_promoted() {
     add.changes[0].promotion = Promotion::WhenCaughtUp;
     c.change_through(1, add);
     c.pass(5 * ELECTION);
-    assert_eq!(c.core(1).membership().kind(id(4)), Some(ReplicaKind::NonVoting), "promoted unseen");
+    assert_eq!(c.core(1).membership().kind(id(4)), Some(ReplicaKind::NonVoting), "promoted an unreachable learner");
     c.heal();
     c.pass(2 * ELECTION);
     for n in 1..=4 {
@@ -31,33 +31,33 @@ fn a_learner_that_lags_is_not_promoted() {
     }
 }
 
-/// 4 is removed, which 1 and 4 learn, and 2 and 3 don't. Then 1 dies. 2 and 3 are a majority of those who stay, but they need
-/// the vote of 4: it must still be there.
+/// Only 1 and 4 learn that the removal of 4 is committed, and then 1 fails. 2 and 3 are a majority of the new
+/// configuration, but under the old one they need 4's vote, so 4 must not have been deleted.
 #[test]
-fn a_removed_replica_may_go_when_a_majority_knows() {
-    let mut c = Cluster::with(&[1, 2, 3, 4], sees_off);
+fn removed_replica_is_notified_only_once_a_majority_knows() {
+    let mut c = Cluster::with(&[1, 2, 3, 4], with_removal_notices);
     c.elect(1);
     c.change(1, ConfigChange::remove(id(4))).unwrap();
     c.end_round(1);
     let appends: Vec<Message> = c.net.drain(..).collect();
     appends.into_iter().for_each(|m| c.give(m));
-    // They answer, and nobody but 4 hears what the leader has to say then.
+    // The followers acknowledge the change, but only 4 receives the leader's commit index.
     c.cut.extend([(1, 2), (1, 3), (2, 4), (3, 4), (4, 2), (4, 3)]);
     c.settle();
     assert_eq!((c.core(1).membership().voters.len(), c.core(2).membership().voters.len()), (3, 4));
-    // 4 hears no leader any more, and asks.
+    // 4 gets no more heartbeats, and asks whether it was removed.
     c.pass(5 * ELECTION);
-    // The owner of a replica that is told to go deletes it.
-    let gone = if told_to_go(&mut c, 4) { vec![1, 4] } else { vec![1] };
+    // The engine deletes a replica once it gets its removal notice.
+    let gone = if got_removal_notice(&mut c, 4) { vec![1, 4] } else { vec![1] };
     c.heal();
     gone.into_iter().for_each(|n| c.isolate(n));
     assert!(c.leaders().iter().all(|n| *n != 2 && *n != 3));
     c.pass(20 * ELECTION);
-    assert!(c.leaders().iter().any(|n| *n == 2 || *n == 3), "two of the three who stay can't elect");
-    // With everybody back, it is told.
+    assert!(c.leaders().iter().any(|n| *n == 2 || *n == 3), "two of the three remaining voters cannot elect a leader");
+    // Once all replicas are reachable, 4 gets its notice.
     c.heal();
     c.pass(20 * ELECTION);
-    assert!(told_to_go(&mut c, 4), "never told to go");
+    assert!(got_removal_notice(&mut c, 4), "4 never got its removal notice");
     c.isolate(4);
     let leader = c.leaders()[0];
     c.write(leader, &["on"]);
@@ -65,12 +65,12 @@ fn a_removed_replica_may_go_when_a_majority_knows() {
 
 #[test]
 fn replica_is_replaced_in_one_change_under_any_leader() {
-    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
     c.elect(1);
-    c.join(4, sees_off);
+    c.join(4, with_removal_notices);
     c.isolate(4);
     c.change_through(1, ConfigChange::replace(id(3), id(4), Member::default()));
-    // Its leader goes before the new one has caught up: the next one carries on.
+    // Leadership moves before the new member has caught up. The next leader completes the replacement.
     let now = c.now;
     c.core(1).transfer_leader(now, id(2)).unwrap();
     c.settle();
@@ -81,25 +81,25 @@ fn replica_is_replaced_in_one_change_under_any_leader() {
         assert_eq!((m.voters.len(), m.is_joint(), m.removed.contains(&id(3))), (3, false, true), "at {n}");
         assert!(m.voters.contains(&id(4)) && m.promotions.is_empty());
     }
-    assert!(told_to_go(&mut c, 3));
+    assert!(got_removal_notice(&mut c, 3));
     let configs = c.node(2).applied.iter().filter(|a| a.2 == EntryKind::Config).count();
-    assert_eq!(configs, 3, "added, promoted and replaced at once, left: each once");
+    assert_eq!(configs, 3, "expected three config entries: add the learner, enter joint, leave joint");
 }
 
 #[test]
 fn a_leader_that_is_replaced_hands_over_without_an_election_timeout() {
-    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
     c.elect(1);
-    c.join(4, sees_off);
+    c.join(4, with_removal_notices);
     c.change_through(1, ConfigChange::replace(id(1), id(4), Member::default()));
-    let mut silent = 0;
+    let mut leaderless = 0;
     for _ in 0..50 {
         c.pass(HEARTBEAT);
-        silent += u64::from(c.leaders().is_empty());
+        leaderless += u64::from(c.leaders().is_empty());
     }
     assert!(c.leaders() != [1] && !c.leaders().is_empty());
-    assert!(silent * HEARTBEAT < ELECTION, "nobody led for {silent} heartbeats");
-    assert!(told_to_go(&mut c, 1));
+    assert!(leaderless * HEARTBEAT < ELECTION, "no leader for {leaderless} heartbeats");
+    assert!(got_removal_notice(&mut c, 1));
 }
 
 #[test]
@@ -117,33 +117,33 @@ fn a_removed_learner_ends_its_promotion() {
 
 #[test]
 fn lost_removal_notice_is_requested() {
-    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
     c.elect(1);
     c.lost = |m| matches!(m.body, Body::Removed { .. });
     c.change_through(1, ConfigChange::remove(id(3)));
     c.pass(30 * ELECTION);
-    assert!(!told_to_go(&mut c, 3));
+    assert!(!got_removal_notice(&mut c, 3));
     c.lost = |_| false;
     c.pass(3 * ELECTION);
-    assert!(told_to_go(&mut c, 3));
+    assert!(got_removal_notice(&mut c, 3));
     c.pass(10 * ELECTION);
     assert_eq!((c.core(3).deadline(), c.core(3).role()), (Time(u64::MAX), Role::Follower));
 }
 
 #[test]
 fn member_ignores_a_removal_notice_from_a_stale_sender() {
-    let mut c = Cluster::with(&[1, 2, 3], sees_off);
+    let mut c = Cluster::with(&[1, 2, 3], with_removal_notices);
     c.elect(1);
     c.change_through(1, ConfigChange::add_learner(id(4), Member::default()));
     let dropped = c.core(2).dropped();
     c.give(message(3, 2, 0, Body::Removed { change: Index(1) }));
-    assert!(!told_to_go(&mut c, 2) && c.core(2).dropped() == dropped + 1);
+    assert!(!got_removal_notice(&mut c, 2) && c.core(2).dropped() == dropped + 1);
 }
 
 #[test]
 fn removed_candidate_stops_campaigning() {
     let mut c = Cluster::with(&[1, 2, 3], |config| {
-        sees_off(config);
+        with_removal_notices(config);
         config.pre_vote = false;
     });
     c.elect(1);
@@ -152,6 +152,6 @@ fn removed_candidate_stops_campaigning() {
     c.campaign(3);
     assert_eq!(c.core(3).role(), Role::Candidate);
     c.give(message(1, 3, 0, Body::Removed { change: Index(100) }));
-    assert!(told_to_go(&mut c, 3));
+    assert!(got_removal_notice(&mut c, 3));
     assert_eq!(c.core(3).role(), Role::Follower);
 }

@@ -3,7 +3,7 @@
 use crate::cluster::*;
 use longboat_raft::*;
 
-/// Logs by the terms of their runs: `[(1, 3), (4, 2)]` is three entries of term 1 and two of term 4.
+/// Builds a log from (term, count) pairs: `[(1, 3), (4, 2)]` is three entries of term 1 and two of term 4.
 fn log(runs: &[(u64, u64)]) -> Vec<Run> {
     let mut first = 1;
     let mut made = Vec::new();
@@ -53,7 +53,7 @@ fn a_diverged_log_is_found_in_few_round_trips() {
     c.campaign(1);
     assert_eq!(c.leaders(), [1]);
     assert_eq!(terms(c.core(2)), terms(c.core(1)));
-    // Count what it takes a follower that lost everything in between.
+    // Repeat with two replicas, and count the rejections needed to find the common prefix.
     let mut c = Cluster::new(&[]);
     c.add_with_log(1, &[1, 2], 30, 0, &log(&[(1, 10), (2, 700), (25, 800)]));
     c.add_with_log(2, &[1, 2], 30, 0, &log(&theirs));
@@ -98,7 +98,7 @@ fn overlapping_append_adds_only_new_entries() {
 }
 
 #[test]
-fn an_append_after_a_gap_is_refused_with_where_the_log_ends() {
+fn append_after_a_gap_is_rejected_with_the_last_position() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(2, &[1, 2, 3], 1, 0, &log(&[(1, 3)]));
     c.give(append(1, 2, 2, pos(2, 9), 0, &[run(2, 10, &["x"])]));
@@ -118,10 +118,10 @@ fn an_append_with_predecessor_of_term_zero_matches_nothing_but_the_start() {
 }
 
 #[test]
-fn a_commit_index_counts_only_as_far_as_the_log_is_known_to_be_the_leaders() {
+fn follower_commits_only_entries_known_to_match_the_leaders() {
     let mut c = Cluster::new(&[]);
     c.add_with_log(2, &[1, 2, 3], 2, 0, &log(&[(1, 2), (2, 3)]));
-    // The leader's log differs after index 2, but this append does not reach so far.
+    // The leader's log differs after index 2, but this append matches only through index 1.
     c.give(append(1, 2, 3, pos(1, 1), 5, &[]));
     assert_eq!(c.core(2).commit(), Index(1));
     c.give(message(1, 2, 3, Body::Commit { commit: Index(5) }));
@@ -158,7 +158,7 @@ fn the_commit_index_reaches_followers_in_the_round_in_which_it_moves() {
 }
 
 #[test]
-fn the_commit_index_rides_with_entries_that_go_anyway() {
+fn commit_index_is_piggybacked_on_appends() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
     c.propose(1, &["a"]).unwrap();
@@ -168,8 +168,8 @@ fn the_commit_index_rides_with_entries_that_go_anyway() {
     c.core(1).step(now, message(2, 1, 1, Body::AppendAccepted { matched: Index(2) })).unwrap();
     c.propose(1, &["b"]).unwrap();
     c.end_round(1);
-    assert_eq!(c.flying(|m| matches!(m.body, Body::Commit { .. })), 0);
-    assert_eq!(c.flying(|m| matches!(m.body, Body::Append { commit: Index(2), .. })), 2);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Commit { .. })), 0);
+    assert_eq!(c.count_in_flight(|m| matches!(m.body, Body::Append { commit: Index(2), .. })), 2);
 }
 
 #[test]
@@ -234,12 +234,12 @@ fn an_entry_of_an_earlier_term_is_not_committed_by_counting() {
         c.give(message(voter, 1, 4, Body::VoteResponse { pre: false, granted: true }));
     }
     assert_eq!(c.core(1).role(), Role::Leader);
-    // Figure 8 (c): term 2's entry is on a majority, nothing of the leader's own term is.
+    // Figure 8 (c): term 2's entry is on a majority, but no entry of the leader's own term is.
     for follower in [2, 3] {
         c.give(message(follower, 1, 4, Body::AppendAccepted { matched: Index(2) }));
     }
     assert_eq!(c.core(1).commit(), Index(0), "committed an entry of an earlier term by counting");
-    // (e): once an entry of its own term is on a majority, all before it is committed with it.
+    // Figure 8 (e): once an entry of the leader's term is on a majority, all earlier entries commit with it.
     for follower in [2, 3] {
         c.give(message(follower, 1, 4, Body::AppendAccepted { matched: Index(3) }));
     }

@@ -18,7 +18,7 @@ fn accepted(c: &mut Cluster) -> Option<u64> {
     }
 }
 
-/// A leader whose log was compacted through 10, and a member that has nothing.
+/// A leader whose log is compacted through index 10, and a member that has only the first entry.
 fn behind() -> Cluster {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.elect(1);
@@ -40,7 +40,7 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
     c.core(1).snapshot_sending(id(3), meta.pos);
     assert_eq!(c.core(1).progress(id(3)).unwrap().state(), ProgressState::Snapshot { pending: Index(12) });
     c.pass(3 * HEARTBEAT);
-    assert_eq!(c.node(1).snapshots_wanted.len(), 1, "asked for again while one is on its way");
+    assert_eq!(c.node(1).snapshots_wanted.len(), 1, "requested a second snapshot while the first is being sent");
     c.give(snapshot(1, 3, 1, meta.clone()));
     c.settle();
     assert_eq!(c.node(3).installs, [meta]);
@@ -49,13 +49,13 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
     assert_eq!(c.node(3).payloads(), ["after"]);
 }
 
-/// A crash before the record would leave neither the log nor the snapshot of what the leader counts.
+/// Otherwise a crash could leave the follower without the entries that the leader counts as replicated.
 #[test]
 fn an_install_is_acknowledged_when_its_record_is_durable() {
     let mut c = behind();
     c.node(3).slow_disk = true;
     c.give(snapshot(1, 3, 1, meta(1, 12, &[1, 2, 3])));
-    assert_eq!(accepted(&mut c), None, "acknowledged before its record is on the disk");
+    assert_eq!(accepted(&mut c), None, "acknowledged before the install record is durable");
     c.complete_all(3);
     assert_eq!(accepted(&mut c), Some(12));
 }
@@ -91,7 +91,7 @@ fn after_a_sent_snapshot_the_member_is_probed_behind_it() {
 }
 
 #[test]
-fn an_older_snapshot_than_the_pending_one_frees_the_member_too() {
+fn snapshot_older_than_the_pending_one_also_resumes_replication() {
     let mut c = behind();
     c.pass(HEARTBEAT);
     c.core(1).snapshot_sending(id(3), pos(1, 12));
@@ -133,7 +133,7 @@ fn entries_that_follow_a_snapshot_in_the_same_round_are_kept() {
 }
 
 #[test]
-fn a_write_under_way_before_an_install_makes_nothing_durable_after_it() {
+fn write_started_before_an_install_does_not_advance_the_durable_index() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.node(2).slow_disk = true;
     c.give(append(1, 2, 1, LogPos::ZERO, 0, &[run(1, 1, &["a", "b"])]));
@@ -155,7 +155,7 @@ fn an_old_snapshot_is_answered_with_the_commit_index() {
 }
 
 #[test]
-fn a_snapshot_of_an_entry_that_is_here_only_moves_the_commit_index() {
+fn snapshot_that_matches_the_log_only_advances_the_commit_index() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a", "b", "c"])]));
     c.net.clear();
@@ -176,7 +176,7 @@ fn a_conflicting_entry_exactly_at_the_snapshot_is_replaced() {
     assert_eq!((accepted(&mut c), c.node(2).installs.len()), (Some(3), 1));
 }
 
-/// The log with the change is gone: only a snapshot can tell it.
+/// The entry with the change is compacted, so the replica can learn of it only from a snapshot.
 #[test]
 fn a_voter_that_was_made_non_voting_while_it_was_away_catches_up() {
     let mut c = Cluster::new(&[1, 2, 3]);
@@ -204,7 +204,7 @@ fn a_snapshot_without_this_replica_is_not_installed() {
 }
 
 #[test]
-fn a_committed_change_that_a_later_snapshot_covers_is_not_in_effect_beside_it() {
+fn later_snapshot_overrides_a_change_that_it_covers() {
     let mut c = Cluster::new(&[1, 2, 3]);
     let mut chunk = RunBuilder::new();
     chunk.push(EntryKind::Config, 0, &ConfigChange::add_voter(id(9), Member::default()).encode());

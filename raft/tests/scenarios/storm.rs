@@ -1,16 +1,15 @@
-//! Random schedules of all that changes a group: witnesses, promotions, replacements, transfers, preferred replicas, full
-//! hosts, replicas that are removed and deleted once they are told, and replicas that lose a part of what they had.
+//! Random schedules with witnesses, promotions, replacements, leader transfers, preferred replicas, overloaded hosts,
+//! replicas that are deleted on their removal notice, and replicas that lose data.
 //!
-//! A failure names its seed: `LONGBOAT_SEED=n cargo test --release -p longboat-raft --test scenarios storm` plays it again.
-//! `LONGBOAT_SEEDS=n` plays the first n.
+//! A failure prints its seed. Set `LONGBOAT_SEED=n` to replay it, or `LONGBOAT_SEEDS=n` to run the first n seeds.
 
 use crate::cluster::*;
-use crate::random::Promises;
+use crate::random::Invariants;
 use longboat_raft::*;
 
-/// What may happen besides the usual.
+/// What a run injects in addition to the common faults: membership changes or data loss.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Weather {
+enum Faults {
     Changes,
     Losses,
 }
@@ -18,13 +17,13 @@ enum Weather {
 struct Storm {
     c: Cluster,
     rng: Rng,
-    weather: Weather,
+    faults: Faults,
     next_id: u64,
-    promises: Promises,
+    invariants: Invariants,
 }
 
 impl Storm {
-    fn new(seed: u64, weather: Weather) -> Self {
+    fn new(seed: u64, faults: Faults) -> Self {
         let mut rng = Rng::new(seed);
         let flags = rng.below(8);
         let members: Vec<u64> = (1..=*rng.pick(&[3, 3, 5])).collect();
@@ -40,13 +39,13 @@ impl Storm {
             config.log_cache_bytes_max = 400;
         });
         c.auto_snapshots = true;
-        Self { c, rng, weather, next_id: 100, promises: Promises::default() }
+        Self { c, rng, faults, next_id: 100, invariants: Invariants::default() }
     }
 
     fn joining(&mut self, witness: bool) -> ReplicaId {
         let joins = self.next_id;
         self.next_id += 1;
-        let first = self.c.configs.values().next().expect("somebody is there").clone();
+        let first = self.c.configs.values().next().expect("the cluster has a replica").clone();
         self.c.add(CoreConfig { replica: id(joins), seed: joins, witness, ..first }, Disk::default());
         id(joins)
     }
@@ -56,30 +55,30 @@ impl Storm {
             return;
         };
         let members: Vec<ReplicaId> = self.c.core(leader).membership().replicas().collect();
-        let room = members.len() < 6;
+        let can_grow = members.len() < 6;
         let one = *self.rng.pick(&members);
         let change = match self.rng.below(8) {
             0 | 1 if members.len() > 2 => ConfigChange::remove(one),
-            2 if room => ConfigChange::add_witness(self.joining(true), Member::default()),
-            3 | 4 if room => {
+            2 if can_grow => ConfigChange::add_witness(self.joining(true), Member::default()),
+            3 | 4 if can_grow => {
                 let mut add = ConfigChange::add_learner(self.joining(false), Member::default());
                 add.changes[0].promotion = Promotion::WhenCaughtUp;
                 add
             }
-            5 | 6 if room => ConfigChange::replace(one, self.joining(false), Member::default()),
-            7 if room => {
+            5 | 6 if can_grow => ConfigChange::replace(one, self.joining(false), Member::default()),
+            7 if can_grow => {
                 let mut both = ConfigChange::add_voter(self.joining(false), Member::default());
                 both.changes.extend(ConfigChange::remove(one).changes);
                 both
             }
-            // A witness stays one, whoever asks for something else.
+            // If the member is a witness, it must remain one.
             _ => ConfigChange::add_voter(one, Member::default()),
         };
         drop(self.c.change(leader, change));
         self.c.end_round(leader);
     }
 
-    /// A replica begins again without a snapshot that it could read, or without the end of its log.
+    /// Restarts a replica without a readable snapshot, or without the tail of its log.
     fn lose(&mut self, n: u64) {
         if self.c.nodes.values().any(|node| node.disk.guard != Guard::None) {
             return;
@@ -116,7 +115,7 @@ impl Storm {
                 let ok = self.rng.below(2) == 0;
                 self.c.core(n).snapshot_finished(other, ok);
             }
-            95 if self.weather == Weather::Changes => self.change(),
+            95 if self.faults == Faults::Changes => self.change(),
             95 if self.rng.below(4) == 0 => self.lose(n),
             96 => {
                 let full = self.rng.below(2) == 0;
@@ -132,12 +131,12 @@ impl Storm {
         if self.c.nodes.contains_key(&n) {
             self.c.end_round(n);
         }
-        self.delete_the_told();
-        self.promises.check(&mut self.c);
+        self.delete_removed();
+        self.invariants.check(&mut self.c);
     }
 
     fn deliver(&mut self) {
-        // Mostly in order, sometimes not; now and then lost or repeated.
+        // Deliver mostly in order, and occasionally drop or duplicate a message.
         let len = self.c.net.len() as u64;
         let at = if self.rng.below(4) == 0 { self.rng.below(len) as usize } else { 0 };
         let m = self.c.net.remove(at).expect("in range");
@@ -151,10 +150,10 @@ impl Storm {
         }
     }
 
-    /// Whoever was told that it will never be needed again is deleted at once.
-    fn delete_the_told(&mut self) {
-        let told = |node: &Node| node.events.iter().any(|e| matches!(e, Event::Removed { .. }));
-        self.c.nodes.retain(|_, node| !told(node));
+    /// Deletes every replica that has received its removal notice.
+    fn delete_removed(&mut self) {
+        let notified = |node: &Node| node.events.iter().any(|e| matches!(e, Event::Removed { .. }));
+        self.c.nodes.retain(|_, node| !notified(node));
     }
 
     fn after(&mut self) {
@@ -165,10 +164,10 @@ impl Storm {
             self.c.complete_all(n);
         }
         let mut done = 0;
-        // What was lost is made up for by a snapshot that covers it: the group must come that far.
+        // Keep writing, because a replica that lost data recovers only from a snapshot that covers the loss.
         for _ in 0..3000 {
             self.c.pass(ELECTION / 2);
-            self.delete_the_told();
+            self.delete_removed();
             for n in self.c.nodes.keys().copied().collect::<Vec<_>>() {
                 for other in self.c.nodes.keys().copied().collect::<Vec<_>>() {
                     if let Some(ProgressState::Snapshot { .. }) =
@@ -179,10 +178,10 @@ impl Storm {
                 }
                 self.c.serve_fetches(n);
             }
-            self.promises.check(&mut self.c);
+            self.invariants.check(&mut self.c);
             done += usize::from(self.writes());
-            let whole = self.c.nodes.values().all(|node| node.core.guard() == Guard::None);
-            if done >= 40 && whole && self.is_at_rest() {
+            let recovered = self.c.nodes.values().all(|node| node.core.guard() == Guard::None);
+            if done >= 40 && recovered && self.has_converged() {
                 return;
             }
         }
@@ -192,7 +191,7 @@ impl Storm {
             format!("{}: {at:?} {:?} {:?}", core.replica(), core.guard(), core.membership())
         };
         let states: Vec<String> = self.c.nodes.values().map(state).collect();
-        panic!("no rest after faults have ended, {done} writes:\n{}", states.join("\n"));
+        panic!("the group did not converge after the faults ended, {done} writes:\n{}", states.join("\n"));
     }
 
     fn leader(&self) -> Option<u64> {
@@ -200,7 +199,7 @@ impl Storm {
         leads.max_by_key(|n| n.core.term()).map(|n| n.core.replica().0)
     }
 
-    /// Whether a write comes through.
+    /// Proposes a write at the leader, and returns whether it was applied.
     fn writes(&mut self) -> bool {
         let Some(leader) = self.leader() else {
             return false;
@@ -216,39 +215,39 @@ impl Storm {
         taken && self.c.nodes.get(&leader).is_some_and(|n| n.applied.len() > before)
     }
 
-    /// Whether all that was asked of the group came to its end.
-    fn is_at_rest(&mut self) -> bool {
+    /// Whether all removals, promotions and transfers to the preferred replica have completed.
+    fn has_converged(&mut self) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
         let membership = self.c.core(leader).membership().clone();
-        // One that knows nobody of the group as it is can ask nobody.
+        // A removed replica that knows no current voter cannot request its removal notice.
         let knows = |r: &ReplicaId| {
             let known = self.c.nodes.get(&r.0).map(|n| n.core.membership());
             known.is_some_and(|known| known.all_voters().any(|v| membership.is_voter(v)))
         };
-        let told = !membership.removed.iter().any(knows);
+        let notified = !membership.removed.iter().any(knows);
         let promoted = membership.promotions.is_empty() && !membership.is_joint();
         let preferred = self.c.configs[&leader].preferred;
         let able = preferred.filter(|p| membership.voters.contains(p) && !membership.is_witness(*p));
         let preferred = able.is_none_or(|p| p == id(leader));
-        told && promoted && preferred
+        notified && promoted && preferred
     }
 }
 
-fn play(seed: u64, weather: Weather) {
-    let mut storm = Storm::new(seed, weather);
+fn run_seed(seed: u64, faults: Faults) {
+    let mut storm = Storm::new(seed, faults);
     for _ in 0..3000 {
         storm.step();
     }
     storm.after();
 }
 
-fn seeds(count: u64, weather: Weather) {
+fn seeds(count: u64, faults: Faults) {
     let number = |name| -> Option<u64> { std::env::var(name).ok().map(|s| s.parse().unwrap()) };
     let count = number("LONGBOAT_SEEDS").unwrap_or(count);
     for seed in number("LONGBOAT_SEED").map_or(1..count + 1, |s| s..s + 1) {
-        if let Err(panic) = std::panic::catch_unwind(|| play(seed, weather)) {
+        if let Err(panic) = std::panic::catch_unwind(|| run_seed(seed, faults)) {
             eprintln!(
                 "seed {seed} failed: LONGBOAT_SEED={seed} cargo test --release -p longboat-raft --test scenarios storm"
             );
@@ -258,11 +257,11 @@ fn seeds(count: u64, weather: Weather) {
 }
 
 #[test]
-fn promises_hold_while_members_of_all_kinds_come_and_go() {
-    seeds(150, Weather::Changes);
+fn invariants_hold_while_members_of_all_kinds_are_added_and_removed() {
+    seeds(150, Faults::Changes);
 }
 
 #[test]
 fn invariants_hold_while_replicas_lose_part_of_their_data() {
-    seeds(150, Weather::Losses);
+    seeds(150, Faults::Losses);
 }

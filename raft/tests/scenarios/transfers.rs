@@ -21,7 +21,11 @@ fn the_target_of_a_transfer_campaigns_with_the_whole_log() {
     let now = c.now;
     c.core(1).transfer_leader(now, id(3)).unwrap();
     c.end_round(1);
-    assert_eq!(c.flying(|m| m.body == Body::TimeoutNow), 0, "told to campaign without the newest entries");
+    assert_eq!(
+        c.count_in_flight(|m| m.body == Body::TimeoutNow),
+        0,
+        "sent TimeoutNow before the target had the newest entries"
+    );
     c.net.clear();
     c.heal();
     c.pass(2 * HEARTBEAT);
@@ -36,13 +40,13 @@ fn a_preferred_replica_that_lags_is_not_handed_leadership() {
     c.write(1, &["a"]);
     for _ in 0..30 {
         c.pass(HEARTBEAT);
-        assert_eq!(c.core(1).transferee(), None, "handed to a replica that is not there");
+        assert_eq!(c.core(1).transferee(), None, "started a transfer to an unreachable replica");
     }
     c.heal();
     c.pass(5 * ELECTION);
     assert_eq!(c.leaders(), [3]);
     c.pass(20 * ELECTION);
-    assert_eq!(c.leaders(), [3], "leadership did not stay");
+    assert_eq!(c.leaders(), [3], "the preferred replica lost leadership");
 }
 
 #[test]
@@ -51,7 +55,7 @@ fn handing_over_to_the_preferred_backs_off() {
     c.lost = |m| m.body == Body::TimeoutNow;
     c.elect(1);
     c.pass(130 * ELECTION);
-    // After waits of 2, 4, 8, 16, 32 and 64 election timeouts.
+    // Attempts follow backoffs of 2, 4, 8, 16, 32 and 64 election timeouts.
     let failed = transfers(&mut c, 1);
     assert!((5..=7).contains(&failed.len()), "{} attempts", failed.len());
     assert!(failed.iter().all(|o| *o == TransferOutcome::TimedOut));
@@ -96,13 +100,13 @@ fn transfer_won_by_another_replica_fails() {
     assert_eq!(transfers(&mut c, 1), [TransferOutcome::LostLeadership]);
 }
 
-/// Within its term, nobody else can have come to lead: whoever asked need not wait for an election to hear that.
+/// No other replica can lead in this term, so the caller learns the outcome without waiting for an election.
 #[test]
-fn a_transfer_ends_when_its_leader_misses_its_majority() {
+fn transfer_ends_when_the_leader_loses_its_quorum() {
     let mut c = Cluster::with(&[1, 2, 3], |config| config.check_quorum = true);
     c.elect(1);
     c.isolate(1);
-    // Whoever answered before that counts once more.
+    // Responses from before the partition still satisfy the first quorum check.
     c.pass(ELECTION);
     let now = c.now;
     c.core(1).transfer_leader(now, id(3)).unwrap();

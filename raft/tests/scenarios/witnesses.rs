@@ -21,19 +21,19 @@ fn kind(c: &mut Cluster, n: u64, of: u64) -> Option<ReplicaKind> {
 }
 
 #[test]
-fn a_witness_keeps_places_and_no_payloads() {
+fn witness_stores_log_positions_but_no_payloads() {
     let mut c = with_witness(|_| {});
     c.elect(1);
     c.write(1, &["secret", "more"]);
     let last = c.core(1).last();
-    assert_eq!((c.core(3).last(), c.core(3).dropped()), (last, 0), "the witness did not take what it was sent");
+    assert_eq!((c.core(3).last(), c.core(3).dropped()), (last, 0), "the witness dropped the leader's entries");
     let disk = &c.node(3).disk;
     assert!(disk.runs.iter().all(|r| r.is_stripped() && r.payload().is_empty()));
     assert!(c.node(2).disk.runs.iter().all(|r| !r.is_stripped()));
 }
 
-/// The leader's disk is slow: it crashes before its newest entry is on it, while the other full replica is away. Then it and the
-/// witness are a majority that must be able to go on.
+/// The leader crashes before its newest entry is durable, while the other full replica is unreachable. The leader and
+/// the witness are a majority, and must still be able to make progress.
 #[test]
 fn a_witness_is_never_ahead_of_its_leaders_disk() {
     let mut c = with_witness(|_| {});
@@ -64,34 +64,36 @@ fn witnesses_are_never_a_majority() {
 }
 
 #[test]
-fn a_replica_with_a_state_machine_takes_no_stripped_run() {
+fn full_replica_drops_a_stripped_run() {
     let mut c = Cluster::new(&[1, 2, 3]);
     c.give(append(1, 2, 1, LogPos::ZERO, 1, &[run(1, 1, &["a"]).strip()]));
     assert_eq!((c.core(2).last(), c.core(2).dropped(), c.net.len()), (LogPos::ZERO, 1, 0));
 }
 
-/// Found by the fuzzer: a log with a witness's runs, at a replica that was none when it began again.
+/// Found by the fuzzer: a replica with stripped runs in its log restarted as a full replica.
 #[test]
-fn a_replica_is_a_witness_or_none_for_its_life() {
+fn replica_never_changes_between_witness_and_full() {
     let mut c = with_witness(|config| config.witness = config.replica == id(3));
     c.elect(1);
     c.write(1, &["a"]);
     c.change_through(1, ConfigChange::remove(id(3)));
     c.pass(3 * HEARTBEAT);
     assert!(c.core(3).membership().removed.contains(&id(3)));
-    assert!(c.core(3).is_witness(), "its log has no payloads, whoever it belongs to");
+    assert!(c.core(3).is_witness(), "a removed witness must remain a witness: its log has no payloads");
     c.restart(3);
     assert!(c.core(3).is_witness());
-    // A replica with a state machine is told that it was added as a witness. It has entries that it can apply, and takes no
-    // others.
+    // A full replica that the membership lists as a witness remains a full replica, and still drops stripped runs.
     c.add(config(4), Disk { membership: voters(&[1, 2]), ..Disk::default() });
     let mut named = RunBuilder::new();
     named.push(EntryKind::Config, 0, &ConfigChange::add_witness(id(4), Member::default()).encode());
     let named = named.seal(Term(2), Index(1), Origin::default());
     c.give(append(1, 4, 2, LogPos::ZERO, 1, &[named]));
-    assert!(c.core(4).membership().is_witness(id(4)) && !c.core(4).is_witness(), "it has a state machine");
+    assert!(
+        c.core(4).membership().is_witness(id(4)) && !c.core(4).is_witness(),
+        "a replica with a state machine became a witness"
+    );
     c.give(append(1, 4, 2, pos(2, 1), 2, &[run(2, 2, &["b"]).strip()]));
-    assert_eq!(c.core(4).last(), pos(2, 1), "it can't apply what has no payload");
+    assert_eq!(c.core(4).last(), pos(2, 1), "a full replica accepted a stripped run");
 }
 
 #[test]
@@ -112,7 +114,7 @@ fn a_witness_joins_without_a_snapshot_stream_and_counts_as_a_voter() {
     c.write(1, &["a"]);
     c.join(3, |config| config.witness = true);
     c.change_through(1, ConfigChange::add_witness(id(3), Member::default()));
-    assert!(c.node(1).snapshots_wanted.is_empty(), "a stream for a replica without a state machine");
+    assert!(c.node(1).snapshots_wanted.is_empty(), "requested a snapshot stream for a witness");
     assert_eq!((c.node(3).installs.len(), kind(&mut c, 3, 3)), (1, Some(ReplicaKind::Witness)));
     c.isolate(2);
     c.write(1, &["b"]);
@@ -121,7 +123,7 @@ fn a_witness_joins_without_a_snapshot_stream_and_counts_as_a_voter() {
 }
 
 #[test]
-fn a_witness_votes_by_its_log_and_an_old_log_does_not_get_its_vote() {
+fn witness_refuses_its_vote_to_an_outdated_log() {
     let mut c = with_witness(|_| {});
     c.elect(1);
     c.isolate(2);
@@ -129,7 +131,7 @@ fn a_witness_votes_by_its_log_and_an_old_log_does_not_get_its_vote() {
     c.heal();
     c.isolate(1);
     c.campaign(2);
-    assert_eq!(c.core(2).role(), Role::Candidate, "a laggard and the witness elected somebody");
+    assert_eq!(c.core(2).role(), Role::Candidate, "the witness voted for a lagging replica");
     c.heal();
     c.isolate(2);
     c.pass(3 * HEARTBEAT);
@@ -145,7 +147,7 @@ fn a_witness_that_restarts_reads_its_own_runs_back() {
     let (last, membership) = (c.core(3).last(), c.core(3).membership().clone());
     c.restart(3);
     assert_eq!(c.core(3).last(), last);
-    // The commit index rides with entries: the leader tells it again.
+    // The latest commit index was not persisted, so wait for the leader to resend it.
     c.pass(2 * HEARTBEAT);
     let core = c.core(3);
     assert_eq!((core.last(), core.membership(), core.is_witness()), (last, &membership, true));
@@ -159,7 +161,7 @@ fn a_log_with_stripped_runs_is_refused_to_a_replica_with_a_state_machine() {
 }
 
 #[test]
-fn a_witness_takes_no_payload_and_a_full_replica_no_bare_snapshot() {
+fn snapshots_and_payloads_for_the_wrong_replica_kind_are_dropped() {
     let mut c = with_witness(|_| {});
     c.give(append(1, 3, 1, LogPos::ZERO, 0, &[run(1, 1, &["a"])]));
     assert_eq!((c.core(3).last(), c.core(3).dropped(), c.net.len()), (LogPos::ZERO, 1, 0));
@@ -170,7 +172,7 @@ fn a_witness_takes_no_payload_and_a_full_replica_no_bare_snapshot() {
 }
 
 #[test]
-fn a_snapshot_makes_no_witness_of_a_full_replica_and_none_of_a_witness() {
+fn snapshot_cannot_change_whether_a_replica_is_a_witness() {
     let mut c = with_witness(|_| {});
     let mut membership = voters(&[1, 2, 3]);
     membership.witnesses.insert(id(2));
