@@ -1,6 +1,6 @@
 # `make` lists the targets. Every target installs what it needs.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos fuzz package lint fmt bench bench-report setup bench-compare
+.PHONY: help demo demo-repair demo-scale check test verify plants portable models compat chaos fuzz package minimal lint fmt bench bench-report setup bench-compare
 .NOTPARALLEL:
 export PATH := $(PATH):$(HOME)/.cargo/bin
 # Many tests mostly wait for timers and syncs.
@@ -63,6 +63,9 @@ fuzz: setup ## run each fuzz target for SECONDS (default 60)
 
 package: ## build the packages, then run the README's example from them and from a git URL, and install the CLI
 	@scripts/package.sh
+
+minimal: ## check that the code compiles with the lowest version of each direct dependency
+	@scripts/minimal.sh
 
 lint: ## rustfmt, clippy, rustdoc, shellcheck, ruff and mypy, with warnings as errors
 	@scripts/lint.sh
