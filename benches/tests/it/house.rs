@@ -10,6 +10,7 @@ const LINE_COLUMNS_MAX: usize = 180;
 /// What each crate of the house may depend on, of the house; its tests may reach further. A crate that is not here fails the test.
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("raft", &[]),
+    ("tracing", &[]),
     ("io", &["raft"]),
     ("rsm", &["raft", "io"]),
     ("logdb", &["raft", "io"]),

@@ -24,6 +24,7 @@ mod import_guards;
 mod journal;
 mod leaders;
 mod lifecycle;
+mod log_text;
 mod machine;
 mod machine_stops;
 mod managed;

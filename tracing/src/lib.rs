@@ -1,0 +1,93 @@
+//! The `tracing` crate, with event macros that escape control characters. The workspace depends on it as `tracing`.
+//!
+//! Errors, panics and paths carry text from applications and peers, and subscribers print a `%` or `?` field as it is.
+//!
+//! Invariant: the message and the formatted fields of an event are [`Printable`], so they cannot forge a log line or
+//! drive a terminal. Other fields keep their types; subscribers quote strings themselves.
+
+#![forbid(unsafe_code)]
+
+use std::fmt::{self, Write};
+
+pub use tracing::*;
+
+/// Formats a value with the characters escaped that a terminal would interpret.
+pub struct Printable<T>(pub T);
+
+impl<T: fmt::Display> fmt::Display for Printable<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(Escaping(f), "{}", self.0)
+    }
+}
+
+impl<T: fmt::Debug> fmt::Debug for Printable<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(Escaping(f), "{:?}", self.0)
+    }
+}
+
+struct Escaping<W>(W);
+
+impl<W: Write> Write for Escaping<W> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        text.chars().try_for_each(|c| {
+            // The ranges separate lines or reorder text.
+            if c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+                write!(self.0, "{}", c.escape_default())
+            } else {
+                self.0.write_char(c)
+            }
+        })
+    }
+}
+
+/// Moves the fields into the brackets one by one, and emits the event when only its message is left.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! escaped_event {
+    ($level:ident [$($done:tt)*] $($name:ident).+ = %$value:expr, $($rest:tt)+) => {
+        $crate::escaped_event!($level [$($done)* $($name).+ = %$crate::Printable(&$value),] $($rest)+)
+    };
+    ($level:ident [$($done:tt)*] $($name:ident).+ = ?$value:expr, $($rest:tt)+) => {
+        $crate::escaped_event!($level [$($done)* $($name).+ = ?$crate::Printable(&$value),] $($rest)+)
+    };
+    ($level:ident [$($done:tt)*] $($name:ident).+ $(= $value:expr)?, $($rest:tt)+) => {
+        $crate::escaped_event!($level [$($done)* $($name).+ $(= $value)?,] $($rest)+)
+    };
+    ($level:ident [$($done:tt)*] $sigil:tt $($name:ident).+, $($rest:tt)+) => {
+        $crate::escaped_event!($level [$($done)*] $($name).+ = $sigil $($name).+, $($rest)+)
+    };
+    ($level:ident [$($done:tt)*] $($message:tt)+) => {
+        $crate::event!($crate::Level::$level, { $($done)* }, "{}", $crate::Printable(format_args!($($message)+)))
+    };
+}
+
+/// Logs fields and a message at the error level.
+#[macro_export]
+macro_rules! error {
+    ($($event:tt)+) => { $crate::escaped_event!(ERROR [] $($event)+) };
+}
+
+/// Logs fields and a message at the warn level.
+#[macro_export]
+macro_rules! warn {
+    ($($event:tt)+) => { $crate::escaped_event!(WARN [] $($event)+) };
+}
+
+/// Logs fields and a message at the info level.
+#[macro_export]
+macro_rules! info {
+    ($($event:tt)+) => { $crate::escaped_event!(INFO [] $($event)+) };
+}
+
+/// Logs fields and a message at the debug level.
+#[macro_export]
+macro_rules! debug {
+    ($($event:tt)+) => { $crate::escaped_event!(DEBUG [] $($event)+) };
+}
+
+/// Logs fields and a message at the trace level.
+#[macro_export]
+macro_rules! trace {
+    ($($event:tt)+) => { $crate::escaped_event!(TRACE [] $($event)+) };
+}
