@@ -32,7 +32,7 @@ check: ## the short loop: format, clippy, tests of the crates changed since BASE
 	@scripts/check.sh $(BASE)
 
 test: lint ## what CI runs: lint, 200 simulator seeds, then every ordinary test
-	@scripts/setup.sh openssl prometheus
+	@scripts/setup.sh btrfs openssl prometheus
 	@python3 -B -m unittest discover --start-directory compat
 	@scripts/cargo.sh test --no-run
 	$(BIN)/longboat-sim --seeds 0..200 --threads $$(nproc) --json

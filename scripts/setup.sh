@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# setup.sh [rust_linters|script_linters|git|go|jq|openssl|prometheus|python3]...: installs what a build needs, then the named extras.
+# setup.sh [rust_linters|script_linters|btrfs|git|go|jq|openssl|prometheus|python3]...: installs what a build needs, then the named extras.
 # Does nothing, and needs no privileges, when nothing is missing.
 #
 # A build needs a C++ compiler for RocksDB, and libclang with its headers for the bindings. `target` becomes a link into
@@ -122,6 +122,8 @@ for extra in "$@"; do
         rust_linters) component fmt rustfmt; component clippy clippy ;;
         script_linters) script_linters ;;
         go) command -v go >/dev/null || install_packages golang-go ;;
+        # Only root can mount the volume that the tests make with it.
+        btrfs) [ "$(id -u)" != 0 ] || ! grep -qw btrfs /proc/filesystems || command -v mkfs.btrfs >/dev/null || install_packages btrfs-progs ;;
         prometheus) prometheus_programs ;;
         git | jq | openssl | python3) program "$extra" ;;
         *) die "unknown extra: $extra" ;;

@@ -54,6 +54,14 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>>;
     /// Free bytes on the file system that holds `path`. Fails with `Unsupported` if it reports no sizes.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+    /// Makes overwrites of a file, or of a directory's future files, need no new space. Returns whether that takes an
+    /// attribute, which existing files may lack; most file systems need none.
+    ///
+    /// # Errors
+    /// `Unsupported` if they stay copy-on-write.
+    fn overwrite_in_place(&self, _path: &Path) -> io::Result<bool> {
+        Ok(false)
+    }
 }
 
 /// Raises the process's open file limit to the hard limit, if permitted.

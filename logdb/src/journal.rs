@@ -9,6 +9,7 @@ mod buffer;
 pub(crate) mod effect;
 pub(crate) mod format;
 pub(crate) mod frame;
+pub(crate) mod in_place;
 pub(crate) mod pool;
 pub(crate) mod prealloc;
 pub(crate) mod segment;

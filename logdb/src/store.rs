@@ -10,9 +10,9 @@ use crate::fold::Folded;
 use crate::identity::{self, Ids};
 use crate::journal::format::{BLOCK, SegmentHeader, crc};
 use crate::journal::pool::{Countdown, FilePool, Files};
-use crate::journal::prealloc;
 use crate::journal::segment::{LostBlocks, SegmentFile};
 use crate::journal::writer::{Active, ResumePoint, Writer, open_active};
+use crate::journal::{in_place, prealloc};
 use crate::kv::{
     Checkpoint, CustomKv, KEY_CHECKPOINT, KEY_CHECKPOINTING, KEY_IDENTITY, Kv, KvBatch, MemKv, Table, group_of_key,
 };
@@ -58,6 +58,7 @@ impl SharedLog {
                 pairing::check_backend(&disk, &config)?;
                 lock_journal(&disk, &config, &mut locks)?;
                 Space::new(Arc::clone(&disk), &config).prepare_open();
+                in_place::prepare(&disk, &config.journal_dir());
                 (store, open_kv(&disk, &config)?)
             }
             None => create(&disk, &config, ids, &mut locks)?,
@@ -299,6 +300,7 @@ fn sync_path(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
 fn create_journal(disk: &SharedDisk, config: &SharedLogConfig, header: SegmentHeader) -> Result<(), OpenError> {
     let dir = config.journal_dir();
     recovery::remove_leftovers(disk, &dir, Owner { store: header.store, host: header.host })?;
+    in_place::prepare(disk, &dir);
     let mut block = Vec::new();
     header.encode(&mut block);
     for number in 1..=2 {

@@ -108,6 +108,10 @@ impl Disk for NamedDisk {
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         named("read the free space of", path, self.0.free_bytes(path))
     }
+
+    fn overwrite_in_place(&self, path: &Path) -> io::Result<bool> {
+        named("change the attributes of", path, self.0.overwrite_in_place(path))
+    }
 }
 
 #[derive(Debug)]

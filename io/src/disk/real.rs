@@ -119,6 +119,10 @@ impl Disk for RealDisk {
         }
         Ok(s.f_bavail.saturating_mul(s.f_frsize))
     }
+
+    fn overwrite_in_place(&self, path: &Path) -> io::Result<bool> {
+        platform::overwrite_in_place(path)
+    }
 }
 
 /// A lock that the operating system takes back when the process ends, however it ends.

@@ -1,7 +1,7 @@
 //! The Linux calls. This is the crate's only module with unsafe code.
 
 use rustix::event::{EventfdFlags, eventfd};
-use rustix::fs::{Advice, FallocateFlags, OFlags};
+use rustix::fs::{Advice, FallocateFlags, IFlags, OFlags, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 use rustix::time::{
@@ -82,6 +82,41 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
         Err(Errno::OPNOTSUPP) => file.set_len(len.max(file.metadata()?.len())),
         result => Ok(result?),
     }
+}
+
+/// Turns off copy-on-write for a file, or for a directory's future files. Returns whether that takes an attribute.
+///
+/// # Errors
+/// `Unsupported` if the file system always copies, or it is btrfs and the file has contents.
+pub fn overwrite_in_place(path: &Path) -> io::Result<bool> {
+    // The type's width and sign depend on the architecture. If it is unknown, nothing calls for a warning.
+    rustix::fs::statfs(path).map_or(Ok(false), |found| overwrite_in_place_on(found.f_type as u32, path))
+}
+
+fn overwrite_in_place_on(magic: u32, path: &Path) -> io::Result<bool> {
+    let name = match magic {
+        0x9123_683e if set_nocow(&File::open(path)?)? => return Ok(true),
+        0x9123_683e => "btrfs",
+        0x2fc1_2fc1 => "ZFS",
+        0xca45_1a4e => "bcachefs",
+        0x3434 => "NILFS",
+        _ => return Ok(false),
+    };
+    Err(io::Error::new(io::ErrorKind::Unsupported, format!("{name} needs new space for each overwrite")))
+}
+
+/// Returns whether the attribute is set: btrfs silently ignores it for a file with contents.
+fn set_nocow(file: &File) -> io::Result<bool> {
+    /// `chattr +m`.
+    const NOT_COMPRESSED: IFlags = IFlags::from_bits_retain(0x400);
+    let flags = ioctl_getflags(file)?;
+    if !flags.contains(IFlags::NOCOW) {
+        // It is refused as long as a compression attribute is set.
+        let flags = flags - IFlags::COMPRESSED - NOT_COMPRESSED;
+        ioctl_setflags(file, flags)?;
+        ioctl_setflags(file, flags | IFlags::NOCOW)?;
+    }
+    Ok(ioctl_getflags(file)?.contains(IFlags::NOCOW))
 }
 
 /// Announces that a file will be read from start to end.
@@ -165,6 +200,15 @@ mod tests {
             assert_eq!(timer.deadline, Some(start + us(deadline)), "at {now} us");
         }
         Ok(())
+    }
+
+    #[test]
+    fn a_file_system_that_always_copies_is_named() {
+        let error = overwrite_in_place_on(0x2fc1_2fc1, Path::new(".")).expect_err("ZFS copies");
+        assert!(error.kind() == io::ErrorKind::Unsupported && error.to_string().starts_with("ZFS "), "{error}");
+        for ext4_or_xfs in [0xef53, 0x5846_5342] {
+            assert!(!overwrite_in_place_on(ext4_or_xfs, Path::new(".")).expect("they overwrite in place"));
+        }
     }
 
     #[test]

@@ -53,6 +53,14 @@ pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     file.set_len(len.max(file.metadata()?.len()))
 }
 
+/// Leaves copy-on-write as it is, and does not detect it.
+///
+/// # Errors
+/// None.
+pub fn overwrite_in_place(_path: &Path) -> io::Result<bool> {
+    Ok(false)
+}
+
 /// Leaves read-ahead to the system.
 pub fn will_read(_file: &File) {}
 

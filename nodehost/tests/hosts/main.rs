@@ -4,6 +4,7 @@
 mod admission;
 mod aliases;
 mod backup;
+mod btrfs;
 mod change_streams;
 mod client;
 mod closing;
