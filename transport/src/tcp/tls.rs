@@ -9,6 +9,8 @@
 
 mod any_host;
 mod credentials;
+mod keys;
+mod pem;
 mod refusal;
 mod session;
 

@@ -113,3 +113,83 @@ fn a_bad_file_is_named_and_changes_nothing() {
     host.host.reload_tls().unwrap();
     assert_eq!(until("the reload", || host.host.tls_status().filter(|status| !status.reconnecting)), status);
 }
+
+#[test]
+fn no_certificate_of_a_joined_file_is_dropped_silently() {
+    let (first, second, dir) = (Authority::new(), Authority::new(), TempDir::new().unwrap());
+    let options = second.issue_to(HostId(1)).install(dir.path(), HostId(1), &[]);
+    let check = |ca: &[u8]| {
+        fs::write(&options.ca_file, ca).unwrap();
+        options.check(HostId(1), 0).map(drop).map_err(|error| error.to_string())
+    };
+    let (a, b) = (first.pem.trim_end(), second.pem.trim_end());
+    for joined in [
+        format!("{a}{b}"),
+        format!("{b}{a}"),
+        format!("{a} {b}"),
+        format!("{a}\u{feff}{b}").replace('\n', "\r\n"),
+        format!("{a}\n{b}").replace('\n', "\r"),
+        format!("{a}\n{b}").replace('\n', " "),
+        format!("{a}\n{b}").replace('\n', "\n  \t"),
+        format!("{a}subject=CN = CA\n---\nissuer=CN = CA{b}"),
+        format!("{a}\n{}", b.replace("CERTIFICATE", "X509 CERTIFICATE")),
+        format!("{a}{}{b}", second.issue_to(HostId(2)).key.trim_end()),
+    ] {
+        assert_eq!(check(joined.as_bytes()), Ok(()), "{joined}");
+    }
+    // As PowerShell's `>>` appends it.
+    let utf16 = b.encode_utf16().flat_map(u16::to_le_bytes);
+    assert_eq!(check(&a.bytes().chain(utf16).collect::<Vec<_>>()), Ok(()));
+
+    let commented = format!("{a}\n# {}", b.replace('\n', "\n# "));
+    assert!(check(commented.as_bytes()).unwrap_err().contains("not signed by a trusted"));
+    for (appended, reason) in [
+        (a[5..].to_owned(), "malformed"),
+        (a.split_once('\n').unwrap().1.to_owned(), "no BEGIN line"),
+        (a.replace("-----", "—–"), "malformed"),
+        (format!("{}\n{a}", &a[..200]), "no END line"),
+        (a.replace("CERTIFICATE", "TRUSTED CERTIFICATE"), "openssl x509"),
+        (a.replace("CERTIFICATE", "PKCS7"), "openssl pkcs7"),
+        ("0\u{1}\u{2}\u{6}".to_owned(), "binary data"),
+    ] {
+        let error = check(format!("{b}\n{appended}").as_bytes()).expect_err(&appended);
+        assert!(error.contains("ca.pem") && error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn a_chain_and_its_key_may_share_a_file_without_newlines_between_them() {
+    let (ca, dir) = (Authority::new(), TempDir::new().unwrap());
+    let identity = ca.intermediate(SystemTime::now() + Duration::from_secs(86_400)).issue_to(HostId(1));
+    let options = identity.install(dir.path(), HostId(1), &[&ca]);
+    let joined = (identity.chain + &identity.key).replace("-\n-", "--");
+    [&options.certificate_file, &options.key_file].iter().for_each(|path| fs::write(path, &joined).unwrap());
+    options.check(HostId(1), 0).unwrap();
+}
+
+#[test]
+fn an_unsupported_key_or_signature_is_named_in_a_short_message() {
+    let curve = |name| format!("ecparam -name {name} -genkey -out KEY");
+    let (p521, k256, ed448) = (curve("secp521r1"), curve("secp256k1"), "genpkey -algorithm ED448 -out KEY");
+    let files = TempDir::new().unwrap();
+    let (dir, name) = (files.path(), format!("subjectAltName=DNS:{}", certificate_name(HostId(1), 0)));
+    let expect = |file: &str, reason: &str| {
+        let error = TlsOptions::in_dir(dir, HostId(1)).check(HostId(1), 0).unwrap_err().to_string();
+        let error = error.replace(dir.to_str().unwrap(), "");
+        assert!(error.contains(file) && error.contains(reason) && error.len() < 250, "{error}");
+    };
+    for (ca, host, file, reason) in [
+        (&*p521, P384, "ca.pem", "CN=ca has an unsupported key (ECDSA on P-521)"),
+        (&k256, P384, "ca.pem", "ECDSA on secp256k1"),
+        (ed448, P384, "ca.pem", "Ed448"),
+        ("genrsa -out KEY 1024", P384, "ca.pem", "RSA with 1024 bits"),
+        (P384, &p521, "host-1.key", "P-256 or P-384"),
+    ] {
+        issue(dir, "ca", ca, "ca", "basicConstraints=critical,CA:TRUE");
+        issue(dir, "host-1", host, "ca", &name);
+        expect(file, reason);
+    }
+    issue(dir, "host-1", P384, "ca", &name);
+    openssl(dir, "x509 -req -in request -CA ca.pem -CAkey ca.key -sha224 -extfile extensions -out host-1.pem");
+    expect("host-1.pem", "unsupported algorithm");
+}

@@ -1,13 +1,13 @@
 //! A host's certificate, key and trusted CAs, and the check that binds a certificate to a host. Reads no files.
 
 use super::any_host::AnyHost;
-use super::{Direction, Refusal, TlsMode};
+use super::keys::unsupported_issuer;
+use super::{Direction, Refusal, TlsMode, pem};
 use longboat_raft::HostId;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, cipher_suite};
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
@@ -87,14 +87,15 @@ impl Credentials {
     /// # Errors
     /// Names the first part that is unusable.
     pub fn new(host: HostId, deployment_id: u64, mode: TlsMode, pem: Pem<'_>) -> Result<Self, CredentialsError> {
-        let trust = Trust::new(deployment_id, pem.ca).map_err(CredentialsError::Ca)?;
-        let chain = certificates(pem.certificate).map_err(CredentialsError::Certificate)?;
+        let roots = pem::certificates(pem.ca).map_err(|why| CredentialsError::Ca(why.to_owned()))?;
+        let trust = Trust::new(deployment_id, &roots).map_err(|why| CredentialsError::Ca(why.to_string()))?;
+        let chain = pem::certificates(pem.certificate).map_err(|why| CredentialsError::Certificate(why.to_owned()))?;
         if chain.iter().map(|der| der.len()).sum::<usize>() > CHAIN_BYTES_MAX {
             return Err(CredentialsError::Certificate(format!("the chain is larger than {CHAIN_BYTES_MAX} bytes")));
         }
         let verify = |way| trust.verify(&chain, way, host);
         let expires = verify(Direction::Inbound).and(verify(Direction::Outbound));
-        let expires = expires.map_err(|refusal| CredentialsError::Certificate(refusal.to_string()))?;
+        let expires = expires.map_err(|refusal| explain(&refusal, &roots, &chain))?;
         let identity = Arc::new(certified_key(chain, pem.key).map_err(CredentialsError::Key)?);
         let (client, server) = configure(&trust, &identity);
         Ok(Self { mode, trust, identity, expires, client: Arc::new(client), server: Arc::new(server) })
@@ -143,11 +144,9 @@ impl Credentials {
 }
 
 impl Trust {
-    fn new(deployment_id: u64, pem: &[u8]) -> Result<Self, String> {
+    fn new(deployment_id: u64, roots: &[CertificateDer<'_>]) -> Result<Self, Refusal> {
         let authority = |der| Ok((webpki::anchor_from_trusted_cert(der)?.to_owned(), expiry(der)?));
-        let certificates = certificates(pem)?;
-        let authorities: Result<_, Refusal> = certificates.iter().map(authority).collect();
-        Ok(Self { deployment_id, authorities: authorities.map_err(|refusal| refusal.to_string())? })
+        Ok(Self { deployment_id, authorities: roots.iter().map(authority).collect::<Result<_, Refusal>>()? })
     }
 
     fn verify(&self, chain: &[CertificateDer<'_>], way: Direction, host: HostId) -> Result<SystemTime, Refusal> {
@@ -204,36 +203,22 @@ fn expiry(der: &[u8]) -> Result<SystemTime, Refusal> {
     Ok(UNIX_EPOCH + certificate.tbs_certificate().validity().not_after.to_unix_duration())
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_slice_iter(&without_boms(pem)).collect::<Result<Vec<_>, _>>() {
-        Ok(all) if all.is_empty() => Err("found no certificate in PEM format".to_owned()),
-        all => all.map_err(|error| damaged(&error)),
-    }
+/// Blames the file that has to change for a host's own chain to be accepted.
+fn explain(refusal: &Refusal, roots: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> CredentialsError {
+    let unsupported = || {
+        let root = unsupported_issuer(roots, chain).map(CredentialsError::Ca);
+        root.or_else(|| unsupported_issuer(chain, chain).map(CredentialsError::Certificate))
+    };
+    let cause = matches!(refusal, Refusal::Untrusted | Refusal::Algorithm).then(unsupported).flatten();
+    cause.unwrap_or_else(|| CredentialsError::Certificate(refusal.to_string()))
 }
 
 fn certified_key(chain: Vec<CertificateDer<'static>>, pem: &[u8]) -> Result<CertifiedKey, String> {
-    let key = PrivateKeyDer::from_pem_slice(&without_boms(pem)).map_err(|error| match error {
-        pem::Error::NoItemsFound => "found no private key in PEM format without a passphrase".to_owned(),
-        error => damaged(&error),
-    })?;
+    let key = pem::private_key(pem)?;
     CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => "the key does not belong to the certificate".to_owned(),
         _ => "the key must be RSA with 2,048 to 4,096 bits, ECDSA on P-256 or P-384, or Ed25519".to_owned(),
     })
-}
-
-/// Describes an error without quoting the input, which may be part of a key.
-fn damaged(error: &pem::Error) -> String {
-    match error {
-        pem::Error::MissingSectionEnd { .. } => "a PEM section has no END line; the file may be truncated",
-        _ => "a PEM section is malformed or encrypted",
-    }
-    .to_owned()
-}
-
-/// A byte order mark would hide the section after it, and concatenated files have one each.
-fn without_boms(pem: &[u8]) -> Vec<u8> {
-    String::from_utf8_lossy(pem).replace('\u{feff}', "").into_bytes()
 }
 
 impl fmt::Debug for Credentials {

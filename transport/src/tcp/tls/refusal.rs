@@ -29,6 +29,11 @@ pub(in crate::tcp) enum Refusal {
     Usage,
     #[error("the certificate is not X.509 version 3; issue it with a subjectAltName extension")]
     Version,
+    #[error(
+        "a certificate is signed with an unsupported algorithm; use RSA with SHA-256 to SHA-512, ECDSA on P-256 or \
+         P-384 with SHA-256 or SHA-384, or Ed25519"
+    )]
+    Algorithm,
     #[error("the certificate is invalid: {0}")]
     Invalid(String),
     #[error("the peer refused the connection with the TLS alert {0:?}; its log has the reason")]
@@ -50,6 +55,8 @@ impl From<rustls::Error> for Refusal {
                 CertificateError::NotValidForNameContext { expected, presented } => {
                     Self::Name { expected: expected.to_str().into_owned(), found: presented }
                 }
+                CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => Self::Algorithm,
                 error => Self::Invalid(error.to_string()),
             },
             error => Self::Protocol(error),
@@ -64,6 +71,8 @@ impl From<webpki::Error> for Refusal {
             webpki::Error::CertExpired { .. } => Self::Expired,
             webpki::Error::CertNotValidYet { .. } => Self::Early,
             webpki::Error::RequiredEkuNotFoundContext(_) => Self::Usage,
+            webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+            | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => Self::Algorithm,
             webpki::Error::UnsupportedCertVersion => Self::Version,
             error => Self::Invalid(error.to_string()),
         }
