@@ -181,8 +181,7 @@ struct Inner {
     placement: Arc<longboat_engine::Placement>,
     writer: Arc<WriterInbox>,
     transport: network::Network,
-    /// Held during a change, so that the options and the transport agree.
-    tls: Mutex<tls::TlsSettings>,
+    tls: Arc<tls::Tls>,
     discovery: discovery::Discovery,
     store: StoreId,
     /// The snapshot pool and the housekeeping pool.
@@ -249,8 +248,7 @@ impl NodeHost {
         let factories = crate::factory::checked(factories)?;
         network.validate(&options)?;
         let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
-        let mut tls = tls::TlsSettings::new(&config);
-        let credentials = tls.load(options.tls.clone())?;
+        let (tls, credentials) = tls::Tls::open(&config, options.tls.clone())?;
         longboat_io::allow_open_files();
         let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -270,6 +268,7 @@ impl NodeHost {
         let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
         let transport =
             network::Network::open(&config, &options, network, local, discovery.directory.clone(), credentials)?;
+        transport.tcp().map(|tcp| tls.watch(tcp)).transpose()?;
         let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
         let level = longboat_logdb::finalized_level(&disk, &dir, id)?;
         transport.attach_store(level, move |level| longboat_logdb::finalize(&store_disk, &dir, id, store, level));
@@ -330,7 +329,7 @@ impl NodeHost {
                 placement,
                 writer,
                 transport,
-                tls: Mutex::new(tls),
+                tls,
                 discovery,
                 store,
                 pools: [spawner, housekeeping],

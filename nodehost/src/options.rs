@@ -54,6 +54,7 @@ impl HostOptions {
             within(field, bytes as u64, 1 << 20, 64 << 30)?;
         }
         self.metrics.validate()?;
+        within("tls.reload_interval_ms", self.tls.as_ref().map_or(0, |tls| tls.reload_interval_ms), 0, 86_400_000)?;
         within("admin.connections_max", self.admin.connections_max as u64, 1, 1024)?;
         within("admin.io_timeout_ms", self.admin.io_timeout_ms, 10, 600_000)?;
         within("admission.backlog_ms_max", self.admission.backlog_ms_max, 0, 600_000)?;
@@ -118,6 +119,14 @@ pub struct TlsOptions {
     /// Default: [`TlsMode::Require`]. The other modes are steps of a migration from plaintext.
     #[serde(default)]
     pub mode: TlsMode,
+    /// How often the host reads the files. It loads changed ones once two reads agree and they are valid together. With
+    /// 0, only [`reload_tls`](crate::NodeHost::reload_tls) loads them. Default: 1,000 ms. Range: 0 to 86,400,000 ms.
+    #[serde(default = "tls_reload_interval_ms")]
+    pub reload_interval_ms: u64,
+}
+
+const fn tls_reload_interval_ms() -> u64 {
+    1_000
 }
 
 impl TlsOptions {
@@ -128,7 +137,13 @@ impl TlsOptions {
         key_file: impl Into<PathBuf>,
     ) -> Self {
         let (ca_file, certificate_file, key_file) = (ca_file.into(), certificate_file.into(), key_file.into());
-        Self { ca_file, certificate_file, key_file, mode: TlsMode::default() }
+        Self {
+            ca_file,
+            certificate_file,
+            key_file,
+            mode: TlsMode::default(),
+            reload_interval_ms: tls_reload_interval_ms(),
+        }
     }
 
     /// Requires TLS with the files `ca.pem`, `host-ID.pem` and `host-ID.key` in `dir`.

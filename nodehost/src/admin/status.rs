@@ -4,10 +4,6 @@ use crate::{Direction, GroupSummary, HostInfo, NodeHost, ReplicaRole, StalledMac
 use serde_json::{Value, json};
 
 pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
-    let tls = host.tls_status().map(|tls| {
-        let expires = humantime::format_rfc3339_seconds(tls.expires).to_string();
-        json!({ "mode": tls.mode, "expires": expires, "plaintext_connections": tls.plaintext_connections })
-    });
     let log = json!({
         "bytes": info.log.log_bytes,
         "memory_bytes": info.log_memory_bytes,
@@ -33,7 +29,7 @@ pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "upgrade_finalized": info.upgrade_finalized,
         "finalized_level": info.finalized_level,
         "feature_level": crate::FEATURE_LEVEL,
-        "tls": tls,
+        "tls": tls(host),
         "groups": info.groups,
         "leaders": info.leaders,
         "quiesced": info.silent,
@@ -45,6 +41,18 @@ pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "peers": peers(host),
         "transfers": host.snapshot_transfers().iter().map(transfer).collect::<Value>(),
         "stalled": info.stalled.iter().map(stall).collect::<Value>(),
+    })
+}
+
+pub(super) fn tls(host: &NodeHost) -> Option<Value> {
+    host.tls_status().map(|tls| {
+        json!({
+            "mode": tls.mode,
+            "expires": humantime::format_rfc3339_seconds(tls.expires).to_string(),
+            "plaintext_connections": tls.plaintext_connections,
+            "reconnecting": tls.reconnecting,
+            "reload_error": host.tls_reload_error(),
+        })
     })
 }
 

@@ -37,6 +37,7 @@ impl Inner {
         let threads = self.threads.lock().take()?;
         self.shared.events.emit(longboat_engine::HostEvent::ShuttingDown);
         drop(self.admin.lock().take());
+        self.tls.stop_watching();
         self.shared.health.begin_closing();
         Some(threads)
     }

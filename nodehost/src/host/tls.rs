@@ -1,14 +1,20 @@
 //! Reads a host's TLS files, and changes its TLS settings while it runs.
 
+mod watcher;
+
 use super::NodeHost;
 use crate::config_file::read_limited;
 use crate::{NodeHostConfig, TlsMode, TlsOptions, TlsStatus};
 use longboat_raft::HostId;
+use longboat_transport::TcpTransport;
 use longboat_transport::tcp::tls::{Credentials, CredentialsError, Pem};
+use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::SystemTime;
+use watcher::Watcher;
 
 /// The size limit of a PEM file: room for hundreds of CAs.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -41,43 +47,119 @@ pub enum TlsError {
     /// The host does not use the built-in transport.
     #[error("cannot use TLS: this host has a custom transport")]
     CustomTransport,
+    /// The thread that watches the files could not be spawned.
+    #[error("cannot spawn the thread that watches the TLS files: {0}")]
+    Thread(#[source] io::Error),
 }
 
-/// The TLS options in effect, and the host that they are for.
-#[derive(Debug)]
-pub(super) struct TlsSettings {
+/// The TLS settings in effect, and the host that they are for.
+pub(super) struct Tls {
     host: HostId,
     deployment_id: u64,
     address: SocketAddr,
-    options: Option<TlsOptions>,
+    /// Held during a change, so that it and the transport agree.
+    state: Mutex<State>,
 }
 
-impl TlsSettings {
-    pub(super) fn new(config: &NodeHostConfig) -> Self {
-        Self {
-            host: config.host_id,
-            deployment_id: config.deployment_id,
-            address: config.listen_address,
-            options: None,
-        }
+#[derive(Default)]
+struct State {
+    loaded: Option<(TlsOptions, Files)>,
+    watcher: Option<Watcher>,
+    /// Why the watcher does not load the files that are on disk now.
+    reload_error: Option<String>,
+}
+
+/// The contents of the CA, certificate and key files.
+#[derive(Clone, PartialEq, Eq)]
+struct Files([Vec<u8>; 3]);
+
+impl Files {
+    fn read(options: &TlsOptions) -> Result<Self, TlsError> {
+        let read = |path: &PathBuf| {
+            read_limited(path, FILE_BYTES_MAX).map_err(|source| TlsError::Read { path: path.clone(), source })
+        };
+        let [ca, certificate, key] = options.paths();
+        Ok(Self([read(ca)?, read(certificate)?, read(key)?]))
     }
 
-    /// Reads the files of `options`, and adopts them if they are valid.
-    pub(super) fn load(&mut self, options: Option<TlsOptions>) -> Result<Option<Credentials>, TlsError> {
-        let credentials = options.as_ref().map(|options| options.read(self.host, self.deployment_id)).transpose()?;
-        let mode = options.as_ref().map(|options| options.mode);
-        if let Some(credentials) = &credentials {
-            let expires = humantime::format_rfc3339_seconds(credentials.expires());
-            tracing::info!(host = %self.host, ?mode, %expires, "TLS certificate loaded");
+    fn credentials(&self, options: &TlsOptions, host: HostId, deployment_id: u64) -> Result<Credentials, TlsError> {
+        let Self([ca, certificate, key]) = self;
+        Credentials::new(host, deployment_id, options.mode, Pem { ca, certificate, key }).map_err(|error| {
+            let path = match error {
+                CredentialsError::Ca(_) => &options.ca_file,
+                CredentialsError::Certificate(_) => &options.certificate_file,
+                CredentialsError::Key(_) => &options.key_file,
+            };
+            TlsError::Invalid { path: path.clone(), reason: error.to_string() }
+        })
+    }
+}
+
+impl Tls {
+    /// Reads the files of a host that is opening. The caller gives the credentials to its transport, and then calls
+    /// [`Tls::watch`].
+    pub(super) fn open(
+        config: &NodeHostConfig,
+        options: Option<TlsOptions>,
+    ) -> Result<(Arc<Self>, Option<Credentials>), TlsError> {
+        let (host, deployment_id, address) = (config.host_id, config.deployment_id, config.listen_address);
+        let tls = Self { host, deployment_id, address, state: Mutex::default() };
+        let (state, credentials) = tls.load(options)?;
+        *tls.state.lock() = state;
+        Ok((Arc::new(tls), credentials))
+    }
+
+    /// Starts to load changed files into `transport`.
+    pub(super) fn watch(self: &Arc<Self>, transport: &Arc<TcpTransport>) -> Result<(), TlsError> {
+        self.start_watcher(&mut self.state.lock(), transport)
+    }
+
+    pub(super) fn stop_watching(&self) {
+        self.state.lock().watcher = None;
+    }
+
+    fn start_watcher(self: &Arc<Self>, state: &mut State, transport: &Arc<TcpTransport>) -> Result<(), TlsError> {
+        if let Some((options, _)) = &state.loaded {
+            let name = format!("lb{}-tls", self.host);
+            let watcher = Watcher::start(Arc::downgrade(self), Arc::downgrade(transport), options, name);
+            state.watcher = watcher.map_err(TlsError::Thread)?;
         }
-        if mode != Some(TlsMode::Require) && !self.address.ip().to_canonical().is_loopback() {
+        Ok(())
+    }
+
+    /// Reads the files of `options`, and replaces `current` if they are valid.
+    fn replace(
+        self: &Arc<Self>,
+        current: &mut State,
+        options: Option<TlsOptions>,
+        transport: Option<&Arc<TcpTransport>>,
+    ) -> Result<(), TlsError> {
+        let transport = transport.ok_or(TlsError::CustomTransport)?;
+        let (mut state, credentials) = self.load(options)?;
+        self.start_watcher(&mut state, transport)?;
+        transport.set_tls(credentials);
+        *current = state;
+        Ok(())
+    }
+
+    fn load(&self, options: Option<TlsOptions>) -> Result<(State, Option<Credentials>), TlsError> {
+        let is_required = options.as_ref().is_some_and(|options| options.mode == TlsMode::Require);
+        let loaded = options.map(|options| Files::read(&options).map(|files| (options, files))).transpose()?;
+        let credentials = loaded.as_ref().map(|(options, files)| self.validate(options, files)).transpose()?;
+        if !is_required && !self.address.ip().to_canonical().is_loopback() {
             tracing::warn!(
                 host = %self.host,
                 address = %self.address,
                 "the Raft port accepts plaintext, so anyone who reaches it can act as a peer; require TLS"
             );
         }
-        self.options = options;
+        Ok((State { loaded, ..State::default() }, credentials))
+    }
+
+    fn validate(&self, options: &TlsOptions, files: &Files) -> Result<Credentials, TlsError> {
+        let credentials = files.credentials(options, self.host, self.deployment_id)?;
+        let expires = humantime::format_rfc3339_seconds(credentials.expires());
+        tracing::info!(host = %self.host, mode = ?options.mode, %expires, "TLS certificate loaded");
         Ok(credentials)
     }
 }
@@ -90,23 +172,11 @@ impl TlsOptions {
     /// Fails if a file is unreadable or malformed, the key does not belong to the certificate, or the certificate is
     /// expired, made for another host or deployment, or not signed by one of the CAs.
     pub fn check(&self, host: HostId, deployment_id: u64) -> Result<SystemTime, TlsError> {
-        Ok(self.read(host, deployment_id)?.expires())
+        Ok(Files::read(self)?.credentials(self, host, deployment_id)?.expires())
     }
 
-    fn read(&self, host: HostId, deployment_id: u64) -> Result<Credentials, TlsError> {
-        let read = |path: &PathBuf| {
-            read_limited(path, FILE_BYTES_MAX).map_err(|source| TlsError::Read { path: path.clone(), source })
-        };
-        let pem =
-            Pem { ca: &read(&self.ca_file)?, certificate: &read(&self.certificate_file)?, key: &read(&self.key_file)? };
-        Credentials::new(host, deployment_id, self.mode, pem).map_err(|error| {
-            let path = match error {
-                CredentialsError::Ca(_) => &self.ca_file,
-                CredentialsError::Certificate(_) => &self.certificate_file,
-                CredentialsError::Key(_) => &self.key_file,
-            };
-            TlsError::Invalid { path: path.clone(), reason: error.to_string() }
-        })
+    fn paths(&self) -> [&PathBuf; 3] {
+        [&self.ca_file, &self.certificate_file, &self.key_file]
     }
 }
 
@@ -120,20 +190,24 @@ impl NodeHost {
     /// # Errors
     /// See [`TlsOptions::check`]. After an error the previous settings stay in effect.
     pub fn set_tls(&self, options: Option<TlsOptions>) -> Result<(), TlsError> {
-        let mut settings = self.inner.tls.lock();
-        self.inner.transport.tcp().ok_or(TlsError::CustomTransport)?.set_tls(settings.load(options)?);
-        Ok(())
+        let tls = &self.inner.tls;
+        tls.replace(&mut tls.state.lock(), options, self.inner.transport.tcp())
     }
 
-    /// Reads the current TLS files again, like [`NodeHost::set_tls`] with unchanged options.
+    /// Reads the current TLS files now, like [`NodeHost::set_tls`] with unchanged options. The host also does this by
+    /// itself when they change; see [`TlsOptions::reload_interval_ms`].
     ///
     /// # Errors
     /// See [`NodeHost::set_tls`]. Also fails if TLS is off.
     pub fn reload_tls(&self) -> Result<(), TlsError> {
-        let mut settings = self.inner.tls.lock();
-        let options = settings.options.clone().ok_or(TlsError::Off)?;
-        self.inner.transport.tcp().ok_or(TlsError::CustomTransport)?.set_tls(settings.load(Some(options))?);
-        Ok(())
+        let mut state = self.inner.tls.state.lock();
+        let options = state.loaded.as_ref().map(|(options, _)| options.clone()).ok_or(TlsError::Off)?;
+        self.inner.tls.replace(&mut state, Some(options), self.inner.transport.tcp())
+    }
+
+    /// Returns why the host cannot load the TLS files that are on disk now, and keeps using the previous ones.
+    pub fn tls_reload_error(&self) -> Option<String> {
+        self.inner.tls.state.lock().reload_error.clone()
     }
 
     /// Returns the state of TLS, or `None` if it is off.

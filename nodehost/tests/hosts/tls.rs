@@ -4,6 +4,7 @@ mod changes;
 mod files;
 mod pki;
 mod refusals;
+mod reload;
 
 use crate::cluster::{Cluster, PATIENCE, config, until};
 use longboat::*;
