@@ -1,13 +1,16 @@
 //! `longboat config`: checks a host's configuration file.
 
+use crate::Outcome;
+use crate::text::{Out, note};
 use clap::Subcommand;
 use longboat::{ConfigFile, TlsMode};
-use std::error::Error;
 use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Config {
     /// Check a host's configuration file and the TLS files that it names, without opening the host.
+    ///
+    /// It also fails for likely mistakes that a host only warns of, such as two peers at one address.
     Check {
         /// The TOML file.
         file: PathBuf,
@@ -17,26 +20,38 @@ pub(crate) enum Config {
     },
 }
 
-pub(crate) fn run(Config::Check { file: path, json }: Config) -> Result<(), Box<dyn Error>> {
-    let ConfigFile { host, group, options, .. } = ConfigFile::load(&path)?;
+pub(crate) fn run(Config::Check { file: path, json }: Config) -> Outcome<()> {
+    let file = ConfigFile::check(&path)?;
+    let ConfigFile { host, group, options, .. } = &file;
     let expires = options.tls.as_ref().map(|tls| tls.check(host.host_id, host.deployment_id)).transpose()?;
+    let (id, address) = (host.host_id, host.listen_address);
     let is_open = options.tls.as_ref().is_none_or(|tls| tls.mode != TlsMode::Require);
-    if is_open && !host.listen_address.ip().to_canonical().is_loopback() {
-        eprintln!("warning: {} accepts plaintext, so anyone who reaches it can act as a peer", host.listen_address);
+    if is_open && !address.ip().to_canonical().is_loopback() {
+        note(format_args!("warning: {address} accepts plaintext, so anyone who reaches it can act as a peer"));
+    }
+    let peers = host.peers.len() + options.discovery.peers.len();
+    if address.port() == 0 && peers > 0 && !options.discovery.gossip {
+        note("warning: host.listen_address has no fixed port, so the peers' files cannot name this host");
     }
     if group.snapshot_entries == 0 {
-        eprintln!("warning: group.snapshot_entries is 0, so logs grow until the application requests snapshots");
+        note("warning: group.snapshot_entries is 0, so logs grow until the application requests snapshots");
     }
-    if json {
-        let mut tables = serde_json::to_value(options)?;
-        tables["host"] = serde_json::to_value(host)?;
-        tables["group"] = serde_json::to_value(group)?;
-        println!("{tables}");
-    } else {
-        let (id, address, peers) =
-            (host.host_id, host.listen_address, host.peers.len() + options.discovery.peers.len());
-        let tls = expires.map_or_else(|| "off".into(), |at| format!("until {}", humantime::format_rfc3339_seconds(at)));
-        println!("{}: valid (host: {id}, address: {address}, peers: {peers}, TLS: {tls})", path.display());
+    let tls = expires.map_or_else(|| "off".into(), |at| format!("until {}", humantime::format_rfc3339_seconds(at)));
+    Out::with(|out| match json {
+        true => out.json(&settings(file)?),
+        false => {
+            out.line(format!("{}: valid (host: {id}, address: {address}, peers: {peers}, TLS: {tls})", path.display()))
+        }
+    })
+}
+
+fn settings(ConfigFile { mut host, group, mut options, .. }: ConfigFile) -> serde_json::Result<serde_json::Value> {
+    // They start at the file's directory, whose name need not be UTF-8.
+    let tls = options.tls.iter_mut().flat_map(|tls| [&mut tls.ca_file, &mut tls.certificate_file, &mut tls.key_file]);
+    for path in tls.chain([&mut host.data_dir]).chain(&mut host.journal_dir) {
+        *path = path.to_string_lossy().into_owned().into();
     }
-    Ok(())
+    let mut tables = serde_json::to_value(options)?;
+    (tables["host"], tables["group"]) = (serde_json::to_value(host)?, serde_json::to_value(group)?);
+    Ok(tables)
 }

@@ -190,7 +190,7 @@ fn main() -> ExitCode {
 fn time_within(min_ms: u64, max_ms: u64) -> impl Fn(&str) -> Result<Duration, String> + Clone {
     let [min, max] = [min_ms, max_ms].map(Duration::from_millis);
     move |text| {
-        let time = humantime::parse_duration(text).ok().filter(|time| (min..=max).contains(time));
+        let time = longboat::parse_duration(text).filter(|time| (min..=max).contains(time));
         let [min, max] = [min, max].map(humantime::format_duration);
         time.ok_or_else(|| format!("must be a time with a unit, from {min} to {max}"))
     }

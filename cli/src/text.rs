@@ -53,6 +53,11 @@ impl Out {
     }
 }
 
+/// Prints a line to stderr. A failure has nowhere to be reported.
+pub(crate) fn note(text: impl Display) {
+    let _ = writeln!(io::stderr(), "{}", printable(&text.to_string()));
+}
+
 /// Escapes the characters that a terminal would interpret.
 pub(crate) fn printable(text: &str) -> String {
     escape(text, |c| c.escape_default().to_string())

@@ -3,7 +3,10 @@
 //! The field names decide the units, so a new setting needs no code here.
 
 use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
+use crate::config_hints::{self, SIZE, TIME, has_unit};
+use crate::config_mistakes::{self, Mistake};
 use crate::discovery_options::DiscoveryOptions;
+use crate::duration::parse_duration;
 use crate::options::{
     AdminOptions, AdmissionOptions, HostOptions, MetricsOptions, RocksDbOptions, TlsOptions, TransportOptions,
 };
@@ -16,6 +19,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue, Deserializer};
+use tracing::Printable;
 
 /// The size limit of a configuration file: room for tens of thousands of peers.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -57,7 +61,7 @@ pub struct ConfigFile {
     pub options: HostOptions,
 }
 
-/// The error returned by [`ConfigFile::load`].
+/// The error returned by [`ConfigFile::load`] and [`ConfigFile::check`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigFileError {
@@ -98,6 +102,9 @@ struct Tables {
     metrics: MetricsOptions,
 }
 
+/// The most mistakes that are reported for one file.
+const MISTAKES_MAX: usize = 16;
+
 /// A message, and the byte of the file that it is about.
 type Problem = (Option<usize>, String);
 
@@ -115,31 +122,51 @@ struct Fields {
 impl ConfigFile {
     /// Reads and validates a file in UTF-8. Relative paths in it start at the file's directory.
     ///
+    /// The mistakes that [`check`](Self::check) refuses are only logged as warnings.
+    ///
     /// # Errors
     /// Fails if the file cannot be read, or for the first invalid line or field.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigFileError> {
-        let path = path.as_ref();
-        let unreadable = |source| ConfigFileError::Read { path: path.to_owned(), source };
-        let bytes = read_limited(path, FILE_BYTES_MAX).map_err(unreadable)?;
-        Self::parse(&bytes, path)
+        let (file, mistakes) = Self::read(path.as_ref())?;
+        for mistake in mistakes {
+            tracing::warn!(%mistake, "the configuration file has a likely mistake");
+        }
+        Ok(file)
     }
 
-    pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<Self, ConfigFileError> {
-        let mut file = Self::decode(bytes).map_err(|(at, message)| ConfigFileError::Invalid {
+    /// Like [`load`](Self::load), but also refuses likely mistakes: two hosts or two listeners at one address, a path
+    /// that needs a shell's expansion of `~` or `$`, and a journal directory that is the data directory.
+    ///
+    /// # Errors
+    /// Fails like [`load`](Self::load), or for the first such mistake.
+    pub fn check(path: impl AsRef<Path>) -> Result<Self, ConfigFileError> {
+        let (file, mistakes) = Self::read(path.as_ref())?;
+        mistakes.into_iter().next().map_or(Ok(file), Err)
+    }
+
+    fn read(path: &Path) -> Result<(Self, Vec<ConfigFileError>), ConfigFileError> {
+        let unreadable = |source| ConfigFileError::Read { path: path.to_owned(), source };
+        Self::parse(&read_limited(path, FILE_BYTES_MAX).map_err(unreadable)?, path)
+    }
+
+    /// Returns the settings and their likely mistakes.
+    pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<(Self, Vec<ConfigFileError>), ConfigFileError> {
+        let invalid = |(at, message): Problem| ConfigFileError::Invalid {
             path: path.to_owned(),
             line: at.map(|at| 1 + bytes.iter().take(at).filter(|byte| **byte == b'\n').count()),
-            message: printable(&message),
-        })?;
+            message: Printable(message).to_string(),
+        };
+        let (mut file, mistakes) = Self::decode(bytes).map_err(invalid)?;
         let base = path.parent().unwrap_or(path);
         let tls = file.options.tls.iter_mut();
         let tls = tls.flat_map(|tls| [&mut tls.ca_file, &mut tls.certificate_file, &mut tls.key_file]);
         for relative in tls.chain([&mut file.host.data_dir]).chain(&mut file.host.journal_dir) {
             *relative = base.join(&relative);
         }
-        Ok(file)
+        Ok((file, mistakes.into_iter().map(invalid).collect()))
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, Problem> {
+    fn decode(bytes: &[u8]) -> Result<(Self, Vec<Problem>), Problem> {
         let not_utf8 = |at| (Some(at), "the text is not UTF-8; save the file in that encoding".to_owned());
         let text = str::from_utf8(bytes).map_err(|error| not_utf8(error.valid_up_to()))?;
         let mut fields = Fields::default();
@@ -161,7 +188,8 @@ impl ConfigFile {
         any_group.validate().map_err(|error| fields.locate("group.", &error))?;
         options.validate().map_err(|error| fields.locate("", &error))?;
         options.discovery.validate_for(&host).map_err(|error| fields.locate("", &error))?;
-        Ok(Self { host, group, options })
+        let mistakes = config_mistakes::find(&host, &options).into_iter().take(MISTAKES_MAX);
+        Ok((Self { host, group, options }, mistakes.map(|mistake| fields.locate_mistake(mistake)).collect()))
     }
 }
 
@@ -185,6 +213,10 @@ impl Fields {
                 // No setting is nested more deeply.
                 DeValue::Table(table) if prefix.is_empty() || matches!(&*name, "host.peers" | "discovery.peers") => {
                     self.visit(&format!("{name}."), table)?;
+                }
+                // The deserializer would fill a table's fields from a list, in their order.
+                _ if prefix.is_empty() && config_hints::tables().get(&name).is_some() => {
+                    return Err(problem(&format!("must be a table, written as [{name}]")));
                 }
                 DeValue::String(text) if prefix == "host.peers." && text.parse::<SocketAddr>().is_err() => {
                     let id = peer.filter(|id| *id != 0).ok_or_else(|| problem("a host ID must not be zero"))?;
@@ -227,13 +259,17 @@ impl Fields {
     /// Adds the field's name to an error of the deserializer.
     fn explain(&self, error: &toml::de::Error) -> Problem {
         let at = error.span().map(|span| span.start);
-        let mut why = error.message().to_owned();
-        if why == "invalid socket address syntax" {
-            why = r#"must be an IP address and a port, such as "192.0.2.1:7000""#.to_owned();
-        }
         match self.spans.iter().rfind(|(_, span)| at.is_some_and(|at| span.contains(&at))) {
-            Some((name, _)) => (at, format!("{name}: {why}")),
-            None => (at, why),
+            Some((name, _)) => (at, format!("{name}: {}", config_hints::reword(name, error.message()))),
+            None => (at, error.message().to_owned()),
+        }
+    }
+
+    fn locate_mistake(&self, (field, why): Mistake) -> Problem {
+        let names = ["", "host.", "discovery."].map(|table| format!("{table}{field}"));
+        match self.spans.iter().find(|(name, _)| names.contains(name)) {
+            Some((name, span)) => (Some(span.start), format!("{name}: {why}")),
+            None => (None, format!("{field}: {why}")),
         }
     }
 
@@ -260,27 +296,19 @@ fn syntax_problem(text: &str, error: &toml::de::Error) -> Problem {
 
 /// Converts text to the unit that is part of the field's name. Returns `None` if there is no such unit.
 fn quantity(field: &str, text: &str) -> Result<Option<u64>, String> {
-    let has_unit = |unit| field.split('_').any(|word| word == unit);
-    let (number, expected) = if has_unit("ms") {
-        let whole = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() % 1_000_000 == 0);
-        (
-            whole.and_then(|time| time.as_millis().try_into().ok()),
-            r#"whole milliseconds, such as 250, "250ms" or "10s""#,
-        )
-    } else if has_unit("bytes") {
+    let (number, expected) = if has_unit(field, "ms") {
+        let whole = parse_duration(text).filter(|time| time.subsec_nanos() % 1_000_000 == 0);
+        (whole.and_then(|time| time.as_millis().try_into().ok()), TIME)
+    } else if has_unit(field, "bytes") {
         let size = text.strip_suffix("/s").filter(|_| field.ends_with("_per_s")).unwrap_or(text);
         // `M` could be decimal or binary, and `Mb` could be bits.
         let size = size.parse::<bytesize::ByteSize>().ok().filter(|_| size.ends_with('B'));
-        (size.map(|size| size.0), r#"a size in bytes, such as 4096, "64MiB" or "1GB""#)
+        // The parser saturates.
+        (size.map(|size| size.0).filter(|bytes| *bytes < u64::MAX), SIZE)
     } else {
         return Ok(None);
     };
     number.or(text.parse().ok()).map(Some).ok_or_else(|| format!("{text:?} must be {expected}"))
-}
-
-/// Escapes control characters, which a terminal would interpret.
-fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
 /// Reads a whole file, unless it is larger than `bytes_max`.

@@ -1,6 +1,6 @@
 //! TOML configuration files, through the loader and `longboat config check`.
 
-use crate::run;
+use crate::{run, said};
 use longboat::{Compression, ConfigFile, HostId, NodeHost, OpenError, Threads};
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -112,4 +112,97 @@ fn a_host_validates_its_options_and_passes_them_to_rocksdb() {
     drop(NodeHost::builder(file.host).options(file.options).open().unwrap());
     let log = std::fs::read_to_string(dir.path().join("data/kv/LOG")).unwrap();
     assert!(log.contains("max_open_files: 77\n") && log.contains("write_buffer_size: 4194304\n"), "{log}");
+}
+
+#[test]
+fn a_time_that_overflows_is_refused_in_a_file_and_in_a_flag() {
+    for time in ["18446744073709551615s 1000ms", "18446744073709551615.5s500ms", "1s 18446744073709551614s 1000000us"] {
+        let error = error(SAMPLE.replace("1.5s", time));
+        assert!(error.starts_with(&format!(":16: group.election_timeout_ms: {time:?} must be whole")), "{error}");
+        let output = run(&["status", "--data-dir", "none", "--timeout", time]);
+        assert!(output.status.code() == Some(2) && said(&output).contains("must be a time"), "{}", said(&output));
+    }
+    let dir = TempDir::new().unwrap();
+    let file = ConfigFile::load(write(&dir, SAMPLE.replace("1.5s", "1m30s 1 500 ms"))).unwrap();
+    assert_eq!(file.group.election_timeout_ms, 91_500);
+}
+
+#[test]
+fn a_wrong_type_is_described_in_the_terms_of_the_file() {
+    for (from, to, expected) in [
+        ("host_id = 1", "host_id = '1'", "expected a whole number that is not negative"),
+        ("512", "5000000000", "expected a whole number from 0 to 4294967295"),
+        ("\"2GiB\"", "1.5", r#"expected a size in bytes, such as 4096, "64MiB" or "1GB""#),
+        ("\"1.5s\"", "-1", r#"expected whole milliseconds, such as 250, "250ms" or "10s""#),
+        ("\"2GiB\"", "'99999999999999999999GB'", r#"must be a size in bytes, such as 4096, "64MiB" or "1GB""#),
+        ("\"data\"", "5", "expected a path in quotes"),
+        ("\"compact\"", "5", "expected one of the choices, in quotes"),
+        ("# Host 1 of three.", "admin.enabled = 'yes'", "expected true or false"),
+        ("# Host 1 of three.", "discovery.seeds = 'a:1'", "expected a list in brackets"),
+        ("# Host 1 of three.", "admission = [5]", ":1: admission: must be a table, written as [admission]"),
+        ("# Host 1 of three.", "tls = true", ":1: tls: must be a table, written as [tls]"),
+        ("[rocksdb]", "[[rocksdb]]", ":24: rocksdb: must be a table, written as [rocksdb]"),
+    ] {
+        let error = error(SAMPLE.replacen(from, to, 1));
+        assert!(error.ends_with(expected), "{to}: {error}");
+    }
+}
+
+#[test]
+fn the_nearest_key_is_suggested_for_a_misspelt_or_misplaced_one() {
+    for (from, to, expected) in [
+        ("election_timeout_ms", "election_timeout", "; did you mean `election_timeout_ms`?"),
+        ("data_dir", "DataDir", "; did you mean `data_dir`?"),
+        ("listen_address", "listen-adress", "; did you mean `listen_address`?"),
+        ("[host.peers]", "[host.peer]", "; did you mean `peers`?"),
+        ("[transport]", "[trasnport]", "; did you mean `transport`?"),
+        ("zstd", "Zstd", "; did you mean `zstd`?"),
+        ("deployment_id", "snapshot_entries", "; it belongs in [group]"),
+        ("# Host 1 of three.", "host_id = 1", "; it belongs in [host]"),
+        ("open_files_max", "colour", "`open_files_max`"),
+    ] {
+        let error = error(SAMPLE.replacen(from, to, 1));
+        assert!(error.ends_with(expected), "{to}: {error}");
+    }
+}
+
+/// Such files have always loaded, and a host may run on one, so only the check fails.
+#[test]
+fn check_refuses_clashing_addresses_and_shell_syntax_but_the_file_still_loads() {
+    let (dir, top) = (TempDir::new().unwrap(), "# Host 1 of three.");
+    let check = |changes: &[(&str, &str)]| {
+        let path = write(&dir, changes.iter().fold(SAMPLE.to_owned(), |text, (from, to)| text.replacen(from, to, 1)));
+        ConfigFile::load(&path).unwrap();
+        let output = run(&["config", "check", path.to_str().unwrap()]);
+        (output.status.code(), said(&output))
+    };
+    let (third, wildcard) = ("[::1]:7003", ("127.0.0.1:7001", "0.0.0.0:7001"));
+    for (changes, expected) in [
+        (&[(third, "127.0.0.1:7002")][..], ":13: host.peers.3: 127.0.0.1:7002 is also the address of host 2"),
+        (&[(third, "[::ffff:127.0.0.1]:7002")], "also the address of host 2"),
+        (&[(third, "B.example.:1"), ("127.0.0.1:7002", "b.example:1")], "also the address of host 2"),
+        (&[(top, "discovery.peers.4 = '127.0.0.1:7002'")], ":1: discovery.peers.4: 127.0.0.1:7002 is also"),
+        (&[(third, "127.0.0.1:7001")], ":13: host.peers.3: 127.0.0.1:7001 is this host's own address"),
+        (&[wildcard, (third, "localhost:7001")], "this host's own address"),
+        (&[(top, "discovery.advertised_address = 'a.example:1'"), (third, "a.example:1")], "this host's own address"),
+        (&[(top, "metrics.listen_address = '127.0.0.1:7001'")], ":1: metrics.listen_address: 127.0.0.1:7001 clashes"),
+        (&[(top, "metrics.listen_address = '0.0.0.0:7001'")], "clashes with host.listen_address"),
+        (&[(top, "metrics.listen_address = '127.0.0.1:7002'")], "this host's metrics address"),
+        (&[("\"data\"", "'~/d'")], ":5: host.data_dir: `~` is not expanded"),
+        (&[("\"data\"", "'d'\njournal_dir = '${HOME}/j'")], ":6: host.journal_dir: `$` is not expanded"),
+        (&[("\"data\"", "'d'\njournal_dir = './d/'")], ":6: host.journal_dir: must differ from data_dir"),
+    ] {
+        let (code, said) = check(changes);
+        assert!(code == Some(1) && said.contains(expected), "{changes:?}: {said}");
+    }
+    for changes in [
+        &[("[host.peers]", "[host.peers]\n1 = '127.0.0.1:7001'")][..],
+        &[wildcard, (third, "192.0.2.3:7001")],
+        &[(top, "metrics.listen_address = '127.0.0.2:7001'")],
+        &[(top, "metrics.listen_address = '127.0.0.1:0'"), (":7001", ":0")],
+        &[("\"data\"", "'./~/d'")],
+    ] {
+        let (code, said) = check(changes);
+        assert_eq!(code, Some(0), "{changes:?}: {said}");
+    }
 }
