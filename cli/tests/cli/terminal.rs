@@ -46,9 +46,15 @@ impl Terminal {
         let mut command = Command::new(env!("CARGO_BIN_EXE_longboat"));
         let end = || device.try_clone().unwrap();
         command.args(args).stdin(end()).stdout(end()).stderr(end());
-        // SAFETY: both calls are async-signal-safe. They make this the child's controlling terminal.
+        // SAFETY: all calls are async-signal-safe. The last two make this the child's controlling terminal.
         unsafe {
-            command.pre_exec(|| check(libc::setsid()).and_then(|()| check(libc::ioctl(0, libc::TIOCSCTTY as _, 0))))
+            command.pre_exec(|| {
+                // A background job and `nohup` ignore these, and a child would inherit that.
+                for signal in [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP] {
+                    libc::signal(signal, libc::SIG_DFL);
+                }
+                check(libc::setsid()).and_then(|()| check(libc::ioctl(0, libc::TIOCSCTTY as _, 0)))
+            })
         };
         let emulator = Arc::new(Mutex::new(vt100::Parser::new(nonzero(rows), nonzero(columns), 0)));
         let (mut output, screen) = (controller.try_clone().unwrap(), Arc::clone(&emulator));
