@@ -39,7 +39,7 @@ use tracing_subscriber::EnvFilter;
 /// Unless noted, three hosts run in this process and communicate over loopback TCP; every write is synced before it counts.
 /// Logs go to standard error; RUST_LOG sets the level.
 #[derive(Parser)]
-#[command(version, propagate_version = true)]
+#[command(version = longboat::BUILD_VERSION, propagate_version = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

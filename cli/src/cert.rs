@@ -2,6 +2,7 @@
 //!
 //! Files are written and validated in a temporary directory, and then moved into place.
 
+use crate::text::Out;
 use clap::{Args, Subcommand};
 use longboat::{HostId, TlsOptions, certificate_name};
 use rcgen::{
@@ -148,12 +149,12 @@ fn publish(staging: &Path, dir: &Path, replace: bool) -> Result<(), Box<dyn Erro
         let remedy = "use another directory, `cert issue` for a new host, or `cert issue --renew`";
         return Err(format!("{} exists; {remedy}", path.display()).into());
     }
-    for name in names {
-        let path = dir.join(&name);
+    for name in &names {
+        let path = dir.join(name);
         fs::rename(staging.join(name), &path).map_err(|error| failed("write", &path, error))?;
-        println!("{}", path.display());
     }
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| failed("sync", dir, error))
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| failed("sync", dir, error))?;
+    Out::with(|out| names.iter().try_for_each(|name| out.line(dir.join(name).display())))
 }
 
 fn failed(verb: &str, path: &Path, error: impl Error) -> Box<dyn Error> {

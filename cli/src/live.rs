@@ -121,10 +121,13 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
                 out.line(format!("group {group}: replica {} leads in term {}", done["leader"], done["term"]))
             })?
         }
-        Live::Upgrade(Upgrade::Finalize(host)) => host
-            .show(&json!({ "command": "finalize_upgrade" }), |out, done| {
-                out.line(format!("host {}: upgrade finalized; the other hosts follow", cell(&done["host"])))
-            })?,
+        Live::Upgrade(Upgrade::Finalize(host)) => {
+            host.show(&json!({ "command": "finalize_upgrade" }), |out, done| {
+                let level =
+                    done["finalized_level"].as_u64().map(|level| format!(" at level {level}")).unwrap_or_default();
+                out.line(format!("host {}: upgrade finalized{level}; the other hosts follow", cell(&done["host"])))
+            })?
+        }
     };
     Ok(true)
 }

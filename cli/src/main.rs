@@ -4,6 +4,8 @@
 //! succeeded. This crate uses only the public API and does not know the snapshot format.
 
 #![forbid(unsafe_code)]
+// `text::Out` escapes what it prints, and does not panic on a closed pipe.
+#![deny(clippy::print_stdout)]
 
 mod backup;
 mod cert;
@@ -19,17 +21,20 @@ mod text;
 mod top;
 
 use clap::{Args, Parser, Subcommand};
-use longboat::{GroupEpoch, GroupId, HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
+use longboat::{
+    GroupEpoch, GroupId, HostId, Import, ImportError, InitialMembers, NodeHostConfig, ReplicaId, SnapshotInfo,
+};
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
+use text::Out;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// Operates Longboat hosts, and works on their data directories, snapshots, configuration files and certificates.
 #[derive(Debug, Parser)]
-#[command(name = "longboat", version)]
+#[command(name = "longboat", version = longboat::BUILD_VERSION)]
 struct Options {
     #[command(subcommand)]
     tool: Tool,
@@ -163,7 +168,7 @@ impl Host {
 }
 
 fn main() -> ExitCode {
-    let outcome = match Options::parse().tool {
+    let outcome = match parse_options().tool {
         Tool::Live(command) => live::run(command),
         Tool::Rebalance(command) => rebalance::run(command),
         Tool::Top(options) => top::run(options).map(|()| true),
@@ -180,10 +185,18 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("longboat: {}", text::printable(&error.to_string()));
+            text::note(format_args!("longboat: {error}"));
             ExitCode::FAILURE
         }
     }
+}
+
+/// Exits if the arguments are invalid. clap's message quotes them, so it is made from escaped ones.
+fn parse_options() -> Options {
+    Options::try_parse().unwrap_or_else(|error| {
+        let escaped = std::env::args_os().map(|argument| text::printable(&argument.to_string_lossy()));
+        Options::try_parse_from(escaped).err().unwrap_or(error).exit()
+    })
 }
 
 /// Returns a parser for a time such as `10s`, within an inclusive range.
@@ -201,30 +214,34 @@ fn run(snapshot: Snapshot) -> Result<bool, Box<dyn Error>> {
     match snapshot {
         Snapshot::Export { host, group, to, json } => {
             let exported = longboat::export_latest_snapshot(&host.config(), GroupId(group), &to)?;
-            show::exported(&exported, &longboat::inspect_snapshot(&exported.dir)?, json);
-            Ok(true)
+            let info = longboat::inspect_snapshot(&exported.dir)?;
+            Out::with(|out| show::exported(out, &exported, &info, json)).map(|()| true)
         }
-        Snapshot::Inspect { dirs, json } => Ok(each(&dirs, |dir| {
-            let found = longboat::inspect_snapshot(dir);
-            found.map(|info| show::inspected(dir, &info, json)).map_err(|e| show::damaged(dir, &e, json))
-        })),
-        Snapshot::Verify { dirs, json } => Ok(each(&dirs, |dir| {
-            let found = longboat::inspect_snapshot(dir);
-            found.map(|info| show::verified(dir, &info, json)).map_err(|e| show::damaged(dir, &e, json))
-        })),
+        Snapshot::Inspect { dirs, json } => each(&dirs, json, show::inspected),
+        Snapshot::Verify { dirs, json } => each(&dirs, json, show::verified),
         Snapshot::Import { host, replica, members, epoch, dirs, json } => {
             let import = |dir: &PathBuf| {
                 let import = Import::new(dir, ReplicaId(replica), members.clone());
                 epoch.iter().fold(import, |import, epoch| import.in_epoch(GroupEpoch(*epoch)))
             };
-            let done = longboat::import_snapshots(&host.config(), dirs.iter().map(import))?;
-            done.iter().for_each(|imported| show::imported(imported, json));
-            Ok(true)
+            let done =
+                longboat::import_snapshots(&host.config(), dirs.iter().map(import)).map_err(|error| match error {
+                    ImportError::EpochTaken { .. } => format!("{error} (--epoch N)"),
+                    _ => error.to_string(),
+                })?;
+            Out::with(|out| done.iter().try_for_each(|imported| show::imported(out, imported, json))).map(|()| true)
         }
     }
 }
 
-/// Checks every directory, even after a failure, and returns whether all passed.
-fn each(dirs: &[PathBuf], look: impl Fn(&PathBuf) -> Result<(), ()>) -> bool {
-    dirs.iter().filter(|dir| look(dir).is_err()).count() == 0
+/// Checks every export, even after a failure, prints the valid ones with `show`, and returns whether all are valid.
+fn each(dirs: &[PathBuf], json: bool, show: fn(&mut Out, &Path, &SnapshotInfo, bool) -> Outcome<()>) -> Outcome<bool> {
+    dirs.iter().try_fold(true, |all_valid, dir| {
+        let found = longboat::inspect_snapshot(dir);
+        Out::with(|out| match &found {
+            Ok(info) => show(out, dir, info, json),
+            Err(error) => show::damaged(out, dir, error, json),
+        })?;
+        Ok(all_valid && found.is_ok())
+    })
 }

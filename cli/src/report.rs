@@ -14,25 +14,42 @@ pub(crate) const SERVING: &str = "serving";
 const LISTED_MAX: usize = 20;
 
 pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
-    let (log, tls) = (&status["log"], &status["tls"]);
+    let log = &status["log"];
     out.line(format!("host {} at {}: {}", status["host"], cell(&status["address"]), state(status)))?;
-    let upgrade = if status["upgrade_finalized"] == true { "finalized" } else { "not finalized" };
-    out.field("version", format!("{}, upgrade {upgrade}", cell(&status["version"])))?;
+    let level = status["feature_level"].as_u64().map(|level| format!(" (feature level {level})")).unwrap_or_default();
+    out.field("version", format!("{}{level}, upgrade {}", cell(&status["version"]), upgrade(status)))?;
     out.field("store", cell(&status["store"]))?;
     out.field("groups", groups(status))?;
     let (stored, cached) = (size(number(&log["bytes"])), size(number(&log["memory_bytes"])));
     out.field("log", format!("{stored} on disk, {cached} in memory, journal {}% full", log["journal_percent"]))?;
-    if tls.is_null() {
-        out.field("TLS", "off")?;
-    } else {
-        out.field("TLS", format!("{}, certificate expires {}", cell(&tls["mode"]), cell(&tls["expires"])))?;
-    }
+    tls(out, &status["tls"])?;
     for stall in items(&status["stalled"]) {
         let elapsed = duration(number(&stall["elapsed_ms"]) / 1e3);
         out.field("stalled", format!("state machine of group {}, for {elapsed}", stall["group"]))?;
     }
     section(out, PEER_COLUMNS, &status["peers"], peer)?;
     section(out, TRANSFER_COLUMNS, &status["transfers"], transfer)
+}
+
+/// Describes the finalized level. An older host reports only whether it has one.
+fn upgrade(status: &Value) -> String {
+    match (status["finalized_level"].as_u64(), status["feature_level"].as_u64()) {
+        (Some(level @ 1..), Some(newest)) if level < newest => {
+            format!("finalized at level {level}; level {newest} waits for `longboat upgrade finalize`")
+        }
+        (Some(level @ 1..), _) => format!("finalized at level {level}"),
+        _ if status["upgrade_finalized"] == true => "finalized".to_owned(),
+        _ => "not finalized".to_owned(),
+    }
+}
+
+pub(crate) fn tls(out: &mut Out, tls: &Value) -> Outcome<()> {
+    if tls.is_null() {
+        return out.field("TLS", "off");
+    }
+    let reconnecting = if tls["reconnecting"] == true { ", reconnecting" } else { "" };
+    out.field("TLS", format!("{}, certificate expires {}{reconnecting}", cell(&tls["mode"]), cell(&tls["expires"])))?;
+    tls["reload_error"].as_str().map_or(Ok(()), |error| out.field("TLS files", format!("not reloaded: {error}")))
 }
 
 pub(crate) fn group(out: &mut Out, group: &Value) -> Outcome<()> {
@@ -137,4 +154,18 @@ pub(crate) fn transfer(transfer: &Value) -> [String; 4] {
     let total = transfer["total_bytes"].as_f64().map(|total| format!(" of {}", size(total))).unwrap_or_default();
     let progress = size(number(&transfer["bytes"])) + &total;
     [cell(&transfer["group"]), format!("{direction} host {}", transfer["host"]), cell(&transfer["index"]), progress]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_level_below_the_builds_is_shown_as_waiting() {
+        let at = |level: u32| upgrade(&json!({ "finalized_level": level, "feature_level": 2 }));
+        assert_eq!([at(0), at(2)], ["not finalized", "finalized at level 2"]);
+        assert_eq!(at(1), "finalized at level 1; level 2 waits for `longboat upgrade finalize`");
+        assert_eq!(upgrade(&json!({ "upgrade_finalized": true })), "finalized");
+    }
 }

@@ -1,5 +1,7 @@
-//! Text and JSON output.
+//! The text and JSON output of `longboat snapshot`.
 
+use crate::Outcome;
+use crate::text::{Out, note};
 use longboat::{Exported, Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -25,7 +27,7 @@ fn fields(dir: &Path, info: &SnapshotInfo) -> Value {
     let members = members.iter().map(|m| json!({ "replica": m.replica.0, "host": m.host.0, "kind": kind_of(m.kind) }));
     let files = info.files.iter().map(|(id, bytes)| json!({ "id": id, "bytes": bytes }));
     json!({
-        "dir": dir,
+        "dir": dir.to_string_lossy(),
         "ok": true,
         "group": info.group.0,
         "epoch": info.epoch.0,
@@ -45,60 +47,57 @@ fn fields(dir: &Path, info: &SnapshotInfo) -> Value {
 }
 
 /// Prints an export's metadata.
-pub(crate) fn inspected(dir: &Path, info: &SnapshotInfo, json: bool) {
+pub(crate) fn inspected(out: &mut Out, dir: &Path, info: &SnapshotInfo, json: bool) -> Outcome<()> {
     if json {
-        return println!("{}", fields(dir, info));
+        return out.json(&fields(dir, info));
     }
-    println!("{}", dir.display());
-    println!("  group           {}, in epoch {}", info.group, info.epoch);
-    println!("  position        index {}, term {}", info.meta.pos.index, info.meta.pos.term);
+    out.line(dir.display())?;
+    out.field("group", format!("{}, in epoch {}", info.group, info.epoch))?;
+    out.field("position", format!("index {}, term {}", info.meta.pos.index, info.meta.pos.term))?;
     let joint = if info.meta.membership.is_joint() { ", joint" } else { "" };
-    println!("  membership      change {}{joint}", info.meta.membership.change_id);
+    out.field("membership", format!("change {}{joint}", info.meta.membership.change_id))?;
     for member in info.members() {
-        println!("    replica {} on host {}, {}", member.replica, member.host, kind_of(member.kind));
+        out.line(format!("    replica {} on host {}, {}", member.replica, member.host, kind_of(member.kind)))?;
     }
-    println!("  state machine   {}", machine_of(info.kind));
-    println!("  sessions        {}", info.sessions);
-    println!("  size            {} bytes, {} on disk ({})", info.state_bytes, info.file_bytes, info.compression);
-    for (id, bytes) in &info.files {
-        println!("  file {id:<10} {bytes} bytes");
-    }
+    out.field("state machine", machine_of(info.kind))?;
+    out.field("sessions", info.sessions)?;
+    out.field("size", format!("{} bytes, {} on disk ({})", info.state_bytes, info.file_bytes, info.compression))?;
+    info.files.iter().try_for_each(|(id, bytes)| out.field(&format!("file {id}"), format!("{bytes} bytes")))
 }
 
 /// Prints a new export's metadata, and warns if it lacks entries of the log.
-pub(crate) fn exported(exported: &Exported, info: &SnapshotInfo, json: bool) {
+pub(crate) fn exported(out: &mut Out, exported: &Exported, info: &SnapshotInfo, json: bool) -> Outcome<()> {
     let Exported { dir, index, last_index, .. } = exported;
+    if last_index > index {
+        note(format_args!(
+            "warning: the export ends at index {index}, but the log goes to {last_index}, so acknowledged writes may be \
+             missing; to include them, start the host and run `longboat backup`"
+        ));
+    }
     if json {
         let mut fields = fields(dir, info);
         fields["last_index"] = last_index.0.into();
-        println!("{fields}");
-    } else {
-        inspected(dir, info, false);
+        return out.json(&fields);
     }
-    if last_index > index {
-        eprintln!(
-            "warning: the export ends at index {index}, but the log goes to {last_index}, so acknowledged writes may be \
-             missing; to include them, start the host and run `longboat backup`"
-        );
-    }
+    inspected(out, dir, info, false)
 }
 
 /// Reports a valid export.
-pub(crate) fn verified(dir: &Path, info: &SnapshotInfo, json: bool) {
+pub(crate) fn verified(out: &mut Out, dir: &Path, info: &SnapshotInfo, json: bool) -> Outcome<()> {
+    let (group, index) = (info.group.0, info.meta.pos.index.0);
     if json {
-        let (group, index) = (info.group.0, info.meta.pos.index.0);
-        return println!("{}", json!({ "dir": dir, "ok": true, "group": group, "index": index }));
+        return out.json(&json!({ "dir": dir.to_string_lossy(), "ok": true, "group": group, "index": index }));
     }
-    println!("{}: ok, group {} at index {}", dir.display(), info.group, info.meta.pos.index);
+    out.line(format!("{}: ok, group {group} at index {index}", dir.display()))
 }
 
 /// Reports an invalid export.
-pub(crate) fn damaged(dir: &Path, error: &SnapshotError, json: bool) {
+pub(crate) fn damaged(out: &mut Out, dir: &Path, error: &SnapshotError, json: bool) -> Outcome<()> {
     if json {
-        println!("{}", json!({ "dir": dir, "ok": false, "error": error.to_string() }));
-    } else {
-        eprintln!("longboat: {}: {error}", dir.display());
+        return out.json(&json!({ "dir": dir.to_string_lossy(), "ok": false, "error": error.to_string() }));
     }
+    note(format_args!("longboat: {}: {error}", dir.display()));
+    Ok(())
 }
 
 pub(crate) fn imported_fields(imported: &Imported) -> Value {
@@ -107,11 +106,11 @@ pub(crate) fn imported_fields(imported: &Imported) -> Value {
 }
 
 /// Reports an imported replica.
-pub(crate) fn imported(imported: &Imported, json: bool) {
+pub(crate) fn imported(out: &mut Out, imported: &Imported, json: bool) -> Outcome<()> {
     let Imported { group, replica, index, epoch, was_done, .. } = imported;
     if json {
-        return println!("{}", imported_fields(imported));
+        return out.json(&imported_fields(imported));
     }
     let done = if *was_done { "already imported" } else { "imported" };
-    println!("group {group}: replica {replica} {done} at index {index} in epoch {epoch}");
+    out.line(format!("group {group}: replica {replica} {done} at index {index} in epoch {epoch}"))
 }

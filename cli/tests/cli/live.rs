@@ -45,6 +45,13 @@ fn upgrade_finalize_needs_every_known_host() {
     host.remove_peer(HostId(9));
     until("finalization", || on(dir, "upgrade finalize").status.success());
     assert!(host.info().upgrade_finalized);
+    let level = format!("finalized at level {FEATURE_LEVEL}");
+    assert!(text(dir, "upgrade finalize").contains(&level) && text(dir, "status").contains(&level));
+    host.close(PATIENCE).unwrap();
+    assert!(text(dir, "store inspect").contains(&level));
+    assert_eq!(json(dir, "store inspect")["finalized_level"], FEATURE_LEVEL);
+    let version = format!("longboat {} (feature level {FEATURE_LEVEL})\n", env!("CARGO_PKG_VERSION"));
+    assert_eq!(crate::said(&crate::run(&["--version"])), version);
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod cluster;
 mod config;
 mod config_file;
 mod live;
+mod paths;
 mod rebalance;
 mod socket;
 mod store;
