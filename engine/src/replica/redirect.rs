@@ -5,7 +5,8 @@
 //! committed without them.
 //!
 //! Invariants: a command is applied at most once, because only the leader of the term in which it was forwarded appends
-//! it. A replica's proposals stay in order, because newer ones wait until those of earlier terms are settled.
+//! it. A replica's proposals stay in order, because newer ones wait until those of earlier terms are settled, and one
+//! that a newer one has overtaken is not proposed again.
 
 use crate::replica::Replica;
 use crate::replica::proposals::forward_refusal_of;

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The proposing replica completes a proposal, with its state machine's result.
-//! - A chunk is proposed again only if it was forwarded, and a later term proves that it was not applied.
+//! - A chunk is proposed again only if it was forwarded, a later term proves that it was not applied, and no later
+//!   chunk was committed. So proposals are applied in order.
 //! - A leader identifies a chunk by term and first index. The chunk was definitely not applied if another term commits
 //!   at that index, or a later term before it.
 //! - A forwarded chunk is identified by its sequence numbers. An applied entry completes only its own slot; earlier
@@ -82,7 +83,7 @@ struct Forwarded {
     open: u32,
     /// When to query the leader about it.
     ask_at: Time,
-    /// Its entries, and whether they are deletions, to propose it again in a later term.
+    /// Its entries, and whether they are deletions, to propose it again in a later term. `None` once it is overtaken.
     kept: Option<(Run, bool)>,
     /// The kept bytes of all chunks forwarded before this one, counted from an arbitrary start.
     kept_before: usize,
@@ -371,10 +372,13 @@ impl Tracker {
     }
 
     fn match_forwarded(&mut self, run: &Run, own: Origin) -> Option<(Waiter, Deadlines)> {
-        if self.forwarded.is_empty() || run.origin() != own {
+        // Membership changes have sequence numbers of their own.
+        if self.forwarded.is_empty() || run.origin() != own || run.has_config() {
             return None;
         }
         let sequence = run.entries().next().expect("a run has an entry").sequence;
+        // Also if this run's chunk has expired: an overtaken chunk must not go to the next leader.
+        self.forwarded.iter_mut().take_while(|f| f.end() <= sequence).for_each(|f| f.kept = None);
         let at = self.find_forwarded(sequence).ok()?;
         let f = &mut self.forwarded[at];
         let first_slot = (sequence - f.ticket.first_sequence) as u32;

@@ -299,3 +299,26 @@ fn lost_query_or_response_is_retried() {
         assert_eq!(end(pending).expect("answered"), Err(RequestError::Dropped));
     }
 }
+
+/// Loses the forward of value 1 and delivers those of `later`, then crashes the leader. Returns the outcome of value 1
+/// and the group's values.
+fn lose_a_forward_then_the_leader(later: &[u64]) -> (Result<usize, RequestError>, Vec<u64>) {
+    let mut led = Led::new();
+    let (leader, lost) = (led.trio.leader(), led.keep(is_forward));
+    let first = led.propose(1);
+    led.trio.until("the forward", |_| !lost.lock().is_empty());
+    led.trio.wires.open();
+    for &value in later {
+        drop(led.propose(value));
+        led.trio.until("the later value", |trio| trio.values(led.follower).contains(&value));
+    }
+    led.trio.kill(leader);
+    led.trio.pass(10 * ELECTION_MS);
+    (end(first).expect("a later term has committed"), led.trio.values(led.follower))
+}
+
+#[test]
+fn a_lost_proposal_goes_to_the_next_leader_unless_a_later_one_has_overtaken_it() {
+    assert_eq!(lose_a_forward_then_the_leader(&[]), (Ok(1), vec![1]));
+    assert_eq!(lose_a_forward_then_the_leader(&[2, 3]), (Err(RequestError::Dropped), vec![2, 3]));
+}
