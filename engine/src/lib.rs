@@ -41,6 +41,7 @@ pub use events::{EventQueue, HostEvent, ReplicaEvent};
 pub use host::placement::{GroupLocation, NewGroup, PendingPlacement, Placement, PlacementError, ReplicaChange};
 pub use host::start::{Start, StartSpec, Starter};
 pub use host::stored::{QuarantinedReplica, StoredReplica};
+pub use host::stored_lineage::stored_lineage;
 pub use host::threads::{ThreadLayout, Threads};
 pub use host::worker_thread::is_worker_thread;
 pub use host::{Host, HostParts, Notifiers};

@@ -41,7 +41,7 @@ use longboat_engine::{
 use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
 use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
 use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
-use longboat_rsm::snapshot::{SnapshotHeader, SnapshotStore, export_digest};
+use longboat_rsm::snapshot::{Keep, SnapshotHeader, SnapshotStore, export_digest};
 use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
 use longboat_transport::custom::Identity;
 use longboat_transport::{Registry, TransportStats};
@@ -685,7 +685,7 @@ fn begin_from(
         header.meta.membership = members;
     };
     let failed = |source| StartError::Snapshot { group, dir: dir.to_owned(), source };
-    let staged = snapshots.import(dir, replica, change).map_err(failed)?;
+    let staged = snapshots.import_keeping(Keep::Sessions, dir, replica, change).map_err(failed)?;
     let digest = export_digest(&(Arc::new(RealDisk) as SharedDisk), dir).map_err(failed)?;
     let saved = staged.publish().map_err(failed)?;
     let fingerprint = Fingerprint::of(&saved.meta.membership, Some(digest));

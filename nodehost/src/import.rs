@@ -11,18 +11,22 @@
 
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::members::{self, InitialMembers, MemberInfo};
-use longboat_engine::STORE_NOT_KNOWN;
+use longboat_engine::{PeerFile, STORE_NOT_KNOWN, stored_lineage};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
     Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
+    created_level, finalized_level,
 };
 use longboat_raft::{
     Fingerprint, GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta,
-    stable_hash,
+    StoreId, stable_hash,
 };
+use longboat_rsm::lineage::{LINEAGE_LEVEL, SplitChild, SplitParent};
 use longboat_rsm::snapshot::{
-    SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_digest, inspect_export,
+    Keep, SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_digest, export_has_cursors,
+    export_lineage, inspect_export,
 };
+use longboat_transport::FEATURE_LEVEL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,6 +45,8 @@ pub struct Import {
     epoch: Option<GroupEpoch>,
     /// Stands for the export in the group's fingerprint, in place of its digest.
     origin: Option<u64>,
+    /// The highest feature level whose formats the store may hold.
+    level: u32,
 }
 
 impl Import {
@@ -49,7 +55,7 @@ impl Import {
 
     /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
     pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: InitialMembers) -> Self {
-        Self { dir: dir.into(), replica, members, epoch: None, origin: None }
+        Self { dir: dir.into(), replica, members, epoch: None, origin: None, level: FEATURE_LEVEL }
     }
 
     /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
@@ -63,6 +69,11 @@ impl Import {
     /// Identifies the export by `origin`. The caller must verify the export, since that of a witness is then not read.
     pub(crate) fn with_origin(self, origin: u64) -> Self {
         Self { origin: Some(origin), ..self }
+    }
+
+    /// Imports into a store with this [`storable_level`].
+    pub(crate) fn at_level(self, level: u32) -> Self {
+        Self { level, ..self }
     }
 
     /// A hash of everything but the export's location.
@@ -84,8 +95,14 @@ pub struct Imported {
     pub index: Index,
     /// The group's new epoch.
     pub epoch: GroupEpoch,
-    /// Whether an earlier call had already imported this replica.
+    /// Whether an earlier call had already imported this replica, whose log has not grown since.
     pub was_done: bool,
+    /// Whether the export's parent and children were left out, because the host has not finalized feature level 2 and may
+    /// be rolled back. The group's state and cursors are complete.
+    pub lineage_dropped: bool,
+    /// Whether the export has cursors, although the host has finalized no feature level. A build of level 0 cannot start
+    /// the group, so do not roll the host back.
+    pub prevents_rollback: bool,
 }
 
 /// The error returned by [`import_snapshots`]. See [`CutShort`](Self::CutShort) for partial imports.
@@ -191,6 +208,8 @@ pub(crate) struct Planned {
     group: GroupId,
     witness: bool,
     was_done: bool,
+    lineage_dropped: bool,
+    prevents_rollback: bool,
     /// The local replica being replaced, if its ID differs.
     former: Option<ReplicaId>,
 }
@@ -227,7 +246,20 @@ fn import_on(
     }
     let opened = open_store(config, &disk)?;
     let store = SnapshotStore::new(Arc::clone(&disk), config.data_dir.join("snapshots"));
-    import_into(opened, &store, &disk, config.host_id, imports)
+    let level = storable_level(&disk, config, opened.store)?;
+    import_into(opened, &store, &disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
+}
+
+/// The highest feature level whose formats a stopped host's store may hold: the one that it has finalized, or the one that
+/// it will finalize by itself because it has met no older store.
+pub(crate) fn storable_level(
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    store: StoreId,
+) -> Result<u32, longboat_logdb::OpenError> {
+    let peers = PeerFile::new(Arc::clone(disk), &config.data_dir).stores()?;
+    let oldest = peers.into_iter().map(created_level).fold(created_level(store), u32::min);
+    Ok(oldest.max(finalized_level(disk, &config.data_dir, config.host_id)?))
 }
 
 /// Imports into an open store. The simulator calls this with its own stores and disks.
@@ -273,15 +305,36 @@ pub(crate) fn plan_all(
         if !asked.insert(header.group) {
             return Err(ImportError::Twice(header.group));
         }
+        let level = import.level;
         match plan(import, &header, host, found.get(&header.group)) {
             Err(error @ ImportError::EpochTaken { .. }) => match &mut taken {
                 Some(ImportError::EpochTaken { others, .. }) => others.push(header.group),
                 _ => taken = Some(error),
             },
-            plan => planned.push(plan?),
+            plan => planned.push(fit_to_level(plan?, disk, level)?),
         }
     }
     taken.map_or(Ok(planned), Err)
+}
+
+/// Notes what the export has beyond the store's feature `level`.
+///
+/// Replicas may differ in their lineage, so that is dropped. Cursors are kept: a member with a newer store would keep
+/// them, and a consumer that changed replicas could then miss changes.
+fn fit_to_level(mut plan: Planned, disk: &SharedDisk, level: u32) -> Result<Planned, ImportError> {
+    if level >= LINEAGE_LEVEL || plan.witness {
+        return Ok(plan);
+    }
+    let (group, failed) = (plan.group, |source| ImportError::Snapshot { dir: plan.dir.clone(), source });
+    plan.lineage_dropped = !export_lineage(disk, &plan.dir).map_err(failed)?.is_empty();
+    plan.prevents_rollback = level == 0 && export_has_cursors(disk, &plan.dir).map_err(failed)?;
+    if plan.lineage_dropped {
+        tracing::warn!(%group, "the upgrade is not finalized, so the import omits the group's parent and children");
+    }
+    if plan.prevents_rollback {
+        tracing::warn!(%group, "the export has cursors, which release 0.1.0 cannot read; do not roll this host back");
+    }
+    Ok(plan)
 }
 
 /// Returns whether the data directory has a log store. Opening it to find out would create one.
@@ -310,7 +363,7 @@ fn plan(
     host: HostId,
     found: Option<&GroupState>,
 ) -> Result<Planned, ImportError> {
-    let Import { dir, replica, members, epoch, origin } = import;
+    let Import { dir, replica, members, epoch, origin, .. } = import;
     let group = header.group;
     let membership = new_membership(group, &members.membership, &header.meta.membership)?;
     if membership.host_of(replica) != Some(host) {
@@ -337,6 +390,7 @@ fn plan(
             && s.bootstrap.epoch == epoch
             && fingerprint.is_none_or(|fingerprint| fingerprint == s.bootstrap.fingerprint)
             && s.snapshot.as_ref().map(|s| &s.meta) == Some(&meta)
+            && s.last.index == meta.pos.index
     });
     if let Some(state) = found.filter(|s| !s.removed && !was_done) {
         // An empty replica in this epoch is left over from an interrupted import.
@@ -370,7 +424,19 @@ fn plan(
         ..Bootstrap::default()
     };
     let record = SnapshotRecord { meta, bytes: 0, resets_log: true };
-    Ok(Planned { dir, record, bootstrap, promised, staged: None, group, witness, was_done, former })
+    Ok(Planned {
+        dir,
+        record,
+        bootstrap,
+        promised,
+        staged: None,
+        group,
+        witness,
+        was_done,
+        lineage_dropped: false,
+        prevents_rollback: false,
+        former,
+    })
 }
 
 /// Builds the new membership. Old members that it omits are removed permanently.
@@ -426,7 +492,8 @@ pub(crate) fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned
         header.epoch = epoch;
         header.meta.membership = membership;
     };
-    plan.staged = Some(store.import(&plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
+    let keep = if plan.lineage_dropped { Keep::Tables } else { Keep::All };
+    plan.staged = Some(store.import_keeping(keep, &plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
     Ok(())
 }
 
@@ -493,6 +560,8 @@ impl Planned {
             index: self.record.meta.pos.index,
             epoch: self.bootstrap.epoch,
             was_done: self.was_done,
+            lineage_dropped: self.lineage_dropped,
+            prevents_rollback: self.prevents_rollback,
         }
     }
 }
@@ -532,6 +601,10 @@ pub struct SnapshotInfo {
     pub sessions: usize,
     /// The ID and size in bytes of each file that the state machine attached.
     pub files: Vec<(u64, u64)>,
+    /// The group that this one split off. Recorded from feature level 2 on.
+    pub parent: Option<SplitParent>,
+    /// The groups that had split off this one, and whose parts the snapshot lacks. Recorded from feature level 2 on.
+    pub children: Vec<SplitChild>,
 }
 
 impl SnapshotInfo {
@@ -562,6 +635,8 @@ pub fn inspect_snapshot(dir: &Path) -> Result<SnapshotInfo, SnapshotError> {
         file_bytes: found.file_bytes,
         state_bytes: found.state_bytes,
         sessions: found.sessions,
+        parent: found.lineage.parent(),
+        children: found.lineage.children().to_vec(),
         files: found.files.into_iter().map(|f| (f.id, f.bytes)).collect(),
     })
 }
@@ -600,6 +675,9 @@ pub struct Exported {
     pub index: Index,
     /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
     pub last_index: Index,
+    /// The splits among those entries. The export still has these children's parts, so do not import it beside them.
+    /// To export both halves, start the host and take a backup with [`allow_stale`](crate::BackupOptions::allow_stale).
+    pub later_splits: Vec<SplitChild>,
 }
 
 /// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
@@ -627,9 +705,18 @@ pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path
     let Opened { mut log, groups, .. } = open_store(config, &disk)?;
     let store = SnapshotStore::new(disk, config.data_dir.join("snapshots"));
     let state = groups.into_iter().find(|s| s.group == group && !s.removed);
-    let newest = state.and_then(|s| Some((s.bootstrap.replica, s.snapshot?.meta.pos.index, s.last.index)));
-    let (replica, index, last_index) = newest.ok_or(ExportError::NoSnapshot(group))?;
-    let dir = store.export((group, replica), index, to)?;
+    let newest = state.and_then(|state| Some((state.snapshot.as_ref()?.meta.pos.index, state)));
+    let (index, state) = newest.ok_or(ExportError::NoSnapshot(group))?;
+    let (dir, last_index) = (store.export((group, state.bootstrap.replica), index, to)?, state.last.index);
+    // An intact snapshot must remain exportable from a store whose log is corrupt.
+    let lineage = stored_lineage(&store, &*log.reader(), &state).unwrap_or_else(|error| {
+        tracing::warn!(%error, "the group may have split after the exported snapshot");
+        Default::default()
+    });
+    let later_splits: Vec<_> = lineage.children().iter().copied().filter(|split| split.index > index).collect();
+    for SplitChild { child, .. } in &later_splits {
+        tracing::warn!(%group, %child, "the group split after the exported snapshot, which still has the child's part");
+    }
     if last_index > index {
         tracing::warn!(%group, %index, %last_index, "the log goes past the snapshot; the export lacks the later entries");
     }
@@ -637,7 +724,7 @@ pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path
     if let Err(error) = log.close() {
         tracing::warn!(%error, "failed to seal the log store after the export");
     }
-    Ok(Exported { dir, index, last_index: last_index.max(index) })
+    Ok(Exported { dir, index, last_index: last_index.max(index), later_splits })
 }
 
 #[cfg(test)]

@@ -186,6 +186,7 @@ pub use longboat_rsm::codec::Prost;
 #[cfg(feature = "postcard")]
 pub use longboat_rsm::codec::{Postcard, SavedState, StateError, StateFormat};
 pub use longboat_rsm::cursor::{ChangeKind, CursorInfo, StreamPosition};
+pub use longboat_rsm::lineage::{SplitChild, SplitParent};
 pub use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};
 pub use longboat_rsm::snapshot::Compression;
 pub use longboat_rsm::snapshot::SnapshotError;

@@ -108,8 +108,9 @@ impl ReplicaStart {
 
     /// Creates a group with a *new* group ID from another group's exported snapshot, for example to split a shard.
     ///
-    /// Start every member from the same export. The new group inherits its log position and client sessions. Starting
-    /// the replica blocks while the export is copied and verified. If the replica already exists, it is restarted.
+    /// Start every member from the same export. The new group inherits its log position and client sessions, but not
+    /// its cursors or children. Starting the replica blocks while the export is copied and verified. If the replica
+    /// already exists, it is restarted.
     pub fn from_snapshot(dir: impl Into<PathBuf>, members: InitialMembers) -> Self {
         Self::FromSnapshot { dir: dir.into(), members }
     }

@@ -2,6 +2,7 @@
 
 use crate::replica::Replica;
 use longboat_raft::GroupId;
+use longboat_rsm::lineage::SplitChild;
 use longboat_rsm::{Pending, RequestError, SplitDone};
 use std::time::Duration;
 
@@ -25,5 +26,13 @@ impl Replica {
         timeout: Duration,
     ) -> Result<Pending<SplitDone>, RequestError> {
         self.shared.split(child, machine_type, argument, timeout)
+    }
+
+    /// The groups that have split off this one, oldest first, as far as this replica has applied the log. Deleted ones
+    /// stay listed.
+    ///
+    /// Splits from before feature level 2 was finalized may be missing. A witness knows no children.
+    pub fn children(&self) -> Vec<SplitChild> {
+        self.shared.lineage().children().to_vec()
     }
 }

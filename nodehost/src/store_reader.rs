@@ -5,13 +5,14 @@
 
 use crate::members::{self, MemberInfo};
 use bytes::Bytes;
-use longboat_engine::{Incarnations, PeerFile};
+use longboat_engine::{Incarnations, PeerFile, stored_lineage};
 use longboat_io::ReadOnlyDisk;
 use longboat_logdb::{GroupState, OpenError, REPLICA_NOT_KNOWN, ReadError, ReadOnlyLog};
 use longboat_raft::{
     Change, ChangeKind, ConfigChange, EntryKind, EntryRef, GroupEpoch, GroupId, HostId, Index, Promotion, ReplicaId,
     Run, SessionCall, StoreId, Term,
 };
+use longboat_rsm::lineage::SplitChild;
 use longboat_rsm::packed;
 use longboat_rsm::snapshot::SnapshotStore;
 use std::ops::RangeInclusive;
@@ -187,6 +188,16 @@ impl StoreReader {
     /// Fails if the store has none.
     pub fn group(&self, group: GroupId) -> Result<StoredGroup, StoreReaderError> {
         self.state(group).map(StoredGroup::of)
+    }
+
+    /// Returns the children that the replica's latest snapshot and its log name, oldest first. A split whose outcome is
+    /// not in the log counts as accepted. See also [`Replica::children`](crate::Replica::children).
+    ///
+    /// # Errors
+    /// Fails if the store has no replica of `group`, or its snapshot or log cannot be read.
+    pub fn children(&self, group: GroupId) -> Result<Vec<SplitChild>, StoreReaderError> {
+        let lineage = stored_lineage(&self.snapshots, &*self.log.reader, self.state(group)?);
+        Ok(lineage.map_err(|error| StoreReaderError::Store(OpenError::Io(error)))?.children().to_vec())
     }
 
     /// Passes the entries in `range`, committed or not, to `visit` in order, after verifying their checksums.

@@ -4,7 +4,8 @@
 //! replica can therefore serve every cursor, whatever its log still holds.
 //!
 //! Invariants: the backlog has exactly the commands that the state machine was given after the oldest live cursor. A
-//! cursor whose lag exceeds its bound expires at the same index on every replica. A group without cursors has no table.
+//! cursor whose lag exceeds its bound expires at the same index on every replica. A group without cursors has no table,
+//! unless it has a fence (see [`Update::CreateOnce`]).
 
 mod encoding;
 mod table;
@@ -20,6 +21,7 @@ use crate::split::SplitEntry;
 use bytes::Bytes;
 use longboat_raft::{ControlKind, EntryKind, GroupEpoch, GroupId, Index, Run};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use table::Table;
@@ -74,6 +76,9 @@ pub struct CursorInfo {
     pub expired: bool,
     /// The children of the splits that the cursor has acknowledged. Each inherited the cursor.
     pub children: Vec<GroupId>,
+    /// Tells the cursor from a deleted one of the same name, whose generation is lower. It is the position at which the
+    /// cursor was created, or zero if it was inherited, imported, or created below feature level 2.
+    pub generation: StreamPosition,
 }
 
 /// What happened at a position of a change stream.
@@ -117,6 +122,8 @@ pub struct Page {
     pub next: StreamPosition,
     /// Whether the replica had no further changes.
     pub at_end: bool,
+    /// The cursor's [generation](CursorInfo::generation).
+    pub generation: StreamPosition,
 }
 
 /// An update of a cursor, replicated as a control entry.
@@ -131,6 +138,27 @@ pub enum Update {
     Ack(StreamPosition),
     /// Deletes the cursor.
     Delete,
+    /// Like [`Update::Create`], but gives a new cursor a generation. Needs feature level 2.
+    ///
+    /// An attempt that arrives after its call has returned could bring back a deleted cursor. A retry therefore moves
+    /// the table's *fence* to its own position, which makes the attempts that were prepared before it stale.
+    CreateOnce {
+        /// The lag above which the cursor expires.
+        lag_bytes_max: u64,
+        /// The fence that the caller has read.
+        fence: StreamPosition,
+        /// Whether an earlier attempt of the call may still arrive.
+        is_retry: bool,
+    },
+    /// Like [`Update::Ack`], unless the cursor has a later generation.
+    AckGeneration {
+        /// The generation that the caller has read from.
+        generation: StreamPosition,
+        /// The new position.
+        through: StreamPosition,
+    },
+    /// Like [`Update::Delete`], unless the cursor has a later generation than this. Needs feature level 2.
+    DeleteGeneration(StreamPosition),
 }
 
 /// The reason why an operation on a cursor changed or returned nothing.
@@ -142,6 +170,8 @@ pub enum Refusal {
     TooMany,
     /// The position is beyond the end of the stream.
     Ahead,
+    /// The update names an earlier generation or fence.
+    Stale,
     /// Changes after `after` are gone. The cursor stands at `resume`, or has expired.
     Gap {
         /// The position that was asked for.
@@ -171,6 +201,21 @@ impl Cursors {
     /// All cursors, by name.
     pub fn list(&self) -> Vec<CursorInfo> {
         self.0.lock().list()
+    }
+
+    /// The fence for [`Update::CreateOnce`].
+    pub fn fence(&self) -> StreamPosition {
+        self.0.lock().fence()
+    }
+
+    /// The children of the splits that any cursor has acknowledged or has yet to.
+    pub(crate) fn children(&self) -> BTreeSet<GroupId> {
+        self.0.lock().children()
+    }
+
+    /// The last unacknowledged change of each cursor that has not expired, or zero if it has none.
+    pub(crate) fn ends(&self) -> Vec<(String, StreamPosition)> {
+        self.0.lock().ends()
     }
 
     /// Up to `changes_max` changes after `after`, or after the cursor's position.
@@ -208,6 +253,9 @@ impl Cursors {
         }
         let Some(cursors) = slot else { return Ok(None) };
         let mut table = cursors.0.lock();
+        if table.has_no_cursors() {
+            return Ok(None);
+        }
         if let Some(entry) = SplitEntry::of(run).filter(|_| after < last) {
             table.split(last, entry, stored >= last);
         } else if run.has_config() {
@@ -232,7 +280,8 @@ impl Cursors {
             .ok_or_else(|| MachineError::user(format!("entry {index} is not a valid cursor update")))?;
         let cursors = slot.get_or_insert_with(|| Self::new(Table::new(epoch)));
         let mut table = cursors.0.lock();
-        let (updated, is_empty) = (table.update(index, &name, update), table.is_empty());
+        let updated = table.update(index, &name, update);
+        let is_empty = table.is_empty();
         drop(table);
         if is_empty {
             *slot = None;

@@ -9,6 +9,7 @@ pub mod completion;
 pub mod cursor;
 pub mod error;
 pub mod files;
+pub mod lineage;
 pub mod machine;
 pub mod measure;
 pub mod packed;

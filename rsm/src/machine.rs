@@ -17,6 +17,7 @@ use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
 use crate::files::{RecoveredFiles, SnapshotFiles};
+use crate::lineage::Lineage;
 use crate::reads::AnyReads;
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitRefusal, not_implemented};
@@ -203,12 +204,12 @@ pub trait DynMachine: Send {
         None
     }
 
-    /// The encoded session table and cursors, for a snapshot. Empty if there are neither.
+    /// The encoded lineage, session table and cursors, for a snapshot. Empty if there are none.
     fn sessions(&self) -> Vec<u8> {
         Vec::new()
     }
 
-    /// Replaces the session table and cursors with those from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
+    /// Replaces the lineage and the tables with those from [`DynMachine::sessions`]. Fails if `bytes` is invalid.
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
         if bytes.is_empty() { Ok(()) } else { Err(MachineError::Sessions("sessions are not enabled".to_owned())) }
     }
@@ -216,6 +217,11 @@ pub trait DynMachine: Send {
     /// The change stream cursors, if there are any. A cursor entry or a recovery may replace the handle.
     fn cursors(&self) -> Option<Cursors> {
         None
+    }
+
+    /// The group's parent and children.
+    fn lineage(&self) -> Lineage {
+        Lineage::default()
     }
 
     /// Captures a view to save concurrently with applies. Returns `None` if this kind needs [`DynMachine::save`].

@@ -23,7 +23,7 @@ use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
 use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
-use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SharedMachine, SnapshotHeader};
+use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};
 use longboat_rsm::{DynMachine, MachineError, MachineKind, RequestError, TimeSlice, panic_text};
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -243,7 +243,7 @@ impl ApplyWorker {
         let applied = Index(shared.published.applied.load(Ordering::Acquire));
         assert_eq!(applied, ticket.meta.pos.index, "a stream must start at the applied index");
         let stop = Arc::new(AtomicBool::new(false));
-        let live = prepare(shared.machine.shared(), machine, Content::Full, applied).and_then(|prepared| {
+        let live = prepare(shared, machine, Content::Full, applied).and_then(|prepared| {
             let header = SnapshotHeader {
                 group: shared.group,
                 epoch: shared.epoch(),
@@ -300,7 +300,7 @@ impl ApplyWorker {
             self.snapshots.not_saved(shared, task, NotSaved::Failed(RequestError::SnapshotAborted));
             return false;
         }
-        match prepare(shared.machine.shared(), machine, content_of(shared, &task), applied) {
+        match prepare(shared, machine, content_of(shared, &task), applied) {
             Ok(prepared) => {
                 let alone = prepared.holds_machine();
                 if !alone {
@@ -344,7 +344,7 @@ impl ApplyWorker {
                 if run.is_check() {
                     shared.note_check(machine, last);
                 } else if run.is_control() {
-                    shared.publish_cursors(machine.cursors());
+                    shared.publish_tables(machine);
                 }
                 publish_applied(shared, last, run.is_check());
             }
@@ -423,7 +423,7 @@ fn fail_waiter(waiter: Option<Waiter>, count: u32, error: &RequestError) {
 /// entries. Labelling that state as `applied` would apply the entries in between twice or, after an import, confuse
 /// them with those of another history.
 fn prepare(
-    shared: &SharedMachine,
+    shared: &GroupShared,
     machine: &mut dyn DynMachine,
     content: Content,
     applied: Index,
@@ -432,7 +432,7 @@ fn prepare(
         let ahead = machine.storage().map(|s| s.applied).filter(|&at| at > applied && content == Content::Full);
         match ahead {
             Some(at) => Err(MachineError::user(format!("storage is ahead at index {at}; retry once that is applied"))),
-            None => Prepared::new(shared, machine, content),
+            None => Prepared::new(shared.machine.shared(), machine, content).map(|new| shared.at_finalized_level(new)),
         }
     };
     match std::panic::catch_unwind(AssertUnwindSafe(prepare)) {

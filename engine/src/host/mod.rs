@@ -8,6 +8,7 @@ mod restart_check;
 mod split;
 pub mod start;
 pub mod stored;
+pub(crate) mod stored_lineage;
 pub mod threads;
 pub(crate) mod worker_thread;
 

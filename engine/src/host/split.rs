@@ -301,8 +301,10 @@ impl Seeder {
     /// Writes the child's snapshot in a job of its own, then continues.
     fn save(mut self, kind: MachineKind) {
         let (io, parent) = (Arc::clone(&self.starter.snapshots), Arc::clone(self.parent()));
-        let prepare =
-            |machine: &mut dyn DynMachine| Ok(Prepared::of_child(parent.machine.shared(), machine, &self.split, kind));
+        let prepare = |machine: &mut dyn DynMachine| {
+            let prepared = Prepared::of_child(parent.machine.shared(), machine, parent.group, &self.split, kind);
+            Ok(parent.at_finalized_level(prepared))
+        };
         let Ok(prepared) = self.with_machine(prepare) else { return };
         let header = SnapshotHeader {
             group: self.split.child(),

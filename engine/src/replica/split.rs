@@ -14,6 +14,7 @@ use crate::replica::context::{Deferred, StepContext};
 use crate::shared::{ApplyItem, Command, GroupShared, Reply, SnapshotRequest, SplitOutcome, SplitTask, typed};
 use crate::util::NEVER;
 use longboat_raft::{ChangeError, ControlKind, GroupId, History, HostId, Index, LogPos, Role, Run, Term, Time};
+use longboat_rsm::lineage::CHILDREN_MAX;
 use longboat_rsm::split::{SplitBegin, SplitEntry};
 use longboat_rsm::{RequestError, SplitDone, SplitError, Stage};
 use std::sync::Arc;
@@ -137,7 +138,9 @@ impl Replica {
         if asked != current || self.core.has_pending_config() {
             return Err(ChangeError::ChangeId { asked, current });
         }
-        if !self.cold.splits.is_empty() || self.core.has_pending_change() {
+        // A requester that has yet to apply the last possible split retries, and then finds the limit itself.
+        let is_full = self.shared.lineage().children().len() >= CHILDREN_MAX;
+        if is_full || !self.cold.splits.is_empty() || self.core.has_pending_change() {
             return Err(ChangeError::InFlight);
         }
         if self.shared.host.has_used(self.shared.group, begin.child) {
@@ -170,6 +173,9 @@ impl Replica {
 
     fn begin_split(&mut self, run: &Run, begin: SplitBegin) -> ApplyItem {
         self.end_splits(|_| true, None);
+        // Otherwise a restart without a quorum would find the child beside a parent that has not given up its part.
+        self.core.persist_commit();
+        self.has_new_input = true;
         let origin = self.origin;
         let claimed = self.tracker.get_mut().and_then(|tracker| tracker.claim(run, origin));
         let reply = claimed.map(|(waiter, deadlines)| Reply::to(typed(&waiter.results), deadlines.earliest()));
@@ -213,8 +219,9 @@ impl Replica {
         else {
             return Some(request);
         };
-        // The member that waits for this snapshot may be needed to commit `End`.
-        if request.is_urgent && split.phase != Phase::Unsettled {
+        // The member that waits for an urgent snapshot may be needed to commit `End`. No replica installs an export.
+        let is_stale_export = request.export_to().is_some() && request.options().allow_stale;
+        if is_stale_export || (request.is_urgent && split.phase != Phase::Unsettled) {
             return Some(request);
         }
         request.permit = None;

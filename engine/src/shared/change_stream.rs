@@ -5,12 +5,15 @@
 
 use crate::shared::calls::Service;
 use crate::shared::{GroupShared, HostShared};
-use longboat_raft::{ControlKind, Index, Time};
+use longboat_raft::{ControlKind, GroupId, Index, Time};
 use longboat_rsm::RequestError;
 use longboat_rsm::cursor::wire::{self, Read, Request, Response};
-use longboat_rsm::cursor::{Page, Refusal, StreamPosition, Update, Updated};
+use longboat_rsm::cursor::{CursorInfo, Page, Refusal, StreamPosition, Update, Updated};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The feature level of cursor generations.
+const GENERATIONS_LEVEL: u32 = 2;
 
 /// Registers the service.
 pub(crate) fn serve(host: &Arc<HostShared>) {
@@ -18,7 +21,7 @@ pub(crate) fn serve(host: &Arc<HostShared>) {
     host.calls.serve(Service::ChangeStream, move |call| {
         let (Some(host), Some((group, request))) = (weak.upgrade(), Request::decode(call.payload())) else { return };
         let Some(shared) = host.group(group).filter(|shared| !shared.witness) else {
-            return call.reply(Response::NotHere.encode());
+            return call.reply(absence(&host, group).encode());
         };
         // Leaves time for the reply.
         let deadline = shared.deadline_after(call.remaining() / 8 * 7);
@@ -34,6 +37,14 @@ pub(crate) fn serve(host: &Arc<HostShared>) {
     });
 }
 
+/// The response of a host that runs no replica with state.
+fn absence(host: &HostShared, group: GroupId) -> Response {
+    if host.group(group).is_some() || host.registry.stored(group).is_some_and(|stored| !stored.removed) {
+        return Response::Inactive;
+    }
+    Response::NotHere
+}
+
 async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Result<Response, RequestError> {
     shared.check_open()?;
     if shared.machine.is_lost() {
@@ -44,17 +55,31 @@ async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Resu
         return Err(RequestError::NoLeader);
     }
     let outcome = match request {
-        Request::List => {
-            shared.enqueue_read_index(deadline)?.await?;
-            Ok(Response::Cursors(shared.cursors().map(|cursors| cursors.list()).unwrap_or_default()))
-        }
+        Request::List => Ok(Response::Cursors(list(shared, deadline).await?.0)),
+        Request::Prepare => Ok(prepare(shared, deadline).await?),
         Request::Update(name, how) => update(shared, &name, how, deadline).await?.map(|c| Response::Cursors(vec![c])),
         Request::Read(name, how) => read(shared, &name, how, deadline).await?.map(Response::Page),
     };
     Ok(outcome.unwrap_or_else(Response::Refused))
 }
 
+/// The cursors and the fence.
+async fn list(shared: &GroupShared, deadline: Time) -> Result<(Vec<CursorInfo>, StreamPosition), RequestError> {
+    shared.enqueue_read_index(deadline)?.await?;
+    Ok(shared.cursors().map(|cursors| (cursors.list(), cursors.fence())).unwrap_or_default())
+}
+
+async fn prepare(shared: &GroupShared, deadline: Time) -> Result<Response, RequestError> {
+    shared.host.require_finalized()?;
+    let (cursors, fence) = list(shared, deadline).await?;
+    let has_generations = shared.host.finalized_level() >= GENERATIONS_LEVEL;
+    Ok(if has_generations { Response::Prepared(cursors, fence) } else { Response::Cursors(cursors) })
+}
+
 async fn update(shared: &GroupShared, name: &str, update: Update, deadline: Time) -> Result<Updated, RequestError> {
+    if matches!(update, Update::CreateOnce { .. } | Update::DeleteGeneration(_)) {
+        shared.host.require_level(GENERATIONS_LEVEL)?;
+    }
     let entry = wire::encode_entry(shared.epoch(), name, update);
     shared.enqueue_control(ControlKind::Cursor, &entry, deadline)?.await
 }

@@ -81,7 +81,7 @@ fn recovered(shared: &Arc<GroupShared>, index: Index, how: Recovery) {
     let lost = how == Recovery::Lost;
     shared.machine.set_lost(lost);
     if !lost {
-        shared.publish_cursors(shared.machine.lock().cursors());
+        shared.publish_tables(&**shared.machine.lock());
         shared.published.applied.store(index.0, Ordering::Release);
     }
     if let Recovery::Done { used } = how {

@@ -3,7 +3,7 @@
 use super::network::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
-use crate::import::import_into;
+use crate::import::{import_into, storable_level};
 use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };
@@ -104,6 +104,8 @@ impl NodeHostBuilder {
         let disk = NamedDisk::wrap(&self.storage.disk(&self.config));
         let opened = SharedLog::open(Arc::clone(&disk), self.storage.log_config(&self.config))?;
         let snapshots = SnapshotStore::new(Arc::clone(&disk), self.config.data_dir.join("snapshots"));
+        let level = storable_level(&disk, &self.config, opened.store)?;
+        let imports = imports.into_iter().map(|import| import.at_level(level));
         import_into(opened, &snapshots, &disk, self.config.host_id, imports)
     }
 

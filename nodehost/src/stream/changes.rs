@@ -97,7 +97,7 @@ impl Feed {
     fn poll(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<Result<Event, StreamError>> {
         loop {
             self.state = match (&mut self.state, self.yielded) {
-                (State::Idle, None) => State::Opening(self.cursor.info(timeout)),
+                (State::Idle, None) => State::Opening(self.cursor.open(timeout)),
                 (State::Idle, Some(after)) => State::Reading(self.cursor.poll_page(after, POLL_WAIT, timeout)),
                 (State::Opening(call), _) => {
                     let info = ready!(Pin::new(call).poll(cx))?;
@@ -146,6 +146,9 @@ impl<C: Codec> ChangeStream<C> {
     ///
     /// A child's changes come after its [`ChangeKind::Split`]; otherwise groups interleave in no particular order. The
     /// cursor remembers its children, so a new stream on the first group resumes all of them.
+    ///
+    /// The descendants of a deleted child are followed too. If the stream may have missed changes of that child or any
+    /// of its descendants, it yields [`StreamError::UnknownGroup`] for the child.
     #[must_use]
     pub fn follow_splits(mut self) -> Self {
         self.follows_splits = true;
@@ -236,6 +239,10 @@ impl<C: Codec> ChangeStream<C> {
                     continue;
                 }
                 Poll::Ready(Ok(Event::Change(position, kind))) => self.deliver(at, position, kind),
+                Poll::Ready(Err(StreamError::UnknownGroup(_))) if self.pass_deleted(at) => {
+                    pending = 0;
+                    continue;
+                }
                 Poll::Ready(Err(error)) => Err(error),
             };
             return Poll::Ready(Some(item.inspect_err(|error| self.feeds[at].failed(error))));
@@ -256,6 +263,19 @@ impl<C: Codec> ChangeStream<C> {
             self.follow(at, child);
         }
         Ok(change)
+    }
+
+    /// Follows the children of a feed's group, if that was deleted. Ends the feed and returns true if it is a child that
+    /// has yielded all its changes.
+    fn pass_deleted(&mut self, at: usize) -> bool {
+        let Some(remains) = self.feeds[at].cursor.remains() else { return false };
+        remains.children().for_each(|child| self.follow(at, child));
+        let feed = &mut self.feeds[at];
+        let is_consumed = at > 0 && remains.is_consumed(feed.cursor.name(), feed.yielded.unwrap_or_default());
+        if is_consumed {
+            (feed.state, feed.yielded) = (State::Ended, None);
+        }
+        is_consumed
     }
 
     fn follow(&mut self, parent: usize, child: GroupId) {

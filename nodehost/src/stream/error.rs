@@ -19,7 +19,7 @@ pub enum StreamError {
         /// The cursor's name.
         name: String,
     },
-    /// No known host has a running replica of the group.
+    /// The group was deleted, or no known host has a running replica of it.
     #[error("no known host has a running replica of group {0}")]
     UnknownGroup(GroupId),
     /// The name is empty or too long, or has a character that is not allowed.

@@ -1,5 +1,6 @@
 //! Change streams on real hosts, for all three kinds of state machine.
 
+mod generations;
 mod machines;
 mod splits;
 
@@ -170,6 +171,25 @@ fn reports_an_import_as_a_new_epoch<K: Kind>() {
     assert_eq!(kinds(f.cursor().read(None, 10, PATIENCE).wait().unwrap()), expected);
 }
 
+fn a_new_group_starts_from_an_export_without_its_cursors<K: Kind>() {
+    let (host, group, dir) = single::<K>();
+    let cursor = created(&host, "feed", CursorOptions::default());
+    put(&group, 1);
+    let exported = group.request_snapshot(SnapshotOptions::export_to(dir.path()), PATIENCE).unwrap().wait();
+    let Ok(SnapshotOutcome::Exported { dir, .. }) = exported else { panic!("{exported:?}") };
+    let start = ReplicaStart::from_snapshot(dir, InitialMembers::voters([(ReplicaId(1), HostId(1))]));
+    let config = GroupConfig { group: GroupId(2), replica: ReplicaId(1), ..GroupConfig::default() };
+    let copy = host.start_replica(start, config, || K::new(&Arc::default())).unwrap();
+    assert_eq!(host.cursors(GroupId(2), PATIENCE).wait(), Ok(Vec::new()));
+
+    let own = host.cursor(GroupId(2), "feed").unwrap();
+    own.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    put(&copy, 2);
+    assert_eq!(copy.read((), PATIENCE).unwrap().wait(), Ok(vec![1, 2]));
+    expect(&mut own.changes(PATIENCE), 2..3);
+    expect(&mut cursor.changes(PATIENCE), 1..2);
+}
+
 macro_rules! for_each_kind {
     ($($test:ident,)*) => {$(
         mod $test {
@@ -195,6 +215,7 @@ for_each_kind! {
     survives_leader_changes_compaction_and_restarts,
     survives_the_replacement_of_every_replica,
     reports_an_import_as_a_new_epoch,
+    a_new_group_starts_from_an_export_without_its_cursors,
 }
 
 /// A new cluster of one host, with one group.

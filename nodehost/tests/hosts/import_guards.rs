@@ -177,6 +177,15 @@ fn one_corrupt_export_rejects_the_whole_import() {
     left.goes_on();
 }
 
+#[test]
+fn an_import_is_not_reported_as_done_once_its_group_has_run() {
+    let left = Left::new();
+    import_snapshots(&config(left.dir.path()), [left.import(1, Left::members())]).expect("imported");
+    left.goes_on();
+    let error = left.refused(vec![left.import(1, Left::members())]);
+    assert!(matches!(error, ImportError::EpochTaken { found: GroupEpoch(2), .. }), "{error}");
+}
+
 /// Adds up, on storage of its own that nobody reads.
 #[derive(Default)]
 struct Tally(u64, u64);

@@ -1,10 +1,13 @@
 //! Online splits, for each kind of state machine.
 
+mod lineage;
 pub(crate) mod machines;
 mod refusals;
 pub(crate) mod shards;
+mod survivors;
 
 use crate::cluster::{PATIENCE, members, until};
+use lineage::replicas_know_their_children_after_replays_and_snapshots;
 use longboat::*;
 use machines::{Counters, Filed, KEYS, Kind, Step};
 use shards::{CHILD, PARENT, Shards, TYPE, config};
@@ -42,6 +45,7 @@ for_each_kind!(
     a_lagging_replica_catches_up_through_the_log_or_a_snapshot,
     a_refused_split_changes_nothing_also_on_replay,
     a_member_that_needs_a_snapshot_completes_the_quorum_in_mid_split,
+    replicas_know_their_children_after_replays_and_snapshots,
 );
 
 /// A parent with one count of key 10 and two of key 70.

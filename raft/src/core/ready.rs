@@ -238,6 +238,11 @@ impl Core {
         self.quiesce.save_commit = true;
     }
 
+    /// Writes the commit index with the next output, even if nothing else has changed.
+    pub fn persist_commit(&mut self) {
+        self.quiesce.save_commit = true;
+    }
+
     /// Seals what was accepted into a batch, with the messages that wait for it.
     fn seal(&mut self, install: Option<crate::SnapshotMeta>, out: &mut Output) {
         #[cfg(feature = "plant")]

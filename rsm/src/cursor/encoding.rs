@@ -4,8 +4,9 @@
 //! encodings, and only valid tables decode.
 
 use super::table::{CHILDREN_MAX, Cursor, Table};
-use super::wire::pb;
+use super::wire::{nonzero, pb};
 use super::{CURSORS_MAX, Cursors, LAG_BYTES_LIMIT, StreamPosition, is_valid_name};
+use crate::lineage::Lineage;
 use crate::machine::MachineError;
 use crate::session::SessionTable;
 use bytes::BufMut;
@@ -18,7 +19,7 @@ const VERSION: [u8; 4] = 2u32.to_le_bytes();
 
 /// The section for an encoded session table, which may be empty, and the cursors.
 pub(crate) fn join_tables(sessions: Vec<u8>, cursors: Option<&Cursors>) -> Vec<u8> {
-    let Some(cursors) = cursors else { return sessions };
+    let Some(cursors) = cursors.filter(|cursors| !cursors.0.lock().is_empty()) else { return sessions };
     // Payloads are shared, so that readers do not wait for the encoding.
     let message = to_message(&cursors.0.lock());
     let mut out = Vec::with_capacity(8 + sessions.len() + message.encoded_len());
@@ -29,7 +30,7 @@ pub(crate) fn join_tables(sessions: Vec<u8>, cursors: Option<&Cursors>) -> Vec<u
     out
 }
 
-/// The encoded session table and the cursors of a section.
+/// The encoded session table and the cursors of a section, after its lineage.
 pub(crate) fn split_tables(section: &[u8]) -> Result<(&[u8], Option<Cursors>), MachineError> {
     let Some(rest) = section.strip_prefix(&VERSION) else { return Ok((section, None)) };
     let parts =
@@ -44,7 +45,7 @@ pub(crate) fn split_tables(section: &[u8]) -> Result<(&[u8], Option<Cursors>), M
 /// # Errors
 /// If the section is invalid.
 pub fn check_tables(section: &[u8]) -> Result<usize, MachineError> {
-    let (sessions, _) = split_tables(section)?;
+    let (sessions, _) = split_tables(Lineage::split_off(section)?.1)?;
     if sessions.is_empty() { Ok(0) } else { Ok(SessionTable::decode(sessions)?.len()) }
 }
 
@@ -69,29 +70,37 @@ fn to_message(table: &Table) -> pb::Table {
         lag_bytes_max: cursor.lag_bytes_max,
         expired: cursor.expired,
         children: cursor.children.iter().map(|child| child.0).collect(),
+        generation: nonzero(cursor.generation),
         ..pb::Cursor::default()
     });
     let changes = table
         .records()
         .map(|record| pb::Change { refused: record.is_refused, ..pb::Change::of(record.position, &record.kind) });
-    pb::Table { epoch: table.epoch().0, cursors: cursors.collect(), changes: changes.collect() }
+    pb::Table {
+        epoch: table.epoch().0,
+        cursors: cursors.collect(),
+        changes: changes.collect(),
+        fence: nonzero(table.fence()),
+    }
 }
 
 fn from_message(message: pb::Table) -> Result<Table, MachineError> {
-    let epoch = GroupEpoch(message.epoch);
-    if !(1..=CURSORS_MAX).contains(&message.cursors.len()) {
+    let (epoch, fence) = (GroupEpoch(message.epoch), StreamPosition::from(message.fence.unwrap_or_default()));
+    if message.cursors.len() > CURSORS_MAX || (message.cursors.is_empty() && fence == StreamPosition::default()) {
         return Err(invalid(&format!("{} cursors, expected 1 to {CURSORS_MAX}", message.cursors.len())));
     }
     let mut cursors = BTreeMap::new();
-    for pb::Cursor { name, position, lag_bytes_max, expired, children, .. } in message.cursors {
+    for pb::Cursor { name, position, lag_bytes_max, expired, children, generation, .. } in message.cursors {
         let position = StreamPosition::from(position.unwrap_or_default());
         let is_bounded = lag_bytes_max <= LAG_BYTES_LIMIT && children.len() <= CHILDREN_MAX && position.epoch <= epoch;
-        let cursor = Cursor { position, lag_bytes_max, expired, children: children.into_iter().map(GroupId).collect() };
+        let (children, generation) =
+            (children.into_iter().map(GroupId).collect(), generation.unwrap_or_default().into());
+        let cursor = Cursor { position, lag_bytes_max, expired, children, generation };
         if !is_bounded || !is_valid_name(&name) || cursors.insert(name, cursor).is_some() {
             return Err(invalid("invalid or duplicate cursor"));
         }
     }
-    let (mut table, mut last) = (Table::with_cursors(epoch, cursors), StreamPosition::default());
+    let (mut table, mut last) = (Table::with_cursors(epoch, cursors, fence), StreamPosition::default());
     for change in message.changes {
         let is_refused = change.refused;
         let (position, kind) = change.parse().ok_or_else(|| invalid("unknown kind of change"))?;

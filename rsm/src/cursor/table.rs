@@ -6,7 +6,7 @@ use super::{CURSORS_MAX, ChangeKind, CursorInfo, PAGE_CHANGES_MAX, Page, Refusal
 use crate::split::SplitEntry;
 use bytes::Bytes;
 use longboat_raft::{GroupEpoch, GroupId, Index};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The bytes that a change counts in addition to its payload: about the memory that its record takes.
 const RECORD_BYTES: u64 = 96;
@@ -23,6 +23,7 @@ pub(super) struct Cursor {
     pub(super) lag_bytes_max: u64,
     pub(super) expired: bool,
     pub(super) children: Vec<GroupId>,
+    pub(super) generation: StreamPosition,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,10 +36,22 @@ pub(super) struct Record {
     offset: u64,
 }
 
+impl Record {
+    /// The child, if this is an accepted split.
+    fn child(&self) -> Option<GroupId> {
+        match self.kind {
+            ChangeKind::Split { child, .. } if !self.is_refused => Some(child),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Table {
     epoch: GroupEpoch,
     cursors: BTreeMap<String, Cursor>,
+    /// The position of the last retried creation, or zero.
+    fence: StreamPosition,
     backlog: VecDeque<Record>,
     /// The offset of the next record.
     end: u64,
@@ -52,11 +65,11 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(epoch: GroupEpoch) -> Self {
-        Self::with_cursors(epoch, BTreeMap::new())
+        Self::with_cursors(epoch, BTreeMap::new(), StreamPosition::default())
     }
 
-    pub(super) fn with_cursors(epoch: GroupEpoch, cursors: BTreeMap<String, Cursor>) -> Self {
-        Self { epoch, cursors, backlog: VecDeque::new(), end: 0, accepted_split: Index::ZERO, open_split: None }
+    pub(super) fn with_cursors(epoch: GroupEpoch, cursors: BTreeMap<String, Cursor>, fence: StreamPosition) -> Self {
+        Self { epoch, cursors, fence, backlog: VecDeque::new(), end: 0, accepted_split: Index::ZERO, open_split: None }
     }
 
     pub(super) fn epoch(&self) -> GroupEpoch {
@@ -71,8 +84,28 @@ impl Table {
         self.backlog.iter()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn fence(&self) -> StreamPosition {
+        self.fence
+    }
+
+    pub(super) fn has_no_cursors(&self) -> bool {
         self.cursors.is_empty()
+    }
+
+    /// Whether the table holds nothing that must be kept.
+    pub(super) fn is_empty(&self) -> bool {
+        self.has_no_cursors() && self.fence == StreamPosition::default()
+    }
+
+    pub(super) fn children(&self) -> BTreeSet<GroupId> {
+        let acknowledged = self.cursors.values().flat_map(|cursor| cursor.children.iter().copied());
+        acknowledged.chain(self.backlog.iter().filter_map(Record::child)).collect()
+    }
+
+    pub(super) fn ends(&self) -> Vec<(String, StreamPosition)> {
+        let last = self.backlog.iter().rfind(|record| !record.is_refused).map(|record| record.position);
+        let end = |cursor: &Cursor| last.filter(|last| *last > cursor.position).unwrap_or_default();
+        self.cursors().filter(|(_, cursor)| !cursor.expired).map(|(name, cursor)| (name.clone(), end(cursor))).collect()
     }
 
     /// Whether any cursor needs new changes.
@@ -124,17 +157,20 @@ impl Table {
         self.open_split = None;
     }
 
-    /// Continues in `epoch`, after an import of the snapshot at `index`.
+    /// Continues in `epoch`, after an import of the snapshot at `index`. Generations and the fence are reset, because
+    /// the group may continue below feature level 2, where not every replica would keep them.
     pub(super) fn begin_epoch(&mut self, epoch: GroupEpoch, index: Index) {
-        self.epoch = epoch;
+        (self.epoch, self.fence) = (epoch, StreamPosition::default());
+        self.cursors.values_mut().for_each(|cursor| cursor.generation = StreamPosition::default());
         self.push(StreamPosition::new(epoch, index), ChangeKind::NewEpoch, false);
         self.enforce_bounds();
     }
 
     pub(super) fn for_child(&self, index: Index) -> Self {
         let position = StreamPosition::new(CHILD_EPOCH, index);
-        let inherit = |cursor: &Cursor| Cursor { position, children: Vec::new(), ..*cursor };
-        Self::with_cursors(CHILD_EPOCH, self.cursors.iter().map(|(name, c)| (name.clone(), inherit(c))).collect())
+        let zero = StreamPosition::default();
+        let inherit = |cursor: &Cursor| Cursor { position, children: Vec::new(), generation: zero, ..*cursor };
+        Self::with_cursors(CHILD_EPOCH, self.cursors.iter().map(|(name, c)| (name.clone(), inherit(c))).collect(), zero)
     }
 
     /// Expires the cursors that lag too far, and discards the changes that no cursor needs. Lag only grows between
@@ -159,15 +195,21 @@ impl Table {
     pub(super) fn update(&mut self, index: Index, name: &str, update: Update) -> Updated {
         let here = StreamPosition::new(self.epoch, index);
         match update {
-            Update::Create { .. } if self.cursors.len() >= CURSORS_MAX && !self.cursors.contains_key(name) => {
-                return Err(Refusal::TooMany);
+            Update::Create { lag_bytes_max } => self.create(name, lag_bytes_max, here, StreamPosition::default())?,
+            Update::CreateOnce { fence, .. } if fence < self.fence => return Err(Refusal::Stale),
+            Update::CreateOnce { lag_bytes_max, is_retry, .. } => {
+                if is_retry {
+                    self.fence = here;
+                }
+                self.create(name, lag_bytes_max, here, here)?;
             }
-            Update::Create { lag_bytes_max } => {
-                let new = Cursor { position: here, lag_bytes_max, expired: false, children: Vec::new() };
-                self.cursors.entry(name.to_owned()).or_insert(new).lag_bytes_max = lag_bytes_max;
+            Update::AckGeneration { generation, .. } | Update::DeleteGeneration(generation)
+                if self.cursors.get(name).is_some_and(|cursor| cursor.generation > generation) =>
+            {
+                return Err(Refusal::Stale);
             }
-            Update::Ack(through) => self.ack(name, through, here)?,
-            Update::Delete => {
+            Update::Ack(through) | Update::AckGeneration { through, .. } => self.ack(name, through, here)?,
+            Update::Delete | Update::DeleteGeneration(_) => {
                 let before = self.info(name)?;
                 self.cursors.remove(name);
                 self.enforce_bounds();
@@ -176,6 +218,21 @@ impl Table {
         }
         self.enforce_bounds();
         self.info(name)
+    }
+
+    fn create(
+        &mut self,
+        name: &str,
+        lag_bytes_max: u64,
+        position: StreamPosition,
+        generation: StreamPosition,
+    ) -> Result<(), Refusal> {
+        if self.cursors.len() >= CURSORS_MAX && !self.cursors.contains_key(name) {
+            return Err(Refusal::TooMany);
+        }
+        let new = Cursor { position, lag_bytes_max, expired: false, children: Vec::new(), generation };
+        self.cursors.entry(name.to_owned()).or_insert(new).lag_bytes_max = lag_bytes_max;
+        Ok(())
     }
 
     fn ack(&mut self, name: &str, through: StreamPosition, here: StreamPosition) -> Result<(), Refusal> {
@@ -188,12 +245,7 @@ impl Table {
         if through > here {
             return Err(Refusal::Ahead);
         }
-        let children: Vec<GroupId> = passed
-            .filter_map(|record| match record.kind {
-                ChangeKind::Split { child, .. } if !record.is_refused => Some(child),
-                _ => None,
-            })
-            .collect();
+        let children: Vec<GroupId> = passed.filter_map(Record::child).collect();
         if cursor.children.len() + children.len() > CHILDREN_MAX {
             cursor.expired = true;
             return Ok(());
@@ -204,12 +256,21 @@ impl Table {
     }
 
     fn info(&self, name: &str) -> Result<CursorInfo, Refusal> {
-        let Cursor { position, lag_bytes_max, expired, children } =
+        let Cursor { position, lag_bytes_max, expired, children, generation } =
             self.cursors.get(name).ok_or(Refusal::Unknown)?.clone();
         let first = if expired { self.backlog.len() } else { first_after(&self.backlog, position) };
         let lag_bytes = self.backlog.get(first).map_or(0, |record| self.end - record.offset);
         let lag_changes = (self.backlog.len() - first) as u64;
-        Ok(CursorInfo { name: name.to_owned(), position, lag_changes, lag_bytes, lag_bytes_max, expired, children })
+        Ok(CursorInfo {
+            name: name.to_owned(),
+            position,
+            lag_changes,
+            lag_bytes,
+            lag_bytes_max,
+            expired,
+            children,
+            generation,
+        })
     }
 
     pub(super) fn list(&self) -> Vec<CursorInfo> {
@@ -223,7 +284,7 @@ impl Table {
             return Err(Refusal::Gap { after, resume: (!cursor.expired).then_some(cursor.position) });
         }
         let (first, changes_max) = (first_after(&self.backlog, after), changes_max.min(PAGE_CHANGES_MAX));
-        let mut page = Page { changes: Vec::new(), next: after, at_end: false };
+        let mut page = Page { changes: Vec::new(), next: after, at_end: false, generation: cursor.generation };
         for (at, record) in self.backlog.range(first..).enumerate() {
             let end = self.backlog.get(first + at + 1).map_or(self.end, |next| next.offset);
             let is_full = at > 0 && end - self.backlog[first].offset > PAGE_BYTES_MAX;

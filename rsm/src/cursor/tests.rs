@@ -2,6 +2,7 @@
 
 use super::wire::{Read, Request, Response, encode_entry};
 use super::*;
+use crate::lineage::{Lineage, Remains};
 use crate::machine::{DynMachine, StateMachine, Typed};
 use crate::split::{Split, SplitBegin};
 use crate::{Completion, OutputCodec, Pending};
@@ -272,4 +273,88 @@ fn a_child_inherits_each_cursor_at_the_split_without_the_backlog() {
     child.commands([9]);
     assert_eq!(child.indexes("feed"), Ok(vec![7]));
     assert_eq!(child.indexes("expired"), Err(Refusal::Gap { after: at(6), resume: None }));
+}
+
+fn create_once(fence: StreamPosition, is_retry: bool) -> Update {
+    Update::CreateOnce { lag_bytes_max: 9 * COMMAND_BYTES, fence, is_retry }
+}
+
+#[test]
+fn updates_of_an_earlier_generation_change_nothing_also_after_a_snapshot() {
+    let (mut first, mut replica) = (Replica::new(), Replica::new());
+    let old = first.create("feed", 9).expect("created").generation;
+    first.update("feed", Update::DeleteGeneration(old)).expect("deleted");
+    let new = first.update("feed", create_once(StreamPosition::default(), false)).expect("created").generation;
+    assert_eq!((old, new), (StreamPosition::default(), at(3)));
+    first.commands([0]);
+    replica.machine.restore_sessions(&first.machine.sessions()).expect("valid");
+    replica.last = first.last;
+    for update in [Update::DeleteGeneration(old), Update::AckGeneration { generation: old, through: at(4) }] {
+        assert_eq!(replica.update("feed", update), Err(Refusal::Stale));
+    }
+    assert_eq!(replica.indexes("feed"), Ok(vec![4]));
+    replica.update("feed", Update::DeleteGeneration(new)).expect("deleted");
+    assert!(replica.machine.sessions().is_empty());
+}
+
+#[test]
+fn a_retried_creation_fences_its_first_attempt_until_an_import() {
+    let (mut first, mut replica, zero) = (Replica::new(), Replica::new(), StreamPosition::default());
+    first.update("feed", create_once(zero, true)).expect("created");
+    first.update("feed", Update::Delete).expect("deleted");
+    let section = first.machine.sessions();
+    replica.machine.restore_sessions(&section).expect("valid");
+    replica.last = first.last;
+    assert_eq!(replica.update("feed", create_once(zero, false)), Err(Refusal::Stale));
+    assert_eq!(replica.machine.cursors().expect("a fence").for_child(Index(9)), []);
+    assert_eq!(imported_tables(section, GroupEpoch(2), Index(2)).expect("valid"), []);
+    replica.update("feed", create_once(at(1), false)).expect("created");
+}
+
+#[test]
+fn the_fixture_with_a_generation_and_a_fence_is_read_and_written_unchanged() {
+    let fixture = include_bytes!("../../corpus/cursors/generations");
+    let cursors = split_tables(fixture).expect("valid").1.expect("cursors");
+    assert_eq!((cursors.list()[0].generation, cursors.fence()), (at(3), at(2)));
+    assert_eq!(join_tables(Vec::new(), Some(&cursors)), fixture);
+}
+
+#[test]
+fn the_entries_of_feature_level_2_are_read_and_written_unchanged() {
+    let create = Update::CreateOnce { lag_bytes_max: 9, fence: at(2), is_retry: true };
+    let ack = Update::AckGeneration { generation: at(2), through: at(4) };
+    let fixtures: [(_, &[u8]); 3] = [
+        (create, b"\x08\x06\x12\x01a\x20\x09\x28\x01\x42\x04\x08\x01\x10\x02\x48\x01"),
+        (ack, b"\x08\x02\x12\x01a\x1a\x04\x08\x01\x10\x04\x28\x01\x42\x04\x08\x01\x10\x02"),
+        (Update::DeleteGeneration(at(2)), b"\x08\x07\x12\x01a\x28\x01\x42\x04\x08\x01\x10\x02"),
+    ];
+    for (update, bytes) in fixtures {
+        assert_eq!(encode_entry(EPOCH, "a", update), bytes);
+        assert_eq!(wire::decode_entry(bytes), Some((EPOCH, "a".to_owned(), update)));
+    }
+}
+
+#[test]
+fn remains_vouch_only_for_the_live_cursors_of_a_final_state() {
+    let mut replica = Replica::new();
+    replica.create("expired", 1).expect("created");
+    replica.create("done", 9).expect("created");
+    replica.create("behind", 9).expect("created");
+    let index = replica.begin_split(5, true);
+    replica.end_split(index, true);
+    replica.commands([0]);
+    replica.update("done", Update::Ack(at(6))).expect("acknowledged");
+    // Without the lineage, as after a restart below feature level 2.
+    let cursors = replica.machine.cursors();
+    let remains = |is_final| Remains::new(&Lineage::default(), cursors.as_ref(), replica.last, is_final);
+    let consumed = |is_final, index| ["expired", "done", "behind"].map(|n| remains(is_final).is_consumed(n, at(index)));
+    assert_eq!((consumed(true, 5), consumed(true, 6)), ([false, true, false], [false, true, true]));
+    assert_eq!(consumed(false, 6), [false; 3]);
+    assert_eq!(Vec::from_iter(remains(false).children()), [GroupId(5)]);
+
+    let mut merged = remains(false);
+    merged.merge_from(remains(true));
+    assert_eq!(merged, remains(true));
+    merged.merge_from(Remains::new(&Lineage::default(), cursors.as_ref(), replica.last.next(), false));
+    assert!(!merged.is_consumed("done", at(6)), "a longer log may have more changes");
 }

@@ -1,8 +1,10 @@
 //! The Protocol Buffers encoding of cursor entries, and of the requests and responses between hosts.
 //!
-//! Decoders drop unknown fields, so a new meaning needs a new operation or outcome code, which they refuse.
+//! Decoders drop unknown fields, so a new meaning needs a new operation or outcome code, which they refuse. Where
+//! feature level 2 only adds a field to a code, a host at level 1 may safely ignore it.
 
 use super::{ChangeKind, CursorInfo, LAG_BYTES_LIMIT, Page, Refusal, StreamPosition, Update, is_valid_name};
+use crate::lineage::Remains;
 use bytes::Bytes;
 use longboat_raft::{GroupEpoch, GroupId, Index};
 use prost::Message;
@@ -13,6 +15,9 @@ use std::time::Duration;
 pub enum Request {
     /// Lists the cursors, after a read barrier.
     List,
+    /// Like [`Request::List`], before a creation or deletion. A host at feature level 2 responds with
+    /// [`Response::Prepared`].
+    Prepare,
     /// Updates the named cursor.
     Update(String, Update),
     /// Reads a page for the named cursor.
@@ -31,16 +36,22 @@ pub struct Read {
 }
 
 /// The response to a [`Request`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     /// The listed cursors, or the updated one.
     Cursors(Vec<CursorInfo>),
+    /// The listed cursors and the table's fence. The updates of feature level 2 may follow.
+    Prepared(Vec<CursorInfo>, StreamPosition),
     /// The page that was read.
     Page(Page),
     /// The group refused the request.
     Refused(Refusal),
     /// The host has no replica with state.
     NotHere,
+    /// The host has a replica that is not running, or is a witness.
+    Inactive,
+    /// The host has no replica, and knows that the group was deleted.
+    Deleted(Remains),
     /// The upgrade is not finalized.
     NotFinalized,
     /// The replica cannot serve the request now.
@@ -70,22 +81,39 @@ fn update_message(name: &str, update: Update) -> pb::Request {
         Update::Create { lag_bytes_max } => pb::Request { operation: 1, limit: lag_bytes_max, ..named },
         Update::Ack(through) => pb::Request { operation: 2, position: Some(through.into()), ..named },
         Update::Delete => pb::Request { operation: 3, ..named },
+        Update::CreateOnce { lag_bytes_max: limit, fence, is_retry } => {
+            pb::Request { operation: 6, limit, condition: Some(fence.into()), flag: is_retry, ..named }
+        }
+        Update::AckGeneration { generation, through } => {
+            pb::Request { operation: 2, position: Some(through.into()), condition: Some(generation.into()), ..named }
+        }
+        Update::DeleteGeneration(generation) => {
+            pb::Request { operation: 7, condition: Some(generation.into()), ..named }
+        }
     }
 }
 
 fn parse_request(message: pb::Request) -> Option<Request> {
-    let pb::Request { operation, name, position, limit, wait_ms, .. } = message;
-    let position = position.map(StreamPosition::from);
+    let pb::Request { operation, name, position, limit, wait_ms, condition, flag, .. } = message;
+    let (position, condition) = (position.map(StreamPosition::from), condition.map(StreamPosition::from));
     Some(match operation {
+        4 if flag => Request::Prepare,
         4 => Request::List,
         _ if !is_valid_name(&name) => return None,
         1 if limit <= LAG_BYTES_LIMIT => Request::Update(name, Update::Create { lag_bytes_max: limit }),
-        2 => Request::Update(name, Update::Ack(position?)),
+        2 => match condition {
+            Some(generation) => Request::Update(name, Update::AckGeneration { generation, through: position? }),
+            None => Request::Update(name, Update::Ack(position?)),
+        },
         3 => Request::Update(name, Update::Delete),
         5 => {
             let wait = Duration::from_millis(wait_ms.into());
             Request::Read(name, Read { after: position, changes_max: limit.try_into().ok()?, wait })
         }
+        6 if limit <= LAG_BYTES_LIMIT => {
+            Request::Update(name, Update::CreateOnce { lag_bytes_max: limit, fence: condition?, is_retry: flag })
+        }
+        7 => Request::Update(name, Update::DeleteGeneration(condition?)),
         _ => return None,
     })
 }
@@ -96,6 +124,7 @@ impl Request {
         let message = match self {
             Self::Update(name, update) => update_message(name, *update),
             Self::List => pb::Request { operation: 4, ..pb::Request::default() },
+            Self::Prepare => pb::Request { operation: 4, flag: true, ..pb::Request::default() },
             Self::Read(name, read) => pb::Request {
                 operation: 5,
                 name: name.clone(),
@@ -121,9 +150,19 @@ impl Response {
         let of = |outcome| pb::Response { outcome, ..pb::Response::default() };
         let message = match self {
             Self::Cursors(cursors) => pb::Response { cursors: cursors.into_iter().map(Into::into).collect(), ..of(1) },
-            Self::Page(Page { changes, next, at_end }) => {
+            Self::Prepared(cursors, fence) => {
+                let cursors = cursors.into_iter().map(Into::into).collect();
+                pb::Response { cursors, position: Some(fence.into()), ..of(1) }
+            }
+            Self::Page(Page { changes, next, at_end, generation }) => {
                 let changes = changes.iter().map(|(position, kind)| pb::Change::of(*position, kind)).collect();
-                pb::Response { changes, position: Some(next.into()), flag: at_end, ..of(2) }
+                pb::Response {
+                    changes,
+                    position: Some(next.into()),
+                    flag: at_end,
+                    generation: nonzero(generation),
+                    ..of(2)
+                }
             }
             Self::Refused(Refusal::Unknown) => of(3),
             Self::Refused(Refusal::TooMany) => of(4),
@@ -131,7 +170,10 @@ impl Response {
             Self::Refused(Refusal::Gap { after, resume }) => {
                 pb::Response { position: Some(after.into()), resume: resume.map(Into::into), ..of(6) }
             }
+            Self::Refused(Refusal::Stale) => of(10),
             Self::NotHere => of(7),
+            Self::Inactive => pb::Response { flag: true, ..of(7) },
+            Self::Deleted(remains) => pb::Response { remains: Some(remains), ..of(7) },
             Self::NotFinalized => of(8),
             Self::Unavailable { reason, may_have_applied } => pb::Response { reason, flag: may_have_applied, ..of(9) },
         };
@@ -140,24 +182,42 @@ impl Response {
 
     /// Returns `None` for an invalid payload.
     pub fn decode(payload: Bytes) -> Option<Self> {
-        let pb::Response { outcome, cursors, changes, position, resume, flag, reason } =
+        let pb::Response { outcome, cursors, changes, position, resume, flag, reason, generation, remains } =
             pb::Response::decode(payload).ok()?;
         Some(match outcome {
-            1 => Self::Cursors(cursors.into_iter().map(Into::into).collect()),
+            1 => {
+                let cursors = cursors.into_iter().map(Into::into).collect();
+                match position {
+                    Some(fence) => Self::Prepared(cursors, fence.into()),
+                    None => Self::Cursors(cursors),
+                }
+            }
             2 => {
                 let changes = changes.into_iter().map(pb::Change::parse).collect::<Option<_>>()?;
-                Self::Page(Page { changes, next: position?.into(), at_end: flag })
+                Self::Page(Page {
+                    changes,
+                    next: position?.into(),
+                    at_end: flag,
+                    generation: generation.unwrap_or_default().into(),
+                })
             }
             3 => Self::Refused(Refusal::Unknown),
             4 => Self::Refused(Refusal::TooMany),
             5 => Self::Refused(Refusal::Ahead),
             6 => Self::Refused(Refusal::Gap { after: position?.into(), resume: resume.map(Into::into) }),
-            7 => Self::NotHere,
+            7 if flag => Self::Inactive,
+            7 => remains.map_or(Self::NotHere, Self::Deleted),
             8 => Self::NotFinalized,
             9 => Self::Unavailable { reason, may_have_applied: flag },
+            10 => Self::Refused(Refusal::Stale),
             _ => return None,
         })
     }
+}
+
+/// Omits a zero position, so that a message without generations has the bytes of feature level 1.
+pub(super) fn nonzero(position: StreamPosition) -> Option<pb::Position> {
+    (position != StreamPosition::default()).then(|| position.into())
 }
 
 impl From<StreamPosition> for pb::Position {
@@ -174,17 +234,36 @@ impl From<pb::Position> for StreamPosition {
 
 impl From<CursorInfo> for pb::Cursor {
     fn from(info: CursorInfo) -> Self {
-        let CursorInfo { name, position, lag_changes, lag_bytes, lag_bytes_max, expired, children } = info;
+        let CursorInfo { name, position, lag_changes, lag_bytes, lag_bytes_max, expired, children, generation } = info;
         let children = children.into_iter().map(|child| child.0).collect();
-        Self { name, position: Some(position.into()), lag_bytes_max, expired, children, lag_changes, lag_bytes }
+        Self {
+            name,
+            position: Some(position.into()),
+            lag_bytes_max,
+            expired,
+            children,
+            lag_changes,
+            lag_bytes,
+            generation: nonzero(generation),
+        }
     }
 }
 
 impl From<pb::Cursor> for CursorInfo {
     fn from(cursor: pb::Cursor) -> Self {
-        let pb::Cursor { name, position, lag_bytes_max, expired, children, lag_changes, lag_bytes } = cursor;
+        let pb::Cursor { name, position, lag_bytes_max, expired, children, lag_changes, lag_bytes, generation } =
+            cursor;
         let (position, children) = (position.unwrap_or_default().into(), children.into_iter().map(GroupId).collect());
-        Self { name, position, lag_changes, lag_bytes, lag_bytes_max, expired, children }
+        Self {
+            name,
+            position,
+            lag_changes,
+            lag_bytes,
+            lag_bytes_max,
+            expired,
+            children,
+            generation: generation.unwrap_or_default().into(),
+        }
     }
 }
 
@@ -210,7 +289,8 @@ impl pb::Change {
 }
 
 /// The messages. `docs/snapshot-format.md` and `docs/log-format.md` describe the stored ones.
-pub(super) mod pb {
+pub(crate) mod pb {
+    use crate::lineage::Remains;
     use bytes::Bytes;
 
     #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -237,6 +317,11 @@ pub(super) mod pb {
         pub(crate) group: u64,
         #[prost(uint32, tag = "7")]
         pub(crate) wait_ms: u32,
+        /// A generation or a fence.
+        #[prost(message, optional, tag = "8")]
+        pub(crate) condition: Option<Position>,
+        #[prost(bool, tag = "9")]
+        pub(crate) flag: bool,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
@@ -255,6 +340,10 @@ pub(super) mod pb {
         pub(crate) flag: bool,
         #[prost(string, tag = "7")]
         pub(crate) reason: String,
+        #[prost(message, optional, tag = "8")]
+        pub(crate) generation: Option<Position>,
+        #[prost(message, optional, tag = "9")]
+        pub(crate) remains: Option<Remains>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
@@ -265,6 +354,8 @@ pub(super) mod pb {
         pub(crate) cursors: Vec<Cursor>,
         #[prost(message, repeated, tag = "3")]
         pub(crate) changes: Vec<Change>,
+        #[prost(message, optional, tag = "4")]
+        pub(crate) fence: Option<Position>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]
@@ -283,6 +374,8 @@ pub(super) mod pb {
         pub(crate) lag_changes: u64,
         #[prost(uint64, tag = "7")]
         pub(crate) lag_bytes: u64,
+        #[prost(message, optional, tag = "8")]
+        pub(crate) generation: Option<Position>,
     }
 
     #[derive(Clone, PartialEq, prost::Message)]

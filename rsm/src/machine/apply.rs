@@ -8,9 +8,11 @@ use crate::codec::{Codec, CodecError, OutputCodec, Payload};
 use crate::completion::{AnyCompletion, Completion};
 use crate::cursor::{self, Cursors, Updated};
 use crate::error::RequestError;
+use crate::lineage::Lineage;
 use crate::packed;
 use crate::session::{SessionAnswer, SessionTable, Verdict};
 use crate::slice::TimeSlice;
+use crate::split::{Split, SplitEntry};
 use longboat_raft::run::Entries;
 use longboat_raft::{EntryKind, EntryRef, Index, PayloadCodec, Run, SessionCall, plant, sometimes};
 use std::any::Any;
@@ -198,7 +200,7 @@ impl<O: Send + 'static> Results<O> {
     }
 }
 
-/// Applies runs, and owns the session table and the cursors.
+/// Applies runs, and owns the session table, the cursors and the lineage.
 #[derive(Debug)]
 pub(super) struct Applier<O> {
     /// Between [`Applier::apply`] and [`Applier::complete`].
@@ -206,11 +208,12 @@ pub(super) struct Applier<O> {
     codec: Option<OutputCodec<O>>,
     table: Option<Box<SessionTable>>,
     cursors: Option<Cursors>,
+    lineage: Lineage,
 }
 
 impl<O: Send + 'static> Applier<O> {
     pub(super) fn new(codec: Option<OutputCodec<O>>) -> Self {
-        Self { results: None, codec, table: None, cursors: None }
+        Self { results: None, codec, table: None, cursors: None, lineage: Lineage::default() }
     }
 
     /// See [`DynMachine::apply_slice`](super::DynMachine::apply_slice). Skips the entries through `stored`, which the
@@ -238,11 +241,22 @@ impl<O: Send + 'static> Applier<O> {
             // Including the skipped entries: cursors follow the log, not the state machine's storage.
             if self.cursors.is_some() || run.is_control() {
                 results.updated = Cursors::applied(&mut self.cursors, run, (after, last), &results.given, stored)?;
+                self.note_split(run, stored);
             }
             Ok(last)
         });
         self.results = Some(results);
         applied
+    }
+
+    /// Updates the lineage if `run` is an entry of a split. Storage that has reached the split is assumed to have accepted
+    /// it, until the second entry says otherwise.
+    fn note_split(&mut self, run: &Run, stored: Index) {
+        match SplitEntry::of(run) {
+            Some(SplitEntry::Begin(begin)) if stored >= run.first() => self.lineage.add(begin.child, run.first()),
+            Some(SplitEntry::End { index, accepted: false }) => self.lineage.remove(index),
+            _ => {}
+        }
     }
 
     fn apply_to<M>(
@@ -352,17 +366,23 @@ impl<O: Send + 'static> Applier<O> {
         of_run.done();
     }
 
-    /// The session table and the cursors, encoded; empty when there are neither.
+    /// The lineage, the session table and the cursors, encoded; empty when there are none.
     pub(super) fn sessions(&self) -> Vec<u8> {
         if plant::is("sessions-not-saved") {
             return Vec::new();
         }
-        cursor::join_tables(self.table.as_ref().map(|table| table.encode()).unwrap_or_default(), self.cursors.as_ref())
+        let sessions = self.table.as_ref().map(|table| table.encode()).unwrap_or_default();
+        self.lineage.prepend_to(cursor::join_tables(sessions, self.cursors.as_ref()))
     }
 
-    /// Tells the cursors that an in-memory state machine has accepted the split at `index`.
-    pub(super) fn accept_split(&self, index: Index) {
-        self.cursors.iter().for_each(|cursors| cursors.accept_split(index));
+    /// Notes that an in-memory state machine has accepted `split`.
+    pub(super) fn accept_split(&mut self, split: &Split) {
+        self.cursors.iter().for_each(|cursors| cursors.accept_split(split.index()));
+        self.lineage.add(split.child(), split.index());
+    }
+
+    pub(super) fn lineage(&self) -> Lineage {
+        self.lineage.clone()
     }
 
     pub(super) fn cursors(&self) -> Option<Cursors> {
@@ -370,9 +390,10 @@ impl<O: Send + 'static> Applier<O> {
     }
 
     pub(super) fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        let (sessions, cursors) = cursor::split_tables(bytes)?;
+        let (lineage, tables) = Lineage::split_off(bytes)?;
+        let (sessions, cursors) = cursor::split_tables(tables)?;
         self.table = if sessions.is_empty() { None } else { Some(Box::new(SessionTable::decode(sessions)?)) };
-        self.cursors = cursors;
+        (self.cursors, self.lineage) = (cursors, lineage);
         Ok(())
     }
 

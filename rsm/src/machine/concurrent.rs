@@ -9,6 +9,7 @@ use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
+use crate::lineage::Lineage;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitRefusal, not_implemented};
@@ -261,6 +262,10 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
         self.applier.cursors()
     }
 
+    fn lineage(&self) -> Lineage {
+        self.applier.lineage()
+    }
+
     fn sessions(&self) -> Vec<u8> {
         self.applier.sessions()
     }
@@ -306,7 +311,7 @@ impl<M: ConcurrentMachine> DynMachine for TypedConcurrent<M> {
     }
 
     fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
-        self.applier.accept_split(split.index());
+        self.applier.accept_split(split);
         self.machine.0.apply_split(split)?;
         self.publish();
         Ok(())

@@ -8,6 +8,7 @@ use crate::codec::{Codec, OutputCodec};
 use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
 use crate::error::RequestError;
+use crate::lineage::Lineage;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitRefusal, not_implemented};
@@ -304,12 +305,16 @@ impl<M: DiskMachine> DynMachine for TypedDisk<M> {
         self.applier.cursors()
     }
 
+    fn lineage(&self) -> Lineage {
+        self.applier.lineage()
+    }
+
     fn sessions(&self) -> Vec<u8> {
         self.applier.sessions()
     }
 
     fn restore_sessions(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        if !crate::cursor::split_tables(bytes)?.0.is_empty() {
+        if !crate::cursor::split_tables(Lineage::split_off(bytes)?.1)?.0.is_empty() {
             return Err(MachineError::Sessions("sessions are not enabled".to_owned()));
         }
         self.applier.restore_sessions(bytes)

@@ -7,6 +7,7 @@ use crate::completion::AnyCompletion;
 use crate::cursor::Cursors;
 use crate::error::RequestError;
 use crate::files::{RecoveredFiles, SnapshotFiles};
+use crate::lineage::Lineage;
 use crate::reads::{AnyReads, Reads};
 use crate::slice::TimeSlice;
 use crate::split::{Split, SplitRefusal, not_implemented};
@@ -244,6 +245,10 @@ impl<S: StateMachine> DynMachine for Typed<S> {
         self.applier.cursors()
     }
 
+    fn lineage(&self) -> Lineage {
+        self.applier.lineage()
+    }
+
     fn sessions(&self) -> Vec<u8> {
         self.applier.sessions()
     }
@@ -290,7 +295,7 @@ impl<S: StateMachine> DynMachine for Typed<S> {
     }
 
     fn apply_split(&mut self, split: &Split) -> Result<(), MachineError> {
-        self.applier.accept_split(split.index());
+        self.applier.accept_split(split);
         self.machine.apply_split(split)
     }
 

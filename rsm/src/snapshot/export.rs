@@ -5,9 +5,10 @@
 
 use super::error::SnapshotError;
 use super::format::{CRC_BYTES, SnapshotHeader, encode_header, u16_at, u32_at};
-use super::reader::{FileEntry, SnapshotReader};
+use super::reader::{FileEntry, SnapshotReader, lineage_of};
 use super::store::FILE_NAME;
-use crate::cursor::check_tables;
+use crate::cursor::{check_tables, split_tables};
+use crate::lineage::Lineage;
 use crc32c::crc32c;
 use longboat_io::disk::{NamedDisk, SharedDisk};
 use longboat_raft::{GroupId, Index};
@@ -43,6 +44,8 @@ pub struct Inspection {
     pub state_bytes: u64,
     /// Client sessions in it.
     pub sessions: usize,
+    /// The group's parent and children.
+    pub lineage: Lineage,
     /// The user's files in it.
     pub files: Vec<FileEntry>,
 }
@@ -52,6 +55,24 @@ pub fn verify_export(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, Sn
     let mut reader = open_export(disk, dir)?;
     reader.drain()?;
     Ok(reader.header().clone())
+}
+
+/// The parent and children that an export names. Does not read its state.
+///
+/// # Errors
+/// As [`open_export`].
+pub fn export_lineage(disk: &SharedDisk, dir: &Path) -> Result<Lineage, SnapshotError> {
+    open_export(disk, dir)?.lineage()
+}
+
+/// Whether an export has change stream cursors. Does not read its state.
+///
+/// # Errors
+/// As [`open_export`].
+pub fn export_has_cursors(disk: &SharedDisk, dir: &Path) -> Result<bool, SnapshotError> {
+    let section = open_export(disk, dir)?.sessions()?;
+    let (_, cursors) = split_tables(lineage_of(&section)?.1).map_err(|e| SnapshotError::corrupt(e.to_string()))?;
+    Ok(cursors.is_some_and(|cursors| !cursors.list().is_empty()))
 }
 
 /// Opens an exported snapshot and checks its header and footer against the metadata file.
@@ -102,6 +123,7 @@ pub fn inspect_export(disk: &SharedDisk, dir: &Path) -> Result<Inspection, Snaps
         file_bytes: reader.file_bytes(),
         state_bytes: reader.state_bytes(),
         sessions,
+        lineage: lineage_of(&table)?.0,
         files,
     })
 }

@@ -9,11 +9,11 @@ use super::error::SnapshotError;
 use super::export::{dir_name, open_export};
 use super::format::{Content, SnapshotHeader};
 use super::publish::Publication;
-use super::reader::SnapshotReader;
+use super::reader::{SnapshotReader, lineage_of};
 use super::save::SavedSnapshot;
 use super::store::{FILE_NAME, SnapshotStore};
 use super::writer::SnapshotWriter;
-use crate::cursor::imported_tables;
+use crate::cursor::{imported_tables, split_tables};
 use crate::machine::MachineKind;
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, Index, ReplicaId};
@@ -23,6 +23,17 @@ use std::sync::Arc;
 
 /// Bytes of state that are copied at once.
 const COPY_BYTES: usize = 256 << 10;
+
+/// What an import keeps of an export's session section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keep {
+    /// Everything: the group continues.
+    All,
+    /// The client sessions and the cursors: the group continues in a store that cannot hold a lineage.
+    Tables,
+    /// Only the client sessions: a new group has neither the splits nor the change stream of the exported one.
+    Sessions,
+}
 
 /// A complete, durable import that is not yet published. Dropping it removes its files and leaves the store unchanged.
 #[derive(Debug)]
@@ -66,14 +77,35 @@ impl SnapshotStore {
         replica: ReplicaId,
         change: impl FnOnce(&mut SnapshotHeader),
     ) -> Result<StagedImport, SnapshotError> {
+        self.import_keeping(Keep::All, dir, replica, change)
+    }
+
+    /// Like [`SnapshotStore::import`], with a part of the session section.
+    ///
+    /// # Errors
+    /// As [`SnapshotStore::import`].
+    pub fn import_keeping(
+        &self,
+        keep: Keep,
+        dir: &Path,
+        replica: ReplicaId,
+        change: impl FnOnce(&mut SnapshotHeader),
+    ) -> Result<StagedImport, SnapshotError> {
         let mut reader = open_export(&self.disk, dir)?;
         let mut header = reader.header().clone();
         if header.content != Content::Full {
             return Err(SnapshotError::Stateless);
         }
         change(&mut header);
-        let sessions = imported_tables(reader.sessions()?, header.epoch, header.meta.pos.index)
-            .map_err(|error| SnapshotError::corrupt(error.to_string()))?;
+        let section = reader.sessions()?;
+        let (lineage, tables) = lineage_of(&section)?;
+        let continued = || imported_tables(tables.to_vec(), header.epoch, header.meta.pos.index);
+        let sessions = match keep {
+            Keep::All => continued().map(|tables| lineage.prepend_to(tables)),
+            Keep::Tables => continued(),
+            Keep::Sessions => split_tables(tables).map(|(sessions, _)| sessions.to_vec()),
+        };
+        let sessions = sessions.map_err(|error| SnapshotError::corrupt(error.to_string()))?;
         header.session_bytes = sessions.len() as u64;
         let mut writer = self.begin(header, replica, Arc::default())?;
         copy(&sessions, &mut reader, &mut writer)?;

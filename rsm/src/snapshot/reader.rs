@@ -6,6 +6,7 @@ use super::format::{
     BLOCK_HEADER_BYTES, BlockHeader, FOOTER_BYTES, Footer, Layout, PREFIX_BYTES, Section, SnapshotHeader, block_seed,
     decode_header, header_bytes, u64_at,
 };
+use crate::lineage::Lineage;
 use crc32c::crc32c_append;
 use longboat_io::DiskFile;
 use std::io;
@@ -133,6 +134,14 @@ impl SnapshotReader {
             }
         }
         Ok(table)
+    }
+
+    /// Reads the session section in place of [`SnapshotReader::sessions`], and returns its lineage.
+    ///
+    /// # Errors
+    /// If the section is corrupt or cannot be read.
+    pub fn lineage(&mut self) -> Result<Lineage, SnapshotError> {
+        Ok(lineage_of(&self.sessions()?)?.0)
     }
 
     /// Skips to the next external file. Returns `None` after the last.
@@ -270,4 +279,9 @@ impl io::Read for SnapshotReader {
         self.taken += bytes;
         Ok(bytes)
     }
+}
+
+/// The lineage of a session section, and the tables that follow it.
+pub(super) fn lineage_of(section: &[u8]) -> Result<(Lineage, &[u8]), SnapshotError> {
+    Lineage::split_off(section).map_err(|error| SnapshotError::corrupt(error.to_string()))
 }

@@ -11,10 +11,11 @@ use super::publish::Publication;
 use super::store::SnapshotStore;
 use super::writer::SnapshotWriter;
 use crate::files::SnapshotFiles;
+use crate::lineage::Lineage;
 use crate::machine::{DynMachine, MachineError, MachineKind, SavePart, SaveView, StopSignal};
 use crate::split::Split;
 use longboat_io::{Job, JobState, Progress};
-use longboat_raft::{Index, ReplicaId, SnapshotMeta, plant};
+use longboat_raft::{GroupId, Index, ReplicaId, SnapshotMeta, plant};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -74,16 +75,32 @@ impl Prepared {
         Ok(Self { source, sessions: machine.sessions(), last_command })
     }
 
-    /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is the parent,
-    /// locked as for [`Prepared::new`]. The child inherits its cursors, but no client session.
-    pub fn of_child(shared: &SharedMachine, machine: &dyn DynMachine, split: &Split, kind: MachineKind) -> Self {
+    /// Prepares the first snapshot of a split's child, whose state machine is of this `kind`. `machine` is that of
+    /// `parent`, locked as for [`Prepared::new`]. The child inherits its cursors, but no client session.
+    pub fn of_child(
+        shared: &SharedMachine,
+        machine: &dyn DynMachine,
+        parent: GroupId,
+        split: &Split,
+        kind: MachineKind,
+    ) -> Self {
         // Never zero, so that empty storage recovers from this snapshot.
         let stored = machine.storage().map_or(Index::ZERO, |storage| storage.last_command).max(Index(1));
+        let cursors = machine.cursors().map(|cursors| cursors.for_child(split.index())).unwrap_or_default();
         Self {
             source: Source::Child(Arc::clone(shared), split.clone()),
-            sessions: machine.cursors().map(|cursors| cursors.for_child(split.index())).unwrap_or_default(),
+            sessions: Lineage::of_child(parent, split.index()).prepend_to(cursors),
             last_command: if kind == MachineKind::OnDisk { stored } else { Index::ZERO },
         }
+    }
+
+    /// Omits the lineage, which builds below feature level 2 cannot read.
+    #[must_use]
+    pub fn without_lineage(mut self) -> Self {
+        if let Ok((_, tables)) = Lineage::split_off(&self.sessions) {
+            self.sessions.drain(..self.sessions.len() - tables.len());
+        }
+        self
     }
 
     /// Whether applies must wait until the job ends.

@@ -262,6 +262,10 @@ impl DynMachine for Watched {
         self.inner.cursors()
     }
 
+    fn lineage(&self) -> longboat_rsm::lineage::Lineage {
+        self.inner.lineage()
+    }
+
     fn sessions(&self) -> Vec<u8> {
         self.inner.sessions()
     }

@@ -294,6 +294,10 @@ impl DynMachine for WatchedDisk {
         self.inner.cursors()
     }
 
+    fn lineage(&self) -> longboat_rsm::lineage::Lineage {
+        self.inner.lineage()
+    }
+
     fn sessions(&self) -> Vec<u8> {
         self.inner.sessions()
     }

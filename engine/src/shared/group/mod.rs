@@ -25,7 +25,6 @@ use crate::shared::{HostShared, Inbox, MachineHandle, MachineUsers};
 use crate::util::{ClientQueue, ReadyFlags, SlotRef};
 use longboat_raft::prefetch::prefetch;
 use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
-use longboat_rsm::cursor::Cursors;
 use longboat_rsm::snapshot::Compression;
 use longboat_rsm::{DynMachine, RequestError};
 use parking_lot::Mutex;
@@ -147,7 +146,7 @@ const fn spread(group: GroupId) -> usize {
     (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
 }
 
-/// State allocated only while snapshots, consistency checks or cursors need it.
+/// State allocated only while snapshots, consistency checks, cursors or splits need it.
 #[derive(Default)]
 struct ColdShared {
     /// The fallback snapshots for the first recovery, newest first.
@@ -159,8 +158,7 @@ struct ColdShared {
     checks: Vec<(Index, Option<u64>)>,
     /// Why closing the state machine failed.
     close_error: Option<String>,
-    /// The state machine's cursor table.
-    cursors: Option<Cursors>,
+    tables: cursors::Tables,
 }
 
 fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
@@ -232,7 +230,8 @@ impl GroupShared {
     /// Creates the handle of a replica that is not loaded yet.
     pub fn new(host: &Arc<HostShared>, parts: GroupParts) -> Arc<Self> {
         let spread = spread(parts.group);
-        let cold = parts.machine.cursors().map(|c| Box::new(ColdShared { cursors: Some(c), ..ColdShared::default() }));
+        let cold =
+            cursors::Tables::of(&*parts.machine).map(|tables| Box::new(ColdShared { tables, ..ColdShared::default() }));
         Arc::new(Self {
             group: parts.group,
             replica: parts.replica,
@@ -322,7 +321,7 @@ impl GroupShared {
         let Some(held) = cold.as_mut() else { return };
         held.checks = Vec::new();
         let stops = held.saves.iter().chain(&held.recoveries);
-        if held.fallbacks.is_empty() && held.cursors.is_none() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
+        if held.fallbacks.is_empty() && held.tables.is_empty() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
             *cold = None;
         }
     }

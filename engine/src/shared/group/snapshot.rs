@@ -23,6 +23,9 @@ pub struct SnapshotOptions {
     /// Compacts the log through this index instead of using the configured overhead. Must not exceed the snapshot's
     /// index.
     pub compaction_index: Option<Index>,
+    /// Lets an export proceed during a split, whose end needs a quorum. The export then lacks the child's part, and this
+    /// host may have the child's only copy: export the child too.
+    pub allow_stale: bool,
 }
 
 impl SnapshotOptions {
@@ -41,6 +44,12 @@ impl SnapshotOptions {
     #[must_use]
     pub fn with_compaction_index(self, index: Index) -> Self {
         Self { compaction_index: Some(index), ..self }
+    }
+
+    /// Sets [`allow_stale`](field@Self::allow_stale). It has no effect on a snapshot that is not exported.
+    #[must_use]
+    pub fn allow_stale(self, allow_stale: bool) -> Self {
+        Self { allow_stale, ..self }
     }
 
     /// Rejects conflicting options.

@@ -7,6 +7,7 @@ use crate::shared::host::split_calls::{Call, SplitRequest};
 use crate::shared::{GroupShared, Reply};
 use bytes::Bytes;
 use longboat_raft::{ChangeError, ControlKind, GroupId, HostId, Membership, Time};
+use longboat_rsm::lineage::CHILDREN_MAX;
 use longboat_rsm::split::{SplitBegin, SplitEntry};
 use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
 use std::collections::BTreeSet;
@@ -83,6 +84,10 @@ impl GroupShared {
     ) -> Result<SplitDone, RequestError> {
         self.check_open()?;
         self.host.require_finalized()?;
+        if self.lineage().children().len() >= CHILDREN_MAX {
+            let reason = format!("group {} has split {CHILDREN_MAX} times, which is the limit", self.group);
+            return Err(refused(SplitError::Invalid(reason)));
+        }
         let members = Arc::clone(&self.membership.lock());
         self.child_members(&members)?;
         self.check_hosts(request, &members, deadline, reserved).await?;

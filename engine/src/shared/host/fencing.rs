@@ -101,6 +101,14 @@ impl PeerFile {
         self.read().map(drop)
     }
 
+    /// The latest store of every peer that has ever connected.
+    ///
+    /// # Errors
+    /// If the file is unreadable or corrupt.
+    pub fn stores(&self) -> io::Result<Vec<StoreId>> {
+        Ok(self.read()?.values().map(|known| known.standing.store).collect())
+    }
+
     /// Reads a small file, if it exists.
     pub fn read_bytes(&self, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.path(name);

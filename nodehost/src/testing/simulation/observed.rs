@@ -334,6 +334,10 @@ impl<S: Checkable> DynMachine for Observed<S> {
         self.machine.cursors()
     }
 
+    fn lineage(&self) -> longboat_rsm::lineage::Lineage {
+        self.machine.lineage()
+    }
+
     fn resume_at(&mut self, index: Index, last_command: Index) -> Result<(), MachineError> {
         self.machine.resume_at(index, last_command)
     }

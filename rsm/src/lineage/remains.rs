@@ -1,0 +1,75 @@
+//! What the hosts remember of a deleted group, so that change streams and backups can find its descendants.
+
+use super::Lineage;
+use crate::cursor::wire::pb::Position;
+use crate::cursor::{Cursors, StreamPosition};
+use bytes::Bytes;
+use longboat_raft::{GroupId, Index};
+use prost::Message;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most children that are remembered. With the cursors, they take less than 64 KiB.
+const CHILDREN_MAX: usize = 4096;
+
+/// The children of a deleted group, and how far its cursors were from the end. `docs/change-streams.md` has the format.
+#[derive(Clone, PartialEq, Message)]
+pub struct Remains {
+    #[prost(uint64, repeated, tag = "1")]
+    children: Vec<u64>,
+    /// The last change that each cursor had not acknowledged; zero for none. A cursor is listed only if that is certain,
+    /// and all children are listed.
+    #[prost(btree_map = "string, message", tag = "2")]
+    ends: BTreeMap<String, Position>,
+    /// The last index in the replica's log.
+    #[prost(uint64, tag = "3")]
+    last_index: u64,
+}
+
+impl Remains {
+    /// The remains of a replica whose log ends at `last`. `is_final` says that it has applied all of it, and takes no more.
+    pub fn new(lineage: &Lineage, cursors: Option<&Cursors>, last: Index, is_final: bool) -> Self {
+        // The cursors also know of splits that preceded feature level 2.
+        let mut children: BTreeSet<GroupId> = cursors.map(Cursors::children).unwrap_or_default();
+        children.extend(lineage.children().iter().map(|link| link.child));
+        let ends =
+            cursors.filter(|_| is_final && children.len() <= CHILDREN_MAX).map(Cursors::ends).unwrap_or_default();
+        Self {
+            last_index: if children.is_empty() && cursors.is_none() { 0 } else { last.0 },
+            children: children.into_iter().take(CHILDREN_MAX).map(|child| child.0).collect(),
+            ends: ends.into_iter().map(|(name, end)| (name, end.into())).collect(),
+        }
+    }
+
+    /// The encoding, which is empty if there is nothing to remember.
+    pub fn to_bytes(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+
+    /// Returns `None` if `bytes` is empty or invalid.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        <Self as Message>::decode(bytes).ok().filter(|remains| *remains != Self::default())
+    }
+
+    /// The groups that are known to have split off the deleted one.
+    pub fn children(&self) -> impl Iterator<Item = GroupId> {
+        self.children.iter().copied().map(GroupId)
+    }
+
+    /// Whether a consumer of `cursor` that has received the changes through `position` has certainly missed nothing.
+    pub fn is_consumed(&self, cursor: &str, position: StreamPosition) -> bool {
+        self.ends.get(cursor).is_some_and(|end| position >= (*end).into())
+    }
+
+    /// Adds what another host remembers. Only the longer log knows where the changes end.
+    pub fn merge_from(&mut self, other: Self) {
+        self.children.extend(other.children);
+        self.children.sort_unstable();
+        self.children.dedup();
+        match other.last_index.cmp(&self.last_index) {
+            Ordering::Less => {}
+            Ordering::Equal => self.ends.extend(other.ends),
+            Ordering::Greater => (self.ends, self.last_index) = (other.ends, other.last_index),
+        }
+    }
+}

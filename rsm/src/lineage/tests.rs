@@ -1,0 +1,47 @@
+//! The encodings of a lineage and of a deleted group's remains.
+
+use super::*;
+use crate::cursor::{StreamPosition, check_tables};
+use longboat_raft::GroupEpoch;
+
+/// The child of group 7, with two children of its own and an empty session table. Never regenerate it.
+const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-3");
+/// Children 8 and 300; cursor `a` was at the end, and `b` lacked the change at 1/9. Never regenerate it.
+const REMAINS: &[u8] = include_bytes!("../../corpus/cursors/remains");
+const NO_SESSIONS: &[u8] = b"\x01\0\0\0\0\0\0\0";
+
+#[test]
+fn the_fixture_is_read_and_written_unchanged() {
+    let mut lineage = Lineage::of_child(GroupId(7), Index(5));
+    [(300, 20), (8, 10), (300, 20)].into_iter().for_each(|(child, index)| lineage.add(GroupId(child), Index(index)));
+    assert_eq!(lineage.prepend_to(NO_SESSIONS.to_vec()), FIXTURE);
+    assert_eq!(Lineage::split_off(FIXTURE).expect("valid"), (lineage, NO_SESSIONS));
+    assert_eq!(check_tables(FIXTURE).expect("valid"), 0);
+}
+
+#[test]
+fn a_truncated_unordered_or_nested_lineage_is_invalid() {
+    let end = FIXTURE.len() - NO_SESSIONS.len();
+    (VERSION.len()..end).for_each(|at| assert!(check_tables(&FIXTURE[..at]).is_err(), "{at} bytes"));
+    let mut unordered = FIXTURE.to_vec();
+    unordered[end - 8] = 10;
+    assert!(check_tables(&unordered).is_err());
+    assert!(check_tables(&[&FIXTURE[..end], FIXTURE].concat()).is_err());
+}
+
+#[test]
+fn a_refused_split_leaves_no_trace() {
+    let mut lineage = Lineage::default();
+    lineage.add(GroupId(8), Index(10));
+    lineage.remove(Index(10));
+    assert_eq!(lineage.prepend_to(NO_SESSIONS.to_vec()), NO_SESSIONS);
+}
+
+#[test]
+fn the_remains_fixture_is_read_and_written_unchanged() {
+    let (remains, at) = (Remains::decode(REMAINS).expect("valid"), |i| StreamPosition::new(GroupEpoch(1), Index(i)));
+    assert_eq!(Vec::from_iter(remains.children()), [GroupId(8), GroupId(300)]);
+    assert!(remains.is_consumed("a", StreamPosition::default()) && remains.is_consumed("b", at(9)));
+    assert!(!remains.is_consumed("b", at(8)) && !remains.is_consumed("c", at(9)));
+    assert_eq!(remains.to_bytes(), REMAINS);
+}
