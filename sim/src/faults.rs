@@ -15,19 +15,19 @@ use longboat_raft::{GroupId, HostId, Time, sometimes};
 use std::sync::Arc;
 
 const MILLI: u64 = 1_000_000;
-/// How long a disk hangs that nobody would wait for, in nanoseconds.
+/// The length of a stall that amounts to a dead disk, in nanoseconds.
 const DEAD_DISK_NANOS: u64 = 60_000 * MILLI;
-/// Reads that go well before the one that is lost, at most: a process opens its store with some twenty, and those after that bring back
-/// what its replicas had.
+/// The maximum number of successful reads before a permanent read error. Opening the store takes about twenty, and
+/// later ones recover the replicas.
 const READS_MAX: u64 = 60;
-/// Files that a process can still open when it has hardly any handles left, at most.
+/// The most files that a process can still open under a descriptor limit.
 const HANDLES_LEFT_MAX: u64 = 3;
-/// About how long it is from one fault to the next at most when they begin again, in nanoseconds, and how long they last.
-const AGAIN_EVERY_NANOS_MAX: u64 = 400 * MILLI;
-const AGAIN_LASTS_NANOS_MAX: u64 = 1_000 * MILLI;
+/// Upper bounds on the mean interval between faults and on their duration once they resume, in nanoseconds.
+const RESUMED_INTERVAL_NANOS_MAX: u64 = 400 * MILLI;
+const RESUMED_DURATION_NANOS_MAX: u64 = 1_000 * MILLI;
 
-/// Faults that take nothing from anybody for good, and that time alone mends: those that begin again in the end of a world.
-const PASSING: [FaultKind; 12] = [
+/// Faults that lose no data and heal on their own. Only these resume at the end of a run.
+const TRANSIENT: [FaultKind; 12] = [
     FaultKind::Cut,
     FaultKind::Partition,
     FaultKind::IsolateLeader,
@@ -42,16 +42,16 @@ const PASSING: [FaultKind; 12] = [
     FaultKind::Close,
 ];
 
-/// What is done later: the second half of a fault, or its end.
+/// A deferred action: the second half of a fault, or its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Later {
-    Mend { from: HostId, to: HostId },
-    Hasten { from: HostId, to: HostId },
+enum Deferred {
+    RestoreLink { from: HostId, to: HostId },
+    RestoreBandwidth { from: HostId, to: HostId },
     PowerLoss { host: HostId },
-    Room { host: HostId },
+    LiftDiskLimits { host: HostId },
     Stop { host: HostId },
     PutBack { host: HostId },
-    GiveUp { host: HostId },
+    AbandonCorrupt { host: HostId },
 }
 
 /// The faults of one simulation.
@@ -64,7 +64,7 @@ pub(crate) struct FaultPlan {
     kinds: Vec<FaultKind>,
     next: Time,
     ends: Time,
-    later: Vec<(Time, Later)>,
+    deferred: Vec<(Time, Deferred)>,
     made: u64,
 }
 
@@ -81,42 +81,42 @@ impl FaultPlan {
             kinds: swarm.faults.clone(),
             next,
             ends: now.plus_nanos(swarm.fault_nanos),
-            later: Vec::new(),
+            deferred: Vec::new(),
             made: 0,
         }
     }
 
-    /// When the next thing is due.
+    /// When the next fault or deferred action is due.
     pub(crate) fn next(&self) -> Time {
-        self.later.iter().map(|l| l.0).fold(self.next, Time::min)
+        self.deferred.iter().map(|l| l.0).fold(self.next, Time::min)
     }
 
-    /// Faults that have struck so far.
+    /// The number of faults that have taken effect.
     pub(crate) fn made(&self) -> u64 {
         self.made
     }
 
-    /// No more faults.
+    /// Stops injecting faults.
     pub(crate) fn end(&mut self) {
         self.next = NEVER;
-        // Whoever is down comes back soon.
+        // Stopped hosts restart soon.
         self.is_long = false;
-        // Whose store failed is yet to be started again.
-        self.later.retain(|(_, what)| matches!(what, Later::Stop { .. }));
+        // A host whose store failed must still be restarted.
+        self.deferred.retain(|(_, what)| matches!(what, Deferred::Stop { .. }));
     }
 
-    /// Faults begin again until `ends`: those that pass, and that this world had before.
+    /// Resumes the run's transient faults until `ends`.
     pub(crate) fn begin_again(&mut self, now: Time, ends: Time) {
-        self.kinds.retain(|kind| PASSING.contains(kind));
+        self.kinds.retain(|kind| TRANSIENT.contains(kind));
         if self.kinds.is_empty() {
             return;
         }
-        self.every_nanos = self.every_nanos.min(AGAIN_EVERY_NANOS_MAX);
-        self.lasts_nanos = self.lasts_nanos.min(AGAIN_LASTS_NANOS_MAX);
+        self.every_nanos = self.every_nanos.min(RESUMED_INTERVAL_NANOS_MAX);
+        self.lasts_nanos = self.lasts_nanos.min(RESUMED_DURATION_NANOS_MAX);
         (self.next, self.ends) = (now.plus_nanos(1 + self.rng.below(2 * self.every_nanos)), ends);
     }
 
-    /// Another fault has struck.
+    /// Counts a fault that took effect.
     pub(crate) fn strike(&mut self) {
         self.made += 1;
     }
@@ -124,16 +124,16 @@ impl FaultPlan {
     /// How long a process stays down, in nanoseconds.
     pub(crate) fn downtime_nanos(&mut self) -> u64 {
         if self.is_long && self.rng.chance(100) {
-            // Until its machine was replaced, or somebody has looked.
+            // A long outage, as when a machine is replaced or an operator must intervene.
             return self.rng.magnitude(1_500, 60_000) * MILLI;
         }
         self.rng.magnitude(20, 1500) * MILLI
     }
 
-    /// The process is stopped within some milliseconds.
+    /// Schedules a kill of the process within 50 ms.
     pub(crate) fn stop_later(&mut self, host: HostId, now: Time) {
         let after = self.rng.magnitude(1, 50) * MILLI;
-        self.later.push((now.plus_nanos(after), Later::Stop { host }));
+        self.deferred.push((now.plus_nanos(after), Deferred::Stop { host }));
     }
 
     pub(crate) fn rng_mut(&mut self) -> &mut Rng {
@@ -146,23 +146,23 @@ impl FaultPlan {
 }
 
 impl World {
-    /// Does what is due of the plan.
+    /// Runs the deferred actions and the fault that are due.
     pub(crate) fn make_faults(&mut self, now: Time) {
-        let (due, later) = std::mem::take(&mut self.plan.later).into_iter().partition(|l| l.0 <= now);
-        self.plan.later = later;
+        let (due, deferred) = std::mem::take(&mut self.plan.deferred).into_iter().partition(|l| l.0 <= now);
+        self.plan.deferred = deferred;
         for (_, what) in due {
             match what {
-                Later::Mend { from, to } => self.around.network.set_cut(from, to, false),
-                Later::Hasten { from, to } => self.around.network.set_bandwidth(from, to, 0),
-                Later::PowerLoss { host } => {
+                Deferred::RestoreLink { from, to } => self.around.network.set_cut(from, to, false),
+                Deferred::RestoreBandwidth { from, to } => self.around.network.set_bandwidth(from, to, 0),
+                Deferred::PowerLoss { host } => {
                     self.power_loss(host);
                 }
-                Later::Stop { host } => {
+                Deferred::Stop { host } => {
                     self.kill(host);
                 }
-                Later::PutBack { host } => self.plan.made += u64::from(self.loses(|w| w.put_back(host))),
-                Later::GiveUp { host } => self.lose(host),
-                Later::Room { host } => self.make_room(host),
+                Deferred::PutBack { host } => self.plan.made += u64::from(self.causes_loss(|w| w.put_back(host))),
+                Deferred::AbandonCorrupt { host } => self.lose(host),
+                Deferred::LiftDiskLimits { host } => self.make_room(host),
             }
         }
         if self.plan.next <= now {
@@ -176,7 +176,7 @@ impl World {
         HostId(1 + self.plan.rng.below(self.hosts.len() as u64))
     }
 
-    /// The host of some group's leader, as far as anybody knows; else any host.
+    /// The host that leads a random group, or a random host if that group has no leader.
     fn leading_host(&mut self) -> HostId {
         let swarm = Arc::clone(&self.around.swarm);
         let (group, _) = self.plan.rng.pick(&swarm.groups);
@@ -193,19 +193,19 @@ impl World {
         leader.is_some_and(|l| Some(l.1) == here)
     }
 
-    /// Makes a fault. Returns whether it has struck: who does not run can't be killed, and no host is cut off from itself. Calls of
-    /// disks that are to fail count when they do.
+    /// Injects a fault and returns whether it took effect. Killing a stopped process or cutting a host off from itself
+    /// has none. An armed disk error is counted when it fires.
     fn fault(&mut self, kind: FaultKind, now: Time) -> bool {
-        let (host, lasts) = (self.any_host(), self.plan.duration_nanos());
+        let (host, duration) = (self.any_host(), self.plan.duration_nanos());
         match kind {
             FaultKind::Cut => {
                 let to = self.any_host();
-                self.cut(host, to, now.plus_nanos(lasts))
+                self.cut(host, to, now.plus_nanos(duration))
             }
-            FaultKind::Partition => self.partition(now.plus_nanos(lasts)),
+            FaultKind::Partition => self.partition(now.plus_nanos(duration)),
             FaultKind::IsolateLeader => {
                 let host = self.leading_host();
-                self.isolate(host, now.plus_nanos(lasts))
+                self.isolate(host, now.plus_nanos(duration))
             }
             FaultKind::Kill => self.kill(host),
             FaultKind::PowerLoss => self.power_loss(host),
@@ -242,35 +242,35 @@ impl World {
             }
             FaultKind::Stall => {
                 let is_dead = self.plan.is_long && self.plan.rng.chance(100);
-                self.stall(host, now.plus_nanos(if is_dead { DEAD_DISK_NANOS } else { lasts }))
+                self.stall(host, now.plus_nanos(if is_dead { DEAD_DISK_NANOS } else { duration }))
             }
             FaultKind::StallLeader => {
                 let host = self.leading_host();
-                let stalls = self.stall(host, now.plus_nanos(lasts));
-                let cut = lasts / 2 + self.plan.rng.below(lasts / 2 + 1);
+                let stalls = self.stall(host, now.plus_nanos(duration));
+                let cut = duration / 2 + self.plan.rng.below(duration / 2 + 1);
                 self.isolate(host, now.plus_nanos(cut)) | stalls
             }
             FaultKind::LittleRoom => {
                 let percent = self.plan.rng.between(20, 120);
-                self.fill_disk(host, percent, now.plus_nanos(lasts))
+                self.fill_disk(host, percent, now.plus_nanos(duration))
             }
-            FaultKind::NoRoom => self.fill_disk(host, 0, now.plus_nanos(lasts)),
+            FaultKind::NoRoom => self.fill_disk(host, 0, now.plus_nanos(duration)),
             FaultKind::NoHandles => {
                 let more = self.plan.rng.below(HANDLES_LEFT_MAX + 1) as usize;
-                self.limit(host, Some(more), now.plus_nanos(lasts))
+                self.limit(host, Some(more), now.plus_nanos(duration))
             }
-            FaultKind::ReadOnly => self.limit(host, None, now.plus_nanos(lasts)),
-            FaultKind::Wipe => self.loses(|w| w.wipe(host)),
+            FaultKind::ReadOnly => self.limit(host, None, now.plus_nanos(duration)),
+            FaultKind::Wipe => self.causes_loss(|w| w.wipe(host)),
             FaultKind::PutBack => {
                 if let Some(at) = self.copy_directory(host, now) {
-                    self.plan.later.push((at, Later::PutBack { host }));
+                    self.plan.deferred.push((at, Deferred::PutBack { host }));
                 }
-                // It strikes when the copy takes the place of what is there.
+                // Counted when the copy replaces the directory.
                 false
             }
             FaultKind::Rot => {
                 let rots = self.rot(host, now);
-                self.plan.later.extend(rots.map(|at| (at, Later::GiveUp { host })));
+                self.plan.deferred.extend(rots.map(|at| (at, Deferred::AbandonCorrupt { host })));
                 rots.is_some()
             }
             FaultKind::RotSnapshot => self.rot_snapshot(),
@@ -283,7 +283,7 @@ impl World {
                 self.set_clock(host, -(nanos as i64))
             }
             FaultKind::Suspend => {
-                let until = self.while_faults_last(now.plus_nanos(lasts));
+                let until = self.cap_to_fault_phase(now.plus_nanos(duration));
                 self.say(|_| format!("host {host}: the process is stopped for {} ms", until.nanos_since(now) / MILLI));
                 let life = self.hosts[host.0 as usize - 1].life.as_mut();
                 sometimes!(life.is_some(), "process-suspended");
@@ -297,13 +297,15 @@ impl World {
             }
             FaultKind::SlowLink => {
                 let (to, bytes_per_s) = (self.any_host(), self.plan.rng.magnitude(20_000, 5_000_000));
-                self.say(|_| format!("{host} -> {to} carries {bytes_per_s} bytes a second for {} ms", lasts / MILLI));
+                self.say(|_| {
+                    format!("{host} -> {to} carries {bytes_per_s} bytes a second for {} ms", duration / MILLI)
+                });
                 self.around.network.set_bandwidth(host, to, bytes_per_s);
-                self.plan.later.push((now.plus_nanos(lasts), Later::Hasten { from: host, to }));
+                self.plan.deferred.push((now.plus_nanos(duration), Deferred::RestoreBandwidth { from: host, to }));
                 self.both_run(host, to)
             }
             FaultKind::Pause => {
-                let (worker, until) = (self.plan.rng.next(), self.while_faults_last(now.plus_nanos(lasts)));
+                let (worker, until) = (self.plan.rng.next(), self.cap_to_fault_phase(now.plus_nanos(duration)));
                 self.say(|_| format!("host {host}: a thread pauses for {} ms", until.nanos_since(now) / MILLI));
                 let life = self.hosts[host.0 as usize - 1].life.as_mut();
                 life.map(|life| life.pause(worker, until)).is_some()
@@ -311,14 +313,14 @@ impl World {
         }
     }
 
-    /// What nobody mends, a sync or a thread that hangs, ends by itself before the faults do: progress is expected from then on, and
-    /// a group whose only process stands still can make none.
-    fn while_faults_last(&self, until: Time) -> Time {
+    /// Limits a stall or pause to the fault phase. Nothing heals these early, and the progress checks that follow would
+    /// fail for a group whose only process is stalled.
+    fn cap_to_fault_phase(&self, until: Time) -> Time {
         until.min(self.plan.ends)
     }
 
-    /// Whether this has a host lose what it had.
-    fn loses(&mut self, fault: impl FnOnce(&mut Self)) -> bool {
+    /// Runs `fault` and returns whether it started a data loss.
+    fn causes_loss(&mut self, fault: impl FnOnce(&mut Self)) -> bool {
         let before = self.loss.is_some();
         fault(self);
         !before && self.loss.is_some()
@@ -340,15 +342,15 @@ impl World {
         self.runs(host)
     }
 
-    /// Returns whether somebody was heard that way until now.
+    /// Cuts a link. Returns whether it was open between two running hosts.
     fn cut(&mut self, from: HostId, to: HostId, until: Time) -> bool {
-        let strikes = self.both_run(from, to) && !self.around.network.is_cut(from, to);
+        let takes_effect = self.both_run(from, to) && !self.around.network.is_cut(from, to);
         if from != to {
             self.say(|w| format!("cut {from} -> {to} for {} ms", until.nanos_since(w.now()) / MILLI));
             self.around.network.set_cut(from, to, true);
-            self.plan.later.push((until, Later::Mend { from, to }));
+            self.plan.deferred.push((until, Deferred::RestoreLink { from, to }));
         }
-        strikes
+        takes_effect
     }
 
     fn partition(&mut self, until: Time) -> bool {
@@ -385,7 +387,7 @@ impl World {
         runs
     }
 
-    /// Also of a host whose process does not run: its page cache goes.
+    /// Cuts the power and returns whether the process was running. A stopped host still loses its page cache.
     fn power_loss(&mut self, host: HostId) -> bool {
         let (runs, nanos) = (self.runs(host), self.plan.downtime_nanos());
         self.stop(host, true, nanos);
@@ -394,7 +396,7 @@ impl World {
 
     fn power_loss_soon(&mut self, host: HostId, now: Time) {
         let after = self.plan.rng.magnitude(20, 2500) * MILLI;
-        self.plan.later.push((now.plus_nanos(after), Later::PowerLoss { host }));
+        self.plan.deferred.push((now.plus_nanos(after), Deferred::PowerLoss { host }));
     }
 
     fn fail(&mut self, host: HostId, op: SimOp) {
@@ -402,8 +404,8 @@ impl World {
         self.hosts[host.0 as usize - 1].fail(op);
     }
 
-    /// One host's disk, always the same one's, can't read something any more: the others have what it asks for then. Returns whether its
-    /// process was killed for that: much of what a host has is read only as it starts.
+    /// Arms a permanent read error. It is always on the same host, so that peers still have the data. Returns whether
+    /// the process was also killed, since much of its data is read only at startup.
     fn lose_read(&mut self) -> bool {
         let host = self.around.swarm.worn_host();
         let skip = self.plan.rng.magnitude(1, READS_MAX) - 1;
@@ -413,9 +415,9 @@ impl World {
         killed
     }
 
-    /// The host's process can open so many more files, or, without a number, can change nothing on its disk.
+    /// Lets the process open only `handles` more files, or makes its disk read-only if `handles` is `None`.
     fn limit(&mut self, host: HostId, handles: Option<usize>, until: Time) -> bool {
-        let (now, until) = (self.now(), self.while_faults_last(until));
+        let (now, until) = (self.now(), self.cap_to_fault_phase(until));
         self.say(|_| {
             let what = handles.map_or("its disk is read-only".to_owned(), |n| format!("it can open {n} more files"));
             format!("host {host}: {what}, for {} ms", until.nanos_since(now) / MILLI)
@@ -425,7 +427,7 @@ impl World {
             Some(more) => limited.limit_handles(more, now),
             None => limited.make_read_only(now),
         }
-        self.plan.later.push((until, Later::Room { host }));
+        self.plan.deferred.push((until, Deferred::LiftDiskLimits { host }));
         self.runs(host)
     }
 
@@ -439,17 +441,17 @@ impl World {
         }
     }
 
-    /// The disk has this much of the host's reserve left.
+    /// Fills the disk until its free space is `percent` of the host's reserve.
     fn fill_disk(&mut self, host: HostId, percent: u64, until: Time) -> bool {
         let left = self.around.swarm.disk_reserve_bytes() * percent / 100;
         self.say(|w| format!("host {host}: {left} bytes of disk left, for {} ms", until.nanos_since(w.now()) / MILLI));
         self.hosts[host.0 as usize - 1].fill_disk(left);
-        self.plan.later.push((until, Later::Room { host }));
+        self.plan.deferred.push((until, Deferred::LiftDiskLimits { host }));
         self.runs(host)
     }
 
     fn stall(&mut self, host: HostId, until: Time) -> bool {
-        let until = self.while_faults_last(until);
+        let until = self.cap_to_fault_phase(until);
         self.say(|w| format!("host {host}: syncs hang for {} ms", until.nanos_since(w.now()) / MILLI));
         let host = &mut self.hosts[host.0 as usize - 1];
         host.disk.stall_until(until);
@@ -457,7 +459,7 @@ impl World {
     }
 }
 
-/// The call of a disk that is to fail.
+/// The disk operation that a fault of this kind fails.
 fn failing_call(kind: FaultKind) -> SimOp {
     match kind {
         FaultKind::FailedWrite => SimOp::Write,

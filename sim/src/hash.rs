@@ -2,12 +2,12 @@
 
 use longboat_raft::{EntryRef, Origin, SessionCall};
 
-/// A running hash of 64 bits, the same on every machine.
+/// A streaming 64-bit hash that is the same on every platform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hash64(u64);
 
 impl Hash64 {
-    /// Of nothing.
+    /// The hash of empty input.
     pub const fn new() -> Self {
         Self(0x243F_6A88_85A3_08D3)
     }
@@ -37,7 +37,7 @@ impl Default for Hash64 {
     }
 }
 
-/// What makes an entry the entry that it is, its place apart.
+/// Hashes an entry's contents and origin, but not its term or index.
 pub fn entry_hash(entry: &EntryRef<'_>, origin: Origin) -> u64 {
     let mut hash = Hash64::new();
     hash.word(entry.kind as u64).word(entry.sequence).word(origin.replica.0).word(origin.start).bytes(entry.payload);

@@ -35,7 +35,8 @@ struct Arguments {
     /// With --trace: hide other groups, and show this group's messages.
     #[arg(long, requires = "trace")]
     group: Option<u64>,
-    /// Disable the operator, which in half of the runs changes membership, transfers leaders, and stops and removes replicas.
+    /// Disable the operator, which in half of the runs changes membership, transfers leaders, and stops and removes
+    /// replicas.
     #[arg(long)]
     unattended: bool,
     /// Apply reductions as printed by --shrink, such as hosts=3,group=1,without=Kill,calm-network.
@@ -88,7 +89,7 @@ enum Command {
         #[arg(long)]
         plant: Option<String>,
     },
-    /// Print docs/fault-matrix.md.
+    /// Print the fault matrix as Markdown.
     Matrix,
     /// Enable each planted bug in turn and check that it is detected (requires the `plant` feature).
     Mutants {
@@ -175,7 +176,7 @@ fn main() -> ExitCode {
     if arguments.shrink {
         return shrink_seed(&arguments);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let totals = match run_all(&arguments) {
         Ok(totals) => totals,
         Err(error) => {
@@ -185,11 +186,11 @@ fn main() -> ExitCode {
     };
     if arguments.json {
         println!("{}", totals.json());
-        let lived = (totals.nanos - totals.nanos_before) as f64 / begun.elapsed().as_nanos() as f64;
+        let speedup = (totals.nanos - totals.nanos_before) as f64 / started.elapsed().as_nanos() as f64;
         let threads = arguments.threads.max(1);
-        eprintln!("{:.0} times real time on each of {threads} threads", lived / threads as f64);
+        eprintln!("{:.0} times real time on each of {threads} threads", speedup / threads as f64);
     }
-    // A planted bug is to be caught, anything else is to find nothing.
+    // A run with a planted bug must find a violation, and any other run must find none.
     let as_expected = (totals.violations > 0) == arguments.plant.is_some();
     if has_enough_coverage(&arguments, &totals) && as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -232,12 +233,12 @@ fn plant_all(only: &[String], in_worlds: bool, budget: Duration, json: bool, pag
         return ExitCode::from(2);
     }
     std::panic::set_hook(Box::new(|_| {}));
-    let told = |row: &mutants::Row| {
+    let on_result = |row: &mutants::Row| {
         let (by, hours) = (row.by.as_deref().unwrap_or("NOT CAUGHT"), row.hours());
         let worlds = format!("{} seeds, {hours:.4} simulated hours", row.seeds);
         eprintln!("{:<34} {by} ({} states, {worlds}, {:.1} s)", row.name, row.states, row.seconds);
     };
-    let rows = if in_worlds { mutants::worlds(only, budget, told) } else { mutants::all(only, budget, told) };
+    let rows = if in_worlds { mutants::worlds(only, budget, on_result) } else { mutants::all(only, budget, on_result) };
     if json {
         println!("{}", mutants::json(&rows));
     }
@@ -249,7 +250,7 @@ fn plant_all(only: &[String], in_worlds: bool, budget: Duration, json: bool, pag
     if as_expected && !rows.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Walks through one configuration or all.
+/// Checks one model configuration, or all of them.
 fn check_models(
     config: Option<&str>,
     states: usize,
@@ -300,9 +301,9 @@ fn check_models(
 
 /// Whether a configuration of the split protocol has no violation, and fails without each rule that it tests.
 fn check_split_model(config: &split::Config, elections: u8, json: bool) -> bool {
-    let (name, begun) = (config.name, Instant::now());
+    let (name, started) = (config.name, Instant::now());
     let split::Outcome { states, depth, counterexample } = config.check(elections, None);
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     if json {
         let violation = counterexample.as_ref().map(|found| found.what);
         let line = serde_json::json!({
@@ -356,18 +357,18 @@ fn run_all(arguments: &Arguments) -> Result<Totals, String> {
     for from in (known.next..seeds.end).step_by(campaign::BLOCK as usize) {
         let part = from..seeds.end.min(from + campaign::BLOCK);
         let before = sometimes::counts();
-        let came_to = run_part(arguments, part.clone());
-        let met: Vec<u64> = sometimes::counts().iter().zip(before).map(|(now, before)| now - before).collect();
-        campaign::record(ledger, &commit, &part, &came_to, &met).map_err(failed)?;
-        totals.extend(&came_to);
+        let part_totals = run_part(arguments, part.clone());
+        let hits: Vec<u64> = sometimes::counts().iter().zip(before).map(|(now, before)| now - before).collect();
+        campaign::record(ledger, &commit, &part, &part_totals, &hits).map_err(failed)?;
+        totals.extend(&part_totals);
     }
     Ok(totals)
 }
 
 fn run_part(arguments: &Arguments, seeds: Range<u64>) -> Totals {
     let trace = Trace { on: arguments.trace, group: arguments.group.map(GroupId) };
-    let live = |seed| run_reduced(seed, !arguments.unattended, &arguments.reduce, trace);
-    campaign::run(seeds, arguments.threads.max(1), live, |report| {
+    let run_seed = |seed| run_reduced(seed, !arguments.unattended, &arguments.reduce, trace);
+    campaign::run(seeds, arguments.threads.max(1), run_seed, |report| {
         let seed = report.seed;
         if arguments.seed.is_some() || report.violation.is_some() {
             eprintln!("seed {seed}: hash {:016x}, {:?}", report.hash, report.counts);
@@ -382,8 +383,9 @@ fn run_part(arguments: &Arguments, seeds: Range<u64>) -> Totals {
 /// The current commit, if this is a git checkout.
 fn commit() -> String {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let asked = std::process::Command::new("git").args(["rev-parse", "--short", "HEAD"]).current_dir(here).output();
-    let known = asked.ok().filter(|o| o.status.success()).and_then(|o| String::from_utf8(o.stdout).ok());
+    let git_output =
+        std::process::Command::new("git").args(["rev-parse", "--short", "HEAD"]).current_dir(here).output();
+    let known = git_output.ok().filter(|o| o.status.success()).and_then(|o| String::from_utf8(o.stdout).ok());
     known.map_or_else(|| "unknown".to_owned(), |text| text.trim().to_owned())
 }
 
@@ -391,10 +393,10 @@ fn shrink_seed(arguments: &Arguments) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let seed = arguments.seed.expect("--shrink requires --seed");
     let fails = |with: &[Reduction]| run_reduced(seed, !arguments.unattended, with, Trace::default()).violation;
-    let told = |with: &[Reduction], what: &str| {
+    let on_result = |with: &[Reduction], what: &str| {
         eprintln!("still fails: {what}\n  {}", replay(arguments, seed, with));
     };
-    match shrink(seed, !arguments.unattended, fails, told) {
+    match shrink(seed, !arguments.unattended, fails, on_result) {
         Some((with, what)) => {
             println!("{what}\n{}", replay(arguments, seed, &with));
             ExitCode::SUCCESS

@@ -6,7 +6,7 @@
 //! after every step, and [`expect`] adds the requirements of each cell. Network faults use the production transport
 //! over simulated connections.
 //!
-//! [`table`] holds the contents of `docs/fault-matrix.md`.
+//! [`table`] holds the requirement and the test of each cell; `longboat-sim matrix` prints it.
 
 mod aim;
 mod deployment;
@@ -26,34 +26,33 @@ use scene::Scene;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
-/// The group that the place is about.
+/// The group whose state the scenario sets up.
 const GROUP: GroupId = GroupId(1);
-/// The host without replicas, at first.
+/// The host that starts without replicas.
 const FREE: HostId = HostId(4);
-/// How long the groups must go on while the fault lasts, in nanoseconds.
-const WATCHED_NANOS: u64 = 15 * SECOND;
-/// How long a disk refuses something, in nanoseconds.
+/// How long the groups are checked for progress after the fault begins, in nanoseconds.
+const OBSERVED_NANOS: u64 = 15 * SECOND;
+/// How long a disk limit lasts, in nanoseconds.
 const LIMITED_NANOS: u64 = 3 * SECOND;
 /// How long quiesced groups get no requests before and after the fault: many election timeouts.
 const SILENT_NANOS: u64 = SECOND;
-/// Bytes that a connection takes before somebody reads them, where hosts have connections: fewer than many frames have, which come in
-/// pieces then.
+/// The connection window. It is smaller than many frames, so that they arrive in pieces.
 const WINDOW_BYTES: usize = 4 << 10;
 /// The share of the host's space reserve that is free on a nearly full disk: too little for snapshots.
 const LITTLE_PERCENT: u64 = 20;
 
-/// What strikes.
+/// The fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The process is killed.
     Kill,
-    /// Power is lost while the journal is written, of whose last record a part survives.
+    /// Power is lost during a journal write, and part of the last record survives.
     TornTail,
-    /// A byte of the journal changes while the process does not run, one that the store can't do without.
+    /// A byte that the store needs is corrupted in the journal while the process is down.
     Rot,
     /// The directory is lost.
     Wiped,
-    /// The directory is put back to an older copy.
+    /// The directory is rolled back to an older copy.
     PutBack,
     /// A sync fails.
     FailedSync,
@@ -61,31 +60,31 @@ pub enum Fault {
     LittleRoom,
     /// The disk is full for three seconds.
     NoRoom,
-    /// For three seconds the process can open no more files than it has open.
+    /// The process cannot open additional files for three seconds.
     NoHandles,
-    /// For three seconds the file system can only be read.
+    /// The file system is read-only for three seconds.
     ReadOnly,
     /// Syncs hang for a minute.
     Stall,
-    /// The clock jumps on by a minute.
+    /// The clock jumps forward by a minute.
     ClockForward,
     /// The clock is set back by five seconds.
     ClockBack,
     /// The process is stopped for a minute.
     Suspended,
-    /// Nothing passes between the host and others.
+    /// The host is partitioned in both directions.
     CutOff,
     /// Nothing that the host sends arrives.
     Unheard,
     /// Nothing arrives at the host.
     Deaf,
-    /// The host is cut off and heard again, over and over.
+    /// The host is repeatedly partitioned and reconnected.
     Flapping,
-    /// What the host sends, and what it is sent, passes at 50 KB a second.
+    /// The host's links are limited to 50 KB/s in both directions.
     SlowLink,
     /// The host's connections break every tenth of a second.
     Resets,
-    /// A byte of its snapshot changes while the process does not run.
+    /// A byte of the host's snapshot is corrupted while the process is down.
     RotSnapshot,
     /// The state machine returns an error.
     MachineError,
@@ -93,7 +92,7 @@ pub enum Fault {
     MachinePanic,
 }
 
-/// Where it strikes.
+/// The state of the host when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// A host that leads.
@@ -110,48 +109,48 @@ pub enum Place {
     Change,
 }
 
-/// Says in how many worlds each fault strikes at each place; in one if it is not there.
+/// The environment variable that sets the number of seeds per scenario. The default is one.
 const SEEDS_VARIABLE: &str = "LONGBOAT_MATRIX_SEEDS";
 
-/// Lets `fault` strike at `place`. Panics if anything is not as it should be.
+/// Injects `fault` into a host in the state `place`. Panics if a requirement is violated.
 pub fn strike(fault: Fault, place: Place) {
     let first = 1 + (7 * fault as u64 + place as u64) % 5;
     let seeds = std::env::var(SEEDS_VARIABLE).ok().map_or(1, |n| n.parse().expect("a number"));
-    (first..first + seeds).for_each(|seed| strike_in(seed, fault, place));
+    (first..first + seeds).for_each(|seed| run_seed(seed, fault, place));
 }
 
-fn strike_in(seed: u64, fault: Fault, place: Place) {
+fn run_seed(seed: u64, fault: Fault, place: Place) {
     let mut world = world(seed, fault, place);
     if fault == Fault::PutBack {
-        // Everybody else sees more of each of them, and remembers.
+        // Let every host advance past its copy, and its peers record that.
         for host in (1..=3).map(HostId) {
             let now = world.now();
             assert!(world.copy_directory(host, now).is_some(), "it runs");
         }
-        pass(&mut world, 12 * SECOND);
+        run_for(&mut world, 12 * SECOND);
     }
     if fault == Fault::RotSnapshot || place == Place::Joining {
-        // Who joins needs more than the log has then.
+        // Compact the log, so that a joining replica needs a snapshot.
         save_all(&mut world);
     }
     let scene = Scene::prepare(&mut world, place, seed, fault == Fault::TornTail);
     assert!(scene.holds(&world), "{place:?} is over before {fault:?} strikes, seed {seed}");
     let expected = Expected::new(&world, fault, &scene, seed);
     let (target, begun) = (scene.target, world.now());
-    let over = begin(&mut world, fault, target);
+    let over = inject(&mut world, fault, target);
     if place == Place::Quiesced {
-        go_on(&mut world, &expected, begun.plus_nanos(SILENT_NANOS));
+        run_with_fault(&mut world, &expected, begun.plus_nanos(SILENT_NANOS));
         expected.in_silence(&world);
     }
     world.busy = true;
     world.clients.expect_progress();
     if fault.is_limit() {
-        go_on(&mut world, &expected, begun.plus_nanos(LIMITED_NANOS));
+        run_with_fault(&mut world, &expected, begun.plus_nanos(LIMITED_NANOS));
         expected.while_limited(&world);
         world.hosts[target.0 as usize - 1].make_room();
         world.clients.expect_progress();
     }
-    go_on(&mut world, &expected, begun.plus_nanos(WATCHED_NANOS));
+    run_with_fault(&mut world, &expected, begun.plus_nanos(OBSERVED_NANOS));
     expected.after_a_while(&world);
     world.run_until(over.plus_nanos(SECOND), |_| false);
     expected.when_over(&mut world);
@@ -168,29 +167,29 @@ fn world(seed: u64, fault: Fault, place: Place) -> World {
     swarm.ballast = 300_000;
     swarm.operations = Operations { every_nanos: 50 * MILLI, ..Operations::default() };
     if matches!(place, Place::Snapshotting | Place::Joining) {
-        // Saves and recoveries take a while.
+        // Slow down saves and recoveries, so that the fault can hit one.
         swarm.job_step_nanos = 20 * MILLI;
     }
     if fault.is_of_the_network() {
-        // It strikes the connections of the shipped transport.
+        // Network faults use the production transport.
         swarm.streams = Some(Streams { window_bytes: WINDOW_BYTES, garble_permille: 0 });
     }
     let mut world = World::with(rng, swarm, Trace::default());
-    pass(&mut world, 3 * SECOND);
+    run_for(&mut world, 3 * SECOND);
     world
 }
 
-/// Every replica has a snapshot.
+/// Saves a snapshot on every replica.
 fn save_all(world: &mut World) {
     for host in (1..=3).map(HostId) {
         let shared = world.replica(host, GROUP).expect("it runs");
         let deadline = world.now_at(host).plus_nanos(10 * SECOND);
         world.clients.snapshot(host, &shared, deadline);
     }
-    pass(world, SECOND);
+    run_for(world, SECOND);
 }
 
-fn pass(world: &mut World, nanos: u64) {
+fn run_for(world: &mut World, nanos: u64) {
     let until = world.now().plus_nanos(nanos);
     world.run_until(until, |_| false);
     assert_eq!(world.around.oracle.violation(), None);
@@ -200,8 +199,8 @@ fn others(target: HostId) -> impl Iterator<Item = HostId> {
     (1..=4).map(HostId).filter(move |other| *other != target)
 }
 
-/// Lets the fault strike; when it is over, at the latest.
-fn begin(world: &mut World, fault: Fault, target: HostId) -> Time {
+/// Injects the fault. Returns the time by which it is over.
+fn inject(world: &mut World, fault: Fault, target: HostId) -> Time {
     let (now, at) = (world.now(), target.0 as usize - 1);
     let after = |seconds: u64| now.plus_nanos(seconds * SECOND);
     match fault {
@@ -253,7 +252,7 @@ fn begin(world: &mut World, fault: Fault, target: HostId) -> Time {
         Fault::MachineError => world.around.oracle.planned.plan(target, GROUP, Failure::Error),
         Fault::MachinePanic => world.around.oracle.planned.plan(target, GROUP, Failure::Panic),
     }
-    now.plus_nanos(WATCHED_NANOS)
+    now.plus_nanos(OBSERVED_NANOS)
 }
 
 fn cut(world: &World, fault: Fault, target: HostId, cut: bool) {
@@ -267,8 +266,8 @@ fn cut(world: &World, fault: Fault, target: HostId, cut: bool) {
     }
 }
 
-/// Time passes; what comes and goes does so.
-fn go_on(world: &mut World, expected: &Expected, until: Time) {
+/// Runs until `until`, repeating intermittent faults.
+fn run_with_fault(world: &mut World, expected: &Expected, until: Time) {
     let (fault, target) = (expected.fault, expected.target);
     let mut is_cut = true;
     while world.now() < until && !world.around.oracle.is_violated() {
@@ -282,11 +281,11 @@ fn go_on(world: &mut World, expected: &Expected, until: Time) {
             others(target).for_each(|other| world.around.network.reset(target, other));
         }
         if fault == Fault::NoRoom && until.nanos_since(expected.begun) <= LIMITED_NANOS {
-            // What it has freed is taken, too.
+            // Also fill the space that the host has freed.
             world.hosts[target.0 as usize - 1].fill_disk(0);
         }
         if fault == Fault::FailedSync && expected.only_a_save_has_failed(world) {
-            // One of its journal fails, too.
+            // Fail a journal sync too.
             world.hosts[target.0 as usize - 1].fail_sync();
         }
         expected.meanwhile(world);

@@ -9,19 +9,19 @@ use longboat_sim::{Trace, run};
 use std::process::Command;
 use std::sync::Mutex;
 
-/// Held by the test that plants.
+/// Held by the test that has a bug enabled.
 static PLANTING: Mutex<()> = Mutex::new(());
 
 /// The states within which a model must catch its planted bugs: a third of those that `make models` visits.
 const STATES_MAX: usize = 1_000_000;
 
-/// The worlds that a planted bug may survive: far fewer than the seeds of one test run.
+/// The number of seeds within which a planted bug must be detected.
 const SEEDS_MAX: u64 = 100;
 
 #[test]
-fn every_planted_bug_is_caught_within_a_hundred_worlds() {
+fn every_planted_bug_is_caught_within_a_hundred_seeds() {
     let _alone = PLANTING.lock();
-    // A panic that a planted bug leads to is a way of being caught.
+    // A panic caused by a planted bug counts as detection.
     std::panic::set_hook(Box::new(|_| {}));
     let mut survivors = Vec::new();
     for (name, what) in
@@ -51,13 +51,13 @@ fn planted_bugs_of_quiescence_full_disks_and_replays_are_caught_by_their_scenari
         })
         .map(|(name, _)| *name)
         .collect();
-    // A notice that is lost is made up for by the beats.
+    // Host heartbeats compensate for a lost notice.
     plant::set(Some("gone-notice-dropped"));
-    let made_up_for = std::panic::catch_unwind(quiesce::a_lost_word_of_a_stopped_leader_is_found_by_the_beats).is_ok();
+    let compensated = std::panic::catch_unwind(quiesce::a_lost_word_of_a_stopped_leader_is_found_by_the_beats).is_ok();
     plant::set(None);
     let _ = std::panic::take_hook();
     assert!(missed.is_empty(), "not caught: {missed:?}");
-    assert!(made_up_for, "without notices the beats must find what has stopped");
+    assert!(compensated, "without notices the beats must find what has stopped");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn every_model_catches_its_planted_bugs_within_few_states() {
     assert!(survivors.is_empty(), "not caught within {STATES_MAX} states: {survivors:?}");
 }
 
-/// Runs the simulator as whoever types this does. Returns what it prints, and what it tells beside that.
+/// Runs the simulator binary. Returns its stdout and stderr.
 fn simulate(arguments: &[&str]) -> (String, String) {
     let done = Command::new(env!("CARGO_BIN_EXE_longboat-sim")).args(arguments).output().expect("it is built");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -95,23 +95,23 @@ fn printed_command(text: &str) -> Vec<&str> {
     command.unwrap_or_else(|| panic!("no command in {text}")).split(' ').collect()
 }
 
-/// What was told of a seed: its hash and counts, and what is violated.
-fn verdict(told: &str) -> Vec<&str> {
-    told.lines().filter(|line| line.starts_with("seed ")).collect()
+/// The result lines of a seed: its hash and counts, and its violation.
+fn result_lines(log: &str) -> Vec<&str> {
+    log.lines().filter(|line| line.starts_with("seed ")).collect()
 }
 
 #[test]
-fn the_command_that_a_failing_seed_prints_replays_it_and_a_smaller_world_fails_alike() {
-    let (_, told) = simulate(&["--seeds", "0..8", "--plant", "two-votes-in-a-term"]);
-    let [counts, violation] = verdict(&told)[..] else { panic!("a seed fails, and it ends there: {told}") };
-    let command = printed_command(&told);
+fn printed_command_replays_a_failing_seed_and_shrinking_keeps_the_failure() {
+    let (_, log) = simulate(&["--seeds", "0..8", "--plant", "two-votes-in-a-term"]);
+    let [counts, violation] = result_lines(&log)[..] else { panic!("a seed fails, and it ends there: {log}") };
+    let command = printed_command(&log);
     let (timeline, again) = simulate(&command);
-    assert_eq!(verdict(&again), [counts, violation], "it is replayed by {command:?}");
+    assert_eq!(result_lines(&again), [counts, violation], "it is replayed by {command:?}");
     assert!(timeline.lines().count() > 100 && timeline.contains(" host 1: "), "it has a timeline");
 
-    // Of one group: its lines, those of hosts, and its messages.
+    // With --group, the timeline has only that group's lines and messages, and the lines of hosts.
     let (of_group, again) = simulate(&[&command[..], ["--group", "1"].as_slice()].concat());
-    assert_eq!(verdict(&again), [counts, violation]);
+    assert_eq!(result_lines(&again), [counts, violation]);
     assert!(of_group.contains("in term 1: ") && !of_group.contains("group=2"), "{of_group}");
 
     let mut shrink: Vec<&str> = command.clone();
@@ -120,7 +120,7 @@ fn the_command_that_a_failing_seed_prints_replays_it_and_a_smaller_world_fails_a
     let smaller = printed_command(&found);
     let (_, again) = simulate(&smaller);
     let what = found.lines().next().expect("it says how that fails");
-    assert!(verdict(&again)[1].ends_with(what), "{smaller:?} fails as {again}, and not as {what}");
+    assert!(result_lines(&again)[1].ends_with(what), "{smaller:?} fails as {again}, and not as {what}");
     let before = violation.split_once(": ").expect("the seed comes first").1;
     assert_eq!(kind(what), kind(before));
     let seed = command[1].parse().expect("a number");

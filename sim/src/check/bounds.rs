@@ -2,7 +2,7 @@
 //! once it is idle.
 //!
 //! Each is compared with its configured limit plus the slack of one round, regardless of how the engine enforces it.
-//! Expensive counts are taken every [`LOOK_EVERY`] rounds, which still detects unbounded growth.
+//! Expensive counts are taken every [`CHECK_EVERY_ROUNDS`] rounds, which still detects unbounded growth.
 
 use crate::env::host::{Life, SimHost};
 use crate::swarm::Swarm;
@@ -14,19 +14,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-/// Rounds of a host between two looks at what has to be counted.
-const LOOK_EVERY: u64 = 64;
-/// Log in memory at which entries of other hosts' leaders are refused, too, as a multiple of the bound.
-const LOG_MEMORY_TIMES: u64 = 2;
-/// Files that a job has open at most: the one that it reads and the one that it writes.
-const FILES_OF_A_JOB: usize = 2;
-/// Files that are open besides those of jobs and of the journal: the rows of the store, those of received snapshots, and the
-/// write handle of the one segment that is being zero-filled, which lasts across jobs.
+/// The number of a host's rounds between two checks of the expensive counts.
+const CHECK_EVERY_ROUNDS: u64 = 64;
+/// The multiple of the log memory limit at which a host also refuses entries from remote leaders.
+const LOG_MEMORY_FACTOR: u64 = 2;
+/// The most files that a job has open: one to read and one to write.
+const FILES_PER_JOB: usize = 2;
+/// Open files besides those of jobs and the journal: the store's rows, received snapshots, and the write handle of the
+/// segment being zero-filled, which stays open across jobs.
 const OTHER_FILES: usize = 5;
 
-/// A host's directory.
+/// A host's data directory.
 const DATA: &str = "/data";
-/// Where its users' exports are.
+/// The directory for user exports.
 const EXPORTS: &str = "/data/exports";
 
 impl SimHost {
@@ -37,11 +37,11 @@ impl SimHost {
         let count = |c: &std::sync::atomic::AtomicU64| c.load(Ordering::Relaxed);
         let (violations, machines, bad) =
             (count(&counters.violations), count(&counters.machine_failures), count(&counters.bad_frames));
-        // Who forgot what it said is told of what it never heard of; a log with a hole in it can't be gone on with.
+        // A host that lost data gets messages that contradict its state, and cannot use a log with a gap.
         let violations = if self.lacks_something() { 0 } else { violations };
-        // Who can't read a snapshot to recover from it stops its replica, and the process is started again.
+        // A failed snapshot read during recovery stops the replica, and the process is then restarted.
         let machines = if self.disk_fails { 0 } else { machines };
-        // A byte of them changed on the way.
+        // Injected corruption produces malformed frames.
         let garbled = self.around.swarm.streams.is_some_and(|streams| streams.garble_permille > 0);
         let bad = if garbled { 0 } else { bad };
         let id = self.id;
@@ -51,16 +51,16 @@ impl SimHost {
                 "host {id} quarantined {violations} replicas, {machines} machines failed, {bad} frames were malformed"
             ));
         }
-        let beyond = life.rounds.is_multiple_of(LOOK_EVERY).then(|| self.beyond_bounds(life))?;
+        let beyond = life.rounds.is_multiple_of(CHECK_EVERY_ROUNDS).then(|| self.exceeded_limit(life))?;
         beyond.map(|what| format!("host {id} exceeds a resource limit: {what}"))
     }
 
-    fn beyond_bounds(&self, life: &Life) -> Option<String> {
+    fn exceeded_limit(&self, life: &Life) -> Option<String> {
         let (shared, swarm) = (&life.host.shared, &self.around.swarm);
         let config = &shared.config;
         let over =
             |what: &str, holds: u64, max: u64| (holds > max).then(|| format!("{holds} {what}, the limit is {max}"));
-        // It takes the command that goes beyond its bound.
+        // A queue accepts the command that takes it over its limit.
         let queue_bytes_max = config.queue_bytes_max as u64 + swarm.command_bytes_max();
         let queue = |group: &longboat_engine::GroupShared| {
             let queue = group.inbox.lock();
@@ -69,24 +69,24 @@ impl SimHost {
             entries.or_else(|| over("bytes wait in a queue", inbox.bytes as u64, queue_bytes_max))
         };
         let transfers = shared.transfers.list();
-        let coming = transfers.iter().filter(|t| t.direction == Direction::Receiving);
-        // One that a newer one of its group has replaced ends with its next step.
-        let coming = coming.map(|t| t.group).collect::<BTreeSet<_>>().len() as u64;
+        let receiving = transfers.iter().filter(|t| t.direction == Direction::Receiving);
+        // Count groups: a transfer superseded by a newer one of the same group ends only in its next step.
+        let receiving = receiving.map(|t| t.group).collect::<BTreeSet<_>>().len() as u64;
         let sent = transfers.iter().filter(|t| t.direction == Direction::Sending).count() as u64;
         let saves = life.host.snapshots.save_permits.own() as u64;
         let (memory, memory_max) = log_in_memory(life, swarm);
         let log = life.host.writer.log().stats();
         let journal = log.segments + log.free_segments + log.archived_segments;
-        let files = journal + (FILES_OF_A_JOB * life.jobs.len() + OTHER_FILES) as u64;
+        let files = journal + (FILES_PER_JOB * life.jobs.len() + OTHER_FILES) as u64;
         over("bytes of log are in memory", memory, memory_max)
             .or_else(|| life.groups.values().find_map(|group| queue(group)))
             .or_else(|| over("automatic snapshots are being saved", saves, config.snapshot_saves_max as u64))
             .or_else(|| over("snapshots are being sent", sent, config.snapshot_sends_max as u64))
-            .or_else(|| over("snapshots are being received", coming, config.snapshot_receives_max as u64))
+            .or_else(|| over("snapshots are being received", receiving, config.snapshot_receives_max as u64))
             .or_else(|| over("files are open", self.disk.handles() as u64, files))
     }
 
-    /// What this host has although nothing needs it any more, once all has come to rest.
+    /// Describes a file or log data that the host should have released by the time the cluster is idle.
     pub(crate) fn leftover(&self) -> Option<String> {
         let life = self.life.as_ref()?;
         let temporary = temporary(&self.disk.process(), Path::new(DATA));
@@ -113,7 +113,7 @@ impl SimHost {
 }
 
 impl Life {
-    /// Whether this replica runs here, or is stopped and may run again.
+    /// Whether the replica is running on this host, or is stopped and can be restarted.
     fn has(&self, group: GroupId, replica: ReplicaId) -> bool {
         let shared = &self.host.shared;
         let is_stopped = shared.registry.stored(group).is_some_and(|s| !s.removed && s.bootstrap.replica == replica);
@@ -121,11 +121,11 @@ impl Life {
     }
 }
 
-/// What replicas have of their log in memory, as it is and not as it was counted, and the most that it may be.
+/// Returns the actual size of the in-memory logs, independent of the engine's accounting, and its limit.
 ///
-/// After each of its rounds a host's only step worker is within the bound, or has nothing left that is durable and applied. Of several each
-/// lets go in its own rounds: meanwhile there may be as much as all others' bounds allow, and what clients have left on each host that
-/// forwards it.
+/// A single step worker ends each round within the limit, or with nothing durable and applied left to evict. With
+/// several workers, each evicts only in its own rounds. The total may then reach what the other hosts' limits allow,
+/// plus the client proposals queued on each forwarding host.
 fn log_in_memory(life: &Life, swarm: &Swarm) -> (u64, u64) {
     let cores = || life.host.steps.iter().flat_map(|step| step.replicas()).map(|replica| &replica.core);
     let held = cores().map(Core::cached_bytes).sum::<usize>() as u64;
@@ -133,12 +133,13 @@ fn log_in_memory(life: &Life, swarm: &Swarm) -> (u64, u64) {
     let max = if life.host.steps.len() == 1 {
         bound.max(cores().map(Core::needed_bytes).sum::<usize>() as u64)
     } else {
-        LOG_MEMORY_TIMES * bound + life.groups.len() as u64 * swarm.hosts * swarm.queue_bytes()
+        LOG_MEMORY_FACTOR * bound + life.groups.len() as u64 * swarm.hosts * swarm.queue_bytes()
     };
     (held, max)
 }
 
-/// The journal is within its bound, and the archive within what it may have for nothing, and four times what it keeps.
+/// Checks the log's memory and journal limits, and that the archive exceeds its allowance by at most four times the
+/// live log.
 fn leftover_log(life: &Life, swarm: &Swarm) -> Option<String> {
     let log = life.host.writer.log().stats();
     let archive_max = swarm.journal_bytes_max() / 2 + 4 * log.log_bytes + swarm.segment_bytes;
@@ -148,7 +149,7 @@ fn leftover_log(life: &Life, swarm: &Swarm) -> Option<String> {
     is_over.then(|| format!("the log is too large: {memory} bytes in memory, {log:?} on disk"))
 }
 
-/// The first temporary file or directory below this one. Exports are their users', and so is what a crash leaves of them.
+/// The first temporary file or directory under `dir`. Exports belong to users, even partial ones left by a crash.
 fn temporary(disk: &SharedDisk, dir: &Path) -> Option<PathBuf> {
     let names = disk.list(dir).ok()?;
     names.into_iter().map(|name| dir.join(name)).filter(|path| path != Path::new(EXPORTS)).find_map(|path| {

@@ -6,31 +6,31 @@
 use longboat_raft::{ConfigChange, HostId, Index, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Memberships that may have decided on the commit of one entry: a leader goes by the one that is in effect when it commits,
-/// which may be older than the newest in its log by the changes that it commits together with the entry.
+/// How many memberships may have decided an entry's commit. A leader uses the membership in effect when it commits,
+/// which lags the newest in its log by the changes committed together with the entry.
 const IN_EFFECT_MAX: usize = 3;
 
 /// The memberships of one group.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
-    /// In order, the first members first.
+    /// In log order, starting with the initial members.
     all: Vec<Membership>,
-    /// Known to some replica before their change was applied by any state machine.
+    /// Memberships that a replica reported before any state machine applied their change.
     ahead: BTreeMap<Index, Membership>,
-    /// The change id of each host's replica when it was last looked at in its current incarnation.
+    /// The last observed change ID of each host's replica, in its current incarnation.
     seen: BTreeMap<HostId, (ReplicaId, Index)>,
-    /// Ids whose addition was refused for good, and how.
-    never: BTreeMap<ReplicaId, String>,
+    /// Replicas whose addition was definitively rejected, with the reason.
+    rejected: BTreeMap<ReplicaId, String>,
 }
 
-/// Whether these replicas decide for the group.
+/// Whether `holders` form a quorum, in both halves of a joint configuration.
 pub(crate) fn is_quorum(membership: &Membership, holders: &BTreeSet<ReplicaId>) -> bool {
     let majority = |half: &BTreeSet<ReplicaId>| 2 * half.intersection(holders).count() > half.len();
     majority(&membership.voters) && (membership.outgoing.is_empty() || majority(&membership.outgoing))
 }
 
 impl History {
-    /// A group with these first members.
+    /// Starts a history with the initial members.
     pub(crate) fn new(first: Membership) -> Self {
         Self { all: vec![first], ..Self::default() }
     }
@@ -40,19 +40,19 @@ impl History {
         self.all.last().expect("a group has initial members")
     }
 
-    /// Those that may have been in effect at the leader that committed the entry at `index`.
+    /// The memberships that may have been in effect on the leader that committed the entry at `index`.
     pub(crate) fn in_effect(&self, index: Index) -> impl Iterator<Item = &Membership> {
         self.all.iter().rev().filter(move |m| m.change_id <= index).take(IN_EFFECT_MAX)
     }
 
-    /// A state machine is given the change at `index`, as the first one.
+    /// Records the first application of the change at `index` by any state machine.
     pub(crate) fn applied(&mut self, index: Index, payload: &[u8]) -> Result<(), String> {
         let change = ConfigChange::decode(payload).map_err(|e| format!("a committed change can't be read: {e}"))?;
         let (last, next) = (self.last(), self.last().after(&change, index));
         if !last.removed.is_subset(&next.removed) || next.removed.iter().any(|r| next.contains(*r)) {
             return Err(format!("a removed ID is a member again: {next:?} after {last:?}"));
         }
-        if let Some((id, why)) = self.never.iter().find(|(id, _)| next.contains(**id)) {
+        if let Some((id, why)) = self.rejected.iter().find(|(id, _)| next.contains(**id)) {
             return Err(format!(
                 "replica {id} is added at {index}, although the request was definitively rejected: {why}"
             ));
@@ -68,10 +68,10 @@ impl History {
         Ok(())
     }
 
-    /// A replica takes this for the membership in effect.
+    /// Checks a replica's current membership against the log.
     pub(crate) fn observe(&mut self, host: HostId, replica: ReplicaId, membership: &Membership) -> Result<(), String> {
         let change = membership.change_id;
-        // Whoever joins knows nothing at first.
+        // A joining replica starts without a membership.
         if self.seen.get(&host) == Some(&(replica, change)) || membership.voters.is_empty() {
             return Ok(());
         }
@@ -100,7 +100,7 @@ impl History {
         }
     }
 
-    /// A change was reported to be in effect: it added and removed these.
+    /// Checks the membership returned for a successful change against the replicas that it added and removed.
     pub(crate) fn done(
         &mut self,
         membership: &Membership,
@@ -109,12 +109,12 @@ impl History {
     ) -> Result<(), String> {
         self.told(membership).map_err(|e| format!("a change is reported done, and its client {e}"))?;
         let was = |id: &ReplicaId| membership.contains(*id) || membership.removed.contains(id);
-        // A joint configuration that is left only when somebody says so keeps who goes until then.
-        let goes = |id: &ReplicaId| {
+        // Without auto-leave, outgoing voters remain members until the joint configuration is left explicitly.
+        let is_removed = |id: &ReplicaId| {
             let leaving = membership.outgoing.contains(id) && !membership.voters.contains(id);
             membership.removed.contains(id) || leaving && !membership.auto_leave
         };
-        if adds.iter().all(was) && removes.iter().all(goes) {
+        if adds.iter().all(was) && removes.iter().all(is_removed) {
             return Ok(());
         }
         Err(format!(
@@ -122,9 +122,9 @@ impl History {
         ))
     }
 
-    /// The addition of this id was refused for good.
+    /// Records that the addition of `id` was definitively rejected.
     pub(crate) fn refused(&mut self, id: ReplicaId, why: &str) -> Result<(), String> {
-        self.never.insert(id, why.to_owned());
+        self.rejected.insert(id, why.to_owned());
         let mut known = self.all.iter().chain(self.ahead.values());
         match known.find(|m| m.contains(id)) {
             None => Ok(()),
@@ -135,7 +135,7 @@ impl History {
         }
     }
 
-    /// Whether this id ever was a member.
+    /// Whether `id` was ever a member.
     pub(crate) fn ever_had(&self, id: ReplicaId) -> bool {
         self.all.iter().chain(self.ahead.values()).any(|m| m.contains(id))
     }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_addition_is_not_made_before_or_after() {
+    fn rejected_addition_never_takes_effect() {
         let change = ConfigChange::add_voter(ReplicaId(4), member(4));
         let mut history = three();
         assert_eq!(history.refused(ReplicaId(4), "refused"), Ok(()));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_that_is_reported_done_shows() {
+    fn successful_removal_appears_in_the_membership() {
         let change = ConfigChange::remove(ReplicaId(3));
         let mut history = three();
         let before = history.last().clone();

@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// What became of a write, as its client knows it.
+/// The outcome of a write, as known to its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Fate {
     Open,
@@ -50,7 +50,7 @@ struct Committed {
     term: Term,
     entry: u64,
     chain: u64,
-    /// The hash of the state after it, once a replica has stopped there.
+    /// The state hash after this entry, once a replica has reported one at this index.
     state: Option<u64>,
     /// The serial number of its command, if that reached the state machine.
     serial: Option<u64>,
@@ -58,45 +58,46 @@ struct Committed {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// Who its members were and are.
+    /// The membership history.
     history: History,
-    /// The hosts on which its replica keeps no payloads.
+    /// The hosts whose replica is a witness.
     witnesses: BTreeSet<HostId>,
-    /// The logs of replicas whose data was removed, as they were at last.
+    /// The final logs of replicas whose data was removed or lost.
     graves: Vec<Fold>,
-    /// Writes that are of one term or of none.
+    /// Writes that may be applied only in the given term.
     terms: HashMap<u64, Term>,
     /// All entries that were ever applied, from index 1.
     committed: Vec<Committed>,
-    /// The serials that these append, in order.
+    /// The serial numbers that the committed entries append, in order.
     list: Vec<u64>,
     listed: HashSet<u64>,
     writes: HashMap<u64, Fate>,
-    /// What the log says of client sessions.
+    /// The client sessions, derived from the log.
     sessions: Table,
     /// The longest list that a completed operation has seen.
     floor: u64,
     leaders: BTreeMap<Term, ReplicaId>,
-    /// The hosts that led when they were last looked at, and in which term.
+    /// The hosts that were leader when last observed, with their term.
     leading: BTreeMap<HostId, Term>,
-    /// The farthest commit of each term's leader.
+    /// The highest commit position of each term's leader.
     commits: BTreeMap<Term, LogPos>,
-    /// The farthest that each term's leader has told. One that has stopped in the same round was not looked at since.
+    /// The highest commit index that each term's leader has sent or stored. This covers a leader that stops before it
+    /// is observed again.
     told: BTreeMap<Term, Index>,
     /// The hash of the log through each durable entry that any host ever had.
     chains: HashMap<(Index, Term), u64>,
     shadows: BTreeMap<HostId, Shadow>,
-    /// The index through which each host's state machine has applied; none while that is not known.
+    /// The applied index of each host's state machine, if known.
     applied: BTreeMap<HostId, Index>,
-    /// The shadows of directories that were copied.
+    /// The shadows of copied directories, as of the copy.
     copies: BTreeMap<HostId, Shadow>,
-    /// Where the replica is that an import has left out: what it has and does is of a history that has ended.
+    /// The host of the replica that an import left out. That replica still belongs to the previous epoch's history.
     straggler: Option<HostId>,
     /// The group has several histories on purpose, and its scenario checks it.
     exempt: bool,
     /// The group splits. Its entries and memberships are not tracked here, because a child's log has no beginning.
     splits: bool,
-    /// What was known when the group was exported.
+    /// The model's state at the group's export.
     exported: Option<imports::Exported>,
 }
 
@@ -111,23 +112,23 @@ struct State {
 #[derive(Debug, Default)]
 pub struct Oracle {
     state: Mutex<State>,
-    /// Whether there was a violation: asked after each step.
+    /// Whether a violation was found. Read without the lock after each step.
     violated: AtomicBool,
-    /// The most journal segments that a host had archived.
+    /// The highest number of archived segments on any host.
     archived: AtomicU64,
-    /// State machines that are to fail.
+    /// The planned state machine failures.
     pub planned: Planned,
     pub(crate) traffic: Mutex<Traffic>,
 }
 
 impl Group {
-    /// The replicas with this entry on their disks, now or until their data was removed.
+    /// The replicas that hold this entry durably, or did until their data was removed.
     fn holders(&self, pos: LogPos) -> BTreeSet<ReplicaId> {
         let folds = self.shadows.values().map(|s| &s.durable).chain(&self.graves);
         folds.filter(|f| f.exists && f.holds(pos)).map(|f| f.replica).collect()
     }
 
-    /// A host has less than it had. What it had counts as it was.
+    /// Replaces a host's shadow after data loss. The lost log still counts towards past quorums.
     fn forget(&mut self, host: HostId, now: Shadow) {
         let before = self.shadows.insert(host, now).unwrap_or_default();
         if before.durable.exists {
@@ -155,8 +156,8 @@ impl Group {
         self.committed_at(pos.index).filter(|c| c.term == pos.term).map(|c| c.chain)
     }
 
-    /// The hash of the log that a snapshot at `pos` stands for on `host`. A witness is given what is committed, applied by somebody
-    /// or not; its log has other sums, and is compared with nobody's.
+    /// The hash of the log covered by a snapshot at `pos` on `host`. A witness can receive a snapshot at a committed
+    /// position that no replica has applied yet. Its log has different hashes and is never compared.
     fn base_at(&self, host: HostId, pos: LogPos) -> Option<u64> {
         if self.splits {
             return Some(0);
@@ -169,7 +170,7 @@ impl Group {
     }
 
     fn match_log(&mut self, host: HostId, written: &[(Index, Mark)]) -> Result<(), String> {
-        // Without the payloads the log has other sums; and in a history that has ended other entries may be of the same terms.
+        // A witness has no payloads, so its hashes differ. A previous epoch may have other entries in the same terms.
         if self.witnesses.contains(&host) || self.straggler == Some(host) || self.splits {
             return Ok(());
         }
@@ -297,7 +298,7 @@ fn forgets_vote(before: HardState, after: HardState) -> bool {
 }
 
 impl Oracle {
-    /// What the replica on a host does, if that is of the group's history.
+    /// Runs `check` unless the replica on `host` was left out of an import.
     fn with_replica(&self, group: GroupId, host: HostId, check: impl FnOnce(&mut Group) -> Result<(), String>) {
         self.with(group, |g| if g.straggler == Some(host) { Ok(()) } else { check(g) });
     }
@@ -331,7 +332,7 @@ impl Oracle {
         self.violated.store(true, Ordering::Relaxed);
     }
 
-    /// A group, and its first members.
+    /// Registers a group with its initial members.
     pub fn group(&self, group: GroupId, first: Membership) {
         self.with(group, |g| {
             g.history = History::new(first);
@@ -346,17 +347,17 @@ impl Oracle {
         (after.0 + 1..).zip(later).find_map(|(index, entry)| Some((Index(index), entry.serial?)))
     }
 
-    /// Something that must not happen has happened.
+    /// Reports a violation.
     pub fn violate(&self, what: String) {
         self.found(&mut self.state.lock(), what);
     }
 
-    /// A host's store has so many archived segments.
+    /// Records the number of archived segments in a host's store.
     pub fn archived(&self, segments: u64) {
         self.archived.fetch_max(segments, Ordering::Relaxed);
     }
 
-    /// The most that any had.
+    /// The highest number of archived segments on any host.
     pub fn archived_max(&self) -> u64 {
         self.archived.load(Ordering::Relaxed)
     }
@@ -366,7 +367,7 @@ impl Oracle {
         self.state.lock().violation.clone()
     }
 
-    /// Frees the memory of what is known of the groups.
+    /// Frees the models of all groups.
     pub fn discard(&self) {
         self.state.lock().groups.clear();
     }
@@ -376,7 +377,7 @@ impl Oracle {
         self.violated.load(Ordering::Relaxed)
     }
 
-    /// Adds to the hash of all that goes in and out.
+    /// Adds words to the run's hash of inputs and outputs.
     pub fn note(&self, words: &[u64]) {
         let mut state = self.state.lock();
         for word in words {
@@ -384,17 +385,17 @@ impl Oracle {
         }
     }
 
-    /// Adds bytes to the hash of all that goes in and out.
+    /// Adds bytes to the run's hash of inputs and outputs.
     pub fn note_bytes(&self, bytes: &[u8]) {
         self.state.lock().hash.bytes(bytes);
     }
 
-    /// The hash of all that went in and out.
+    /// The hash of the run's inputs and outputs so far.
     pub fn hash(&self) -> u64 {
         self.state.lock().hash.value()
     }
 
-    /// A frame leaves `host`.
+    /// Checks the messages in a frame that `host` sends.
     pub fn sent(&self, host: HostId, frame: Bytes) {
         for incoming in wire::messages(frame) {
             match incoming {
@@ -407,7 +408,7 @@ impl Oracle {
         }
     }
 
-    /// The store of `host` took a batch.
+    /// Records a batch accepted by the store of `host`.
     pub fn submitted(&self, host: HostId, seq: Seq, batch: &[Update]) {
         for update in batch {
             self.traffic.lock().progressed(update.group);
@@ -428,14 +429,14 @@ impl Oracle {
                 continue;
             }
             if group.leading.get(&host) == Some(&hard.term) {
-                // One that stops in the same round is not looked at any more, and begins again from there.
+                // A leader that stops in this round is not observed again, but restarts with this commit index.
                 group.tells(hard.term, hard.commit);
             }
             group.shadows.entry(host).or_default().submitted(change);
         }
     }
 
-    /// The store of `host` reported its batches through `seq` durable.
+    /// Records that the store of `host` reported its batches through `seq` durable.
     pub fn durable(&self, host: HostId, seq: Seq) {
         self.note(&[host.0, seq.0]);
         let mut state = self.state.lock();
@@ -446,7 +447,7 @@ impl Oracle {
         }
     }
 
-    /// `host` has opened its store again and found this.
+    /// Checks the groups that `host` recovered when it reopened its store.
     pub fn recovered_store(&self, host: HostId, found: &[GroupState]) {
         let groups: Vec<GroupId> = self.state.lock().groups.keys().copied().collect();
         for group in groups {
@@ -455,14 +456,14 @@ impl Oracle {
         }
     }
 
-    /// A host's directory is copied, to be put back later.
+    /// Records that a host's directory was copied for a later rollback.
     pub fn copy(&self, host: HostId) {
         for group in self.state.lock().groups.values_mut() {
             group.copies.insert(host, group.shadows.get(&host).cloned().unwrap_or_default());
         }
     }
 
-    /// The copy of a host's directory was put in its place: what it had is forgotten there.
+    /// Records that a host's directory was rolled back to its copy.
     pub fn put_back(&self, host: HostId) {
         for group in self.state.lock().groups.values_mut() {
             let copy = group.copies.remove(&host).unwrap_or_default();
@@ -470,21 +471,21 @@ impl Oracle {
         }
     }
 
-    /// A part of what a host had of a group is damaged, and it counts none of it any more.
+    /// Records that a host quarantined a corrupt replica and no longer uses any of its data.
     pub fn quarantined(&self, host: HostId, group: GroupId) {
         if let Some(group) = self.state.lock().groups.get_mut(&group) {
             group.forget(host, Shadow::default());
         }
     }
 
-    /// A host's directory is lost.
+    /// Records the loss of a host's directory.
     pub fn forgot(&self, host: HostId) {
         for group in self.state.lock().groups.values_mut() {
             group.forget(host, Shadow::default());
         }
     }
 
-    /// A replica of `host` starts with an empty state machine.
+    /// Records that a replica on `host` starts with an empty state machine.
     pub fn started(&self, host: HostId, group: GroupId) {
         self.with(group, |g| {
             g.begins_anew(host);
@@ -492,12 +493,12 @@ impl Oracle {
         });
     }
 
-    /// The state machine of `group` on `host` is given a run.
+    /// Checks a run that the state machine of `group` on `host` is about to apply.
     pub fn applying(&self, host: HostId, group: GroupId, run: &Run) {
         self.with_replica(group, host, |g| g.applying(host, run));
     }
 
-    /// The state machine of `group` on `host` has applied through `index`.
+    /// Checks the state of `group` on `host` after it has applied through `index`.
     pub fn applied(&self, host: HostId, group: GroupId, index: Index, state: Option<u64>) {
         let hash = state.unwrap_or_default();
         self.note(&[host.0, group.0, index.0, hash]);
@@ -507,7 +508,7 @@ impl Oracle {
         });
     }
 
-    /// The state machine of `group` on `host` was given entries through `index`, and had them already.
+    /// Records that the state machine of `group` on `host` skipped entries through `index` as already applied.
     pub fn passed(&self, host: HostId, group: GroupId, index: Index) {
         self.note(&[host.0, group.0, index.0]);
         self.with(group, |g| {
@@ -516,7 +517,7 @@ impl Oracle {
         });
     }
 
-    /// The state machine of `group` on `host` was replaced by a snapshot's.
+    /// Records that the state machine of `group` on `host` recovered from a snapshot.
     pub fn recovered(&self, host: HostId, group: GroupId, state: Option<u64>) {
         self.note(&[host.0, group.0, state.unwrap_or_default()]);
         self.with(group, |g| {
@@ -525,13 +526,13 @@ impl Oracle {
         });
     }
 
-    /// Looks at a replica after its worker's round.
+    /// Checks a replica after its worker's round.
     pub fn observe(&self, host: HostId, replica: &Replica) {
         let applied = Index(replica.shared.published.applied.load(Ordering::Relaxed));
         self.with_replica(replica.config.group, host, |g| g.observe(host, &replica.core, applied));
     }
 
-    /// A client proposes a write; returns what it must not come before.
+    /// Records a proposed write. Returns the longest list observed so far, which the write must come after.
     pub fn write_begins(&self, group: GroupId, serial: u64, only_in: Option<Term>) -> u64 {
         let mut floor = 0;
         self.with(group, |g| {
@@ -543,7 +544,7 @@ impl Oracle {
         floor
     }
 
-    /// A write was acknowledged at this position.
+    /// Checks a write that was acknowledged at `position` in the list.
     pub fn write_done(&self, group: GroupId, serial: u64, position: u64, floor: u64) {
         self.note(&[group.0, serial, position]);
         self.with(group, |g| {
@@ -559,7 +560,7 @@ impl Oracle {
         });
     }
 
-    /// A write ended with an error that says that it was not, and never will be, applied.
+    /// Checks a write whose error guarantees that it is never applied.
     pub fn write_refused(&self, group: GroupId, serial: u64, error: &RequestError) {
         self.note(&[group.0, serial]);
         self.with(group, |g| {
@@ -571,12 +572,12 @@ impl Oracle {
         });
     }
 
-    /// A client begins to read; returns what it must see.
+    /// Returns the shortest list length that a read starting now may observe.
     pub fn read_begins(&self, group: GroupId) -> u64 {
         self.state.lock().groups.get(&group).map_or(0, |g| g.floor)
     }
 
-    /// A linearizable read saw a list of this length.
+    /// Checks a linearizable read that saw a list of length `count`.
     pub fn read_done(&self, group: GroupId, count: u64, floor: u64) {
         self.note(&[group.0, count]);
         self.with(group, |g| {
@@ -591,7 +592,7 @@ impl Oracle {
         });
     }
 
-    /// A replica was given an index at which its clients may read what it has applied.
+    /// Checks a replica that has allowed a local read at `index`.
     pub fn read_here(&self, shared: &GroupShared, index: Index, floor: u64) {
         let applied = client::applied_here(shared);
         if applied < index && shared.refusal().is_none() {
@@ -610,12 +611,12 @@ impl Oracle {
         Index(self.state.lock().groups.get(&group).map_or(0, |g| g.committed.len() as u64))
     }
 
-    /// Compares the state of a replica at rest.
+    /// Compares an idle replica's state with that of other replicas at the same index.
     pub fn at_rest(&self, host: HostId, group: GroupId, index: Index, state: Option<u64>) {
         self.with(group, |g| g.state_at(host, index, state.unwrap_or_default()));
     }
 
-    /// Replicas were compared.
+    /// Checks the hashes in a consistency report.
     pub fn compared(&self, group: GroupId, verdict: &Verdict) {
         self.with(group, |g| {
             let at = (verdict.index.0 as usize).checked_sub(1);
@@ -627,9 +628,9 @@ impl Oracle {
         });
     }
 
-    // ---- members and leaders ------------------------------------------------------------------------------------
+    // ---- membership and leadership ----
 
-    /// A replica of the group is to be on this host, from its next start on.
+    /// Records that `host` runs a replica of the group from its next start on.
     pub fn placed(&self, host: HostId, group: GroupId, witness: bool) {
         self.with(group, |g| {
             g.straggler.take_if(|straggler| *straggler == host);
@@ -642,23 +643,23 @@ impl Oracle {
         });
     }
 
-    /// The newest membership that a state machine was given.
+    /// The newest membership applied by any state machine.
     pub fn members(&self, group: GroupId) -> Membership {
         self.state.lock().groups[&group].history.last().clone()
     }
 
-    /// Whether this replica ever was a member.
+    /// Whether the replica was ever a member.
     pub fn ever_had(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.state.lock().groups[&group].history.ever_had(replica)
     }
 
-    /// A membership change was reported to be in effect.
+    /// Checks a membership change that was reported successful.
     pub fn change_done(&self, group: GroupId, members: &Membership, adds: &[ReplicaId], removes: &[ReplicaId]) {
         self.note(&[group.0, members.change_id.0]);
         self.with(group, |g| g.history.done(members, adds, removes));
     }
 
-    /// The addition of a replica ended with an error that says that it never will be made.
+    /// Checks a replica addition whose error guarantees that it never takes effect.
     pub fn addition_refused(&self, group: GroupId, replica: ReplicaId, error: &RequestError) {
         self.note(&[group.0, replica.0]);
         self.with(group, |g| g.history.refused(replica, &error.to_string()));
@@ -669,7 +670,7 @@ impl Oracle {
         self.with(group, |g| g.history.refused(replica, why));
     }
 
-    /// A leader transfer was reported done.
+    /// Checks a leader transfer that was reported successful.
     pub fn transferred(&self, group: GroupId, leader: ReplicaId, term: Term) {
         self.note(&[group.0, leader.0, term.0]);
         self.with(group, |g| match g.leaders.get(&term) {

@@ -6,7 +6,7 @@ use longboat_logdb::{LogDb, LogError, LogReader, LogStats, Progress, Seq, Update
 use longboat_raft::{GroupId, HostId};
 use std::sync::Arc;
 
-/// A store under observation.
+/// A log store wrapper that reports to the oracle.
 #[derive(Debug)]
 pub struct Recorder<L> {
     inner: L,

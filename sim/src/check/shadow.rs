@@ -12,29 +12,29 @@ use std::collections::VecDeque;
 /// One entry of a shadowed log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// The hash of the log through it.
+    /// The hash of the log through the entry.
     pub chain: u64,
 }
 
-/// What a store holds of one replica as of some update.
+/// One replica's stored state after a sequence of updates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fold {
-    /// Whether the replica exists: its bootstrap record is there.
+    /// Whether the replica has a bootstrap record.
     pub exists: bool,
-    /// Which replica it is.
+    /// The replica's ID.
     pub replica: ReplicaId,
     /// Term, vote and commit.
     pub hard: HardState,
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub start: LogPos,
     /// The hash of the log through `start`.
     pub start_chain: u64,
     entries: VecDeque<Mark>,
     /// The last bootstrap record.
-    begun: Option<Box<Bootstrap>>,
-    /// The snapshot that was recorded last.
+    bootstrap_record: Option<Box<Bootstrap>>,
+    /// The last snapshot record.
     snapshot: Option<Box<SnapshotRecord>>,
 }
 
@@ -51,7 +51,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// What `update` changes; `seq` is its batch.
+    /// Summarizes `update`, which belongs to batch `seq`.
     pub fn of(seq: Seq, update: &Update) -> Self {
         let entries = update.runs.iter().flat_map(|run| {
             let origin = run.origin();
@@ -68,17 +68,17 @@ impl Change {
         }
     }
 
-    /// Whether it removes all that there is of the replica.
+    /// Whether the update removes the replica's data.
     pub fn removes(&self) -> bool {
         matches!(self.record.as_deref(), Some(Record::Removed { .. }))
     }
 
-    /// Whether another replica is there after it, or another incarnation of this one's history.
-    fn begins_anew(&self) -> bool {
+    /// Whether the update removes the replica or bootstraps a new one.
+    fn replaces_replica(&self) -> bool {
         self.removes() || matches!(self.record.as_deref(), Some(Record::Bootstrap(_)))
     }
 
-    /// The place that it resets the log to.
+    /// The position to which a snapshot resets the log, if any.
     fn resets_to(&self) -> Option<LogPos> {
         match self.record.as_deref() {
             Some(Record::Snapshot(snapshot)) if snapshot.resets_log => Some(snapshot.meta.pos),
@@ -86,8 +86,8 @@ impl Change {
         }
     }
 
-    /// Where it puts something into the log: the place that it resets that to, and its entries.
-    fn places(&self) -> impl Iterator<Item = LogPos> + '_ {
+    /// The log positions written: the reset position, then the entries.
+    fn positions(&self) -> impl Iterator<Item = LogPos> + '_ {
         let entries = (self.first.0..).zip(&self.entries).map(|(index, (term, _))| LogPos::new(*term, Index(index)));
         self.resets_to().into_iter().chain(entries)
     }
@@ -116,16 +116,16 @@ impl Fold {
         pos.index < self.start.index || self.at(pos.index).is_some_and(|m| m.term == pos.term)
     }
 
-    /// Whether the log has an entry at this place, of another term.
-    fn has_another(&self, pos: LogPos) -> bool {
+    /// Whether the log has an entry with the index of `pos` but a different term.
+    fn conflicts_at(&self, pos: LogPos) -> bool {
         self.at(pos.index).is_some_and(|mark| mark.term != pos.term)
     }
 
-    /// Carries out one update. `committed` gives the hash of the committed log through an index. Returns the places
-    /// that were written, with the hash of the log through each.
+    /// Applies one update. `committed` gives the hash of the committed log through a position. Returns the indexes
+    /// written, with the hash of the log through each.
     ///
     /// # Errors
-    /// What is contradictory about it.
+    /// Describes how the update conflicts with the current state.
     pub fn apply(
         &mut self,
         change: &Change,
@@ -135,9 +135,13 @@ impl Fold {
             *self = Self::default();
             return Ok(Vec::new());
         }
-        if let Some(Record::Bootstrap(begun)) = change.record.as_deref() {
-            *self =
-                Self { exists: true, replica: begun.replica, begun: Some(Box::new(begun.clone())), ..Self::default() };
+        if let Some(Record::Bootstrap(bootstrap_record)) = change.record.as_deref() {
+            *self = Self {
+                exists: true,
+                replica: bootstrap_record.replica,
+                bootstrap_record: Some(Box::new(bootstrap_record.clone())),
+                ..Self::default()
+            };
         }
         if !self.exists {
             return Err("an update comes before the replica's bootstrap record".to_owned());
@@ -195,7 +199,7 @@ impl Fold {
         terms
     }
 
-    /// Whether a store recovered exactly this.
+    /// Whether a recovered state equals this one.
     fn is(&self, state: Option<&GroupState>) -> bool {
         let Some(state) = state.filter(|s| !s.removed) else { return !self.exists };
         self.exists
@@ -203,11 +207,11 @@ impl Fold {
             && self.start == state.start
             && self.last() == state.last
             && self.terms() == state.terms
-            && self.begun.as_deref() == Some(&state.bootstrap)
+            && self.bootstrap_record.as_deref() == Some(&state.bootstrap)
             && self.snapshot.as_deref() == state.snapshot.as_ref()
     }
 
-    /// A replica as an import has left it, without entries: the hash is that of the log through where it starts.
+    /// The state of an imported replica, which has no entries. `start_chain` is the hash of the log through its start.
     pub fn imported(state: &GroupState, start_chain: u64) -> Self {
         Self {
             exists: true,
@@ -216,13 +220,13 @@ impl Fold {
             start: state.start,
             start_chain,
             entries: VecDeque::new(),
-            begun: Some(Box::new(state.bootstrap.clone())),
+            bootstrap_record: Some(Box::new(state.bootstrap.clone())),
             snapshot: state.snapshot.clone().map(Box::new),
         }
     }
 }
 
-/// One replica's shadow: what is durable, and what is on its way.
+/// The model of one replica's store: its durable state and its pending updates.
 #[derive(Clone, Debug, Default)]
 pub struct Shadow {
     /// The fold of what was reported durable.
@@ -231,36 +235,37 @@ pub struct Shadow {
 }
 
 impl Shadow {
-    /// One whose store was written while its host did not run.
+    /// The shadow of a store that was written offline.
     pub fn of(durable: Fold) -> Self {
         Self { durable, pending: VecDeque::new() }
     }
 
-    /// The store took an update.
+    /// Records an update accepted by the store.
     pub fn submitted(&mut self, change: Change) {
         self.pending.push_back(change);
     }
 
-    /// The next update of a batch through `seq`, which is durable.
+    /// Takes the next pending update whose batch is at or before `seq`.
     pub fn next_durable(&mut self, seq: Seq) -> Option<Change> {
         if self.pending.front()?.seq <= seq { self.pending.pop_front() } else { None }
     }
 
-    /// A place at or below `matched` where the durable log has another entry than the one that was on its way when a message of this
-    /// `term` was made. After a crash the other one may be back.
+    /// Finds a position at or below `matched` where the durable log differs from a write that was pending when a
+    /// message of `term` was created. A crash could restore the old entry.
     ///
-    /// What was sealed in an earlier term came before the message. So did what was sealed in the same term: its leader never overwrites
-    /// what it was told to match. What a later term's leader overwrites comes after it.
+    /// Updates from earlier terms precede the message. So do those from the same term, whose leader never overwrites
+    /// acknowledged entries. Overwrites by a later term's leader follow it.
     pub fn replaced_by(&self, matched: Index, term: Term) -> Option<LogPos> {
-        let before = self.pending.iter().take_while(|change| !change.begins_anew()).filter(|c| c.hard.term <= term);
-        before.flat_map(Change::places).find(|place| place.index <= matched && self.durable.has_another(*place))
+        let before =
+            self.pending.iter().take_while(|change| !change.replaces_replica()).filter(|c| c.hard.term <= term);
+        before.flat_map(Change::positions).find(|place| place.index <= matched && self.durable.conflicts_at(*place))
     }
 
-    /// The host has reopened its store: what it found must be the durable fold, or that and some of what was on its way,
-    /// in order. From here on that is what is durable.
+    /// Checks a reopened store, which must hold the durable state plus a prefix of the pending updates. The result
+    /// becomes the durable state.
     ///
     /// # Errors
-    /// How it differs.
+    /// Describes the difference.
     pub fn recovered(
         &mut self,
         state: Option<&GroupState>,
@@ -272,9 +277,9 @@ impl Shadow {
         let mut pending = pending.iter();
         while !fold.is(state) {
             let Some(change) = pending.next() else {
-                let Fold { hard, start, begun, snapshot, .. } = &self.durable;
+                let Fold { hard, start, bootstrap_record, snapshot, .. } = &self.durable;
                 let last = self.durable.last();
-                let durable = format!("{hard:?} and log {start:?} to {last:?}, {begun:?}, {snapshot:?}");
+                let durable = format!("{hard:?} and log {start:?} to {last:?}, {bootstrap_record:?}, {snapshot:?}");
                 return Err(match state {
                     Some(s) => format!(
                         "recovered {:?} and log {:?} to {:?}, {:?}, {:?}; durable were {durable}",
@@ -344,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_recovers_the_very_records_that_were_durable() {
+    fn store_recovers_exactly_its_durable_records() {
         let meta = SnapshotMeta { pos: LogPos::new(Term(1), Index(2)), ..SnapshotMeta::default() };
         let saved = SnapshotRecord { meta, bytes: 7, resets_log: false };
         let record = Some(Box::new(Record::Snapshot(saved.clone())));
@@ -366,7 +371,7 @@ mod tests {
         assert!(s.recovered(Some(&after), |_| None).is_ok());
     }
 
-    /// The durable log has the index that is acknowledged, and another entry there.
+    /// The durable log has a different entry at the acknowledged index.
     #[test]
     fn pending_write_does_not_count_for_the_entries_it_overwrites() {
         let cut = |term, first| Update { cut_tail: Some(Index(first)), ..update(term, first, 1) };
@@ -378,14 +383,14 @@ mod tests {
         assert_eq!(s.replaced_by(Index(3), Term(2)), None, "a later leader's came after the message");
         durable(&mut s, 3);
         assert_eq!(s.replaced_by(Index(2), Term(3)), None);
-        // The same entries once more, so that the oldest segment may go.
+        // The same entries are rewritten so that the oldest segment can be released.
         let mut s = shadow(&[update(1, 1, 3), cut(1, 2)]);
         durable(&mut s, 2);
         assert_eq!(s.replaced_by(Index(2), Term(1)), None);
     }
 
     #[test]
-    fn logs_with_equal_places_and_other_contents_have_other_chains() {
+    fn logs_with_equal_positions_and_different_entries_have_different_hashes() {
         let mut a = shadow(&[update(1, 1, 3), update(2, 4, 1)]);
         let mut b = shadow(&[update(1, 1, 2), Update { cut_tail: Some(Index(2)), ..update(1, 2, 2) }, update(2, 4, 1)]);
         durable(&mut a, 9);

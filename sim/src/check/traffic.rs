@@ -1,4 +1,5 @@
-//! Detects message loops: a group that sends more than its timers explain, while it stores nothing and gets no requests.
+//! Detects message loops: a group that sends more than its timers explain, while it stores nothing and gets no
+//! requests.
 
 use longboat_raft::{GroupId, Time};
 use std::collections::BTreeMap;

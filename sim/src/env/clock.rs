@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 const MILLION: i64 = 1_000_000;
 
-/// A clock that stands still until it is moved.
+/// A clock that advances only when told to.
 #[derive(Debug)]
 pub struct SimClock {
     nanos: AtomicU64,
@@ -21,7 +21,7 @@ impl SimClock {
         Arc::new(Self { nanos: AtomicU64::new(1_000_000_000) })
     }
 
-    /// Moves to `time`, never back.
+    /// Advances to `time`. An earlier time is ignored.
     pub fn advance_to(&self, time: Time) {
         self.nanos.fetch_max(time.0, Ordering::Relaxed);
     }
@@ -33,38 +33,38 @@ impl Clock for SimClock {
     }
 }
 
-/// What a host takes for the time.
+/// A host's local clock.
 #[derive(Debug)]
 pub struct HostClock {
     world: Arc<SimClock>,
-    /// How much more it counts than the world in a million, or less.
+    /// The drift from global time, in parts per million.
     drift_ppm: i64,
-    /// How far it was set on, in nanoseconds, or back.
+    /// The sum of all jumps, in nanoseconds.
     set_nanos: AtomicI64,
-    /// How often it was set.
+    /// The number of jumps.
     sets: AtomicU64,
-    /// The latest time that it told.
-    told: AtomicU64,
+    /// The latest time returned, which keeps the clock monotonic.
+    latest: AtomicU64,
     /// The time that the current round has spent in slow calls.
     spent_nanos: AtomicU64,
 }
 
 impl HostClock {
-    /// A clock that goes faster than the world by so much, or slower.
+    /// Creates a clock that drifts from `world` by `drift_ppm` parts per million.
     pub fn new(world: Arc<SimClock>, drift_ppm: i64) -> Arc<Self> {
         Arc::new(Self {
             world,
             drift_ppm,
             set_nanos: AtomicI64::new(0),
             sets: AtomicU64::new(0),
-            told: AtomicU64::new(0),
+            latest: AtomicU64::new(0),
             spent_nanos: AtomicU64::new(0),
         })
     }
 
     /// Models a slow call: the clock runs ahead by its duration, and stands still until global time has caught up.
     pub(crate) fn spend(&self, nanos: u64) {
-        self.told.store(self.now().0 + nanos, Ordering::Relaxed);
+        self.latest.store(self.now().0 + nanos, Ordering::Relaxed);
         self.spent_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
@@ -73,7 +73,7 @@ impl HostClock {
         self.spent_nanos.swap(0, Ordering::Relaxed)
     }
 
-    /// Sets it on, or back.
+    /// Makes the clock jump forward, or back if `nanos` is negative.
     pub fn set(&self, nanos: i64) {
         self.set_nanos.fetch_add(nanos, Ordering::Relaxed);
         self.sets.fetch_add(1, Ordering::Relaxed);
@@ -87,22 +87,22 @@ impl HostClock {
         }
     }
 
-    /// How often it was set: what [`Self::in_world`] said before is another time now.
+    /// The number of jumps. Each one invalidates earlier results of [`Self::in_world`].
     pub fn sets(&self) -> u64 {
         self.sets.load(Ordering::Relaxed)
     }
 
-    /// What it says of the date, in nanoseconds: unlike [`Clock::now`] that goes back when the clock is set back.
+    /// The wall-clock time in nanoseconds. Unlike [`Clock::now`], it follows backward jumps.
     pub fn date(&self) -> u64 {
-        self.counted(self.world.now())
+        self.wall_nanos(self.world.now())
     }
 
-    /// What it shows when the world's clock shows `world`.
-    fn shown(&self, world: Time) -> Time {
-        Time(self.counted(world).max(self.told.load(Ordering::Relaxed)))
+    /// The local time at global time `world`.
+    fn local_time(&self, world: Time) -> Time {
+        Time(self.wall_nanos(world).max(self.latest.load(Ordering::Relaxed)))
     }
 
-    fn counted(&self, world: Time) -> u64 {
+    fn wall_nanos(&self, world: Time) -> u64 {
         let set = self.set_nanos.load(Ordering::Relaxed);
         // Simulated times are far below the 292 years that fit.
         let world = world.0.min(i64::MAX as u64) as i64;
@@ -113,25 +113,26 @@ impl HostClock {
         u64::try_from(drifted.saturating_add(set)).unwrap_or(0)
     }
 
-    /// When the world's clock shows this host's `time`, unless this one is set meanwhile. Never too early. Zero for what it has shown.
+    /// The global time at which this clock reaches `time`, rounded up and assuming no further jump. Zero if the clock
+    /// has already returned that time.
     pub fn in_world(&self, time: Time) -> Time {
-        if time.0 <= self.told.load(Ordering::Relaxed) {
+        if time.0 <= self.latest.load(Ordering::Relaxed) {
             return Time::ZERO;
         }
         let set = self.set_nanos.load(Ordering::Relaxed);
         if self.drift_ppm == 0 {
             return Time(time.0.saturating_add_signed(set.saturating_neg()));
         }
-        let counted = (i128::from(time.0) - i128::from(set)) * i128::from(MILLION);
+        let wall_nanos = (i128::from(time.0) - i128::from(set)) * i128::from(MILLION);
         let rate = i128::from(MILLION + self.drift_ppm);
-        Time(u64::try_from((counted.max(0) + rate - 1) / rate).unwrap_or(u64::MAX))
+        Time(u64::try_from((wall_nanos.max(0) + rate - 1) / rate).unwrap_or(u64::MAX))
     }
 }
 
 impl Clock for HostClock {
     fn now(&self) -> Time {
-        let now = self.shown(self.world.now());
-        self.told.fetch_max(now.0, Ordering::Relaxed);
+        let now = self.local_time(self.world.now());
+        self.latest.fetch_max(now.0, Ordering::Relaxed);
         now
     }
 }

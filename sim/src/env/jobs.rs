@@ -5,16 +5,16 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Takes the jobs that a host spawns.
+/// Collects the jobs that a host spawns.
 #[derive(Default)]
 pub struct SimSpawner {
     new: Mutex<Vec<Box<dyn Job>>>,
-    /// Whether there are any. One thread runs all that spawns and takes.
+    /// Whether `new` is non-empty. Relaxed ordering suffices, because one thread spawns and takes all jobs.
     any: AtomicBool,
 }
 
 impl SimSpawner {
-    /// Without jobs.
+    /// Creates a spawner without jobs.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }

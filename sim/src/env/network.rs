@@ -33,24 +33,24 @@ use wires::Wires;
 
 /// The queue of a slow link. It is smaller than the smallest flow control window, so that it sometimes overflows.
 const SLOW_QUEUE_BYTES_MAX: u128 = 8 << 10;
-/// Frames in 1,000 for a host behind a cut whose sender knows of it.
+/// How many of 1,000 sends across a cut link report the host unreachable.
 const UNREACHABLE_PERMILLE: u32 = 100;
 const SECOND: u128 = 1_000_000_000;
 
 /// How the network behaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetworkFaults {
-    /// The shortest time on the way, in nanoseconds.
+    /// The minimum transit time, in nanoseconds.
     pub latency_nanos: u64,
-    /// How much longer a frame usually takes at most, in nanoseconds.
+    /// The maximum extra delay of an ordinary frame, in nanoseconds.
     pub jitter_nanos: u64,
     /// Frames in 1,000 that are lost.
     pub drop_permille: u32,
     /// Frames in 1,000 that arrive twice.
     pub duplicate_permille: u32,
-    /// Frames in 1,000 that take very long.
+    /// Frames in 1,000 that get a long delay.
     pub straggle_permille: u32,
-    /// How long those take at most, in nanoseconds.
+    /// The maximum long delay, in nanoseconds.
     pub straggle_nanos: u64,
     /// Whether frames of one lane may overtake each other.
     pub reorder: bool,
@@ -63,78 +63,78 @@ struct Flight {
     from: HostId,
     to: HostId,
     lane: u8,
-    /// Of this incarnation of the sender.
-    life: Life,
+    /// The sender's incarnation.
+    life: Incarnation,
     frame: Bytes,
 }
 
 /// One incarnation of a host: its handshake data and its global sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Life {
+struct Incarnation {
     /// Increases with every start of any host. Incarnation numbers increase only within one store.
     number: u64,
     store: StoreId,
     incarnation: u64,
 }
 
-/// A link that carries little.
+/// A link with limited bandwidth.
 #[derive(Clone, Copy, Debug)]
-struct Slow {
+struct SlowLink {
     bytes_per_s: u64,
-    /// What was sent before is on its way until then.
+    /// When the data already queued has been transmitted.
     busy_until: Time,
     bytes_carried: u64,
 }
 
 #[derive(Debug)]
 struct Net {
-    /// That of the [`Network`].
+    /// Shared with the [`Network`].
     quiet_until: Arc<AtomicU64>,
     rng: Rng,
     faults: NetworkFaults,
     flying: BinaryHeap<Reverse<Flight>>,
     number: u64,
     ports: BTreeMap<HostId, Arc<Port>>,
-    lives: BTreeMap<HostId, Life>,
-    /// Lives so far.
+    lives: BTreeMap<HostId, Incarnation>,
+    /// The number of host starts so far.
     joined: u64,
     cuts: BTreeSet<(HostId, HostId)>,
-    slow: BTreeMap<(HostId, HostId), Slow>,
+    slow: BTreeMap<(HostId, HostId), SlowLink>,
     latest: BTreeMap<(HostId, HostId, u8), Time>,
     dropped: u64,
     duplicated: u64,
     wires: Wires,
 }
 
-/// What has arrived for one incarnation of a host.
+/// The receive queues of one host incarnation.
 #[derive(Debug, Default)]
 pub struct Port {
     arrived: Mutex<VecDeque<(HostId, Lane, Bytes)>>,
     connected: Mutex<Vec<(HostId, StoreId, u64)>>,
-    /// The newest incarnation of each host that has been introduced here.
-    introduced: Mutex<BTreeMap<HostId, Life>>,
+    /// The newest incarnation of each peer that has completed a handshake.
+    introduced: Mutex<BTreeMap<HostId, Incarnation>>,
 }
 
 /// The network.
 #[derive(Debug)]
 pub struct Network {
     net: Mutex<Net>,
-    /// Nothing arrives before this moment, in nanoseconds. Asked after each step.
+    /// No delivery is due before this time, in nanoseconds. Read without the lock after each step.
     quiet_until: Arc<AtomicU64>,
     clock: Arc<SimClock>,
     oracle: Arc<Oracle>,
-    /// What the clock's zero is to code that reads the time of day.
+    /// The `Instant` that corresponds to simulated time zero.
     zero: Instant,
-    /// Frames that hosts took off connections, if anybody wants to know.
+    /// Frames that hosts have read from connections, if capture is on.
     overheard: Mutex<Option<Vec<Delivery>>>,
 }
 
 /// A frame that has arrived.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// Who sent it.
+    /// The sender.
     pub from: HostId,
-    /// Whose poller has something to do.
+    /// The receiver, whose poller must be woken.
     pub to: HostId,
     /// The lane.
     pub lane: Lane,
@@ -166,12 +166,13 @@ impl Network {
         Arc::new(Self { net, quiet_until, clock, oracle, zero: Instant::now(), overheard })
     }
 
-    /// Connections are like this.
+    /// Configures the simulated connections.
     pub fn set_streams(&self, streams: Streams) {
         self.net.lock().wires.streams = streams;
     }
 
-    /// The production transport, in a new incarnation of `host`, at the address of `at`. `hosts` is how many there are.
+    /// Starts the production transport for a new incarnation of `host` at the address of `at`, in a cluster of `hosts`
+    /// hosts.
     pub fn connect(
         self: &Arc<Self>,
         host: HostId,
@@ -191,12 +192,12 @@ impl Network {
         Time(instant.saturating_duration_since(self.zero).as_nanos() as u64)
     }
 
-    /// From now on the frames that hosts take off connections are kept until [`Self::overheard`].
+    /// Starts capturing the frames that hosts read from connections, for [`Self::overheard`].
     pub fn listen_in(&self) {
         *self.overheard.lock() = Some(Vec::new());
     }
 
-    /// The frames that hosts have taken off connections since the last time.
+    /// Takes the frames captured since the last call.
     pub fn overheard(&self) -> Vec<Delivery> {
         self.overheard.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -219,7 +220,7 @@ impl Network {
         let mut net = self.net.lock();
         net.ports.insert(host, Arc::clone(&port));
         net.joined += 1;
-        let life = Life { number: net.joined, store, incarnation };
+        let life = Incarnation { number: net.joined, store, incarnation };
         net.lives.insert(host, life);
         let others: Vec<HostId> = net.ports.keys().copied().filter(|other| *other != host).collect();
         others.into_iter().for_each(|other| net.shake_hands(host, other));
@@ -228,7 +229,7 @@ impl Network {
         Arc::new(SimTransport { network, host, port, closed, sent: AtomicU64::new(0) })
     }
 
-    /// The process of a host is gone, and its power too if `power`: what arrives is lost.
+    /// Disconnects a host whose process has exited, or that has lost power if `power`. Frames for it are dropped.
     pub fn leave(&self, host: HostId, power: bool) {
         let mut net = self.net.lock();
         net.ports.remove(&host);
@@ -240,7 +241,7 @@ impl Network {
         self.net.lock().faults = faults;
     }
 
-    /// Cuts or mends the way from one host to another; the way back is another one.
+    /// Cuts or restores the link from `from` to `to`, in that direction only.
     pub fn set_cut(&self, from: HostId, to: HostId, cut: bool) {
         let mut net = self.net.lock();
         if cut {
@@ -252,12 +253,12 @@ impl Network {
         };
     }
 
-    /// Whether the way from one host to another is cut.
+    /// Whether the link from `from` to `to` is cut.
     pub fn is_cut(&self, from: HostId, to: HostId) -> bool {
         self.net.lock().cuts.contains(&(from, to))
     }
 
-    /// Mends every way.
+    /// Restores all links, lifts bandwidth limits and stops corrupting bytes.
     pub fn mend(&self) {
         let mut net = self.net.lock();
         net.slow.clear();
@@ -267,8 +268,8 @@ impl Network {
         }
     }
 
-    /// All connections between two hosts break: what is on the way is lost, also the rest of a frame of which a part has arrived.
-    /// They connect again.
+    /// Resets all connections between two hosts, which then reconnect. Data in flight is lost, including the rest of a
+    /// partly received frame.
     pub fn reset(&self, one: HostId, other: HostId) {
         let mut net = self.net.lock();
         let between = |f: &Flight| (f.from, f.to) == (one, other) || (f.from, f.to) == (other, one);
@@ -285,18 +286,18 @@ impl Network {
         }
     }
 
-    /// Two hosts between which a frame has arrived in part, if there are any.
+    /// Finds two hosts whose connection has a partly received frame.
     pub fn in_mid_frame(&self) -> Option<(HostId, HostId)> {
         self.net.lock().in_mid_frame()
     }
 
-    /// The way from one host to another carries so many bytes a second; 0 for as many as ever.
+    /// Limits the bandwidth from `from` to `to`. Zero lifts the limit.
     pub fn set_bandwidth(&self, from: HostId, to: HostId, bytes_per_s: u64) {
         let mut net = self.net.lock();
         if bytes_per_s == 0 {
             net.slow.remove(&(from, to));
         } else {
-            net.slow.insert((from, to), Slow { bytes_per_s, busy_until: Time::ZERO, bytes_carried: 0 });
+            net.slow.insert((from, to), SlowLink { bytes_per_s, busy_until: Time::ZERO, bytes_carried: 0 });
         }
     }
 
@@ -310,7 +311,7 @@ impl Network {
         self.net.lock().hang(host);
     }
 
-    /// When something arrives next.
+    /// The time of the next arrival.
     pub fn next(&self) -> Option<Time> {
         self.net.lock().next()
     }
@@ -320,13 +321,13 @@ impl Network {
         self.net.lock().number
     }
 
-    /// Frames lost and frames that arrived twice.
+    /// The numbers of dropped and of duplicated frames.
     pub fn losses(&self) -> (u64, u64) {
         let net = self.net.lock();
         (net.dropped, net.duplicated)
     }
 
-    /// Hands over the frames whose time has come, and moves on what is on connections.
+    /// Delivers the frames and connection data that are due.
     pub fn deliver(&self, now: Time) -> Vec<Delivery> {
         if now.0 < self.quiet_until.load(Ordering::Relaxed) {
             return Vec::new();
@@ -363,12 +364,12 @@ impl Network {
     fn send(&self, from: HostId, to: HostId, lane: Lane, frame: Bytes) -> Sent {
         let now = self.clock.now();
         let mut net = self.net.lock();
-        if !net.has_room(now, from, to) {
+        if !net.has_capacity(now, from, to) {
             sometimes!("slow-link-has-no-room");
             net.dropped += 1;
             return Sent::Full;
         }
-        // Who finds out that a connection is broken can't open another one.
+        // The sender sometimes notices the broken connection, and cannot reconnect.
         if net.cuts.contains(&(from, to)) && lane != Lane::Control && net.rng.chance(UNREACHABLE_PERMILLE) {
             net.dropped += 1;
             return Sent::Unreachable;
@@ -390,7 +391,7 @@ impl Network {
 
 impl Port {
     /// Records a handshake from this incarnation. Returns whether it is new.
-    fn introduce(&self, host: HostId, life: Life) -> bool {
+    fn introduce(&self, host: HostId, life: Incarnation) -> bool {
         let mut introduced = self.introduced.lock();
         // A late frame from a previous incarnation is not a handshake.
         let is_new = introduced.get(&host).is_none_or(|known| known.number < life.number);
@@ -401,25 +402,26 @@ impl Port {
         is_new
     }
 
-    /// Whether this incarnation was on a store that the host has no more: the production transport closes the connections of those.
-    fn is_of_lost_store(&self, host: HostId, life: Life) -> bool {
+    /// Whether the incarnation ran on a store that its host has since lost. The production transport closes such
+    /// connections.
+    fn is_of_lost_store(&self, host: HostId, life: Incarnation) -> bool {
         let introduced = self.introduced.lock();
         introduced.get(&host).is_some_and(|newest| newest.number > life.number && newest.store != life.store)
     }
 }
 
 impl Net {
-    /// When something arrives next.
+    /// The time of the next arrival.
     fn next(&self) -> Option<Time> {
         self.flying.peek().map(|f| f.0.at).into_iter().chain(self.next_arrival()).min()
     }
 
-    /// Something arrives at this moment.
+    /// Notes that a delivery is due at `at`.
     fn expect(&self, at: Time) {
         self.quiet_until.fetch_min(at.0, Ordering::Relaxed);
     }
 
-    /// Both learn who is at the other end, if the ways between them are open.
+    /// Completes a handshake between two hosts if the link is open in both directions.
     fn shake_hands(&self, one: HostId, other: HostId) {
         let open = !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one));
         let ends = [one, other].map(|host| Some((self.ports.get(&host)?, *self.lives.get(&host)?)));
@@ -435,7 +437,7 @@ impl Net {
         let lane = lane as u8;
         let life = self.lives.get(&from).copied().unwrap_or_default();
         let latest = self.latest.entry((from, to, lane)).or_default();
-        // Chunks of a snapshot travel on a stream whatever else happens.
+        // Snapshot chunks are never reordered.
         if !self.faults.reorder || lane == Lane::Snapshot as u8 {
             at = at.max(latest.plus_nanos(1));
         }
@@ -445,22 +447,22 @@ impl Net {
         self.flying.push(Reverse(Flight { at, number: self.number, from, to, lane, life, frame }));
     }
 
-    /// How long so many bytes take, once they have left. In nanoseconds.
+    /// The transit time of `bytes` after they leave the sender, in nanoseconds.
     fn on_the_way(&mut self, bytes: u64) -> u64 {
         let faults = self.faults;
         let straggles = self.rng.chance(faults.straggle_permille);
         let extra = if straggles { faults.straggle_nanos } else { faults.jitter_nanos };
-        // A gigabyte a second.
+        // Transmission at 1 GB/s.
         faults.latency_nanos + self.rng.below(extra + 1) + bytes
     }
 
     /// Whether a slow link has spare capacity.
-    fn has_room(&self, now: Time, from: HostId, to: HostId) -> bool {
+    fn has_capacity(&self, now: Time, from: HostId, to: HostId) -> bool {
         let Some(slow) = self.slow.get(&(from, to)) else { return true };
         u128::from(slow.busy_until.nanos_since(now)) * u128::from(slow.bytes_per_s) < SLOW_QUEUE_BYTES_MAX * SECOND
     }
 
-    /// When a frame has left for a host.
+    /// Queues `bytes` on the link, and returns when they have left the sender.
     fn carried(&mut self, now: Time, from: HostId, to: HostId, bytes: u64) -> Time {
         let Some(slow) = self.slow.get_mut(&(from, to)) else { return now };
         slow.bytes_carried += bytes;
@@ -473,7 +475,7 @@ fn carries_proposals(frame: &Bytes) -> bool {
     wire::messages(frame.clone()).any(|m| m.is_ok_and(|m| matches!(m.message.body, Body::Forward(_))))
 }
 
-/// One host's end of the network of whole frames, in one incarnation of the host.
+/// The frame-level transport of one host incarnation.
 #[derive(Debug)]
 pub struct SimTransport {
     network: Arc<Network>,

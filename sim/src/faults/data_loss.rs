@@ -24,31 +24,31 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const MILLI: u64 = 1_000_000;
-/// How long a copy of a directory lies before it is put back at most, in milliseconds.
+/// The maximum time between copying a directory and rolling back to the copy, in milliseconds.
 const COPY_MILLIS_MAX: u64 = 8_000;
-/// How long a host goes on with a corrupt journal that it could open at most, in milliseconds.
-const ROTTEN_MILLIS_MAX: u64 = 3_000;
-/// How long a wiped host may run as it was before the operator looks, in milliseconds.
-const AS_BEFORE_MILLIS_MAX: u64 = 2_000;
+/// The maximum time that a host runs with a corrupt journal, in milliseconds.
+const CORRUPT_MILLIS_MAX: u64 = 3_000;
+/// The maximum time that a wiped host runs with its former replica IDs, in milliseconds.
+const UNNOTICED_MILLIS_MAX: u64 = 2_000;
 /// How long the operator waits for a replacement, in nanoseconds.
 const REPLACE_NANOS: u64 = 3_000_000_000;
-/// Records that a copy may have beyond the place that was known to be durable when it was taken.
-const UNDER_WAY: u64 = 2;
-/// What a record of the journal begins with.
-const RECORD: &[u8; 4] = b"LBRC";
+/// How many records a copy may hold beyond the position known to be durable when it was taken.
+const RECORDS_IN_FLIGHT: u64 = 2;
+/// The magic bytes of a journal record.
+const RECORD_MAGIC: &[u8; 4] = b"LBRC";
 const BLOCK: usize = 4096;
-/// The bit of a byte that is another one when it has rotted.
+/// The bit that simulated corruption flips.
 pub(crate) const FLIPPED: u8 = 0x10;
 
-/// Whether a byte of a host's journal has changed, and so what may be wrong there.
+/// The corruption state of a host's journal, which determines the failures allowed there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rot {
-    /// None has.
+    /// The journal is intact.
     None,
-    /// The store may refuse to open, or quarantine groups.
+    /// The store has not opened since the corruption. It may refuse to open, or quarantine groups.
     Unseen,
-    /// The store has opened since. Its quarantined groups are lost. If there are none, the damage is where nobody has looked: in what
-    /// nothing needs, or in entries of an archived segment. Everything else is as it was.
+    /// The store has opened since, and its quarantined groups are lost. If there are none, the damage is in unread
+    /// data: obsolete records, or entries in an archived segment. Everything else is intact.
     Seen,
 }
 
@@ -56,20 +56,20 @@ pub(crate) enum Rot {
 #[derive(Debug)]
 pub(crate) struct Loss {
     host: HostId,
-    /// What it had, and what takes its place, if that is known.
+    /// Each lost replica, and its replacement once chosen.
     replicas: BTreeMap<GroupId, (ReplicaId, Option<ReplicaId>)>,
-    /// It is to find out that it was put back.
+    /// The directory was rolled back, which the host must detect.
     put_back: bool,
-    /// It is wiped, or only what is quarantined there is replaced.
+    /// The data is gone: the host was wiped, or its quarantined replicas were abandoned.
     wiped: bool,
-    /// It is not wiped: what is quarantined there is replaced.
-    mended: bool,
-    /// Until then it runs with its former replicas.
-    as_before_until: Option<Time>,
+    /// Only the quarantined replicas are replaced, and the host keeps its directory.
+    quarantine_only: bool,
+    /// The wiped host runs with its former replica IDs until this time.
+    unnoticed_until: Option<Time>,
 }
 
 impl Swarm {
-    /// In some worlds without other operators hosts lose what they have.
+    /// Enables data loss faults in some runs that have no other operators.
     pub fn draw_losses(&mut self, rng: &mut Rng) {
         let safe = self.hosts >= 3 && self.groups.iter().all(|(_, hosts)| hosts.len() >= 3);
         if !safe || self.operations.is_on() || !rng.chance(350) {
@@ -82,14 +82,14 @@ impl Swarm {
 }
 
 impl World {
-    /// Whether this host may lose what it has.
+    /// Whether every group can tolerate the loss of this host's data now.
     fn may_lose(&self, host: HostId) -> bool {
         let groups = self.around.swarm.groups.iter();
         let spared = groups.map(|(group, _)| self.around.oracle.members(*group)).all(|members| {
             let here = members.hosts.values().any(|m| m.host == host);
             !members.is_joint() && (!here || members.voters.len() >= 3)
         });
-        // Who is to join there may be a member any moment.
+        // A replica that is joining on this host may become a member at any moment.
         let joins = |(group, placed): (&GroupId, &Placed)| {
             self.clients.asks(*group) || !self.around.oracle.members(*group).contains(placed.replica)
         };
@@ -105,10 +105,11 @@ impl World {
     fn reserve(&mut self, host: HostId, put_back: bool) {
         let replicas = self.hosts[self.at(host)].replicas.iter();
         let replicas = replicas.map(|(group, placed)| (*group, (placed.replica, None))).collect();
-        self.loss = Some(Loss { host, replicas, put_back, wiped: false, mended: false, as_before_until: None });
+        self.loss =
+            Some(Loss { host, replicas, put_back, wiped: false, quarantine_only: false, unnoticed_until: None });
     }
 
-    /// The host's directory is lost.
+    /// Wipes the host's directory, if the groups can tolerate that.
     pub(crate) fn wipe(&mut self, host: HostId) {
         if self.may_lose(host) {
             self.reserve(host, false);
@@ -116,7 +117,7 @@ impl World {
         }
     }
 
-    /// A copy of the host's directory is made, to be put back later.
+    /// Copies the host's directory. Returns the time at which to roll back to the copy.
     pub(crate) fn copy_directory(&mut self, host: HostId, now: Time) -> Option<Time> {
         let at = self.at(host);
         let standing = self.hosts[at].life.as_ref()?.own_standing();
@@ -130,7 +131,7 @@ impl World {
         Some(now.plus_nanos(self.plan_rng().magnitude(200, COPY_MILLIS_MAX) * MILLI))
     }
 
-    /// The copy is put back, if everybody else has heard of more.
+    /// Rolls the directory back to its copy, provided that every peer knows of a later state.
     pub(crate) fn put_back(&mut self, host: HostId) {
         let at = self.at(host);
         let Some((disk, copied)) = self.hosts[at].copy.take() else { return };
@@ -139,10 +140,10 @@ impl World {
         let met: Vec<HostId> = members.flat_map(|m| m.hosts.into_values().map(|member| member.host)).collect();
         let mut others = self.hosts.iter().filter(|h| h.id != host && met.contains(&h.id));
         let all_know = others.all(|h| {
-            // On its disk: it may start anew before the host does.
+            // Use the peer's durable knowledge, since it may restart before the host does.
             let known = PeerStores::open(PeerFile::new(h.disk.process(), "/data")).ok().and_then(|s| s.standing(host));
             known.filter(|s| s.store == store).is_some_and(|s| {
-                let farther = s.place > copied.place + UNDER_WAY;
+                let farther = s.place > copied.place + RECORDS_IN_FLIGHT;
                 s.incarnation > copied.incarnation || (s.incarnation == copied.incarnation && farther)
             })
         });
@@ -159,17 +160,17 @@ impl World {
         self.around.oracle.put_back(host);
     }
 
-    /// A byte of the journal changes while the process does not run.
+    /// Stops the process and corrupts a byte of its journal. Returns the time at which to abandon the damaged data.
     pub(crate) fn rot(&mut self, host: HostId, now: Time) -> Option<Time> {
         if !self.begin_to_rot(host) {
             return None;
         }
         let (path, byte) = self.rottable(host)?;
         self.rot_at(host, &path, byte);
-        Some(now.plus_nanos(self.plan_rng().magnitude(100, ROTTEN_MILLIS_MAX) * MILLI))
+        Some(now.plus_nanos(self.plan_rng().magnitude(100, CORRUPT_MILLIS_MAX) * MILLI))
     }
 
-    /// Stops the host's process if it may lose what it has. Returns whether it may.
+    /// Stops the process if the groups can tolerate the loss of its data. Returns whether they can.
     pub(crate) fn begin_to_rot(&mut self, host: HostId) -> bool {
         let may = self.may_lose(host);
         if may {
@@ -179,14 +180,14 @@ impl World {
         may
     }
 
-    /// A byte of the host's journal whose damage can be noticed, and its file.
+    /// Picks a journal file and an offset in it at which corruption is detectable.
     pub(crate) fn rottable(&mut self, host: HostId) -> Option<(PathBuf, usize)> {
         let at = self.at(host);
         let (path, places) = self.hosts[at].rottable(self.plan.rng_mut())?;
         Some((path, *self.plan.rng_mut().pick(&places)))
     }
 
-    /// This byte of the host's journal changes. Its process does not run.
+    /// Corrupts one byte of a stopped host's journal.
     pub(crate) fn rot_at(&mut self, host: HostId, path: &Path, byte: usize) {
         let at = self.at(host);
         self.say(|_| format!("host {host}: byte {byte} of {} is corrupted", path.display()));
@@ -195,13 +196,13 @@ impl World {
         self.reserve(host, false);
     }
 
-    /// A byte of one of a host's snapshots changes while the process does not run, always of the same host: the others have the state
-    /// that it asks for when none of its own is whole.
+    /// Stops a host and corrupts a byte of one of its snapshots. It is always the same host, so that peers can supply
+    /// the state if it has no intact snapshot.
     pub(crate) fn rot_snapshot(&mut self) -> bool {
         self.rot_snapshot_of(self.around.swarm.worn_host(), "/snapshots/")
     }
 
-    /// A byte of a snapshot changes, of one of those `within` on this host.
+    /// Stops the host and corrupts a byte of a snapshot file whose path contains `within`.
     pub(crate) fn rot_snapshot_of(&mut self, host: HostId, within: &str) -> bool {
         let at = self.at(host);
         let disk = &self.hosts[at].disk;
@@ -229,18 +230,18 @@ impl World {
         self.plan.rng_mut()
     }
 
-    /// The reserved host's directory goes, with all that it had.
+    /// Discards the reserved host's data: its whole directory, or only its quarantined replicas.
     pub(crate) fn lose(&mut self, host: HostId) {
         let now = self.now();
         let at = self.at(host);
         if self.loss.as_ref().is_none_or(|loss| loss.host != host || loss.wiped) {
             return;
         }
-        if self.mend(host) {
+        if self.abandon_quarantined(host) {
             return;
         }
         let as_before = self.desk.rng.chance(300) && self.all_know_store_of(host);
-        let until = now.plus_nanos(self.desk.rng.magnitude(50, AS_BEFORE_MILLIS_MAX) * MILLI);
+        let until = now.plus_nanos(self.desk.rng.magnitude(50, UNNOTICED_MILLIS_MAX) * MILLI);
         let nanos = self.plan.downtime_nanos();
         self.say(|_| {
             format!("host {host}: its directory is lost{}", if as_before { ", unnoticed by the operator" } else { "" })
@@ -251,39 +252,40 @@ impl World {
         self.hosts[at].wipe(fresh, as_before);
         self.around.oracle.forgot(host);
         let loss = self.loss.as_mut().expect("it is reserved");
-        (loss.wiped, loss.as_before_until) = (true, as_before.then_some(until));
+        (loss.wiped, loss.unnoticed_until) = (true, as_before.then_some(until));
         sometimes!("host-wiped");
         sometimes!(as_before, "wiped-host-runs-as-before");
     }
 
-    /// A host that opened without some of its groups goes on with the others: only those are given up. Whether that is so.
-    fn mend(&mut self, host: HostId) -> bool {
+    /// Sometimes abandons only the quarantined replicas, so that the host keeps its other groups. Returns whether it
+    /// did.
+    fn abandon_quarantined(&mut self, host: HostId) -> bool {
         let at = self.at(host);
         let Some(life) = &self.hosts[at].life else { return false };
         let quarantined = life.quarantined();
-        // Which replica was here must be known, or nothing but the loss of the directory ends it.
+        // A quarantined replica with an unknown ID can be cleared only by wiping the directory.
         if quarantined.is_empty() || quarantined.iter().any(|q| q.replica.is_none()) || !self.desk.rng.chance(700) {
             return false;
         }
         self.say(|_| format!("host {host}: abandoning the quarantined replicas {quarantined:?}"));
         let loss = self.loss.as_mut().expect("it is reserved");
         loss.replicas.retain(|group, _| quarantined.iter().any(|q| q.group == *group));
-        (loss.wiped, loss.mended) = (true, true);
+        (loss.wiped, loss.quarantine_only) = (true, true);
         sometimes!("quarantined-replica-replaced");
         true
     }
 
-    /// Whether this host is lost, or is about to be.
+    /// Whether this host has lost its data, or is about to.
     pub(crate) fn is_reserved(&self, at: usize) -> bool {
         self.loss.as_ref().is_some_and(|loss| self.at(loss.host) == at)
     }
 
-    /// Whether what is quarantined on this host is given up.
+    /// Whether this host's quarantined replicas were abandoned.
     pub(crate) fn is_mended(&self, host: HostId) -> bool {
-        self.loss.as_ref().is_some_and(|loss| loss.host == host && loss.mended)
+        self.loss.as_ref().is_some_and(|loss| loss.host == host && loss.quarantine_only)
     }
 
-    /// Whether all others have it on their disks which store this host has.
+    /// Whether every other host has durably recorded this host's store ID.
     fn all_know_store_of(&self, host: HostId) -> bool {
         let store = self.hosts[self.at(host)].store.0.to_le_bytes();
         let mut others = self.hosts.iter().filter(|h| h.id != host);
@@ -293,7 +295,7 @@ impl World {
         })
     }
 
-    /// Hosts whose stores did not open are wiped; who was lost is replaced, a group at a time.
+    /// Wipes a host whose store did not open, and replaces the lost replicas group by group.
     pub(crate) fn tend_losses(&mut self, now: Time) {
         let Some(loss) = &self.loss else { return };
         let (host, at) = (loss.host, self.at(loss.host));
@@ -303,9 +305,9 @@ impl World {
         if self.loss.as_ref().is_some_and(|loss| !loss.wiped) {
             return;
         }
-        let as_before_until = self.loss.as_ref().and_then(|loss| loss.as_before_until);
-        if as_before_until.is_some_and(|until| until <= now || self.desk.settling.is_some()) {
-            self.empty(host);
+        let unnoticed_until = self.loss.as_ref().and_then(|loss| loss.unnoticed_until);
+        if unnoticed_until.is_some_and(|until| until <= now || self.desk.settling.is_some()) {
+            self.restart_empty(host);
         }
         let groups: Vec<GroupId> = self.loss.as_ref().expect("just seen").replicas.keys().copied().collect();
         for group in groups {
@@ -313,13 +315,13 @@ impl World {
         }
         if self.loss.as_ref().is_some_and(|loss| loss.replicas.is_empty()) {
             self.loss = None;
-            // From here on nothing there may be damaged: a replica in the place of a quarantined one is like any other.
+            // From now on no corruption is expected on this host, including in the replacement replicas.
             self.hosts[at].rot = Rot::None;
         }
     }
 
-    /// The operator has noticed: the host begins anew, without replicas.
-    fn empty(&mut self, host: HostId) {
+    /// Restarts a wiped host without replicas, as an operator would after noticing the loss.
+    fn restart_empty(&mut self, host: HostId) {
         let (at, nanos) = (self.at(host), self.plan.downtime_nanos());
         self.say(|_| format!("host {host}: restarts without replicas"));
         self.stop(host, false, nanos);
@@ -327,7 +329,7 @@ impl World {
         let fresh = self.desk.rng.next();
         self.hosts[at].wipe(fresh, false);
         self.around.oracle.forgot(host);
-        self.loss.as_mut().expect("it is lost").as_before_until = None;
+        self.loss.as_mut().expect("it is lost").unnoticed_until = None;
     }
 
     fn replace_lost(&mut self, group: GroupId, at: usize) {
@@ -335,21 +337,21 @@ impl World {
         let (old, new) = loss.replicas[&group];
         let members = self.around.oracle.members(group);
         if !members.contains(old) {
-            // The next host may be lost once those who stay know for good that this one is not needed.
-            if !members.removed.contains(&old) || self.knows_who_may_go(group, members.change_id) {
+            // Another host may lose data only once a remaining member knows that the removal is final.
+            if !members.removed.contains(&old) || self.removal_is_final(group, members.change_id) {
                 self.loss.as_mut().expect("just seen").replicas.remove(&group);
             }
             return;
         }
-        if self.hosts[at].life.is_none() || loss.as_before_until.is_some() {
+        if self.hosts[at].life.is_none() || loss.unnoticed_until.is_some() {
             return;
         }
         let host = loss.host;
-        // What is quarantined has to go first.
+        // The quarantined data must be removed first.
         if self.hosts[at].replicas.get(&group).is_some_and(|placed| placed.rotten) {
             return;
         }
-        // Somebody may have made the new one a voter meanwhile, beside the old one.
+        // The new replica may have become a voter alongside the old one.
         if !members.voters.contains(&old) || new.is_some_and(|new| members.voters.contains(&new)) {
             return self.remove_lost(group, at, old);
         }
@@ -366,7 +368,7 @@ impl World {
         if self.clients.asks(group) {
             return;
         }
-        // A member is added with the store that whoever is asked knows its host to have. Others may not have heard of that one yet.
+        // A new member gets the store ID that the requesting host knows, so ask a host that knows the current one.
         let store = self.hosts[at].store;
         let knows = |h: &HostId| {
             let life = self.hosts[self.at(*h)].life.as_ref();
@@ -387,14 +389,15 @@ impl World {
         }
     }
 
-    /// A member that was added with a store that its host had lost before that was decided: nobody ever believes it. Where its host is, too.
+    /// Finds a member that is permanently fenced, because its host lost the store before the addition committed.
+    /// Returns the host's index and the replica.
     pub(crate) fn never_believed(&self, members: &Membership) -> Option<(usize, ReplicaId)> {
         let mut all = members.hosts.iter().map(|(replica, member)| (self.at(member.host), *replica, member.store));
         let was_lost = |at: usize, store| store != STORE_NOT_KNOWN && self.hosts[at].store != store;
         all.find(|(at, _, store)| !store.is_zero() && was_lost(*at, *store)).map(|(at, replica, _)| (at, replica))
     }
 
-    /// Who is not replaced is removed. Others may be added.
+    /// Requests the removal of a lost replica without a replacement.
     pub(crate) fn remove_lost(&mut self, group: GroupId, at: usize, old: ReplicaId) {
         let others: Vec<HostId> = self.hosts_of(group).into_iter().filter(|h| self.at(*h) != at).collect();
         if self.clients.asks(group) || others.is_empty() {
@@ -406,7 +409,7 @@ impl World {
         self.ask_change(asked, &shared, ConfigChange::remove(old), deadline);
     }
 
-    /// Who is lost, and not replaced yet.
+    /// Describes a data loss that has not been repaired yet.
     pub(crate) fn describe_loss(&self) -> Option<String> {
         let loss = self.loss.as_ref()?;
         let unnoticed = loss.put_back && !loss.wiped;
@@ -414,21 +417,21 @@ impl World {
         Some(format!("host {} {what}: {loss:?}", loss.host))
     }
 
-    /// Whether a replica of the group has heard that all who were removed through this change may go.
-    fn knows_who_may_go(&self, group: GroupId, change: Index) -> bool {
+    /// Whether some replica knows that the members removed through `change` may stop.
+    fn removal_is_final(&self, group: GroupId, change: Index) -> bool {
         let mut cores = self.hosts.iter().filter_map(|h| h.life.as_ref()?.core(group));
         cores.any(|core| core.membership().change_id >= change && core.removed_may_go())
     }
 
-    /// Whether this group waits for the replacement of what was lost.
+    /// Whether the group is waiting for a lost replica to be replaced.
     pub(crate) fn is_lost(&self, group: GroupId) -> bool {
         self.loss.as_ref().is_some_and(|loss| loss.replicas.contains_key(&group))
     }
 }
 
 impl crate::env::host::SimHost {
-    /// The store has opened: which of its groups are quarantined, and what it has of the others. What it had of those is not had
-    /// any more; and once it is so, it stays so until the data is removed.
+    /// Checks the quarantined groups of a reopened store, and returns the other groups. A quarantined replica counts as
+    /// lost, and must stay quarantined until its data is removed.
     pub(crate) fn note_rot(&mut self, found: &[GroupState]) -> Vec<GroupState> {
         let (quarantined, others): (Vec<_>, Vec<_>) = found.iter().cloned().partition(|s| s.quarantined.is_some());
         let is_quarantined = |group: &GroupId| quarantined.iter().any(|s| s.group == *group);
@@ -456,15 +459,16 @@ impl crate::env::host::SimHost {
         others
     }
 
-    /// Whether the damage may be in entries of this group that nobody has read yet: it is in one place.
+    /// Whether the single corrupt byte may be in entries of this group that have not been read yet.
     pub(crate) fn may_be_unreadable(&self, group: GroupId) -> bool {
         self.rot == Rot::Seen
             && !self.replicas.values().any(|placed| placed.rotten)
             && !self.unreadable.contains(&group)
     }
 
-    /// A file of the journal, and the places in it whose damage the journal can notice: not those of the last record, which nothing
-    /// vouches for, and which can't be told from one that was torn. A record that a power loss may still take vouches for nothing.
+    /// Picks a journal file and lists the offsets at which corruption is detectable. Damage to the last durable record
+    /// is indistinguishable from a torn write, so that record is excluded. Unsynced records after it do not help, since
+    /// a power loss may remove them.
     fn rottable(&self, rng: &mut Rng) -> Option<(PathBuf, Vec<usize>)> {
         let files: Vec<PathBuf> =
             self.disk.files().into_iter().filter(|path| path.extension().is_some_and(|e| e == "seg")).collect();
@@ -472,7 +476,9 @@ impl crate::env::host::SimHost {
         let mut all = Vec::new();
         for path in files {
             let bytes = self.disk.durable_contents(&path).ok()?;
-            for at in (0..bytes.len().saturating_sub(64)).step_by(BLOCK).filter(|at| bytes[*at..].starts_with(RECORD)) {
+            for at in
+                (0..bytes.len().saturating_sub(64)).step_by(BLOCK).filter(|at| bytes[*at..].starts_with(RECORD_MAGIC))
+            {
                 let word = |from: usize| u64::from_le_bytes(bytes[at + from..at + from + 8].try_into().expect("eight"));
                 if word(8) > last.0 {
                     last = (word(8), path.clone(), at..at + word(16) as usize);

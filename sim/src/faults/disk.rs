@@ -6,37 +6,38 @@ use longboat_raft::Time;
 use std::io;
 use std::sync::atomic::Ordering;
 
-/// What a process could not do for so long for want of file handles it gives up, in nanoseconds: the next one does that as it starts.
-const PATIENCE_NANOS: u64 = 1_000_000_000;
-/// What the operating system says of a device that does not do what it is asked to.
+/// How long a process retries an operation that lacks file descriptors, in nanoseconds. After that, the operation is
+/// left to the next start.
+const RETRY_TIMEOUT_NANOS: u64 = 1_000_000_000;
+/// The OS error code for a device I/O error.
 pub(crate) const EIO: i32 = 5;
 
 impl SimHost {
-    /// Its directory is on another disk from here on, one that does what it is asked to.
+    /// Moves the host's directory to another disk, which has no faults.
     pub(crate) fn replace_disk(&mut self, disk: SimDisk) {
         self.disk = disk;
         (self.disk_fails, self.is_worn, self.tight, self.limited) = (false, false, false, None);
     }
 
-    /// Nothing fails any more.
+    /// Clears the injected disk errors.
     pub fn clear_faults(&mut self) {
         self.disk.clear_faults();
         (self.disk_fails, self.is_worn) = (false, false);
     }
 
-    /// Its disk holds no more than it does now and this much.
+    /// Fills the disk so that `left_bytes` remain free.
     pub fn fill_disk(&mut self, left_bytes: u64) {
         self.tight = true;
         self.disk.fill_to(left_bytes);
     }
 
-    /// Its process can open so many more files than it has open, and no more than that.
+    /// Lets the process open only `more` additional files.
     pub(crate) fn limit_handles(&mut self, more: usize, now: Time) {
-        self.limit(now.plus_nanos(PATIENCE_NANOS));
+        self.limit(now.plus_nanos(RETRY_TIMEOUT_NANOS));
         self.disk.set_handles_max(self.disk.handles() + more);
     }
 
-    /// Nothing on its disk can be changed any more.
+    /// Makes the disk read-only.
     pub(crate) fn make_read_only(&mut self, now: Time) {
         self.limit(now);
         self.disk.set_read_only(true);
@@ -53,12 +54,12 @@ impl SimHost {
         self.disk.lift_limits();
     }
 
-    /// The next sync fails.
+    /// Makes the next sync fail.
     pub fn fail_sync(&mut self) {
         self.fail(SimOp::Sync);
     }
 
-    /// The next call of this kind fails. What can't be read may well be a little later.
+    /// Makes the next operation of this kind fail. A read error is transient.
     pub(crate) fn fail(&mut self, op: SimOp) {
         self.disk_fails = true;
         match op {
@@ -67,20 +68,18 @@ impl SimHost {
         }
     }
 
-    /// After `skip` more reads one fails for good: what was there is lost, as far as anybody can tell.
+    /// Makes a read fail permanently after `skip` successful ones, so that its data counts as lost.
     pub(crate) fn lose_read(&mut self, skip: u64) {
         self.is_worn = true;
         self.disk.inject_code(SimOp::Read, skip, EIO);
     }
 
-    /// Whether its store may fail to open, and its log to be read, by what was made of its disk.
+    /// Whether an injected disk fault may prevent opening the store or reading the log.
     pub(crate) fn may_not_read(&self) -> bool {
         self.disk_fails || self.is_worn
     }
 
-    /// Whether the log store has failed, so that the process must be started again.
-    ///
-    /// So it must when a state machine could not read what it was to recover from.
+    /// Whether the process must be restarted: its log store has failed, or a state machine could not read its snapshot.
     pub fn has_failed(&self) -> bool {
         let machines = |l: &Life| {
             let failures = l.host.shared.counters.machine_failures.load(Ordering::Relaxed);

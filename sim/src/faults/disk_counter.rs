@@ -9,22 +9,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts the calls that have failed as planned.
+/// Counts the disk operations that failed because of an injected fault.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FaultCounter(Arc<AtomicU64>);
 
 impl FaultCounter {
-    /// How many have.
+    /// The number of failed operations.
     pub(crate) fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn see<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
-        // An error of the moment is bare; one of a process that has ended says so.
-        let is_planned = |e: &io::Error| {
+    fn record<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
+        // An injected transient error has no message, unlike the error returned to an exited process.
+        let is_injected = |e: &io::Error| {
             e.raw_os_error() == Some(EIO) || (e.kind() == io::ErrorKind::Other && e.get_ref().is_none())
         };
-        if outcome.as_ref().err().is_some_and(is_planned) {
+        if outcome.as_ref().err().is_some_and(is_injected) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
         outcome
@@ -32,7 +32,7 @@ impl FaultCounter {
 }
 
 impl SimHost {
-    /// The disk as the process has it that starts now.
+    /// The disk handle for a newly started process.
     pub(crate) fn process(&self) -> SharedDisk {
         Arc::new(CountingDisk { inner: self.disk.process(), strikes: self.strikes.clone() })
     }
@@ -46,18 +46,18 @@ struct CountingDisk {
 
 impl CountingDisk {
     fn file(&self, opened: io::Result<Box<dyn DiskFile>>) -> io::Result<Box<dyn DiskFile>> {
-        let inner = self.strikes.see(opened)?;
+        let inner = self.strikes.record(opened)?;
         Ok(Box::new(CountingFile { inner, strikes: self.strikes.clone() }))
     }
 }
 
 impl Disk for CountingDisk {
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.strikes.see(self.inner.create_dir_all(path))
+        self.strikes.record(self.inner.create_dir_all(path))
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
-        self.strikes.see(self.inner.list(path))
+        self.strikes.record(self.inner.list(path))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
@@ -73,15 +73,15 @@ impl Disk for CountingDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.strikes.see(self.inner.rename(from, to))
+        self.strikes.record(self.inner.rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.strikes.see(self.inner.remove_file(path))
+        self.strikes.record(self.inner.remove_file(path))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.strikes.see(self.inner.remove_dir_all(path))
+        self.strikes.record(self.inner.remove_dir_all(path))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -89,7 +89,7 @@ impl Disk for CountingDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.strikes.see(self.inner.sync_dir(path))
+        self.strikes.record(self.inner.sync_dir(path))
     }
 
     fn lock_dir(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
@@ -113,23 +113,23 @@ impl DiskFile for CountingFile {
     }
 
     fn allocate(&mut self, len: u64) -> io::Result<()> {
-        self.strikes.see(self.inner.allocate(len))
+        self.strikes.record(self.inner.allocate(len))
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.strikes.see(self.inner.read_exact_at(buf, offset))
+        self.strikes.record(self.inner.read_exact_at(buf, offset))
     }
 
     fn write_all_at(&mut self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.strikes.see(self.inner.write_all_at(buf, offset))
+        self.strikes.record(self.inner.write_all_at(buf, offset))
     }
 
     fn write_zeros(&mut self, offset: u64, len: u64) -> io::Result<()> {
-        self.strikes.see(self.inner.write_zeros(offset, len))
+        self.strikes.record(self.inner.write_zeros(offset, len))
     }
 
     fn sync_data(&mut self) -> io::Result<()> {
-        self.strikes.see(self.inner.sync_data())
+        self.strikes.record(self.inner.sync_data())
     }
 
     fn submit_write_sync(&mut self, offset: u64, parts: &[&[u8]]) {
@@ -137,7 +137,7 @@ impl DiskFile for CountingFile {
     }
 
     fn poll_write_sync(&mut self) -> Option<io::Result<()>> {
-        Some(self.strikes.see(self.inner.poll_write_sync()?))
+        Some(self.strikes.record(self.inner.poll_write_sync()?))
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     use longboat_io::sim::{SimDisk, SimDiskConfig, SimOp};
 
     #[test]
-    fn a_fault_counts_once_and_when_it_strikes() {
+    fn fault_is_counted_once_when_it_fires() {
         let (sim, strikes) = (SimDisk::new(1, SimDiskConfig::default()), FaultCounter::default());
         let disk = CountingDisk { inner: sim.process(), strikes: strikes.clone() };
         disk.create_dir_all(Path::new("/d")).expect("made");

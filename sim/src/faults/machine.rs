@@ -14,39 +14,39 @@ pub enum Failure {
     Panic,
 }
 
-/// What is to fail, and what has failed.
+/// The armed state machine failures, and counts of those that have occurred.
 #[derive(Debug, Default)]
 pub struct Planned {
     failures: Mutex<BTreeMap<(HostId, GroupId), Failure>>,
-    /// By host, in the current incarnation of its process.
+    /// Failures per host, in its current incarnation.
     struck: Mutex<BTreeMap<HostId, u64>>,
 }
 
 impl Planned {
-    /// The state machine of this group on this host fails when it is called next.
+    /// Makes the next call of the state machine of `group` on `host` fail.
     pub fn plan(&self, host: HostId, group: GroupId, failure: Failure) {
         self.failures.lock().insert((host, group), failure);
     }
 
-    /// Nothing fails any more that has not.
+    /// Disarms all pending failures.
     pub fn clear(&self) {
         self.failures.lock().clear();
     }
 
-    /// The process of a host has started.
+    /// Resets a host's failure count when its process starts.
     pub fn started(&self, host: HostId) {
         self.struck.lock().remove(&host);
     }
 
-    /// How many have failed in the current incarnation of a host's process.
+    /// The number of failures in the host's current incarnation.
     pub fn struck(&self, host: HostId) -> u64 {
         self.struck.lock().get(&host).copied().unwrap_or(0)
     }
 
-    /// A state machine is called.
+    /// Triggers any armed failure at the start of a state machine call.
     ///
     /// # Errors
-    /// If it is to fail.
+    /// If a [`Failure::Error`] is armed.
     pub fn call(&self, host: HostId, group: GroupId) -> Result<(), MachineError> {
         let failure = {
             let mut failures = self.failures.lock();
@@ -56,7 +56,7 @@ impl Planned {
         *self.struck.lock().entry(host).or_default() += 1;
         match failure {
             Failure::Error => Err(MachineError::user("as planned")),
-            // Without a word on the terminal.
+            // Unlike `panic!`, this bypasses the panic hook and prints nothing.
             Failure::Panic => std::panic::resume_unwind(Box::new("as planned")),
         }
     }

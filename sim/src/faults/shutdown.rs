@@ -8,23 +8,23 @@ use longboat_raft::{HostId, Time, sometimes};
 use std::sync::atomic::Ordering;
 
 const SECOND: u64 = 1_000_000_000;
-/// Changes of its disk that a process makes before it ends in the middle of the next, at most.
+/// The maximum number of disk mutations that complete before the one that crashes.
 const CHANGES_MAX: u64 = 60;
-/// How long a host that closes waits for what clients have asked it, in nanoseconds.
+/// How long a closing host waits for pending client requests, in nanoseconds.
 const DRAIN_NANOS: u64 = SECOND;
 /// The timeout for closing a host.
 const CLOSE_NANOS: u64 = 10 * SECOND;
 
-/// A process that ends in the middle of a change.
+/// A planned crash during a disk mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Midway {
-    /// Changes that it makes before.
+    /// The mutations that complete before the crash.
     changes: u64,
-    /// Whether the power goes, too.
+    /// Whether the crash is a power loss.
     power: bool,
 }
 
-/// A process that is being closed.
+/// The progress of a clean shutdown.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Closing {
     drains_until: Time,
@@ -33,7 +33,7 @@ pub(crate) struct Closing {
 }
 
 impl SimHost {
-    /// The process that starts now may be one that does not live to its end.
+    /// Arms the crash that was planned for the starting process, if any.
     pub(crate) fn begin_to_die(&mut self) {
         if let Some(midway) = self.dies_starting.take() {
             self.disk.stop_after(midway.changes);
@@ -41,7 +41,7 @@ impl SimHost {
         }
     }
 
-    /// Nothing is to end it any more.
+    /// Cancels planned crashes that have not happened yet.
     pub(crate) fn spare(&mut self) {
         self.dies_starting = None;
         if !self.disk.is_stopped() {
@@ -49,10 +49,10 @@ impl SimHost {
         }
     }
 
-    /// The process has closed all but its store, which it seals. Its disk may fail in that.
+    /// Seals the store, as the last step of a clean shutdown. Disk faults may make this fail.
     fn seal(&mut self) {
         let Some(life) = self.life.take() else { return };
-        // Who closes a store waits for the disk.
+        // Closing a store blocks on the disk, so its operations must complete at once.
         self.disk.set_now(self.around.clock.now());
         self.disk.set_delays(0, 0);
         let sealed = life.seal(self.clock.now());
@@ -69,14 +69,14 @@ impl SimHost {
 }
 
 impl Life {
-    /// It takes no requests any more, answers those that it has, stops its replicas, and ends.
+    /// Starts a clean shutdown: refuse new requests, drain pending ones, stop the replicas and exit.
     pub(crate) fn close(&mut self, now: Time) {
         self.host.shared.health.begin_closing();
         let (drains_until, by) = (now.plus_nanos(DRAIN_NANOS), now.plus_nanos(CLOSE_NANOS));
         self.closing.get_or_insert(Closing { drains_until, by, stopped: false });
     }
 
-    /// Goes on with closing. Returns whether nothing is left but its store.
+    /// Advances the shutdown. Returns whether only the store remains open.
     fn has_closed(&mut self, now: Time) -> bool {
         let Some(closing) = self.closing else { return false };
         let mut groups: Vec<_> = self.host.shared.registry.running();
@@ -100,7 +100,7 @@ impl Life {
 }
 
 impl World {
-    /// A process ends in the middle of one of the next changes of its disk, or of those that it makes as it starts.
+    /// Plans a crash during an upcoming disk mutation of the running process, or of the next one as it starts.
     pub(crate) fn end_midway(&mut self, host: HostId) {
         let rng = self.plan.rng_mut();
         let midway = Midway { changes: rng.magnitude(1, CHANGES_MAX), power: rng.chance(500) };
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// A host is closed in order, and started again.
+    /// Starts a clean shutdown, followed by a restart. Returns whether the host was running.
     pub(crate) fn close(&mut self, host: HostId) -> bool {
         let now = self.now();
         let Some(life) = &mut self.hosts[host.0 as usize - 1].life else { return false };
@@ -127,7 +127,7 @@ impl World {
         true
     }
 
-    /// Looks whether a host has come to its end in what it has just done.
+    /// Stops the host if it has hit a planned crash, or if its shutdown has finished or timed out.
     pub(crate) fn bury(&mut self, host: HostId) {
         let (now, at) = (self.now(), host.0 as usize - 1);
         if self.hosts[at].dies.is_some()

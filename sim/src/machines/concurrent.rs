@@ -9,15 +9,15 @@ use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 
-/// The list.
+/// An append-only list that serves reads from views.
 #[derive(Debug)]
 pub struct ConcurrentList {
     serials: Arc<Mutex<Vec<u64>>>,
-    /// What the list's sums are, without its serial numbers.
+    /// The list's hash and snapshot padding.
     list: List,
 }
 
-/// The list as it was.
+/// A point-in-time view of the list.
 #[derive(Debug)]
 pub struct ConcurrentView {
     serials: Arc<Mutex<Vec<u64>>>,
@@ -26,7 +26,7 @@ pub struct ConcurrentView {
 }
 
 impl ConcurrentList {
-    /// An empty list whose snapshots carry `ballast` bytes besides it.
+    /// An empty list whose snapshots have `ballast` bytes of padding.
     pub fn new(ballast: usize) -> Self {
         Self { serials: Arc::default(), list: List::new(ballast) }
     }
@@ -80,16 +80,16 @@ mod tests {
 
     #[test]
     fn view_excludes_later_commands() {
-        let mut board = ConcurrentList::new(10);
-        (1..=3).for_each(|serial| drop(board.apply(Index(serial), Add { serial, padding: 0 })));
-        let view = board.view();
-        let then = board.state_hash();
-        board.apply(Index(4), Add { serial: 4, padding: 0 }).expect("applied");
+        let mut machine = ConcurrentList::new(10);
+        (1..=3).for_each(|serial| drop(machine.apply(Index(serial), Add { serial, padding: 0 })));
+        let view = machine.view();
+        let then = machine.state_hash();
+        machine.apply(Index(4), Add { serial: 4, padding: 0 }).expect("applied");
         let mut saved = Vec::new();
         ConcurrentList::save(&view, &mut saved).expect("saved");
         assert_eq!(ConcurrentList::lookup(&view, ()).expect("looked up").count, 3);
-        board.recover(&mut saved.as_slice()).expect("recovered");
-        assert_eq!(board.state_hash(), then);
+        machine.recover(&mut saved.as_slice()).expect("recovered");
+        assert_eq!(machine.state_hash(), then);
         assert_eq!(ConcurrentList::lookup(&view, ()).expect("looked up").count, 3);
         assert!(ConcurrentList::new(9).recover(&mut saved.as_slice()).is_err(), "the ballast has another length");
     }

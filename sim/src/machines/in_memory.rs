@@ -1,7 +1,7 @@
-//! The state machine of a simulation: a list to which unique serial numbers are appended.
+//! The simulated in-memory state machine: a list to which unique serial numbers are appended.
 //!
-//! An append returns its position and a read the list's length, which makes linearizability checkable as it happens.
-//! [`Watched`] shows every applied run to the [`Oracle`].
+//! An append returns its position and a read returns the list's length, so linearizability can be checked online.
+//! [`Watched`] reports every applied run to the [`Oracle`].
 
 use crate::check::oracle::Oracle;
 use crate::env::clock::HostClock;
@@ -24,7 +24,7 @@ const PART: usize = 4096;
 pub struct Add {
     /// Never used twice in a simulation.
     pub serial: u64,
-    /// Bytes of payload that mean nothing.
+    /// The number of filler bytes in the payload.
     pub padding: usize,
 }
 
@@ -45,18 +45,18 @@ pub fn serial_of(payload: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*payload.first_chunk::<8>()?))
 }
 
-/// What a read sees.
+/// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// The length of the list.
     pub count: u64,
 }
 
-/// What a list comes to besides its serial numbers.
+/// A list's running hash and snapshot format. The serial numbers are stored separately.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct List {
     chain: u64,
-    /// Bytes that a snapshot carries besides the list, so that it travels in several chunks.
+    /// Bytes of padding in a snapshot, so that it spans several chunks.
     ballast: usize,
 }
 
@@ -70,7 +70,7 @@ impl List {
         self.chain = hash.word(self.chain).word(serial).value();
     }
 
-    /// The hash of a list of this length.
+    /// The state hash, given the list's length.
     pub(crate) fn hash(&self, len: usize) -> u64 {
         let mut hash = Hash64::new();
         hash.word(self.chain).word(len as u64).value()
@@ -89,7 +89,7 @@ impl List {
         Ok(())
     }
 
-    /// Becomes what was saved; returns its serial numbers.
+    /// Restores the hash from a snapshot and returns the snapshot's serial numbers.
     pub(crate) fn recover(&mut self, input: &mut dyn io::Read) -> Result<Vec<u64>, MachineError> {
         let (mut word, mut part) = ([0; 8], [0; PART]);
         input.read_exact(&mut word)?;
@@ -117,7 +117,7 @@ impl List {
     }
 }
 
-/// The list.
+/// The list as an in-memory state machine.
 #[derive(Debug, Default)]
 pub struct Ledger {
     serials: Vec<u64>,
@@ -127,7 +127,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// An empty list whose snapshots carry `ballast` bytes besides it.
+    /// An empty list whose snapshots have `ballast` bytes of padding.
     pub fn new(ballast: usize) -> Self {
         Self { serials: Vec::new(), list: List::new(ballast), cost: None }
     }
@@ -170,8 +170,8 @@ impl StateMachine for Ledger {
     }
 }
 
-/// A call of a state machine under observation. What it says against itself counts at once, whatever else fails on its host: only reading
-/// and writing snapshots may fail there.
+/// Guards a state machine call, and reports a panic or a logic error as a violation even on a host with disk faults.
+/// Only I/O errors and `MachineError::Behind` are tolerated.
 pub(crate) struct Call<'a> {
     pub(crate) oracle: &'a Oracle,
     pub(crate) group: GroupId,
@@ -198,7 +198,7 @@ impl Drop for Call<'_> {
     }
 }
 
-/// A state machine in memory under observation.
+/// An in-memory state machine that reports to the oracle.
 pub struct Watched {
     inner: Box<dyn DynMachine>,
     oracle: Arc<Oracle>,
@@ -207,7 +207,7 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// A [`Ledger`] for `group` on `host`, or with lookups off views a [`ConcurrentList`].
+    /// Wraps a [`Ledger`] for `group` on `host`, or a [`ConcurrentList`] if `has_views`.
     pub fn new(oracle: Arc<Oracle>, group: GroupId, host: HostId, ballast: usize, has_views: bool) -> Self {
         let inner = if has_views {
             Concurrent(ConcurrentList::new(ballast)).into_dyn()

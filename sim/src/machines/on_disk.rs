@@ -16,16 +16,16 @@ use std::sync::Arc;
 /// Serial numbers that a view writes in one part.
 const PART: usize = 100;
 
-/// What is stored at one moment, always whole.
+/// One version of the stored state. Versions are replaced atomically.
 #[derive(Clone, Debug, Default)]
-struct Sheet {
+struct Version {
     serials: Vec<u64>,
     chain: u64,
     /// The index of the last command.
     applied: u64,
 }
 
-impl Sheet {
+impl Version {
     fn push(&mut self, serial: u64) {
         self.serials.push(serial);
         let mut hash = Hash64::new();
@@ -36,56 +36,56 @@ impl Sheet {
 /// The storage of one replica, which survives restarts.
 #[derive(Debug, Default)]
 pub struct DiskStorage {
-    seen: Sheet,
-    durable: Sheet,
-    /// It syncs by itself every so many commands, and tells how far that is.
+    current: Version,
+    durable: Version,
+    /// The storage syncs itself after this many commands, and reports its durable index. Zero disables both.
     flush_every: u64,
     in_use: bool,
-    /// How often it was opened.
+    /// The number of times that the storage was opened.
     opened: u64,
 }
 
 impl DiskStorage {
-    /// Storage that syncs by itself every so many commands; 0 for never.
+    /// Creates storage that syncs itself every `flush_every` commands, or never if that is zero.
     pub fn new(flush_every: u64) -> Shared {
         Arc::new(Mutex::new(Self { flush_every, ..Self::default() }))
     }
 
-    /// The process that uses it has ended, and with `power` what was not synced is gone.
+    /// Releases the storage when its process exits. A power loss also discards unsynced data.
     pub fn stop(&mut self, power: bool) {
         self.in_use = false;
         if power {
-            self.seen = self.durable.clone();
+            self.current = self.durable.clone();
         }
     }
 }
 
-/// Held by the host and by the state machine that uses it.
+/// Storage shared between the host and its state machine.
 pub type Shared = Arc<Mutex<DiskStorage>>;
 
-/// The state machine.
+/// The list as an on-disk state machine.
 #[derive(Debug)]
 pub struct DiskList {
-    cabinet: Shared,
+    store: Shared,
     ballast: usize,
-    /// Which opening of the storage was its own; zero before that.
+    /// The storage's open count when this instance opened it, or zero before that.
     opened: u64,
 }
 
 impl Drop for DiskList {
     fn drop(&mut self) {
-        let mut cabinet = self.cabinet.lock();
-        // That of an earlier incarnation of the process may be dropped when its successor uses the storage already.
-        if self.opened == cabinet.opened {
-            cabinet.in_use = false;
+        let mut store = self.store.lock();
+        // An instance from an earlier incarnation may be dropped after its successor has opened the storage.
+        if self.opened == store.opened {
+            store.in_use = false;
         }
     }
 }
 
-/// The state at one moment, and how much of it is written.
+/// A point-in-time view, and the progress of saving it.
 #[derive(Debug)]
 pub struct View {
-    sheet: Sheet,
+    version: Version,
     at: usize,
     ballast: usize,
 }
@@ -103,37 +103,37 @@ impl DiskMachine for DiskList {
     type View = View;
 
     fn open(&mut self, _stop: &StopSignal) -> Result<Index, MachineError> {
-        let mut cabinet = self.cabinet.lock();
-        if std::mem::replace(&mut cabinet.in_use, true) {
+        let mut store = self.store.lock();
+        if std::mem::replace(&mut store.in_use, true) {
             return Err(user("two state machines use one storage".to_owned()));
         }
-        cabinet.opened += 1;
-        self.opened = cabinet.opened;
-        Ok(Index(cabinet.seen.applied))
+        store.opened += 1;
+        self.opened = store.opened;
+        Ok(Index(store.current.applied))
     }
 
     fn reader(&self) -> Shared {
-        Arc::clone(&self.cabinet)
+        Arc::clone(&self.store)
     }
 
     fn lookup(reader: &Shared, (): ()) -> Result<Seen, MachineError> {
-        Ok(Seen { count: reader.lock().seen.serials.len() as u64 })
+        Ok(Seen { count: reader.lock().current.serials.len() as u64 })
     }
 
     fn apply_batch(&mut self, commands: &mut Commands<'_, Add>, outputs: &mut Vec<u64>) -> Result<(), MachineError> {
-        let cabinet = &mut *self.cabinet.lock();
+        let store = &mut *self.store.lock();
         for (index, command) in commands {
-            if index.0 <= cabinet.seen.applied {
+            if index.0 <= store.current.applied {
                 return Err(user(format!(
                     "asked to apply index {index}, but the storage is at {}",
-                    cabinet.seen.applied
+                    store.current.applied
                 )));
             }
-            cabinet.seen.push(command.serial);
-            cabinet.seen.applied = index.0;
-            let count = cabinet.seen.serials.len() as u64;
-            if cabinet.flush_every > 0 && count.is_multiple_of(cabinet.flush_every) {
-                cabinet.durable = cabinet.seen.clone();
+            store.current.push(command.serial);
+            store.current.applied = index.0;
+            let count = store.current.serials.len() as u64;
+            if store.flush_every > 0 && count.is_multiple_of(store.flush_every) {
+                store.durable = store.current.clone();
             }
             outputs.push(count);
         }
@@ -141,35 +141,35 @@ impl DiskMachine for DiskList {
     }
 
     fn sync(&mut self) -> Result<(), MachineError> {
-        let cabinet = &mut *self.cabinet.lock();
-        cabinet.durable = cabinet.seen.clone();
+        let store = &mut *self.store.lock();
+        store.durable = store.current.clone();
         Ok(())
     }
 
     fn durable_applied(&self) -> Option<Index> {
-        let cabinet = self.cabinet.lock();
-        (cabinet.flush_every > 0).then_some(Index(cabinet.durable.applied))
+        let store = self.store.lock();
+        (store.flush_every > 0).then_some(Index(store.durable.applied))
     }
 
     fn prepare(&mut self) -> Result<View, MachineError> {
-        Ok(View { sheet: self.cabinet.lock().seen.clone(), at: 0, ballast: self.ballast })
+        Ok(View { version: self.store.lock().current.clone(), at: 0, ballast: self.ballast })
     }
 
     fn save_part(view: &mut View, out: &mut dyn io::Write) -> Result<SavePart, MachineError> {
-        let View { sheet, at, ballast } = view;
+        let View { version, at, ballast } = view;
         if *at == 0 {
-            out.write_all(&sheet.applied.to_le_bytes())?;
-            out.write_all(&(sheet.serials.len() as u64).to_le_bytes())?;
+            out.write_all(&version.applied.to_le_bytes())?;
+            out.write_all(&(version.serials.len() as u64).to_le_bytes())?;
         }
-        let end = sheet.serials.len().min(*at + PART);
-        for serial in &sheet.serials[*at..end] {
+        let end = version.serials.len().min(*at + PART);
+        for serial in &version.serials[*at..end] {
             out.write_all(&serial.to_le_bytes())?;
         }
         *at = end;
-        if end < sheet.serials.len() {
+        if end < version.serials.len() {
             return Ok(SavePart::More);
         }
-        out.write_all(&vec![sheet.chain as u8; *ballast])?;
+        out.write_all(&vec![version.chain as u8; *ballast])?;
         Ok(SavePart::Done)
     }
 
@@ -178,33 +178,33 @@ impl DiskMachine for DiskList {
         input.read_to_end(&mut bytes)?;
         let mut words = bytes.chunks_exact(8).map(|b| u64::from_le_bytes(b.try_into().expect("eight bytes")));
         let mut next = || words.next().ok_or_else(|| user("the snapshot is truncated".to_owned()));
-        let mut sheet = Sheet { applied: next()?, ..Sheet::default() };
+        let mut version = Version { applied: next()?, ..Version::default() };
         let count = next()?;
         for _ in 0..count {
-            sheet.push(next()?);
+            version.push(next()?);
         }
         let ballast = &bytes[16 + 8 * count as usize..];
-        if ballast.len() != self.ballast || ballast.iter().any(|b| *b != sheet.chain as u8) {
+        if ballast.len() != self.ballast || ballast.iter().any(|b| *b != version.chain as u8) {
             return Err(user("the snapshot's padding is corrupt".to_owned()));
         }
-        let cabinet = &mut *self.cabinet.lock();
-        (cabinet.seen, cabinet.durable) = (sheet.clone(), sheet);
+        let store = &mut *self.store.lock();
+        (store.current, store.durable) = (version.clone(), version);
         Ok(())
     }
 
     fn state_hash(&self) -> Option<u64> {
-        let cabinet = self.cabinet.lock();
+        let store = self.store.lock();
         let mut hash = Hash64::new();
-        Some(hash.word(cabinet.seen.chain).word(cabinet.seen.serials.len() as u64).value())
+        Some(hash.word(store.current.chain).word(store.current.serials.len() as u64).value())
     }
 }
 
-/// A state machine on storage of its own that nothing has used, to be recovered.
+/// A state machine on fresh storage, into which a snapshot can be recovered.
 pub(crate) fn empty(ballast: usize) -> Box<dyn DynMachine> {
-    OnDisk(DiskList { cabinet: DiskStorage::new(0), ballast, opened: 0 }).into_dyn()
+    OnDisk(DiskList { store: DiskStorage::new(0), ballast, opened: 0 }).into_dyn()
 }
 
-/// The state machine under observation.
+/// An on-disk state machine that reports to the oracle.
 pub struct WatchedDisk {
     inner: Box<dyn DynMachine>,
     oracle: Arc<Oracle>,
@@ -214,9 +214,9 @@ pub struct WatchedDisk {
 
 impl WatchedDisk {
     /// The machine of `group` on `host`, over this storage.
-    pub fn new(oracle: Arc<Oracle>, group: GroupId, host: HostId, cabinet: &Shared, ballast: usize) -> Self {
-        let filed = DiskList { cabinet: Arc::clone(cabinet), ballast, opened: 0 };
-        Self { inner: OnDisk(filed).into_dyn(), oracle, group, host }
+    pub fn new(oracle: Arc<Oracle>, group: GroupId, host: HostId, store: &Shared, ballast: usize) -> Self {
+        let list = DiskList { store: Arc::clone(store), ballast, opened: 0 };
+        Self { inner: OnDisk(list).into_dyn(), oracle, group, host }
     }
 }
 
@@ -227,7 +227,8 @@ impl DynMachine for WatchedDisk {
 
     fn apply_slice(&mut self, run: &Run, after: Index, slice: TimeSlice<'_>) -> Result<Index, MachineError> {
         self.oracle.planned.call(self.host, self.group)?;
-        // What it has already is handed to it again after a restart. Its state is then that of a later index.
+        // After a restart, entries that are already stored are passed in again. The state then belongs to a later
+        // index.
         let stored = self.inner.storage();
         let call = Call { oracle: &self.oracle, group: self.group, host: self.host };
         let last = call.ended(self.inner.apply_slice(run, after, slice))?;

@@ -6,13 +6,13 @@ use longboat_logdb::SharedLog;
 use longboat_raft::HostId;
 use std::path::Path;
 
-/// Power losses that are tried. More than half of them tear a record that takes more than one sector.
+/// The number of power losses to try. More than half of them tear a record that spans several sectors.
 const LOSSES_MAX: u64 = 8;
-/// Bytes that are tried. Of a journal that has settled much only few matter.
+/// The number of offsets to try. Few bytes matter in a journal that is mostly checkpointed.
 const BYTES_MAX: usize = 2_000;
 
-/// What the disk must draw from to tear the record of the journal that is being written, if the power goes now. Nothing if none is, or
-/// if it can't be torn.
+/// Finds a disk seed with which a power loss now tears the journal record being written. `None` if no write is in
+/// flight or it cannot be torn.
 pub(super) fn tearing(disk: &SimDisk) -> Option<u64> {
     disk.next_completion()?;
     (1..=LOSSES_MAX).find(|seed| {
@@ -23,7 +23,7 @@ pub(super) fn tearing(disk: &SimDisk) -> Option<u64> {
     })
 }
 
-/// Whether the last power loss has left a part of a record.
+/// Whether the last power loss left a partial journal record.
 pub(super) fn has_torn_journal(disk: &SimDisk) -> bool {
     disk.torn_files().iter().any(|path| path.extension().is_some_and(|end| end == "seg"))
 }
@@ -33,15 +33,15 @@ pub(super) fn rot(world: &mut World, host: HostId) {
     assert!(world.begin_to_rot(host), "host {host} may not lose anything");
     for _ in 0..BYTES_MAX {
         let (path, byte) = world.rottable(host).expect("it has a journal");
-        if is_missed(world, host, &path, byte) {
+        if is_needed(world, host, &path, byte) {
             return world.rot_at(host, &path, byte);
         }
     }
     panic!("the journal of host {host} has no live data to corrupt");
 }
 
-/// Whether the store would not open, or open without some group, if this byte of it were another one.
-fn is_missed(world: &World, host: HostId, path: &Path, byte: usize) -> bool {
+/// Whether corrupting this byte makes the store refuse to open or quarantine a group.
+fn is_needed(world: &World, host: HostId, path: &Path, byte: usize) -> bool {
     let host = &world.hosts[host.0 as usize - 1];
     let copy = host.disk.fork();
     copy.damage(path, |bytes| bytes[byte] ^= crate::faults::data_loss::FLIPPED).expect("it is there");

@@ -12,80 +12,80 @@ use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// After this time whoever can't lead does not, in nanoseconds: many election timeouts.
-const GIVEN_UP_NANOS: u64 = 2 * SECOND;
+/// The time by which a host that cannot lead must have stepped down, in nanoseconds: many election timeouts.
+const STEP_DOWN_NANOS: u64 = 2 * SECOND;
 /// Unfinished snapshots are gone after this time, in nanoseconds.
 const FINISHED_NANOS: u64 = 10 * SECOND;
 
 impl Fault {
-    /// Whether the host's disk refuses something for a while.
+    /// Whether the fault temporarily limits the host's disk space or access.
     pub(super) fn is_limit(self) -> bool {
         matches!(self, Self::LittleRoom | Self::NoRoom | Self::NoHandles | Self::ReadOnly)
     }
 
-    /// Whether it is between hosts.
+    /// Whether this is a network fault.
     pub(super) fn is_of_the_network(self) -> bool {
         let cuts = matches!(self, Self::CutOff | Self::Unheard | Self::Deaf | Self::Flapping);
         cuts || matches!(self, Self::SlowLink | Self::Resets)
     }
 
-    /// Whether another replica leads then, wherever the host did.
+    /// Whether the host must lose leadership to another replica.
     pub(super) fn unseats(self) -> bool {
         match self {
             Self::Kill | Self::TornTail | Self::Wiped | Self::PutBack | Self::ReadOnly => true,
             Self::Stall | Self::Suspended | Self::CutOff | Self::Unheard | Self::Deaf | Self::RotSnapshot => true,
-            // Who is started again at once may lead again.
+            // A host that restarts quickly may be elected again.
             Self::Rot | Self::FailedSync | Self::NoRoom | Self::NoHandles => false,
             Self::LittleRoom | Self::ClockForward | Self::ClockBack => false,
             Self::Flapping | Self::SlowLink | Self::Resets => false,
-            // Its replica may lead again once it was started again.
+            // The replica may be elected again after its restart.
             Self::MachineError | Self::MachinePanic => false,
         }
     }
 
-    /// Whether the host's process is another one then; nothing where it may be.
+    /// Whether the host's process must restart (`true`) or must keep running (`false`). `None` if either is allowed.
     fn ends_the_process(self) -> Option<bool> {
         match self {
             Self::Kill | Self::TornTail | Self::FailedSync | Self::ReadOnly | Self::RotSnapshot => Some(true),
-            // What comes up has another directory, or does not come up.
+            // The host restarts with a different directory, or fails to start.
             Self::Rot | Self::Wiped | Self::PutBack => None,
-            // It depends on what is asked of the disk.
+            // The outcome depends on which disk operations the host attempts.
             Self::NoRoom | Self::NoHandles => None,
             _ => Some(false),
         }
     }
 
-    /// Whether it is a reason for quiesced groups to wake: for none, for those that the host led, or for any.
-    fn disturbs(self) -> Disturbed {
+    /// Which quiesced groups the fault may wake.
+    fn may_wake_groups(self) -> Woken {
         match self {
             // Nobody needs the disk, and host heartbeats continue.
-            Self::FailedSync | Self::Stall | Self::NoHandles | Self::ReadOnly => Disturbed::None,
-            Self::SlowLink => Disturbed::None,
+            Self::FailedSync | Self::Stall | Self::NoHandles | Self::ReadOnly => Woken::None,
+            Self::SlowLink => Woken::None,
             // The host transfers its leaders.
-            Self::LittleRoom | Self::NoRoom => Disturbed::Led,
-            // Others hear nothing of the host, for longer than they are watched here.
-            Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Disturbed::Led,
-            // It comes back, or suspects everybody.
-            _ => Disturbed::Any,
+            Self::LittleRoom | Self::NoRoom => Woken::Led,
+            // Peers hear nothing from the host for longer than this check runs.
+            Self::Kill | Self::TornTail | Self::Suspended | Self::CutOff | Self::Unheard => Woken::Led,
+            // The host may come back, or suspect all of its peers.
+            _ => Woken::Any,
         }
     }
 
-    /// Whether the host is sent all that it lacks while the fault lasts.
-    fn is_fed(self) -> bool {
+    /// Whether the host must keep receiving entries during the fault.
+    fn keeps_receiving(self) -> bool {
         matches!(self, Self::Flapping | Self::SlowLink | Self::Resets)
     }
 }
 
 /// Which quiesced groups a fault may wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Disturbed {
+enum Woken {
     None,
-    /// Those that the struck host led.
+    /// Those that the faulty host led.
     Led,
     Any,
 }
 
-/// What was so when the fault struck, and so what is to come.
+/// The state at the time of the fault, from which the requirements follow.
 #[derive(Debug)]
 pub(super) struct Expected {
     pub(super) fault: Fault,
@@ -96,9 +96,9 @@ pub(super) struct Expected {
     /// The number of the host's incarnation.
     incarnation: Option<u64>,
     replica: Option<ReplicaId>,
-    /// All that it had.
+    /// All replicas on the host.
     replicas: BTreeMap<GroupId, ReplicaId>,
-    /// The groups that it led.
+    /// The groups that the host led.
     led: BTreeSet<GroupId>,
     applied: Index,
 }
@@ -132,7 +132,7 @@ fn is_awake(world: &World, host: HostId, group: GroupId) -> bool {
     life.and_then(|life| life.core(group)).is_some_and(|core| !core.is_quiesced())
 }
 
-/// Who leads the group in the newest term that has a leader.
+/// The host of the group's leader with the highest term.
 fn leader(world: &World) -> Option<HostId> {
     let term = |host: &HostId| -> Option<Term> {
         let life = world.hosts[host.0 as usize - 1].life.as_ref()?;
@@ -158,22 +158,22 @@ impl Expected {
         }
     }
 
-    /// Whether the disk may fail with the snapshot that the host receives. Nothing of its log rests on that: it is sent again, and the host
-    /// may go on.
+    /// Whether the disk fault may hit an incoming snapshot. The log does not depend on that snapshot yet, so it is
+    /// resent and the host may keep running.
     fn fails_to_receive(&self) -> bool {
         self.place == Place::Joining && matches!(self.fault, Fault::FailedSync | Fault::ReadOnly)
     }
 
-    /// Whether the sync that was to fail was one of the snapshot that the host saves: then it goes on without that.
+    /// Whether the injected sync failure hit a snapshot save, which the host survives.
     pub(super) fn only_a_save_has_failed(&self, world: &World) -> bool {
         let has_failed = world.hosts[self.target.0 as usize - 1].strikes.count() > 0;
         self.place == Place::Snapshotting && has_failed && incarnation(world, self.target) == self.incarnation
     }
 
-    /// At any moment of the first seconds.
+    /// The checks that run repeatedly during the fault.
     pub(super) fn meanwhile(&self, world: &World) {
         let leads_nobody = matches!(self.fault, Fault::Stall | Fault::CutOff | Fault::Unheard | Fault::Deaf);
-        if leads_nobody && world.now().nanos_since(self.begun) > GIVEN_UP_NANOS {
+        if leads_nobody && world.now().nanos_since(self.begun) > STEP_DOWN_NANOS {
             self.leads_nobody(world);
         }
     }
@@ -183,19 +183,19 @@ impl Expected {
         assert_eq!(led, None, "the host still leads a group: {self}");
     }
 
-    /// After a while in which nobody has asked the quiesced groups for anything.
+    /// Checks, after a period without requests, that no group woke without cause.
     pub(super) fn in_silence(&self, world: &World) {
-        // Now and then a host has something of its own to write, which has failed then, or hangs.
-        let hangs = world.hosts[self.target.0 as usize - 1].disk.next_completion().is_some();
-        if hangs || (self.fault == Fault::FailedSync && incarnation(world, self.target) != self.incarnation) {
+        // Skip the check if one of the host's occasional writes has hit the fault, and failed or stalled.
+        let is_stalled = world.hosts[self.target.0 as usize - 1].disk.next_completion().is_some();
+        if is_stalled || (self.fault == Fault::FailedSync && incarnation(world, self.target) != self.incarnation) {
             return;
         }
         for (group, host) in groups(world).into_iter().flat_map(|group| (1..=4).map(move |host| (group, HostId(host))))
         {
-            let may_wake = match self.fault.disturbs() {
-                Disturbed::None => false,
-                Disturbed::Led => self.led.contains(&group) || host == self.target,
-                Disturbed::Any => true,
+            let may_wake = match self.fault.may_wake_groups() {
+                Woken::None => false,
+                Woken::Led => self.led.contains(&group) || host == self.target,
+                Woken::Any => true,
             };
             assert!(
                 may_wake || !is_awake(world, host, group),
@@ -204,16 +204,16 @@ impl Expected {
         }
     }
 
-    /// A second after the fault was over.
+    /// The checks one second after the fault has ended.
     pub(super) fn when_over(&self, world: &mut World) {
         match self.fault {
             Fault::Suspended => self.leads_nobody(world),
-            Fault::ClockBack => self.opens_as_a_later_life(world),
+            Fault::ClockBack => self.check_incarnation_increases(world),
             _ => {}
         }
     }
 
-    /// Before the disk does again what it is asked to.
+    /// The checks just before a disk limit is lifted.
     pub(super) fn while_limited(&self, world: &World) {
         let refuses = matches!(self.fault, Fault::LittleRoom | Fault::NoRoom);
         for group in groups(world) {
@@ -233,12 +233,12 @@ impl Expected {
         }
         self.leads_nobody(world);
         for group in host.replicas.keys() {
-            let said = command(world, self.target, *group);
-            assert!(matches!(said, Err(RequestError::DiskFull { .. })), "{said:?} of group {group}: {self}");
+            let result = command(world, self.target, *group);
+            assert!(matches!(result, Err(RequestError::DiskFull { .. })), "{result:?} of group {group}: {self}");
         }
     }
 
-    /// When the fault has lasted for a while, or has been over for a while.
+    /// The checks at the end of the observation period, whether or not the fault has ended.
     pub(super) fn after_a_while(&self, world: &World) {
         for group in groups(world) {
             assert!(world.clients.has_progressed(group), "group {group} makes no progress: {self}");
@@ -257,7 +257,7 @@ impl Expected {
             assert_eq!(failed, 1, "no state machine has failed: {self}");
             assert!(applied(world, self.target) > self.applied, "the replica was not restarted: {self}");
         }
-        if self.fault.is_fed() || self.fails_to_receive() {
+        if self.fault.keeps_receiving() || self.fails_to_receive() {
             assert!(applied(world, self.target) > self.applied, "the host received nothing: {self}");
         }
         if self.fault.is_limit() {
@@ -268,7 +268,7 @@ impl Expected {
     }
 
     /// Restarts the host, sets its clock back and restarts it again. Peers must recognise the later incarnation.
-    fn opens_as_a_later_life(&self, world: &mut World) {
+    fn check_incarnation_increases(&self, world: &mut World) {
         for set_back in [0, 5] {
             let before = incarnation(world, self.target);
             world.hosts[self.target.0 as usize - 1].clock.set(-set_back * SECOND as i64);
@@ -279,7 +279,7 @@ impl Expected {
         }
     }
 
-    /// When everything has come to rest after all faults healed.
+    /// The checks after all faults have healed and the cluster has converged.
     pub(super) fn in_the_end(&self, world: &mut World) {
         let members = world.around.oracle.members(GROUP);
         for host in world.hosts_of(GROUP) {
@@ -294,11 +294,11 @@ impl Expected {
             let now = replicas(world, self.target);
             assert_ne!(now, self.replicas, "no corrupt replica was replaced: {self}");
         }
-        self.snapshots_are_whole(world);
+        self.check_snapshots(world);
     }
 
-    /// No snapshot of any host is there in part.
-    fn snapshots_are_whole(&self, world: &mut World) {
+    /// Checks that no host keeps a partial or corrupt snapshot.
+    fn check_snapshots(&self, world: &mut World) {
         let hosts: Vec<HostId> = (1..=4).map(HostId).collect();
         let is_finished = |w: &World| !hosts.iter().any(|host| has_temporary(w, *host));
         let by = world.now().plus_nanos(FINISHED_NANOS);

@@ -9,13 +9,13 @@ use longboat_engine::GroupShared;
 use longboat_raft::{ConfigChange, HostId, Member, Run, StoreId};
 use std::sync::Arc;
 
-/// How long the others' disks take while a member is being added, in nanoseconds: the change is not decided before. Less than an election
-/// timeout.
-const UNDECIDED_NANOS: u64 = 60 * MILLI;
-/// How often a snapshot is asked for until a save is under way at the right moment.
+/// How long the followers' disks stall so that a membership change stays uncommitted, in nanoseconds. It is shorter
+/// than an election timeout.
+const UNCOMMITTED_NANOS: u64 = 60 * MILLI;
+/// The maximum number of snapshot requests made to catch a save in progress.
 const SAVES_MAX: u32 = 100;
 
-/// The moment at which a fault strikes.
+/// The cluster state in which a fault is injected.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scene {
     pub(super) place: Place,
@@ -24,7 +24,8 @@ pub(super) struct Scene {
 }
 
 impl Scene {
-    /// Brings the world there; if `writing`, to a moment at which the host's journal is being written, and a power loss may tear that.
+    /// Runs until the target host is in the state `place`. If `writing`, also waits for a journal write that a power
+    /// loss can tear.
     pub(super) fn prepare(world: &mut World, place: Place, seed: u64, writing: bool) -> Self {
         let leading = |w: &World| (1..=3).map(HostId).find(|host| leads(w, *host, GROUP));
         let by = world.now().plus_nanos(10 * SECOND);
@@ -42,7 +43,7 @@ impl Scene {
         match place {
             Place::Joining => scene.add_member(world),
             Place::Change => {
-                let until = world.now().plus_nanos(UNDECIDED_NANOS);
+                let until = world.now().plus_nanos(UNCOMMITTED_NANOS);
                 world.hosts.iter().filter(|host| host.id != leader).for_each(|host| host.disk.stall_until(until));
                 scene.add_member(world);
             }
@@ -63,38 +64,39 @@ impl Scene {
             assert!(world.run_until(by, is_there), "seed {seed} does not reach {scene:?}");
         }
         if place == Place::Quiesced {
-            // What their hosts had to write for that is written.
+            // Let the writes caused by quiescing complete.
             let by = world.now().plus_nanos(SILENT_NANOS);
             world.run_until(by, |_| false);
         }
         scene
     }
 
-    /// Whether the host is where it is to be struck.
+    /// Whether the target host is in the required state.
     pub(super) fn holds(&self, world: &World) -> bool {
         match self.place {
             Place::Leader => leads(world, self.target, GROUP),
             Place::Follower => leads(world, self.leader, GROUP) && !leads(world, self.target, GROUP),
             Place::Joining => self.is_joining(world),
-            Place::Change => self.is_undecided(world),
+            Place::Change => self.has_uncommitted_change(world),
             Place::Quiesced => world.awake().is_none(),
             Place::Snapshotting => has_temporary(world, self.target),
         }
     }
 
-    /// Whether the host's journal is being written, so that a part of it may be lost.
+    /// Whether the host has a journal write in flight that can be torn.
     fn writes(&self, world: &World) -> bool {
         aim::tearing(&world.hosts[self.target.0 as usize - 1].disk).is_some()
     }
 
-    /// Whether a snapshot of the group is on its way to the host, or is here and its state machine has not begun with it.
+    /// Whether the host is receiving a snapshot of the group, or has one that its state machine has not recovered from
+    /// yet.
     fn is_joining(&self, world: &World) -> bool {
         let is_empty = |shared: Arc<GroupShared>| applied_here(&shared).is_zero();
         world.replica(self.target, GROUP).is_some_and(is_empty) && !snapshot_files(world, self.target).is_empty()
     }
 
-    /// Whether the leader has a change of members in its log that is not committed.
-    fn is_undecided(&self, world: &World) -> bool {
+    /// Whether the leader has an uncommitted membership change in its log.
+    fn has_uncommitted_change(&self, world: &World) -> bool {
         let life = world.hosts[self.leader.0 as usize - 1].life.as_ref();
         let Some(core) = life.and_then(|life| life.core(GROUP)).filter(|core| core.commit() < core.last().index) else {
             return false;
@@ -108,7 +110,7 @@ impl Scene {
         world.clients.snapshot(self.target, &shared, deadline);
     }
 
-    /// A replica on the free host is being added to the group.
+    /// Requests the addition of a voter on the free host.
     fn add_member(&self, world: &mut World) {
         let new = world.desk.next_replica();
         world.around.oracle.placed(FREE, GROUP, false);
@@ -130,7 +132,7 @@ fn snapshot_files(world: &World, host: HostId) -> Vec<String> {
     names.filter(|name| name.starts_with(&within)).collect()
 }
 
-/// Whether there is a snapshot of the group on this host that is not finished.
+/// Whether the host has an unfinished snapshot of the group.
 pub(super) fn has_temporary(world: &World, host: HostId) -> bool {
     snapshot_files(world, host).iter().any(|name| name.contains(".tmp/"))
 }

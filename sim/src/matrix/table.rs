@@ -1,19 +1,19 @@
 //! The fault matrix as data: the requirement and the test for each fault and host state.
 //!
-//! `docs/fault-matrix.md` is generated from it.
+//! `longboat-sim matrix` prints it.
 
 use super::Fault;
 use super::deployment::FAULTS;
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// Where a fault hits: the columns.
+/// The column headings: the state of the host that the fault hits.
 pub const PLACES: [&str; 6] =
     ["leader", "follower", "joining", "quiesced", "saving a snapshot", "during a membership change"];
-/// How the names of the simulated scenarios end, in that order.
-const ENDINGS: [&str; 6] =
+/// The suffix of the scenario names in each column.
+const SUFFIXES: [&str; 6] =
     ["the_leader", "a_follower", "a_joining_replica", "a_quiesced_host", "a_saving_host", "the_leader_of_a_change"];
-/// What is required of the group there, whatever hits the host.
+/// The requirement on the groups in each column, for any fault.
 const GROUPS: [&str; 6] = [
     "its groups commit under any leader",
     "the other replicas commit",
@@ -23,43 +23,43 @@ const GROUPS: [&str; 6] = [
     "the change is made everywhere or nowhere",
 ];
 
-/// A cell.
+/// The entry for one fault and one host state.
 #[derive(Clone, Debug)]
 pub enum Cell {
-    /// What is required, and the name of the test.
+    /// A tested requirement.
     Test {
-        /// What is required.
+        /// The required behaviour.
         what: String,
-        /// The function.
+        /// The name of the test function.
         test: String,
     },
-    /// Why it can't occur, or why it is no case of its own.
+    /// The reason why the case cannot occur or is not a separate case.
     No(String),
 }
 
-/// A row.
+/// The entries for one fault.
 #[derive(Clone, Debug)]
 pub struct Row {
     /// The fault.
     pub fault: &'static str,
-    /// By place.
+    /// One cell per column.
     pub cells: [Cell; 6],
 }
 
-/// A fault that strikes a simulated host: its scenarios' names begin alike.
-fn struck(strikes: Fault, fault: &'static str, begins: &str, host: &str) -> Row {
+/// The row of a simulated fault. Its scenario names start with `prefix`.
+fn inject(kind: Fault, fault: &'static str, prefix: &str, host: &str) -> Row {
     let cell = |at: usize| {
-        let group = match (PLACES[at], strikes) {
+        let group = match (PLACES[at], kind) {
             ("leader", Fault::LittleRoom | Fault::NoRoom) => "another replica leads and commits",
-            ("leader", strikes) if strikes.unseats() => "another replica leads and commits",
+            ("leader", kind) if kind.unseats() => "another replica leads and commits",
             _ => GROUPS[at],
         };
-        Cell::Test { what: format!("The host {host}; {group}."), test: format!("{begins}_at_{}", ENDINGS[at]) }
+        Cell::Test { what: format!("The host {host}; {group}."), test: format!("{prefix}_at_{}", SUFFIXES[at]) }
     };
     Row { fault, cells: std::array::from_fn(cell) }
 }
 
-/// What does not depend on what the host's replicas do.
+/// The row of a fault whose requirement does not depend on the host's state.
 fn anywhere(fault: &'static str, what: &str, test: &str) -> Row {
     let cell = |_| Cell::Test { what: what.to_owned(), test: test.to_owned() };
     Row { fault, cells: std::array::from_fn(cell) }
@@ -89,26 +89,27 @@ const NOTHING_FORGOTTEN: &str =
 
 /// All rows.
 pub fn rows() -> Vec<Row> {
-    let mut rows = of_the_store();
-    rows.extend(of_snapshots());
-    rows.extend(of_time_and_machine());
-    rows.extend(of_the_network());
-    rows.extend(of_users());
+    let mut rows = store_rows();
+    rows.extend(snapshot_rows());
+    rows.extend(time_and_process_rows());
+    rows.extend(network_rows());
+    rows.extend(application_rows());
     rows
 }
 
-fn of_the_store() -> Vec<Row> {
+fn store_rows() -> Vec<Row> {
     vec![
-        struck(Fault::Kill, "killed process", "a_killed_process", "restarts with all durable data"),
-        struck(
+        inject(Fault::Kill, "killed process", "a_killed_process", "restarts with all durable data"),
+        inject(
             Fault::TornTail,
             "power loss while the journal is written (torn tail)",
             "a_torn_tail",
             "restarts with all durable data, regardless of the record being written",
         )
         .not(QUIESCED, "Not a separate case: it writes nothing."),
-        struck(
-            Fault::Rot, "bit rot in the middle of the journal",
+        inject(
+            Fault::Rot,
+            "bit rot in the middle of the journal",
             "a_corrupt_journal",
             "opens with the affected groups quarantined until they are replaced under new IDs, or refuses to open if \
              the directory is corrupt",
@@ -127,10 +128,17 @@ fn of_the_store() -> Vec<Row> {
             "follower_gets_a_snapshot_that_covers_the_corrupt_entry",
         )
         .not(JOINING, "Same as a lagging follower: the leader reads the entries that it needs.")
-        .not(QUIESCED, "Not a separate case: such entries are read when a replica starts or a follower lags, and both wake the group.")
+        .not(
+            QUIESCED,
+            "Not a separate case: such entries are read when a replica starts or a follower lags, and \
+             both wake the group.",
+        )
         .not(4, "Not a separate case: a save reads the state machine and not the log.")
-        .not(CHANGING, "Not a separate case: a change is checkpointed after it takes effect, and snapshots contain the \
-             membership."),
+        .not(
+            CHANGING,
+            "Not a separate case: a change is checkpointed after it takes effect, and snapshots contain the \
+             membership.",
+        ),
         anywhere(
             "corrupt `peers` or `openings` file",
             "The host refuses to open: it needs these files to fence peers and to detect a rolled-back directory.",
@@ -142,14 +150,16 @@ fn of_the_store() -> Vec<Row> {
              fail as for any corrupt checkpointed entry.",
             "corrupt_rocksdb_data_is_never_used",
         ),
-        struck(
-            Fault::Wiped, "wiped directory, same host id",
+        inject(
+            Fault::Wiped,
+            "wiped directory, same host id",
             "a_wiped_directory",
             "has its old replicas fenced and replaced under new IDs",
         )
         .not(JOINING, NOTHING_FORGOTTEN),
-        struck(
-            Fault::PutBack, "directory rolled back to an older copy",
+        inject(
+            Fault::PutBack,
+            "directory rolled back to an older copy",
             "a_directory_put_back",
             "learns of the rollback from its peers, and its replicas are replaced under new IDs",
         )
@@ -159,8 +169,9 @@ fn of_the_store() -> Vec<Row> {
             "The host refuses to open and leaves the directory unchanged.",
             "a_directory_in_use_or_of_another_host_is_refused",
         ),
-        struck(
-            Fault::FailedSync, "EIO on fsync",
+        inject(
+            Fault::FailedSync,
+            "EIO on fsync",
             "a_failed_sync",
             "stops immediately, releases nothing that depends on the sync, and is restarted",
         )
@@ -174,19 +185,19 @@ fn of_the_store() -> Vec<Row> {
             "A failed sync of the snapshot only fails that save; a failed journal sync stops the host.",
             "a_failed_sync_at_a_saving_host",
         ),
-        struck(
+        inject(
             Fault::LittleRoom,
             "nearly full disk",
             "a_nearly_full_disk",
             "refuses commands, and accepts them again without a restart once space is free",
         ),
-        struck(
+        inject(
             Fault::NoRoom,
             "full disk (ENOSPC)",
             "a_full_disk",
             "refuses commands, or stops if it cannot continue without space, and accepts commands once space is free",
         ),
-        struck(
+        inject(
             Fault::ReadOnly,
             "read-only file system (EROFS on every change)",
             "a_read_only_disk",
@@ -203,7 +214,12 @@ fn of_the_store() -> Vec<Row> {
             "The store reopens with all durable data.",
             "a_failed_write_or_directory_change_loses_nothing_durable",
         ),
-        struck(Fault::Stall, "fsync that hangs for a minute", "a_hanging_sync", "leads no group while its disk is stalled"),
+        inject(
+            Fault::Stall,
+            "fsync that hangs for a minute",
+            "a_hanging_sync",
+            "leads no group while its disk is stalled",
+        ),
         anywhere(
             "crash at each step of a checkpoint, or of any write of the store",
             "The store reopens with all durable data.",
@@ -212,10 +228,10 @@ fn of_the_store() -> Vec<Row> {
     ]
 }
 
-fn of_snapshots() -> Vec<Row> {
+fn snapshot_rows() -> Vec<Row> {
     let steps = "a_snapshot_survives_a_death_at_every_step_of_its_life";
     vec![
-        struck(
+        inject(
             Fault::RotSnapshot,
             "bit rot in a snapshot",
             "a_corrupt_snapshot",
@@ -262,27 +278,27 @@ fn of_snapshots() -> Vec<Row> {
     ]
 }
 
-fn of_time_and_machine() -> Vec<Row> {
+fn time_and_process_rows() -> Vec<Row> {
     vec![
-        struck(
+        inject(
             Fault::ClockForward,
             "clock jumps forward by a minute",
             "a_clock_that_jumps_on",
             "keeps running and violates no invariant",
         ),
-        struck(
+        inject(
             Fault::ClockBack,
             "clock set back",
             "a_clock_that_is_set_back",
             "keeps running, and its incarnation numbers still increase",
         ),
-        struck(
+        inject(
             Fault::Suspended,
             "stopped process (SIGSTOP) for a minute",
             "a_stopped_process",
             "finds its groups led by other hosts when it resumes",
         ),
-        struck(
+        inject(
             Fault::NoHandles,
             "no file handles left (EMFILE)",
             "too_many_open_files",
@@ -292,30 +308,30 @@ fn of_time_and_machine() -> Vec<Row> {
     ]
 }
 
-fn of_the_network() -> Vec<Row> {
+fn network_rows() -> Vec<Row> {
     let garbage = "The connection is closed, and the next one is accepted.";
     vec![
-        struck(Fault::CutOff, "partition", "a_partition", "leads no group, and catches up"),
-        struck(
+        inject(Fault::CutOff, "partition", "a_partition", "leads no group, and catches up"),
+        inject(
             Fault::Unheard,
             "one-way partition, outbound",
             "a_one_way_cut_from",
             "leads no group, although it receives messages",
         ),
-        struck(
+        inject(
             Fault::Deaf,
             "one-way partition, inbound",
             "a_one_way_cut_to",
             "leads no group, although its messages arrive",
         ),
-        struck(
+        inject(
             Fault::Flapping,
             "flapping partition",
             "a_flapping_partition",
             "catches up between partitions, and blocks no other host",
         ),
-        struck(Fault::SlowLink, "slow link, both ways", "a_slow_link", "catches up at the speed of its link"),
-        struck(Fault::Resets, "connections that break in mid-frame", "broken_connections", "reconnects and catches up"),
+        inject(Fault::SlowLink, "slow link, both ways", "a_slow_link", "catches up at the speed of its link"),
+        inject(Fault::Resets, "connections that break in mid-frame", "broken_connections", "reconnects and catches up"),
         anywhere("garbage frames", garbage, "a_bad_frame_closes_the_connection_after_a_good_handshake"),
         anywhere(
             "wrong host at an address",
@@ -325,18 +341,18 @@ fn of_the_network() -> Vec<Row> {
     ]
 }
 
-fn of_users() -> Vec<Row> {
+fn application_rows() -> Vec<Row> {
     let hangs = "a_state_machine_that_hangs_anywhere_holds_up_no_other_group";
     let silent = "Not a separate case: the state machine of a quiesced group is not called until the group wakes.";
     vec![
-        struck(
+        inject(
             Fault::MachineError,
             "state machine returns an error",
             "a_failing_state_machine",
             "stops only that replica, which can be restarted",
         )
         .not(QUIESCED, silent),
-        struck(
+        inject(
             Fault::MachinePanic,
             "state machine panics",
             "a_panicking_state_machine",
@@ -369,7 +385,7 @@ fn of_users() -> Vec<Row> {
     ]
 }
 
-/// The page.
+/// Renders the matrix as Markdown.
 pub fn page() -> String {
     let mut page = String::from(
         "# Fault matrix\n\nEach cell gives the required behaviour for one fault (row) on a host in one state \
@@ -377,9 +393,8 @@ pub fn page() -> String {
              not depend on that state.\n\nTests whose names end in the state simulate whole hosts \
              (`sim/tests/it/matrix.rs`). Each runs one seed, or `LONGBOAT_MATRIX_SEEDS` seeds, and checks all \
              invariants after every step in addition to the cell's requirement. Network faults use the production \
-             transport over simulated connections.\n\n`longboat-sim matrix` generates this page from \
-             `sim/src/matrix/table.rs`. A test fails if the page is out of date, a cell is empty, or a named test is \
-             missing or ignored.\n\n",
+             transport over simulated connections.\n\nThe source is `sim/src/matrix/table.rs`. A test fails if \
+             a cell is empty, or a named test is missing or ignored.\n\n",
     );
     let _ = writeln!(page, "| fault | {} |", PLACES.join(" | "));
     let _ = writeln!(page, "| --- |{}", " --- |".repeat(PLACES.len()));
@@ -398,7 +413,7 @@ pub fn page() -> String {
     page
 }
 
-/// Cells that say nothing, and tests that nobody runs of the sources below `root`.
+/// Lists the cells that are empty, or whose test is missing or ignored in the sources under `root`.
 pub fn missing(root: &Path) -> Vec<String> {
     let mut sources = String::new();
     read_sources(root, &mut sources);
@@ -446,7 +461,8 @@ fn read_sources(dir: &Path, out: &mut String) {
 #[cfg(test)]
 #[test]
 fn function_without_a_test_attribute_is_not_a_test() {
-    let sources = "#[test]\nfn one() {}\n#[test]\n#[ignore = \"slow\"]\nfn two() {}\nfn three() {}\n    (\"a bug\", four),\nfn four() {}\n";
+    let sources = "#[test]\nfn one() {}\n#[test]\n#[ignore = \"slow\"]\nfn two() {}\nfn three() {}\n    \
+                   (\"a bug\", four),\nfn four() {}\n";
     assert_eq!(
         ["one", "two", "three", "four", "five"].map(|name| is_run(sources, name)),
         [true, false, false, false, false]

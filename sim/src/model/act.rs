@@ -12,66 +12,66 @@ use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 
-/// Numbers of membership changes start here, so that they differ from those of commands.
+/// The first sequence number of membership changes, chosen to differ from those of commands.
 const CHANGE_SEQUENCES: u64 = 100;
 
-/// Something that may happen. Replicas are given by position, packets by number.
+/// A step of the model. Replicas are identified by position, and packets by interned ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Action {
-    /// A packet arrives. With `stall`, the addressee's disk takes what comes of it and does not finish; so below.
+    /// A packet arrives. In every action, `stall` means that the resulting batch stays in flight on the replica's disk.
     Deliver { packet: u32, stall: bool },
-    /// An election timeout passes at a replica.
+    /// A replica's election timer fires.
     Timeout { node: u8, stall: bool },
     /// A leader's heartbeat is due.
     Heartbeat { node: u8 },
-    /// More than an election timeout passes and the replica's timer did not go off yet.
+    /// More than an election timeout passes, but the replica's timer has not fired yet.
     Lapse { node: u8 },
-    /// The replica's host suspects the host of its leader; and wakes it, if it leads.
+    /// The replica's host suspects the leader's host. A replica that leads is woken instead.
     Suspect { node: u8 },
-    /// The replica's host suspects the host of another member, or does so no more.
+    /// The leader's host starts or stops suspecting another member's host.
     Doubt { node: u8, of: u8, still: bool },
     /// A client proposes a command.
     Propose { node: u8, stall: bool },
-    /// Somebody proposes one of the configuration's membership changes.
+    /// A client proposes one of the configuration's membership changes.
     Change { node: u8, which: u8, stall: bool },
     /// A client asks for a read index.
     Read { node: u8 },
-    /// A replica asks its leader to close what it has forwarded to it.
+    /// A follower asks its leader to close its forwarded proposals.
     Close { node: u8 },
-    /// Leadership is to be handed over.
+    /// A leader transfer is requested.
     Transfer { node: u8, to: u8 },
-    /// A snapshot is taken and the log before it forgotten.
+    /// The replica takes a snapshot and compacts its log.
     Compact { node: u8 },
-    /// A cold read is done.
+    /// A read of evicted entries from disk completes.
     Fetch { node: u8 },
-    /// The disk finishes the oldest batch, and the core is told.
+    /// The oldest batch becomes durable, and the core is notified.
     Finish { node: u8 },
-    /// The disk finishes the oldest batch; its messages leave; the core is not told yet.
+    /// The oldest batch becomes durable and its messages are sent, but the core is not notified yet.
     Write { node: u8 },
-    /// The core is told of the oldest finished batch.
+    /// The core is notified of the oldest durable batch.
     Tell { node: u8 },
-    /// The process ends and starts again; so many batches that were not finished are found on the disk.
+    /// The process restarts. The first `kept` batches in flight survive on disk.
     Crash { node: u8, kept: u8 },
     /// A packet is lost.
     Lose { packet: u32 },
-    /// A packet arrives twice: once of these at any time.
+    /// A packet is duplicated. The copy may arrive at any time.
     Copy { packet: u32 },
-    /// A packet is overtaken: it arrives at any time.
+    /// A packet is delayed, and may arrive at any time.
     Delay { packet: u32 },
 }
 
-/// What came of one replica's taking one input.
+/// The cached result of giving one input to one replica state.
 #[derive(Debug)]
 struct Effect {
     node: u32,
     sent: SmallVec<[u32; 3]>,
     reads: SmallVec<[(u8, Option<u64>); 1]>,
     wrong: Option<String>,
-    /// A batch stalls.
+    /// Whether a batch remains in flight.
     stalls: bool,
 }
 
-/// What is checked of a replica in relation to others, as bits by position.
+/// A replica's summary for checks across replicas. Voter sets are bit masks by position.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct View {
     pub(crate) incoming: u8,
@@ -81,10 +81,10 @@ pub(crate) struct View {
     pub(crate) gone: bool,
 }
 
-/// The number of the term in which an index was first known to be committed, with the entry there.
+/// The committed entries, each with the term in which it was first known to be committed.
 pub(crate) type Committed = Vec<(super::node::Mark, Term)>;
 
-/// A configuration, and all replicas and packets that were seen in its states.
+/// A configuration, with every replica state and packet seen so far.
 #[derive(Debug)]
 pub(crate) struct Model {
     pub(crate) config: Config,
@@ -97,21 +97,21 @@ pub(crate) struct Model {
     effect_of: ByHash<(u32, u64), u32>,
 }
 
-/// What an action led to.
+/// The result of an action.
 pub(crate) enum Next {
     /// Another state.
     State(Box<State>),
-    /// Nothing new, or beyond the bounds of the model.
+    /// The action changes nothing, or exceeds the model's bounds.
     Nothing,
-    /// A rule is broken.
+    /// An invariant is violated.
     Wrong(String),
 }
 
-/// What an action concerned.
+/// The part of the state that an action changed.
 enum Changed {
-    /// Nothing: it was not possible, or leads beyond the bounds of the model.
+    /// The action has no effect, or exceeds the model's bounds.
     Nothing,
-    /// The network alone.
+    /// Only the network.
     Network,
     /// The replica at this position.
     Replica(u8),
@@ -131,7 +131,7 @@ impl Model {
         }
     }
 
-    /// The state in which no replica ever ran.
+    /// The initial state, before any replica has run.
     pub(crate) fn first(&mut self) -> State {
         let members = self.config.membership();
         let nodes: Vec<u32> = (0..self.config.replicas)
@@ -185,7 +185,7 @@ impl Model {
         state.spent(budget) < self.config.budgets[budget as usize]
     }
 
-    /// All that may happen in a state. Some of it comes to nothing.
+    /// Lists the actions enabled in a state. Some may turn out to have no effect.
     pub(crate) fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         actions.clear();
         let left = |budget| self.left(state, budget);
@@ -203,7 +203,7 @@ impl Model {
                 actions.push(Action::Lose { packet });
             }
             let is_raft = !matches!(self.packets.at(packet).packet, Packet::Snapshot(..) | Packet::Report { .. });
-            // Nobody repeats a forwarded run: a link is a stream, and its entries would be applied twice.
+            // Forwarded runs are never duplicated: a real link is a stream, and the entries would be applied twice.
             let is_forward = |p: &Packet| matches!(p, Packet::Raft(m) if matches!(m.body, Body::Forward(_)));
             if left(Budget::Copies) && is_raft && !is_forward(&self.packets.at(packet).packet) {
                 actions.push(Action::Copy { packet });
@@ -301,7 +301,7 @@ impl Model {
         }
     }
 
-    /// Carries an action out. An error when it broke a rule.
+    /// Applies an action to `next`. Returns an error if it violates an invariant.
     fn change(&mut self, next: &mut State, action: Action) -> Result<Changed, String> {
         use Action as A;
         let (node, stall, budget) = match action {
@@ -372,7 +372,7 @@ impl Model {
             next.spend(Budget::Stalls);
         }
         if let A::Crash { .. } = action {
-            // What the process was still sending a snapshot for is over.
+            // A crash ends the replica's outgoing snapshot transfers.
             next.late
                 .retain(|p| !matches!(packets.at(*p).packet, Packet::Report { .. } if packets.at(*p).to == Some(node)));
         }
@@ -380,7 +380,7 @@ impl Model {
         Ok(if beyond { Changed::Nothing } else { Changed::Replica(node) })
     }
 
-    /// The network loses, repeats or delays a packet.
+    /// Drops, duplicates or delays a packet. Returns whether that was possible.
     fn disturb(&mut self, next: &mut State, packet: u32, action: Action) -> bool {
         let packets = &self.packets;
         match action {
@@ -416,10 +416,10 @@ impl Model {
         self.packets.put(Hash128::of(&sent.packet), sent).0
     }
 
-    /// What comes of an action at a replica: found out once.
+    /// The index of an action's effect on a replica, computed once and then cached.
     fn effect(&mut self, state: &State, node: u8, action: Action) -> u32 {
         let id = state.nodes[usize::from(node)];
-        // Requests carry numbers: that of the next one is an input like the action itself.
+        // The sequence number of a request is part of the input, and so of the cache key.
         let number = match action {
             Action::Propose { .. } => state.spent(Budget::Proposals),
             Action::Change { .. } => state.spent(Budget::Changes),
@@ -437,7 +437,7 @@ impl Model {
         at
     }
 
-    /// Gives a copy of a replica an input. A panic is what the engine's guard would stop the replica for.
+    /// Runs an input on a copy of a replica. A panic is a violation, since the engine would stop the replica.
     fn run(&mut self, id: u32, at: u8, action: Action, number: u64) -> Effect {
         let mut said = Said::default();
         let mut node = self.nodes.at(id).clone();
@@ -463,12 +463,12 @@ impl Model {
         use Action as A;
         let origin = Origin { replica: node.id(), start: 0 };
         let mut stalls = false;
-        let mut brought = None;
+        let mut snapshot_log = None;
         match action {
             A::Deliver { packet, stall } => {
                 stalls = stall;
                 let packet = self.packets.at(packet).packet.clone();
-                brought = self.deliver(node, packet, said);
+                snapshot_log = self.deliver(node, packet, said);
             }
             A::Timeout { stall, .. } => {
                 stalls = stall;
@@ -535,17 +535,17 @@ impl Model {
             A::Lose { .. } | A::Copy { .. } | A::Delay { .. } => unreachable!("these concern the network alone"),
         }
         if said.wrong.is_none() {
-            node.settle(&mut self.rules, stalls, brought.as_deref(), said);
+            node.settle(&mut self.rules, stalls, snapshot_log.as_deref(), said);
         }
     }
 
-    /// A packet arrives. Returns the log that a snapshot stands for.
+    /// Delivers a packet. For a snapshot, returns the log that it covers.
     fn deliver(&self, node: &mut Node, packet: Packet, said: &mut Said) -> Option<Vec<super::node::Mark>> {
         if node.gone {
             return None;
         }
         let now = node.now();
-        let (message, brought) = match packet {
+        let (message, snapshot_log) = match packet {
             Packet::Raft(message) => (message, None),
             Packet::Snapshot(message, history) => {
                 if let Body::Snapshot(_) = message.body {
@@ -570,10 +570,10 @@ impl Model {
         if let Err(violation) = node.core.step(now, message) {
             said.wrong(|| format!("replica {}: {violation}", node.id()));
         }
-        brought
+        snapshot_log
     }
 
-    /// How many replicas' states, packets and effects were found out.
+    /// The numbers of distinct replica states, packets and effects so far.
     pub(crate) fn known(&self) -> (usize, usize, usize) {
         (self.nodes.len(), self.packets.len(), self.effects.len())
     }

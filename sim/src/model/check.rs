@@ -27,7 +27,7 @@ fn is_quorum(view: View, mask: u8) -> bool {
 }
 
 impl Model {
-    /// What can be said of one replica.
+    /// Checks the invariants of a single replica.
     pub(crate) fn check_alone(&self, node: &Node, said: &mut Said) {
         let (core, id) = (&node.core, node.id());
         let handed = core.handed().0 as usize;
@@ -73,7 +73,7 @@ impl Model {
         for (at, mark) in node.history[..handed].iter().enumerate().filter(|(_, m)| m.config) {
             let Some(change) = self.rules.changes.get(&mark.what) else { continue };
             let next = members.after(change, Index(at as u64 + 1));
-            if !meet(&members, &next) {
+            if !quorums_intersect(&members, &next) {
                 said.wrong(|| {
                     format!("majorities of {members:?} and of the next membership {next:?} need not intersect")
                 });
@@ -90,7 +90,7 @@ impl Model {
         }
     }
 
-    /// What can be said of all, after the replica at `at` took an action that led from `before` to `now`.
+    /// Checks the invariants across replicas, after an action at position `at` led from `before` to `now`.
     pub(crate) fn check(&mut self, before: &State, now: &mut State, at: u8) -> Result<(), String> {
         let slot = usize::from(at);
         if before.nodes[slot] == now.nodes[slot] {
@@ -105,7 +105,7 @@ impl Model {
         self.check_lost(now)?;
         self.check_not_stranded(now)?;
         self.check_delegation(now)?;
-        self.check_silence(now)
+        self.check_quiescence(now)
     }
 
     fn check_leader(&self, now: &mut State, at: u8) -> Result<(), String> {
@@ -125,7 +125,7 @@ impl Model {
         Ok(())
     }
 
-    /// Entries of equal index and term are equal, and so is everything before them.
+    /// Log matching: logs with an entry of equal index and term are equal through that entry.
     fn check_logs(&self, before: &State, now: &State, at: u8) -> Result<(), String> {
         let here = &self.node(now, at).history;
         if self.node(before, at).history == *here {
@@ -147,7 +147,8 @@ impl Model {
         Ok(())
     }
 
-    /// What a replica knows to be committed is what everybody knows to be, and a leader with majorities knows it first.
+    /// All replicas agree on the committed entries. Only a leader commits new ones, and only once a quorum has them on
+    /// disk.
     fn check_committed(&mut self, before: &State, now: &mut State, at: u8) -> Result<(), String> {
         let node = self.node(now, at);
         let commit = node.core.commit().0 as usize;
@@ -158,14 +159,14 @@ impl Model {
                 "replica {} commits {}, others {}",
                 at + 1,
                 show(&node.history[..common]),
-                shown(known)
+                show_committed(known)
             ));
         }
         if commit <= known.len() {
             return Ok(());
         }
         let was = self.node(before, at);
-        // A leader that its own removal or its help made step down has led until the end of the same visit.
+        // A leader that is no longer a voter may commit and step down in the same action.
         let led =
             node.core.role() == Role::Leader || was.core.role() == Role::Leader || was.core.role() == Role::Candidate;
         if !led {
@@ -185,7 +186,7 @@ impl Model {
         Ok(())
     }
 
-    /// What is committed and on a disk stays there.
+    /// A disk never loses a committed entry.
     fn check_kept(&self, before: &State, now: &State, at: u8) -> Result<(), String> {
         let known = self.committed.at(now.committed);
         let had = |state: &State| {
@@ -199,7 +200,7 @@ impl Model {
         Ok(())
     }
 
-    /// A leader has all that was committed in its term and before (paper section 5.4).
+    /// Leader completeness: a leader has every entry committed in or before its term (Raft paper, section 5.4).
     fn check_leaders_logs(&self, now: &State) -> Result<(), String> {
         let known = self.committed.at(now.committed);
         for (at, &id) in now.nodes.iter().enumerate() {
@@ -213,16 +214,16 @@ impl Model {
                 return Err(format!(
                     "replica {} leads in term {term} with {log}; {} is committed",
                     at + 1,
-                    shown(known)
+                    show_committed(known)
                 ));
             }
         }
         Ok(())
     }
 
-    /// Who lacks something committed could not win an election, whatever else crashed, under the configuration that it has
-    /// in effect: the configurations of a group, and what is on disks, together see to that. This is what the safety of
-    /// membership changes comes to; it is broken before a wrong leader is.
+    /// A replica that lacks a committed entry cannot win an election under its current membership, even if the others
+    /// crash and lose unsynced entries. This is the safety property of membership changes, and it fails before a wrong
+    /// leader is actually elected.
     fn check_electable(&self, now: &State) -> Result<(), String> {
         let known = self.committed.at(now.committed);
         let Some((mark, _)) = known.last() else { return Ok(()) };
@@ -242,7 +243,7 @@ impl Model {
                     "replica {} could be elected by {mask:#b} with {}; {} is committed",
                     at + 1,
                     show(&node.history),
-                    shown(known)
+                    show_committed(known)
                 ));
             }
         }
@@ -251,7 +252,7 @@ impl Model {
 }
 
 impl Model {
-    /// A command that its client was told is lost is never committed.
+    /// A command that was reported as lost is never committed.
     fn check_lost(&self, now: &State) -> Result<(), String> {
         if !self.config.forward {
             return Ok(());
@@ -266,8 +267,8 @@ impl Model {
         Ok(())
     }
 
-    /// A resting leader sends nothing, and the hosts' sums agree about its delegated followers. So these must be up to date,
-    /// or have a timer.
+    /// A resting leader sends nothing, and host heartbeats show no mismatch for its delegated followers. Those
+    /// followers must therefore be up to date or have a timer.
     fn check_delegation(&self, now: &State) -> Result<(), String> {
         let cores = || now.nodes.iter().map(|id| &self.nodes.at(*id).core);
         for leader in cores().filter(|core| core.is_resting()) {
@@ -286,9 +287,9 @@ impl Model {
         Ok(())
     }
 
-    /// A quiesced leader and a quiesced follower of it have the same log, all of it committed, unless the follower was left out.
-    /// All other pairs of quiesced replicas differ in what their hosts compare: term and leader.
-    fn check_silence(&self, now: &State) -> Result<(), String> {
+    /// A quiesced leader and its quiesced followers have the same log and commit index, except for followers marked as
+    /// lagging. Any other pair of quiesced replicas differs in term or leader, which their hosts compare.
+    fn check_quiescence(&self, now: &State) -> Result<(), String> {
         if !self.config.silent {
             return Ok(());
         }
@@ -306,11 +307,11 @@ impl Model {
         Ok(())
     }
 
-    /// Once some replica was told to go, those who stay can still elect one of them with their own votes. Who is no voter any
-    /// more campaigns when it is asked to help.
+    /// Once a removed replica has been told to stop, the remaining ones can still elect a leader. A former voter counts
+    /// as a candidate, because it campaigns when asked to help.
     fn check_not_stranded(&self, now: &State) -> Result<(), String> {
         let views = || now.nodes.iter().map(|id| (self.views[*id as usize], self.nodes.at(*id)));
-        // What is not on a disk yet may be what one of them waits for.
+        // Skip states with batches in flight, on which a remaining replica may be waiting.
         if !views().any(|(view, _)| view.gone) || views().any(|(_, node)| !node.flying.is_empty()) {
             return Ok(());
         }
@@ -337,8 +338,8 @@ fn disk_last(node: &Node) -> LogPos {
     history.last().map_or(LogPos::ZERO, |mark| LogPos::new(mark.term, Index(history.len() as u64)))
 }
 
-/// Whether every majority of one configuration has a member in common with every majority of another.
-fn meet(a: &Membership, b: &Membership) -> bool {
+/// Whether every quorum of `a` intersects every quorum of `b`.
+fn quorums_intersect(a: &Membership, b: &Membership) -> bool {
     let all: Vec<ReplicaId> = a.all_voters().chain(b.all_voters()).collect::<BTreeSet<_>>().into_iter().collect();
     let wins = |m: &Membership, mask: u32| {
         let majority = |half: &BTreeSet<ReplicaId>| {
@@ -347,19 +348,19 @@ fn meet(a: &Membership, b: &Membership) -> bool {
         };
         majority(&m.voters) && majority(&m.outgoing)
     };
-    // If some majority of `a` misses some majority of `b`, then it misses all that is outside of it.
+    // Two quorums are disjoint exactly if the complement of a quorum of `a` is a quorum of `b`.
     let everybody = (1u32 << all.len()) - 1;
     (0..=everybody).all(|mask| !(wins(a, mask) && wins(b, everybody & !mask)))
 }
 
-/// A log by the terms of its entries; membership changes stand out.
+/// Formats a log as the terms of its entries. `!` marks a membership change.
 pub(crate) fn show(history: &[Mark]) -> String {
     let entries: Vec<String> =
         history.iter().map(|m| format!("{}{}", m.term, if m.config { "!" } else { "" })).collect();
     format!("[{}]", entries.join(" "))
 }
 
-fn shown(known: &Committed) -> String {
+fn show_committed(known: &Committed) -> String {
     show(&known.iter().map(|(mark, _)| *mark).collect::<Vec<_>>())
 }
 
@@ -375,17 +376,17 @@ mod tests {
     }
 
     #[test]
-    fn configurations_one_voter_apart_meet_and_two_apart_need_not() {
-        assert!(meet(&of(&[1, 2, 3], &[]), &of(&[1, 2, 3, 4], &[])));
-        assert!(!meet(&of(&[1, 2, 3], &[]), &of(&[1, 2, 3, 4, 5], &[])));
-        assert!(!meet(&of(&[1, 2], &[]), &of(&[2, 3, 4], &[])));
+    fn quorums_intersect_across_one_voter_change_but_not_two() {
+        assert!(quorums_intersect(&of(&[1, 2, 3], &[]), &of(&[1, 2, 3, 4], &[])));
+        assert!(!quorums_intersect(&of(&[1, 2, 3], &[]), &of(&[1, 2, 3, 4, 5], &[])));
+        assert!(!quorums_intersect(&of(&[1, 2], &[]), &of(&[2, 3, 4], &[])));
     }
 
     #[test]
-    fn a_joint_configuration_meets_both_of_its_halves() {
+    fn joint_quorums_intersect_those_of_both_halves() {
         let joint = of(&[3, 4, 5], &[1, 2, 3]);
-        assert!(meet(&joint, &of(&[1, 2, 3], &[])) && meet(&joint, &of(&[3, 4, 5], &[])));
-        assert!(!meet(&of(&[1, 2, 3], &[]), &of(&[3, 4, 5], &[])));
+        assert!(quorums_intersect(&joint, &of(&[1, 2, 3], &[])) && quorums_intersect(&joint, &of(&[3, 4, 5], &[])));
+        assert!(!quorums_intersect(&of(&[1, 2, 3], &[]), &of(&[3, 4, 5], &[])));
     }
 
     #[test]

@@ -4,20 +4,20 @@ use super::node::{ELECTION, HEARTBEAT};
 use super::state::{BUDGETS, Budget};
 use longboat_raft::{ConfigChange, CoreConfig, HostId, Member, Membership, ReplicaId};
 
-/// A small group, and the bounds of what happens to it.
+/// A small group, and the bounds on the actions applied to it.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Its name.
+    /// Its name on the command line.
     pub name: &'static str,
-    /// What it is about.
+    /// A one-line description.
     pub about: &'static str,
     /// The planted bugs that it must catch.
     pub plants: &'static [&'static str],
-    /// How many replicas there are, members or not, numbered from 1.
+    /// The number of replicas, including non-members. IDs start at 1.
     pub(crate) replicas: u8,
     pub(crate) voters: &'static [u64],
     pub(crate) witnesses: &'static [u64],
-    /// What can be proposed besides commands.
+    /// The membership changes that can be proposed.
     pub(crate) changes: Vec<ConfigChange>,
     /// The highest term.
     pub(crate) terms: u8,
@@ -27,22 +27,22 @@ pub struct Config {
     pub(crate) step_down: bool,
     /// Followers forward proposals.
     pub(crate) forward: bool,
-    /// Appends and the rest travel apart.
+    /// Appends use a separate lane from other messages.
     pub(crate) lanes: bool,
     /// One entry per append.
     pub(crate) single: bool,
-    /// Runs leave memory as soon as they may.
+    /// Runs are evicted from memory as early as possible.
     pub(crate) cold: bool,
     /// Idle groups quiesce.
     pub(crate) silent: bool,
     /// Failure detection is left to the hosts, which also confirm reads.
     pub(crate) delegates: bool,
-    /// Besides the group that never ran: one that replica 1 leads in term 1.
+    /// The search also starts from a state in which replica 1 leads term 1.
     pub(crate) led: bool,
 }
 
-/// The budgets that every configuration has at least: three proposals, two crashes, a lost and a repeated packet.
-const LEAST: [(Budget, u8); 7] = [
+/// The default budgets, including three proposals, two crashes, one lost packet and one duplicate.
+const DEFAULT_BUDGETS: [(Budget, u8); 7] = [
     (Budget::Proposals, 3),
     (Budget::Timeouts, 5),
     (Budget::Heartbeats, 2),
@@ -75,7 +75,7 @@ impl Config {
             delegates: false,
             led: true,
         };
-        config.allow(&LEAST);
+        config.allow(&DEFAULT_BUDGETS);
         config.allow(&[(Budget::Delays, 1)]);
         config
     }
@@ -86,7 +86,7 @@ impl Config {
         }
     }
 
-    /// The membership that the group begins with. Hosts are of no meaning here.
+    /// The initial membership. Host IDs have no meaning in the model.
     pub(crate) fn membership(&self) -> Membership {
         let member = |id: &u64| (ReplicaId(*id), Member { host: HostId(*id), ..Member::default() });
         let mut members = Membership::from_voters(self.voters.iter().map(member));
@@ -104,7 +104,7 @@ impl Config {
             append_bytes_max: if self.single { 1 } else { CoreConfig::default().append_bytes_max },
             log_cache_bytes_max: if self.cold { 0 } else { CoreConfig::default().log_cache_bytes_max },
             pre_vote: self.pre_vote,
-            // Two heartbeats at which nothing has happened.
+            // Quiesce after two idle heartbeats.
             quiesce_after_nanos: if self.silent { HEARTBEAT } else { 0 },
             check_quorum: self.check_quorum,
             delegates: self.delegates,
@@ -115,7 +115,7 @@ impl Config {
         }
     }
 
-    /// Where among the replicas this one is.
+    /// The position of a replica, if the model has it.
     pub(crate) fn position(&self, id: ReplicaId) -> Option<u8> {
         (1..=u64::from(self.replicas)).contains(&id.0).then(|| id.0 as u8 - 1)
     }

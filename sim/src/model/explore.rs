@@ -15,26 +15,26 @@ use longboat_raft::Rng;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// How far a dive goes.
-const DIVE_MAX: u32 = 120;
-/// What the paths of dives are drawn from.
+/// The maximum length of a random walk.
+const WALK_MAX: u32 = 120;
+/// The seed of the random walks.
 const SEED: u64 = 1;
 
-/// Where to stop.
+/// The limits of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Distinct states.
+    /// The number of distinct states to visit.
     pub states: usize,
 }
 
-/// A rule that was broken.
+/// An invariant violation.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Which, and how.
+    /// A description of the violation.
     pub what: String,
-    /// How many states were visited before.
+    /// The number of states visited before it was found.
     pub states: usize,
-    /// What led there, shortened, a line for each action.
+    /// The minimized sequence of actions that leads to it, formatted as lines.
     pub trace: Vec<String>,
 }
 
@@ -43,21 +43,21 @@ pub struct Found {
 pub struct Outcome {
     /// Distinct states visited.
     pub states: usize,
-    /// Actions that led from a state to a state, a new one or not.
+    /// Transitions taken, including those to known states.
     pub transitions: u64,
-    /// The most actions from the start to a state.
+    /// The longest path from an initial state.
     pub depth: u32,
-    /// All histories of at most this cost were walked.
+    /// All histories of at most this cost were explored.
     pub cost_complete: u32,
-    /// States in which a third term was reached, three commands were proposed and two crashes had happened.
+    /// States with at least three terms, three proposals and two crashes.
     pub states_far: usize,
     /// Distinct states of single replicas.
     pub replica_states: usize,
     /// Distinct packets.
     pub packets: usize,
-    /// How often the core was run.
+    /// The number of times that the core was run.
     pub runs: usize,
-    /// The broken rule, if one was.
+    /// The violation, if one was found.
     pub found: Option<Found>,
     /// Time taken, in seconds.
     pub seconds: f64,
@@ -85,44 +85,44 @@ impl Outcome {
     }
 }
 
-/// More than the cost of any history that there is memory for.
+/// An upper bound on the cost of any history that fits in memory.
 const COST_MAX: usize = 200;
 
-/// States that were reached and not left yet, by the cost of reaching them.
-type Edge = Vec<VecDeque<(u32, State)>>;
+/// The states reached but not yet expanded, bucketed by cost.
+type Frontier = Vec<VecDeque<(u32, State)>>;
 
-/// States that cheapest-first search and dives each visit in turn.
+/// The number of states that the cheapest-first search and the random walks each visit per turn.
 const TURN: usize = 5_000;
 
-/// No state led here: it is a start.
+/// The predecessor of an initial state.
 const START: u32 = u32::MAX;
 
 struct Search {
     model: Model,
     starts: Vec<State>,
     seen: ByHash<[u64; 2], u32>,
-    /// How each state was first reached.
-    came_by: Vec<(u32, Option<Action>)>,
+    /// The predecessor of each state, and the action from it.
+    predecessors: Vec<(u32, Option<Action>)>,
     depths: Vec<u8>,
     costs: Vec<u8>,
     outcome: Outcome,
 }
 
-/// Walks through a configuration's states.
+/// Explores a configuration's states.
 pub fn explore(config: &Config, limits: Limits) -> Outcome {
     let begun = Instant::now();
     let mut search = Search {
         model: Model::new(config.clone()),
         starts: Vec::new(),
         seen: ByHash::default(),
-        came_by: Vec::new(),
+        predecessors: Vec::new(),
         depths: Vec::new(),
         costs: Vec::new(),
         outcome: Outcome::default(),
     };
     search.run(limits);
     let mut outcome = search.outcome;
-    outcome.states = search.came_by.len();
+    outcome.states = search.predecessors.len();
     (outcome.replica_states, outcome.packets, outcome.runs) = search.model.known();
     outcome.seconds = begun.elapsed().as_secs_f64();
     outcome
@@ -130,7 +130,7 @@ pub fn explore(config: &Config, limits: Limits) -> Outcome {
 
 impl Search {
     fn run(&mut self, limits: Limits) {
-        let mut edge: Edge = vec![VecDeque::new(); COST_MAX];
+        let mut frontier: Frontier = vec![VecDeque::new(); COST_MAX];
         match trace::starts(&mut self.model) {
             Ok(starts) => self.starts = starts,
             Err((what, trace)) => {
@@ -140,30 +140,30 @@ impl Search {
         }
         for start in self.starts.clone() {
             let at = self.visit(&start, START, None).expect("starts differ");
-            edge[0].push_back((at, start));
+            frontier[0].push_back((at, start));
         }
         let mut rng = Rng::new(SEED);
-        while self.came_by.len() < limits.states && self.outcome.found.is_none() {
-            let known = self.came_by.len();
-            self.widen(&mut edge, limits.states.min(known + TURN));
+        while self.predecessors.len() < limits.states && self.outcome.found.is_none() {
+            let known = self.predecessors.len();
+            self.expand(&mut frontier, limits.states.min(known + TURN));
             if self.outcome.found.is_none() {
-                self.dive(&mut rng, &edge, limits.states.min(known + 2 * TURN));
+                self.walk(&mut rng, &frontier, limits.states.min(known + 2 * TURN));
             }
-            if self.came_by.len() == known {
-                // There is nothing that was not seen.
+            if self.predecessors.len() == known {
+                // The state space is exhausted.
                 return;
             }
         }
     }
 
-    /// Notes a state. Its number if it is new.
+    /// Records a state and returns its number: `Ok` if it is new, `Err` if it is known.
     fn visit(&mut self, state: &State, from: u32, by: Option<Action>) -> Result<u32, u32> {
-        let number = self.came_by.len() as u32;
+        let number = self.predecessors.len() as u32;
         match self.seen.entry(state.hash()) {
             std::collections::hash_map::Entry::Occupied(known) => return Err(*known.get()),
             std::collections::hash_map::Entry::Vacant(slot) => slot.insert(number),
         };
-        self.came_by.push((from, by));
+        self.predecessors.push((from, by));
         let depth = if from == START { 0 } else { self.depths[from as usize].saturating_add(1) };
         self.depths.push(depth);
         self.costs.push(u8::MAX);
@@ -174,24 +174,24 @@ impl Search {
         Ok(number)
     }
 
-    /// Cheapest first until so many states are known.
-    fn widen(&mut self, edge: &mut Edge, states: usize) {
+    /// Expands the cheapest states first, until `states` states are known.
+    fn expand(&mut self, frontier: &mut Frontier, states: usize) {
         let mut actions = Vec::new();
         for cost in self.outcome.cost_complete as usize..COST_MAX {
-            while let Some((at, state)) = edge[cost].pop_front() {
-                // A cheaper way here was found meanwhile, and taken.
+            while let Some((at, state)) = frontier[cost].pop_front() {
+                // The state was already expanded through a cheaper path.
                 if usize::from(self.costs[at as usize]) < cost {
                     continue;
                 }
-                if self.came_by.len() >= states {
-                    edge[cost].push_front((at, state));
+                if self.predecessors.len() >= states {
+                    frontier[cost].push_front((at, state));
                     return;
                 }
                 self.costs[at as usize] = cost as u8;
                 self.model.actions(&state, &mut actions);
                 for &action in &actions {
                     match self.model.next(&state, action) {
-                        Next::State(next) => self.reach(edge, at, cost + cost_of(&action), *next, action),
+                        Next::State(next) => self.reach(frontier, at, cost + cost_of(&action), *next, action),
                         Next::Nothing => {}
                         Next::Wrong(what) => return self.found(what, at, action),
                     }
@@ -201,36 +201,36 @@ impl Search {
         }
     }
 
-    /// A state is reached from another one by an action, at a cost in all.
-    fn reach(&mut self, edge: &mut Edge, from: u32, cost: usize, state: State, action: Action) {
+    /// Records a transition to `state` with a total path cost of `cost`.
+    fn reach(&mut self, frontier: &mut Frontier, from: u32, cost: usize, state: State, action: Action) {
         self.outcome.transitions += 1;
         let number = match self.visit(&state, from, Some(action)) {
             Ok(number) => number,
             Err(known) if usize::from(self.costs[known as usize]) > cost => {
-                self.came_by[known as usize] = (from, Some(action));
+                self.predecessors[known as usize] = (from, Some(action));
                 known
             }
             Err(_) => return,
         };
         self.costs[number as usize] = cost as u8;
         if cost < COST_MAX {
-            edge[cost].push_back((number, state));
+            frontier[cost].push_back((number, state));
         }
     }
 
-    /// Along random paths until so many states are known.
-    fn dive(&mut self, rng: &mut Rng, edge: &Edge, states: usize) {
+    /// Takes random walks until `states` states are known.
+    fn walk(&mut self, rng: &mut Rng, frontier: &Frontier, states: usize) {
         let mut actions = Vec::new();
-        let mut dives_without_news = 0;
-        while self.came_by.len() < states && dives_without_news < 1000 {
-            let known = self.came_by.len();
+        let mut fruitless_walks = 0;
+        while self.predecessors.len() < states && fruitless_walks < 1000 {
+            let known = self.predecessors.len();
             let (mut at, mut state) = if rng.chance(500) {
-                pick(rng, edge).unwrap_or_else(|| (0, self.starts[0].clone()))
+                pick(rng, frontier).unwrap_or_else(|| (0, self.starts[0].clone()))
             } else {
                 let start = rng.below(self.starts.len() as u64) as usize;
                 (start as u32, self.starts[start].clone())
             };
-            for _ in 0..DIVE_MAX {
+            for _ in 0..WALK_MAX {
                 self.model.actions(&state, &mut actions);
                 let Some((next, action)) = self.step(rng, at, &state, &mut actions) else { break };
                 at = self.visit(&next, at, Some(action)).unwrap_or_else(|number| number);
@@ -239,11 +239,11 @@ impl Search {
             if self.outcome.found.is_some() {
                 return;
             }
-            dives_without_news = if self.came_by.len() > known { 0 } else { dives_without_news + 1 };
+            fruitless_walks = if self.predecessors.len() > known { 0 } else { fruitless_walks + 1 };
         }
     }
 
-    /// One random action that leads somewhere.
+    /// Takes a weighted random action that changes the state.
     fn step(&mut self, rng: &mut Rng, at: u32, state: &State, actions: &mut Vec<Action>) -> Option<(State, Action)> {
         loop {
             let total: u64 = actions.iter().map(weight).sum();
@@ -275,23 +275,23 @@ impl Search {
     fn found(&mut self, what: String, at: u32, action: Action) {
         let mut path = vec![action];
         let mut at = at;
-        while let (from, Some(action)) = self.came_by[at as usize] {
+        while let (from, Some(action)) = self.predecessors[at as usize] {
             path.push(action);
             at = from;
         }
         path.reverse();
         let start = self.starts[at as usize].clone();
-        let states = self.came_by.len();
+        let states = self.predecessors.len();
         let (what, trace) = trace::shorten(&mut self.model, &start, path, what);
         self.outcome.found = Some(Found { what, states, trace });
     }
 }
 
-/// A state of the edge, any.
-fn pick(rng: &mut Rng, edge: &Edge) -> Option<(u32, State)> {
-    let total: usize = edge.iter().map(VecDeque::len).sum();
+/// Picks a random frontier state.
+fn pick(rng: &mut Rng, frontier: &Frontier) -> Option<(u32, State)> {
+    let total: usize = frontier.iter().map(VecDeque::len).sum();
     let mut left = rng.below(total.max(1) as u64) as usize;
-    let bucket = edge.iter().find(|bucket| {
+    let bucket = frontier.iter().find(|bucket| {
         let here = left < bucket.len();
         left -= if here { 0 } else { bucket.len() };
         here
@@ -315,8 +315,8 @@ fn cost_of(action: &Action) -> usize {
     }
 }
 
-/// How often a dive takes an action: mostly what makes progress, faults now and then, or their budgets are spent before
-/// anything is at stake.
+/// The weight of an action in a random walk. Faults are rare, so that their budgets are not spent before the group has
+/// state to lose.
 fn weight(action: &Action) -> u64 {
     match action {
         Action::Deliver { stall: false, .. } => 60,

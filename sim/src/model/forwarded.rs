@@ -7,55 +7,56 @@ use super::node::{Mark, command};
 use longboat_raft::{ClosedForwards, Forwards, Index, RefusedForward, ReplicaId, Term};
 use std::hash::{Hash, Hasher};
 
-/// The commands that a replica has forwarded, by the terms in which it did and by their numbers.
+/// The commands that a replica has forwarded, identified by term and sequence number.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Forwarded {
     open: Vec<(Term, u64)>,
-    /// What the leader of the newest term that has answered said first.
+    /// The first close response of the newest term that has one.
     answer: Option<ClosedForwards>,
-    /// The marks of those that were told to be lost. Known to the checks alone: no crash takes them away.
+    /// The marks of the commands reported as lost. Only the checks use them, so they survive crashes.
     lost: Vec<u64>,
 }
 
 impl Forwarded {
-    /// A command has left for the leader of this term.
+    /// Records a command forwarded to the leader of `term`.
     pub(crate) fn sent(&mut self, term: Term, sequence: u64) {
         self.open.push((term, sequence));
     }
 
-    /// What is to be closed, if anything that was forwarded in this term is open.
+    /// The range to close, if a command forwarded in `term` is still open.
     pub(crate) fn to_close(&self, term: Term) -> Option<Forwards> {
         let last = self.open.iter().filter(|(of, _)| *of == term).map(|(_, sequence)| *sequence).max()?;
         Some(Forwards { start: 0, commands: last + 1, changes: 0 })
     }
 
-    /// The leader has answered.
+    /// Records the leader's response to a close request.
     pub(crate) fn closed(&mut self, closed: ClosedForwards) {
         if self.answer.is_none_or(|earlier| earlier.term < closed.term) {
             self.answer = Some(closed);
         }
     }
 
-    /// The leader appends this one never.
+    /// Reports a command as lost because the leader refused it.
     pub(crate) fn refused(&mut self, own: ReplicaId, refused: &RefusedForward) {
         self.lose(own, |_, sequence| sequence == refused.first_sequence);
     }
 
-    /// A snapshot took the place of the log: what is open may or may not be in it.
+    /// Handles a snapshot install, after which the outcome of the open commands is unknown.
     pub(crate) fn skipped(&mut self) {
         self.open.clear();
     }
 
-    /// A crash: nobody waits any more.
+    /// Handles a crash, after which no client is waiting.
     pub(crate) fn forget(&mut self) {
         (self.open, self.answer) = (Vec::new(), None);
     }
 
-    /// The log through `handed` was handed out. What of it is here has come; of the rest something may be lost.
+    /// Resolves open commands once the log through `handed` has been handed out for applying: those in it succeeded,
+    /// and others may now be known to be lost.
     pub(crate) fn handed(&mut self, own: ReplicaId, log: &[Mark], handed: Index) {
         let log = &log[..log.len().min(handed.0 as usize)];
         self.open.retain(|(_, sequence)| !log.iter().any(|mark| mark.what == command(*sequence, own)));
-        // Appended by the leader of their term or by nobody, and before any entry of a later one.
+        // Only the leader of its term appends a forwarded command, so it precedes every entry of a later term.
         if let Some(newest) = log.last().map(|mark| mark.term) {
             self.lose(own, |term, _| term < newest);
         }
@@ -69,7 +70,7 @@ impl Forwarded {
         self.lost.extend(lost.map(|(_, sequence)| command(sequence, own)));
     }
 
-    /// Whether this was told to be lost.
+    /// Whether the command was reported as lost.
     pub(crate) fn is_lost(&self, mark: &Mark) -> bool {
         self.lost.contains(&mark.what)
     }

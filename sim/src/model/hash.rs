@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
-/// Two hashes of 64 bits side by side, of different multipliers: states whose hashes are equal are taken to be equal.
-/// Among ten million states two different ones share 128 bits with a chance below 2^-80.
+/// Two 64-bit hashes with different multipliers. States with equal hashes are treated as equal: among ten million
+/// states, a collision has a probability below 2^-80.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hash128 {
     a: u64,
@@ -70,7 +70,7 @@ impl Hasher for Hash128 {
     }
 }
 
-/// Keys that are hashes already.
+/// A cheap hasher for keys that are already hashes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Known(u64);
 
@@ -96,10 +96,10 @@ impl Hasher for Known {
     fn write_usize(&mut self, _len: usize) {}
 }
 
-/// A map by keys that are hashes or small numbers. Never iterated.
+/// A map whose keys are hashes or small numbers. It is never iterated.
 pub(crate) type ByHash<K, V> = HashMap<K, V, BuildHasherDefault<Known>>;
 
-/// Each different item once, by number.
+/// Stores each distinct item once, under a numeric ID.
 #[derive(Debug)]
 pub(crate) struct Interner<T> {
     items: Vec<T>,
@@ -111,7 +111,7 @@ impl<T> Interner<T> {
         Self { items: Vec::new(), by_hash: ByHash::default() }
     }
 
-    /// The number of the item of this hash, and whether it is new.
+    /// Interns an item. Returns its ID and whether it is new.
     pub(crate) fn put(&mut self, hash: [u64; 2], item: T) -> (u32, bool) {
         if let Some(&known) = self.by_hash.get(&hash) {
             return (known, false);
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_items_have_one_number_and_others_another() {
+    fn only_equal_items_share_an_id() {
         let mut interner = Interner::new();
         let put = |interner: &mut Interner<Vec<u64>>, item: Vec<u64>| interner.put(Hash128::of(&item), item);
         assert_eq!(put(&mut interner, vec![1, 2]), (0, true));

@@ -23,11 +23,11 @@ pub(crate) const LONG: u64 = 1 << 42;
 pub(crate) const ELECTION: u64 = 1 << 40;
 /// The heartbeat interval, in nanoseconds of the model's clock.
 pub(crate) const HEARTBEAT: u64 = 1;
-/// Visits after which a replica that still has something to say is taken to say it for ever.
-const VISITS_MAX: usize = 50;
+/// A replica that still produces output after this many rounds is considered to loop forever.
+const ROUNDS_MAX: usize = 50;
 
-/// What makes an entry the entry that it is, its place apart. Payloads count for membership changes only: a witness has
-/// no others, and commands are told apart by their numbers.
+/// The identity of an entry, apart from its index. Only the payloads of membership changes are hashed: a witness has no
+/// others, and commands differ in their sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Mark {
     pub(crate) term: Term,
@@ -35,20 +35,20 @@ pub(crate) struct Mark {
     pub(crate) config: bool,
 }
 
-/// What a disk has.
+/// A replica's durable state.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Disk {
     pub(crate) hard: HardState,
-    /// The newest snapshot, or the bootstrap's membership at the log's very start.
+    /// The newest snapshot, or the bootstrap membership at index zero.
     pub(crate) base: SnapshotMeta,
-    /// The place before the log's first entry.
+    /// The position before the log's first entry.
     pub(crate) start: LogPos,
     pub(crate) runs: Vec<Run>,
-    /// All entries that the log stands for, from the very first one.
+    /// The whole log from index 1, including compacted entries.
     pub(crate) history: Vec<Mark>,
 }
 
-/// A batch on its way to the disk.
+/// A batch in flight to the disk.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Batch {
     persist: Option<Persisted>,
@@ -71,24 +71,25 @@ pub(crate) struct Node {
     pub(crate) core: Core,
     pub(crate) disk: Disk,
     pub(crate) flying: VecDeque<Batch>,
-    /// The first so many of `flying` are on the disk, their messages have left, and the core was not told yet.
+    /// How many leading batches of `flying` are durable and have sent their messages, without the core being notified
+    /// yet.
     pub(crate) written: usize,
-    /// All entries of the core's log, from the very first one, compacted or not.
+    /// The core's whole log from index 1, including compacted entries.
     pub(crate) history: Vec<Mark>,
     pub(crate) fetches: VecDeque<Fetch>,
-    /// It was told that it is not needed any more, and its owner has deleted it.
+    /// The replica learned of its removal and was deleted.
     pub(crate) gone: bool,
-    /// The votes that have left, by term: in each to one replica only, whatever the replica has forgotten since.
+    /// The votes sent, by term. They survive crashes, so that a second vote in a term is detected.
     pub(crate) promised: Vec<(Term, ReplicaId)>,
     /// The commands that it has forwarded.
     pub(crate) forwarded: Forwarded,
-    /// The reads that wait for hosts.
+    /// The reads that wait for confirmation by hosts.
     pub(crate) read_checks: ReadChecks,
-    /// Not part of the state, see the module `model`.
+    /// Not part of the hashed state; see the `model` module.
     pub(crate) clock: u64,
 }
 
-/// What one input made a replica say.
+/// A replica's output for one input.
 #[derive(Debug, Default)]
 pub(crate) struct Said {
     pub(crate) packets: Vec<Packet>,
@@ -104,7 +105,7 @@ impl Said {
     }
 }
 
-/// What the driver is told of the model that it is part of.
+/// The settings and shared state that the driver needs from the model.
 #[derive(Debug)]
 pub(crate) struct Rules {
     /// Drop runs from memory as soon as they are durable and applied.
@@ -134,7 +135,7 @@ impl Node {
         }
     }
 
-    /// The hash of all that decides what it will do and say.
+    /// Hashes everything that determines the replica's future behaviour.
     pub(crate) fn hash(&self) -> [u64; 2] {
         let Self { core, disk, flying, written, history, fetches, gone, promised, forwarded, read_checks, clock: _ } =
             self;
@@ -159,17 +160,18 @@ impl Node {
         self.core.replica()
     }
 
-    /// Ends a visit: takes what the core put out. With `stall`, or while batches wait, batches wait too.
-    pub(crate) fn settle(&mut self, rules: &mut Rules, stall: bool, brought: Option<&[Mark]>, said: &mut Said) {
+    /// Processes the core's output until there is none. New batches stay in flight if `stall` is set or earlier ones
+    /// are in flight.
+    pub(crate) fn settle(&mut self, rules: &mut Rules, stall: bool, snapshot_log: Option<&[Mark]>, said: &mut Said) {
         let prompt = !stall && self.flying.is_empty();
-        for _ in 0..VISITS_MAX {
+        for _ in 0..ROUNDS_MAX {
             let mut out = Output::default();
             self.core.take_output(self.now(), &mut out);
             if out.is_empty() {
                 self.trim(rules, said);
                 return;
             }
-            self.collect(rules, out, brought, said);
+            self.collect(rules, out, snapshot_log, said);
             while prompt && said.wrong.is_none() && !self.flying.is_empty() {
                 self.write(said);
                 self.tell(said);
@@ -193,10 +195,10 @@ impl Node {
         }
     }
 
-    fn collect(&mut self, rules: &mut Rules, out: Output, brought: Option<&[Mark]>, said: &mut Said) {
+    fn collect(&mut self, rules: &mut Rules, out: Output, snapshot_log: Option<&[Mark]>, said: &mut Said) {
         let mut before = std::mem::take(&mut self.history);
         if let Some(meta) = &out.install {
-            let history = brought.filter(|h| h.len() as u64 >= meta.pos.index.0);
+            let history = snapshot_log.filter(|h| h.len() as u64 >= meta.pos.index.0);
             match history {
                 Some(history) => before = history[..meta.pos.index.0 as usize].to_vec(),
                 None => said.wrong(|| format!("replica {} installs a snapshot that nobody sent: {meta:?}", self.id())),
@@ -219,7 +221,7 @@ impl Node {
         out.refused.iter().for_each(|refused| self.forwarded.refused(id, refused));
         out.closed.into_iter().for_each(|closed| self.forwarded.closed(closed));
         self.forwarded.handed(id, &self.history, self.core.handed());
-        // When a message is made is when it must be true: one that waits for the disk may be late when it leaves.
+        // Check messages when they are created: a held message may be stale by the time it is sent.
         out.early.iter().chain(&out.held).for_each(|message| self.check_sent(message, said));
         for message in out.early {
             self.release(message, said);
@@ -237,7 +239,7 @@ impl Node {
         said.reads.extend(out.reads);
     }
 
-    /// The oldest batch that is not on the disk gets there, and its messages leave.
+    /// Makes the oldest pending batch durable and sends its held messages.
     pub(crate) fn write(&mut self, said: &mut Said) {
         let batch = self.flying[self.written].clone();
         self.written += 1;
@@ -247,7 +249,7 @@ impl Node {
         batch.held.into_iter().for_each(|message| self.release(message, said));
     }
 
-    /// The core is told of the oldest batch that is on the disk.
+    /// Notifies the core of the oldest durable batch.
     pub(crate) fn tell(&mut self, said: &mut Said) {
         self.written -= 1;
         self.flying.pop_front();
@@ -258,7 +260,8 @@ impl Node {
         }
     }
 
-    /// A member needs what was compacted: the newest snapshot file goes, or one made for it of what is applied.
+    /// Sends a snapshot to a member that needs compacted entries: the newest stored one, or else a new one at the
+    /// applied index.
     fn send_snapshot(&mut self, to: ReplicaId, said: &mut Said) {
         let applied = self.core.applied_index();
         let meta = if self.disk.base.pos.index.is_zero() {
@@ -278,7 +281,7 @@ impl Node {
         said.packets.push(Packet::Snapshot(message, history));
     }
 
-    /// A message leaves. What it promises must be on the disk.
+    /// Sends a message, and checks that the vote or entries that it confirms are durable.
     fn release(&mut self, message: Message, said: &mut Said) {
         let (id, disk) = (self.core.replica(), &self.disk);
         let granted = match &message.body {
@@ -322,7 +325,7 @@ impl Node {
         });
     }
 
-    /// What a leader may not say, durable or not.
+    /// Checks the rules for a leader's messages that do not concern durability.
     fn check_sent(&self, message: &Message, said: &mut Said) {
         let (core, to) = (&self.core, message.to);
         match &message.body {
@@ -345,7 +348,7 @@ impl Node {
         }
     }
 
-    /// The process ends, and another one recovers what the disk has: `kept` of the batches under way got there.
+    /// Restarts the replica from its disk, on which the first `kept` batches in flight have survived.
     pub(crate) fn crash(&mut self, rules: &mut Rules, config: CoreConfig, kept: usize, said: &mut Said) {
         for batch in self.flying.iter().skip(self.written).take(kept) {
             if let Some(persist) = &batch.persist {
@@ -369,12 +372,12 @@ impl Node {
         self.settle(rules, false, None, said);
     }
 
-    /// Whether a snapshot of what is applied would be news.
+    /// Whether the disk is idle and a snapshot would cover new entries.
     pub(crate) fn may_compact(&self) -> bool {
         self.flying.is_empty() && self.core.applied_index() > self.disk.base.pos.index
     }
 
-    /// Takes a snapshot of all that is applied, and forgets the log before it.
+    /// Takes a snapshot at the applied index and compacts the log up to it.
     pub(crate) fn compact(&mut self) {
         let index = self.core.applied_index();
         let term = self.core.term_at(index).expect("what is applied since the last snapshot is in the log");
@@ -390,7 +393,7 @@ impl Node {
         }
     }
 
-    /// The oldest cold read is done.
+    /// Completes the oldest read of evicted entries.
     pub(crate) fn serve_fetch(&mut self) {
         let Some(fetch) = self.fetches.pop_front() else { return };
         let within = self.disk.runs.iter().filter(|r| r.last() >= fetch.lo && r.first() <= fetch.hi);
@@ -478,12 +481,12 @@ fn what(kind: EntryKind, sequence: u64, origin: ReplicaId) -> Hash128 {
     hash
 }
 
-/// What the mark of a command says of it.
+/// The `Mark::what` of a command.
 pub(crate) fn command(sequence: u64, origin: ReplicaId) -> u64 {
     what(EntryKind::Command, sequence, origin).finish()
 }
 
-/// The whole log of a core whose entries before those in memory are as `before` has them.
+/// The core's whole log. Entries that are no longer in memory are taken from `before`.
 fn history(core: &Core, mut before: Vec<Mark>, rules: &mut Rules, said: &mut Said) -> Vec<Mark> {
     let first = core.runs_in_memory().next().map_or(core.last().index.next(), Run::first);
     let kept = first.prev().0 as usize;

@@ -1,4 +1,4 @@
-//! A state of the whole group, as numbers that stand for interned replicas and packets.
+//! The state of the whole group, expressed as IDs of interned replicas and packets.
 
 use super::hash::Hash128;
 use super::node::Mark;
@@ -6,12 +6,12 @@ use longboat_raft::{Body, Message, ReplicaId, Term};
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 
-/// Terms that a model can count to.
+/// The maximum number of terms in a model.
 pub(crate) const TERMS_MAX: usize = 10;
-/// Reads that a model can count to.
+/// The maximum number of reads in a model.
 pub(crate) const READS_MAX: usize = 4;
 
-/// What is bounded, so that a model ends: requests, faults, and what time brings.
+/// The kinds of actions that are limited to keep the model finite: requests, faults and timer events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Budget {
@@ -19,19 +19,19 @@ pub(crate) enum Budget {
     Proposals,
     /// Membership changes proposed.
     Changes,
-    /// Reads asked for.
+    /// Reads requested.
     Reads,
     /// Leader transfers.
     Transfers,
     /// Snapshots taken.
     Compactions,
-    /// Election timeouts passed.
+    /// Election timeouts fired.
     Timeouts,
-    /// Heartbeats of a leader's timer.
+    /// Heartbeat timers fired.
     Heartbeats,
-    /// Times that nobody was heard for long and no timer went off.
+    /// Long periods without messages in which no timer fired.
     Lapses,
-    /// Times that hosts suspect another one, or wake a quiesced replica.
+    /// Changes of host suspicion, and wake-ups of a quiesced replica.
     Suspicions,
     /// Crashes.
     Crashes,
@@ -41,31 +41,31 @@ pub(crate) enum Budget {
     Copies,
     /// Packets overtaken by later ones.
     Delays,
-    /// Times that a disk stalled.
+    /// Disk stalls.
     Stalls,
-    /// Times that a leader is asked to close what was forwarded to it.
+    /// Requests to close forwarded proposals.
     Closings,
 }
 
-/// How many kinds of budgets there are.
+/// The number of budget kinds.
 pub(crate) const BUDGETS: usize = 15;
 
-/// What travels.
+/// A message in the model's network.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Packet {
-    /// A message.
+    /// A Raft message.
     Raft(Message),
-    /// A snapshot, with the log that it stands for.
+    /// A snapshot, with the log that it covers.
     Snapshot(Message, Vec<Mark>),
     /// A leader's host asks a member's host to confirm reads.
     ReadCheck { from: ReplicaId, to: ReplicaId, number: u64 },
     /// The reply, with the term in which the member is delegated to that leader.
     ReadReply { from: ReplicaId, to: ReplicaId, number: u64, follows: Option<Term> },
-    /// The sender's snapshot connection tells how it ended.
+    /// The outcome of a snapshot transfer, reported to its sender.
     Report {
-        /// Who sent the snapshot and is told.
+        /// The snapshot's sender, which gets the report.
         to: ReplicaId,
-        /// To whom it was sent.
+        /// The snapshot's receiver.
         of: ReplicaId,
         /// Whether it arrived.
         ok: bool,
@@ -73,7 +73,7 @@ pub(crate) enum Packet {
 }
 
 impl Packet {
-    /// Packets of one link arrive in order: of one sender, addressee and lane.
+    /// The packet's link: its sender, receiver and lane. Each link delivers in order.
     pub(crate) fn link(&self, lanes: bool) -> u32 {
         let (from, to, lane) = match self {
             Self::Raft(m) => (m.from, m.to, lanes && matches!(m.body, Body::Append { .. })),
@@ -92,37 +92,37 @@ impl Packet {
     }
 }
 
-/// A packet, and on which link it travels.
+/// A packet with its link and destination.
 #[derive(Debug)]
 pub(crate) struct Sent {
     pub(crate) packet: Packet,
     pub(crate) link: u32,
-    /// The position of the addressee among the replicas; none for one that the model does not have.
+    /// The receiver's position, or `None` if the model has no such replica.
     pub(crate) to: Option<u8>,
 }
 
-/// A read that was asked for.
+/// A requested read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Read {
-    /// How much was committed when it was asked for.
+    /// The commit index at the time of the request.
     pub(crate) floor: u8,
     pub(crate) open: bool,
 }
 
-/// A state.
+/// One state of the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
-    /// The replicas.
+    /// The interned state of each replica.
     pub(crate) nodes: SmallVec<[u32; 5]>,
-    /// Packets on their way, by link, in order on each.
+    /// The packets in flight, sorted by link and in send order within each link.
     pub(crate) net: SmallVec<[u32; 12]>,
-    /// Packets that may arrive at any time, by number.
+    /// The packets that may arrive at any time, sorted by ID.
     pub(crate) late: SmallVec<[u32; 4]>,
-    /// What of each budget is spent.
+    /// The amount spent of each budget.
     pub(crate) spent: [u8; BUDGETS],
-    /// What was ever known to be committed.
+    /// The interned committed log.
     pub(crate) committed: u32,
-    /// Who led in each term, counted from one; zero for nobody.
+    /// The ID of each term's leader, from term 1 on. Zero if the term had none.
     pub(crate) leaders: [u8; TERMS_MAX],
     pub(crate) reads: [Read; READS_MAX],
 }
@@ -153,20 +153,20 @@ impl State {
         self.spent[budget as usize] += 1;
     }
 
-    /// A packet sets out: behind those of its link, which are given by `link_of`.
+    /// Queues a packet at the end of its link. `link_of` maps a packet to its link.
     pub(crate) fn send(&mut self, packet: u32, link_of: impl Fn(u32) -> u32) {
         let link = link_of(packet);
         let at = self.net.iter().position(|p| link_of(*p) > link).unwrap_or(self.net.len());
         self.net.insert(at, packet);
     }
 
-    /// A packet may arrive at any time from here on.
+    /// Adds a packet that may arrive at any time.
     pub(crate) fn set_late(&mut self, packet: u32) {
         let at = self.late.partition_point(|p| *p < packet);
         self.late.insert(at, packet);
     }
 
-    /// A packet is on its way no more. False if it was not one of those that may arrive next.
+    /// Removes a packet from the network. Returns false if it cannot arrive next.
     pub(crate) fn take(&mut self, packet: u32, link_of: impl Fn(u32) -> u32) -> bool {
         if let Some(at) = self.late.iter().position(|p| *p == packet) {
             self.late.remove(at);
@@ -182,7 +182,7 @@ impl State {
         }
     }
 
-    /// Where in `net` the first packet of each link is.
+    /// The position in `net` of each link's first packet.
     pub(crate) fn heads<'a>(&'a self, link_of: impl Fn(u32) -> u32 + 'a) -> impl Iterator<Item = usize> + 'a {
         (0..self.net.len()).filter(move |&at| at == 0 || link_of(self.net[at - 1]) != link_of(self.net[at]))
     }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn states_that_differ_anywhere_have_other_hashes() {
+    fn every_field_affects_the_state_hash() {
         let mut variants = vec![state(); 8];
         variants[1].net.push(1);
         variants[2].late.push(1);

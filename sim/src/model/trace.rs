@@ -4,26 +4,27 @@ use super::act::{Action, Model, Next};
 use super::check::show;
 use super::state::{BUDGETS, Packet, State};
 
-/// Actions after which a group that is to settle is taken never to.
-const SETTLE_MAX: usize = 200;
+/// The maximum number of actions for the initial election.
+const ELECTION_ACTIONS_MAX: usize = 200;
 
-/// The states in which the search begins. An error is a broken rule on the way there.
+/// The initial states of the search. An error is a violation on the way to one, with its trace.
 pub(crate) fn starts(model: &mut Model) -> Result<Vec<State>, (String, Vec<String>)> {
     let first = model.first();
     let mut starts = vec![first.clone()];
     if model.config.led {
         let mut path = vec![];
-        let led = lead(model, first.clone(), &mut path).map_err(|what| (what, told(model, &first, &path)))?;
+        let led =
+            elect_first(model, first.clone(), &mut path).map_err(|what| (what, format_path(model, &first, &path)))?;
         starts.push(led);
     }
     Ok(starts)
 }
 
-/// Replica 1 is elected and everything that follows is delivered. None of that counts against the budgets.
-fn lead(model: &mut Model, mut state: State, path: &mut Vec<Action>) -> Result<State, String> {
+/// Elects replica 1 and delivers all resulting messages, without spending any budget.
+fn elect_first(model: &mut Model, mut state: State, path: &mut Vec<Action>) -> Result<State, String> {
     let mut action = Action::Timeout { node: 0, stall: false };
     let budgets = std::mem::replace(&mut model.config.budgets, [0; BUDGETS]);
-    for _ in 0..SETTLE_MAX {
+    for _ in 0..ELECTION_ACTIONS_MAX {
         path.push(action);
         match model.next(&state, action) {
             Next::State(next) => state = *next,
@@ -43,7 +44,7 @@ fn lead(model: &mut Model, mut state: State, path: &mut Vec<Action>) -> Result<S
     Ok(state)
 }
 
-/// What a path from `start` leads to: the rule that it breaks at its end, if all of it is possible.
+/// Replays a path from `start`. Returns a violation only if every action is enabled and the last one causes it.
 fn replay(model: &mut Model, start: &State, path: &[Action]) -> Option<String> {
     let mut state = start.clone();
     let mut actions = Vec::new();
@@ -61,10 +62,10 @@ fn replay(model: &mut Model, start: &State, path: &[Action]) -> Option<String> {
     None
 }
 
-/// The path without what is not needed for a rule to be broken at its end, shown, and which rule that is.
+/// Removes the actions that are not needed to reach a violation. Returns the violation and the formatted path.
 ///
-/// Leaving out one or two neighbouring actions at a time finds no shorter path than breadth-first search does, but
-/// makes the path of a dive short enough to be read.
+/// Removing runs of adjacent actions does not beat a breadth-first search, but makes a random walk short enough to
+/// read.
 pub(crate) fn shorten(
     model: &mut Model,
     start: &State,
@@ -91,12 +92,12 @@ pub(crate) fn shorten(
             break;
         }
     }
-    let lines = told(model, start, &path);
+    let lines = format_path(model, start, &path);
     (what, lines)
 }
 
-/// A path as lines for a reader.
-fn told(model: &mut Model, start: &State, path: &[Action]) -> Vec<String> {
+/// Formats a path as readable lines.
+fn format_path(model: &mut Model, start: &State, path: &[Action]) -> Vec<String> {
     let mut state = start.clone();
     let mut lines = vec![format!("start: {}", group(model, &state))];
     for (at, action) in path.iter().enumerate() {
@@ -155,7 +156,7 @@ fn name(model: &Model, action: Action) -> String {
     }
 }
 
-/// The replica that changed, and what set out.
+/// Formats the replicas whose state changed.
 fn changes(model: &Model, before: &State, now: &State) -> Vec<String> {
     let changed = (0..now.nodes.len() as u8).filter(|at| before.nodes[usize::from(*at)] != now.nodes[usize::from(*at)]);
     changed.map(|at| format!("     {}", replica(model, now, at))).collect()

@@ -16,34 +16,34 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// The seeds that `make test` runs.
 pub const DEFAULT_SEEDS: Range<u64> = 0..200;
 
-/// Seeds that a ledger's line stands for at most.
+/// The maximum number of seeds per ledger line.
 pub const BLOCK: u64 = 1_000;
 
-/// Seeds of a campaign that is to come past every point [`POINTS_LEAST`] times.
+/// A campaign of at least this many seeds must reach every coverage point [`POINTS_LEAST`] times.
 const LARGE_SEEDS: u64 = 5_000;
-/// How often a large campaign comes past each point at least.
+/// The minimum number of hits per coverage point in a large campaign.
 pub const POINTS_LEAST: u64 = 20;
 
-/// Requests answered in a simulated minute of a large campaign at least.
+/// The minimum number of answered requests per simulated minute in a large campaign.
 pub const OPERATIONS_LEAST: u64 = 500;
-/// Faults that strike in a simulated minute of a large campaign at least.
+/// The minimum number of effective faults per simulated minute in a large campaign.
 pub const FAULTS_LEAST: u64 = 20;
 
-/// One seed in so many is run twice, and must come to the same.
-const TWICE_EVERY: u64 = 100;
+/// One in this many seeds runs twice, to check that it is deterministic.
+const REPLAY_EVERY: u64 = 100;
 
-/// Runs these seeds on this many threads. `told` is given each report, in the order of seeds, and says whether to go on.
+/// Runs `seeds` on `threads` threads. `on_report` gets each report in seed order, and returns whether to continue.
 pub fn run(
     seeds: Range<u64>,
     threads: usize,
-    live: impl Fn(u64) -> Report + Sync,
-    mut told: impl FnMut(&Report) -> bool,
+    run_seed: impl Fn(u64) -> Report + Sync,
+    mut on_report: impl FnMut(&Report) -> bool,
 ) -> Totals {
     let (mut totals, next, is_over) = (Totals::default(), AtomicU64::new(seeds.start), AtomicBool::new(false));
     let work = |reports: Sender<Report>| {
         while !is_over.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds.end || reports.send(checked(seed, &live)).is_err() {
+            if seed >= seeds.end || reports.send(checked(seed, &run_seed)).is_err() {
                 return;
             }
         }
@@ -55,7 +55,7 @@ pub fn run(
             scope.spawn(|| work(reports));
         }
         drop(reports);
-        // Those that have ended before an earlier one.
+        // Reports that finished ahead of an earlier seed.
         let mut early = BTreeMap::new();
         for seed in seeds.clone() {
             while !early.contains_key(&seed) {
@@ -64,7 +64,7 @@ pub fn run(
             }
             let report = early.remove(&seed).expect("just seen");
             totals.add(&report);
-            if !told(&report) {
+            if !on_report(&report) {
                 is_over.store(true, Ordering::Relaxed);
                 return;
             }
@@ -73,10 +73,10 @@ pub fn run(
     totals
 }
 
-fn checked(seed: u64, live: &impl Fn(u64) -> Report) -> Report {
-    let mut report = live(seed);
-    if seed % TWICE_EVERY == TWICE_EVERY - 1 && report.violation.is_none() {
-        let again = live(seed);
+fn checked(seed: u64, run_seed: &impl Fn(u64) -> Report) -> Report {
+    let mut report = run_seed(seed);
+    if seed % REPLAY_EVERY == REPLAY_EVERY - 1 && report.violation.is_none() {
+        let again = run_seed(seed);
         if again != report {
             let what = format!("two runs of the seed differ: hash {:016x} and {:016x}", report.hash, again.hash);
             report.violation = Some(what);
@@ -85,18 +85,18 @@ fn checked(seed: u64, live: &impl Fn(u64) -> Report) -> Report {
     report
 }
 
-/// What a ledger knows of a range of seeds.
+/// The progress that a ledger records for a range of seeds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
-    /// The first seed that no line stands for.
+    /// The first seed that is not recorded.
     pub next: u64,
     /// The totals of the recorded seeds.
     pub totals: Totals,
-    /// How often those that were run at the present commit met each point.
+    /// The hits per coverage point, from seeds that ran at the current commit.
     pub points: BTreeMap<String, u64>,
 }
 
-/// Whether what a campaign of so many seeds does not meet says something: by default it then fails.
+/// Whether the campaign is large enough for missing coverage to be a failure by default.
 pub fn is_large(totals: &Totals) -> bool {
     totals.seeds >= LARGE_SEEDS
 }
@@ -118,11 +118,11 @@ pub fn missing_activity(totals: &Totals) -> Vec<String> {
     missing.map(|(what, count, floor)| format!("{count} {what}, expected more than {floor}")).collect()
 }
 
-/// What this ledger knows of these seeds at this commit; nothing if there is none. Lines of other seeds are passed over. Of those that
-/// were run at another commit the points don't count: it may not come past them any more.
+/// Reads the progress on `seeds` from a ledger, which need not exist. Lines for other seeds are skipped. Coverage
+/// recorded at another commit is ignored, because the current code may no longer reach those points.
 ///
 /// # Errors
-/// When the file can't be read, or is no ledger.
+/// If the file cannot be read or is not a ledger.
 pub fn resume(ledger: &Path, seeds: &Range<u64>, commit: &str) -> io::Result<Known> {
     let mut known = Known { next: seeds.start, ..Known::default() };
     let text = match std::fs::read_to_string(ledger) {
@@ -162,12 +162,12 @@ pub fn resume(ledger: &Path, seeds: &Range<u64>, commit: &str) -> io::Result<Kno
     Ok(known)
 }
 
-/// Adds a line: the totals of these seeds at this commit, and how often they met each point of [`sometimes::ALL`].
+/// Appends a ledger line with the totals of `seeds` at `commit`, and their hits on each point of [`sometimes::ALL`].
 ///
 /// # Errors
-/// When the file can't be written.
-pub fn record(ledger: &Path, commit: &str, seeds: &Range<u64>, totals: &Totals, met: &[u64]) -> io::Result<()> {
-    let points = sometimes::ALL.iter().zip(met).filter(|(_, count)| **count > 0);
+/// If the file cannot be written.
+pub fn record(ledger: &Path, commit: &str, seeds: &Range<u64>, totals: &Totals, hits: &[u64]) -> io::Result<()> {
+    let points = sometimes::ALL.iter().zip(hits).filter(|(_, count)| **count > 0);
     let points: BTreeMap<&str, u64> = points.map(|((name, _), count)| (*name, *count)).collect();
     let line = serde_json::json!({
         "commit": commit,
@@ -185,7 +185,8 @@ pub fn record(ledger: &Path, commit: &str, seeds: &Range<u64>, totals: &Totals, 
     writeln!(file, "{line}")
 }
 
-/// The points of [`sometimes::ALL`] that were met less often than `least` in this process and `before`, and how often.
+/// The points of [`sometimes::ALL`] with fewer than `least` hits, and their counts. Hits in this process are added to
+/// those in `before`.
 pub fn rarely_met(least: u64, before: &BTreeMap<String, u64>) -> Vec<(&'static str, u64)> {
     let before = |name: &str| before.get(name).copied().unwrap_or_default();
     let points = sometimes::ALL.iter().zip(sometimes::counts());
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_comes_to_the_same_on_any_number_of_threads() {
+    fn campaign_totals_do_not_depend_on_the_thread_count() {
         let mut seen = Vec::new();
         let one = run(3..600, 1, report, |r| {
             seen.push(r.seed);
@@ -217,8 +218,8 @@ mod tests {
     #[test]
     fn a_seed_that_does_not_replay_is_a_violation() {
         let calls = AtomicU64::new(0);
-        let fickle = |seed| Report { hash: calls.fetch_add(1, Ordering::Relaxed), ..report(seed) };
-        let totals = run(90..110, 1, fickle, |_| true);
+        let nondeterministic = |seed| Report { hash: calls.fetch_add(1, Ordering::Relaxed), ..report(seed) };
+        let totals = run(90..110, 1, nondeterministic, |_| true);
         assert_eq!(totals.failing, [99]);
     }
 
@@ -236,11 +237,11 @@ mod tests {
         let resume = |ledger: &Path, seeds: &Range<u64>| resume(ledger, seeds, "abc");
         assert_eq!(resume(&ledger, &(5..100)).expect("none there").next, 5);
         let totals = Totals { seeds: 25, steps: 7, failing: vec![9], violations: 1, ..Totals::default() };
-        let mut met = vec![0; sometimes::ALL.len()];
-        met[0] = 3;
-        record(&ledger, "abc", &(5..30), &totals, &met).expect("written");
-        record(&ledger, "abc", &(30..40), &Totals::default(), &met).expect("written");
-        record(&ledger, "abc", &(1000..2000), &totals, &met).expect("written");
+        let mut hits = vec![0; sometimes::ALL.len()];
+        hits[0] = 3;
+        record(&ledger, "abc", &(5..30), &totals, &hits).expect("written");
+        record(&ledger, "abc", &(30..40), &Totals::default(), &hits).expect("written");
+        record(&ledger, "abc", &(1000..2000), &totals, &hits).expect("written");
         let known = resume(&ledger, &(5..100)).expect("read");
         assert_eq!((known.next, known.totals.steps, &known.totals.failing), (40, 7, &vec![9]));
         assert_eq!(known.points, [(sometimes::ALL[0].0.to_owned(), 6)].into());

@@ -12,23 +12,23 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// The distinct states of a model in which a bug that it names must show.
+/// The number of distinct states within which a model must detect a bug that it lists.
 const STATES: usize = 2_000_000;
 
-/// What became of one planted bug.
+/// The result for one planted bug.
 #[derive(Clone, Debug, Default)]
 pub struct Row {
-    /// Its name.
+    /// The bug's name.
     pub name: &'static str,
-    /// What caught it; nothing if it was not caught.
+    /// The checker that detected the bug, if any.
     pub by: Option<String>,
     /// Seeds that were run.
     pub seeds: u64,
     /// Simulated time, in nanoseconds.
     pub nanos: u64,
-    /// States of models that were visited.
+    /// Model states visited.
     pub states: usize,
-    /// Time taken, in seconds; that of a crate's tests is not told apart by bug.
+    /// Time taken, in seconds. It excludes `cargo test` runs.
     pub seconds: f64,
 }
 
@@ -48,7 +48,7 @@ static INTERLEAVINGS: LazyLock<String> = LazyLock::new(|| {
     ["longboat-rsm", "longboat-engine"].map(|package| cargo_test(package, &["interleavings"])).concat()
 });
 
-/// The bugs of these names, in the order of the registry; all if no name is given.
+/// The named bugs in registry order, or all bugs if `only` is empty.
 fn named(only: &[String]) -> impl Iterator<Item = &'static str> + '_ {
     crate::plants::all()
         .into_iter()
@@ -56,46 +56,47 @@ fn named(only: &[String]) -> impl Iterator<Item = &'static str> + '_ {
         .filter(move |name| only.is_empty() || only.iter().any(|only| only == name))
 }
 
-/// Plants these bugs in turn, or every one if none is named, and looks for each in whole worlds alone, from seed 0 on. `told` is given each
-/// row as it is known.
-pub fn worlds(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> Vec<Row> {
+/// Enables each named bug in turn, or every bug if none is named, and searches with random seeds only, from seed 0.
+/// `on_row` gets each result as it completes.
+pub fn worlds(only: &[String], budget: Duration, mut on_row: impl FnMut(&Row)) -> Vec<Row> {
     named(only)
         .map(|name| {
-            let begun = Instant::now();
+            let started = Instant::now();
             let mut row = Row { name, ..Row::default() };
             plant::set(Some(name));
-            by_worlds(&mut row, begun, budget);
+            by_seeds(&mut row, started, budget);
             plant::set(None);
-            row.seconds = begun.elapsed().as_secs_f64();
-            told(&row);
+            row.seconds = started.elapsed().as_secs_f64();
+            on_row(&row);
             row
         })
         .collect()
 }
 
-/// Plants these bugs in turn, or every one if none is named. `told` is given each row as it is known.
-pub fn all(only: &[String], budget: Duration, mut told: impl FnMut(&Row)) -> Vec<Row> {
+/// Enables each named bug in turn, or every bug if none is named, and tries all checkers. `on_row` gets each result as
+/// it completes.
+pub fn all(only: &[String], budget: Duration, mut on_row: impl FnMut(&Row)) -> Vec<Row> {
     named(only)
         .map(|name| {
-            let begun = Instant::now();
+            let started = Instant::now();
             let mut row = Row { name, ..Row::default() };
             plant::set(Some(name));
             by_models(&mut row);
             by_scenarios(&mut row);
             if crate::plants::IN_WORLDS.contains(&name) {
-                by_worlds(&mut row, begun, budget);
+                by_seeds(&mut row, started, budget);
             }
             plant::set(None);
-            row.seconds = begun.elapsed().as_secs_f64();
+            row.seconds = started.elapsed().as_secs_f64();
             row.by = row.by.or_else(|| by_tests(name));
             if row.by.is_none() && !crate::plants::IN_WORLDS.contains(&name) {
-                let begun = Instant::now();
+                let started = Instant::now();
                 plant::set(Some(name));
-                by_worlds(&mut row, begun, budget);
+                by_seeds(&mut row, started, budget);
                 plant::set(None);
-                row.seconds += begun.elapsed().as_secs_f64();
+                row.seconds += started.elapsed().as_secs_f64();
             }
-            told(&row);
+            on_row(&row);
             row
         })
         .collect()
@@ -140,8 +141,8 @@ fn cargo_test(package: &str, target: &[&str]) -> String {
     String::new()
 }
 
-fn by_worlds(row: &mut Row, begun: Instant, budget: Duration) {
-    while row.by.is_none() && begun.elapsed() < budget {
+fn by_seeds(row: &mut Row, started: Instant, budget: Duration) {
+    while row.by.is_none() && started.elapsed() < budget {
         let report = run(row.seeds, Trace::default());
         row.by = report.violation.map(|_| format!("simulator seed {}", row.seeds));
         row.seeds += 1;
@@ -149,7 +150,7 @@ fn by_worlds(row: &mut Row, begun: Instant, budget: Duration) {
     }
 }
 
-/// The table of `docs/planted-bugs.md`, row by row.
+/// Renders the table rows of `docs/planted-bugs.md`.
 pub fn page(rows: &[Row]) -> String {
     let line = |row: &Row| {
         let by = row.by.as_deref().unwrap_or("nothing");
@@ -162,7 +163,7 @@ pub fn page(rows: &[Row]) -> String {
     rows.iter().map(line).collect()
 }
 
-/// All rows and their sum, as one line of JSON.
+/// All rows and their totals, as one line of JSON.
 pub fn json(rows: &[Row]) -> String {
     let table: Vec<_> = rows
         .iter()

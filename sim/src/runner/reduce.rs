@@ -14,46 +14,46 @@ use longboat_raft::plant;
 use std::fmt;
 use std::str::FromStr;
 
-/// Schedules under which each smaller world is tried.
+/// The number of schedules to try for each reduction.
 const SCHEDULES: u64 = 10;
-/// Characters that tell one kind of violation from another.
+/// The length of the message prefix that identifies a kind of violation.
 const KIND_CHARS: usize = 30;
 const MILLI: u64 = 1_000_000;
 
-/// Something that a world does without.
+/// One simplification of a run's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reduction {
-    /// Only the hosts up to this number.
+    /// Keeps only the hosts up to this ID.
     Hosts(u64),
-    /// Only this group.
+    /// Keeps only this group.
     Group(u64),
-    /// Not this kind of fault.
+    /// Disables this kind of fault.
     Without(FaultKind),
-    /// Faults end after this time, in milliseconds.
+    /// Ends the faults after this many milliseconds.
     FaultMillis(u64),
-    /// This much time between requests, in milliseconds.
+    /// Sets the interval between requests, in milliseconds.
     RequestMillis(u64),
-    /// A network that neither loses nor delays.
+    /// Disables frame loss, duplication, reordering and long delays.
     CalmNetwork,
-    /// Whole frames travel, not streams of bytes.
+    /// Uses the frame-level network instead of byte streams.
     WholeFrames,
-    /// Nobody changes members, moves leaders or stops replicas.
+    /// Disables the operator.
     NoOperations,
-    /// Clocks that do not drift.
+    /// Disables clock drift.
     SteadyClocks,
-    /// No clients in sessions.
+    /// Disables client sessions.
     NoSessions,
-    /// Small writes and snapshots.
+    /// Keeps writes and snapshots small.
     Small,
-    /// No reads.
+    /// Disables reads.
     NoReads,
-    /// No snapshots on request.
+    /// Disables requested snapshots.
     NoRequestedSnapshots,
-    /// One worker of each kind.
+    /// Uses one step worker and one apply worker.
     OneWorker,
-    /// Groups never quiesce.
+    /// Disables quiescence.
     NeverSilent,
-    /// Another schedule.
+    /// Reseeds the run's random choices, keeping its configuration.
     Schedule(u64),
     /// Disables long runs and the larger configurations. The regression seeds in the tests need this to reproduce their
     /// cases.
@@ -117,7 +117,7 @@ impl FromStr for Reduction {
 }
 
 impl Reduction {
-    /// In place of one of its kind, if there is one.
+    /// Adds this reduction, replacing an earlier one of the same kind. `Without` reductions accumulate.
     fn add_to(&self, all: &mut Vec<Self>) {
         let same = |other: &Self| std::mem::discriminant(other) == std::mem::discriminant(self);
         all.retain(|other| matches!(other, Self::Without(_)) || !same(other));
@@ -148,13 +148,13 @@ impl Reduction {
             Self::NoRequestedSnapshots => swarm.snapshot_permille = 0,
             Self::OneWorker => (swarm.step_workers, swarm.apply_workers) = (1, 1),
             Self::NeverSilent => swarm.quiesce_after_nanos = 0,
-            // Other draws, and not another world.
+            // These affect the random draws, and are handled by the caller.
             Self::Schedule(_) | Self::Narrow => {}
         }
     }
 }
 
-/// What kind of violation it is: what it says, without numbers, up to where it begins to describe the state of things.
+/// The kind of a violation: the start of its message, without digits.
 pub fn kind(violation: &str) -> String {
     let words = violation.chars().filter(|c| !c.is_ascii_digit());
     words.take(KIND_CHARS).collect()
@@ -165,7 +165,7 @@ fn drawn(seed: u64, attended: bool, reductions: &[Reduction]) -> (Rng, Swarm) {
     if narrow { World::drawn_narrow(seed, attended) } else { World::drawn(seed, attended) }
 }
 
-/// The world of a seed without what `reductions` take away.
+/// Builds the run of a seed with `reductions` applied.
 pub fn reduced(seed: u64, attended: bool, reductions: &[Reduction], trace: Trace) -> World {
     let (mut rng, mut swarm) = drawn(seed, attended, reductions);
     reductions.iter().for_each(|reduction| reduction.apply(&mut swarm));
@@ -177,12 +177,12 @@ pub fn reduced(seed: u64, attended: bool, reductions: &[Reduction], trace: Trace
     World::with(rng, swarm, trace)
 }
 
-/// Lives through a world without what `reductions` take away.
+/// Runs a seed with `reductions` applied.
 pub fn run_reduced(seed: u64, attended: bool, reductions: &[Reduction], trace: Trace) -> Report {
     live(seed, reduced(seed, attended, reductions, trace))
 }
 
-/// What else could be taken away from this world, the largest things first.
+/// The reductions that still apply to this configuration, largest first.
 fn candidates(swarm: &Swarm) -> Vec<Reduction> {
     let mut all = Vec::new();
     if swarm.groups.len() > 1 {
@@ -221,13 +221,13 @@ fn candidates(swarm: &Swarm) -> Vec<Reduction> {
 }
 
 /// Returns the reductions under which a seed still fails, and the violation; `None` if the seed passes. `fails` runs a
-/// configuration and returns its violation, which counts only if it is of the original kind. `told` is called at each
-/// step.
+/// configuration and returns its violation, which counts only if it is of the original kind. `on_progress` is called
+/// after each successful reduction.
 pub fn shrink(
     seed: u64,
     attended: bool,
     fails: impl Fn(&[Reduction]) -> Option<String>,
-    mut told: impl FnMut(&[Reduction], &str),
+    mut on_progress: impl FnMut(&[Reduction], &str),
 ) -> Option<(Vec<Reduction>, String)> {
     let mut best = (Vec::new(), fails(&[])?);
     let sought = kind(&best.1);
@@ -241,8 +241,8 @@ pub fn shrink(
                 if schedule > 0 {
                     Reduction::Schedule(schedule).add_to(&mut with);
                 }
-                let is_alike = |what: &String| kind(what) == sought || plant::is("another-failure-shrunk");
-                let what = fails(&with).filter(is_alike)?;
+                let is_same_kind = |what: &String| kind(what) == sought || plant::is("another-failure-shrunk");
+                let what = fails(&with).filter(is_same_kind)?;
                 if plant::is("shrunk-without-its-schedule") {
                     with.retain(|reduction| !matches!(reduction, Reduction::Schedule(_)));
                 }
@@ -251,7 +251,7 @@ pub fn shrink(
         });
         let Some(smaller) = smaller else { return Some(best) };
         best = smaller;
-        told(&best.0, &best.1);
+        on_progress(&best.0, &best.1);
     }
 }
 
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reduction_is_read_as_it_is_written() {
+    fn every_reduction_round_trips_through_text() {
         let mut swarm = World::drawn(3, true).1;
         swarm.faults = FaultKind::ALL.to_vec();
         (swarm.hosts, swarm.step_workers, swarm.snapshot_permille, swarm.read_permille) = (3, 2, 1, 1);
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn shrinking_removes_everything_a_failure_does_not_need() {
-        // It fails wherever a process may be killed and there are two hosts.
+        // The run fails if it has kill faults and at least two hosts.
         let world = |reductions: &[Reduction]| {
             let mut swarm = World::drawn(9, false).1;
             (swarm.hosts, swarm.faults) = (5, vec![FaultKind::Cut, FaultKind::Kill]);

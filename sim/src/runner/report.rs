@@ -12,37 +12,37 @@ pub struct Report {
     pub seed: u64,
     /// The first violation, if there was one.
     pub violation: Option<String>,
-    /// Stands for all that went in and out.
+    /// The hash of the run's inputs and outputs.
     pub hash: u64,
-    /// Counts.
+    /// The run's statistics.
     pub counts: Counts,
 }
 
-/// Lives through the world of a seed. A panic of the code under test is a violation.
+/// Runs a seed to completion. A panic in the code under test is a violation.
 pub fn run(seed: u64, trace: Trace) -> Report {
     live(seed, World::new(seed, trace))
 }
 
-/// As [`run`], without operators.
+/// Like [`run`], without operators.
 pub fn run_unattended(seed: u64, trace: Trace) -> Report {
     live(seed, World::unattended(seed, trace))
 }
 
-/// Lives through a world of this seed.
+/// Runs `world`, which was built from `seed`, to completion and checks it for leaks.
 pub fn live(seed: u64, mut world: World) -> Report {
     let oracle = Arc::clone(&world.around.oracle);
-    let lived = std::panic::catch_unwind(AssertUnwindSafe(|| world.live()));
-    if let Err(panic) = lived {
+    let result = std::panic::catch_unwind(AssertUnwindSafe(|| world.live()));
+    if let Err(panic) = result {
         oracle.violate(format!("panic: {}", panic_text(&*panic)));
     }
     let mut report = Report { seed, violation: oracle.violation(), hash: oracle.hash(), counts: world.counts() };
     oracle.discard();
     if report.violation.is_some() {
-        // What panicked may do so again while it is dropped.
+        // Code that panicked may panic again when it is dropped, so leak it.
         world.hosts.iter().for_each(|host| host.disk.discard());
         std::mem::forget(world);
     } else {
-        // A campaign is thousands of worlds in one process, and a host that closes is to leave nothing behind either.
+        // A leak would add up over a campaign's thousands of runs, and a closed host must free everything anyway.
         let held = world.end().1;
         report.violation = held.map(|what| format!("leak: {what} is still referenced after the run"));
     }
@@ -65,19 +65,19 @@ pub struct Totals {
     pub steps: u64,
     /// Requests that were answered: writes acknowledged, reads and snapshots served.
     pub operations: u64,
-    /// Membership changes in effect.
+    /// Membership changes that took effect.
     pub changes: u64,
     /// Groups split off.
     pub splits: u64,
-    /// Leaders that were asked for.
+    /// Completed leader transfers.
     pub transfers: u64,
     /// Replicas whose data was removed.
     pub buried: u64,
     /// Client sessions registered.
     pub sessions: u64,
-    /// Attempts at commands that may be sent again, answered.
+    /// Answered attempts of retryable commands.
     pub attempts: u64,
-    /// Faults made, lost frames apart.
+    /// Faults that took effect, excluding lost frames.
     pub faults: u64,
     /// Frames lost.
     pub frames_lost: u64,
@@ -87,13 +87,13 @@ pub struct Totals {
     pub archiving: u64,
     /// Seeds with a violation.
     pub violations: u64,
-    /// Which.
+    /// The seeds that failed.
     pub failing: Vec<u64>,
-    /// The commits that seeds were run at, as a ledger says.
+    /// The commits at which the seeds ran, according to the ledger.
     pub commits: BTreeSet<String>,
-    /// Points of the search that were met by seeds of an earlier process.
+    /// The hits per coverage point from an earlier process.
     pub points_before: BTreeMap<String, u64>,
-    /// Simulated time of seeds of an earlier process, in nanoseconds.
+    /// The simulated time from an earlier process, in nanoseconds.
     pub nanos_before: u64,
 }
 
@@ -126,7 +126,7 @@ impl Totals {
 
     /// Adds the totals of other seeds, except the `_before` fields, which belong to the whole campaign.
     pub fn extend(&mut self, other: &Self) {
-        // Every field by its name: whoever adds one is told to add it up here.
+        // Destructure every field, so that a new one cannot be forgotten here.
         let Self {
             seeds,
             nanos,
@@ -167,7 +167,7 @@ impl Totals {
         self.commits.extend(commits.iter().cloned());
     }
 
-    /// Requests answered and faults made in a simulated minute.
+    /// The answered requests and the faults per simulated minute.
     pub fn density(&self) -> (u64, u64) {
         let minutes = (self.nanos as f64 / 60e9).max(f64::MIN_POSITIVE);
         ((self.operations as f64 / minutes).round() as u64, (self.faults as f64 / minutes).round() as u64)
@@ -176,6 +176,7 @@ impl Totals {
     /// One line of JSON.
     pub fn json(&self) -> String {
         let (operations, faults) = self.density();
+        let never_met = crate::runner::campaign::rarely_met(1, &self.points_before);
         serde_json::json!({
             "seeds": self.seeds,
             "simulated_hours": self.nanos as f64 / 3600e9,
@@ -194,7 +195,7 @@ impl Totals {
             "operations_per_simulated_minute": operations,
             "faults_per_simulated_minute": faults,
             "points": longboat_raft::sometimes::ALL.len(),
-            "points_never_met": crate::runner::campaign::rarely_met(1, &self.points_before).iter().map(|(name, _)| *name).collect::<Vec<_>>(),
+            "points_never_met": never_met.iter().map(|(name, _)| *name).collect::<Vec<_>>(),
             "commits": self.commits,
             "violations": self.violations,
             "failing_seeds": self.failing,

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-/// The moment that lines are stamped with, since the start of the simulation. Read by nothing but the timeline.
+/// The timestamp for log lines, since the start of the run. Only the timeline reads it.
 static NANOS: AtomicU64 = AtomicU64::new(0);
-/// The host whose code runs.
+/// The host whose code is running.
 static HOST: AtomicU64 = AtomicU64::new(0);
 
 struct SimulatedTime;
@@ -21,7 +21,7 @@ impl FormatTime for SimulatedTime {
     }
 }
 
-/// Where the engine's lines go: each of them is written at once.
+/// Writes the engine's log lines to stdout, filtered by group. Each `write` call is one line.
 struct Lines(Option<GroupId>);
 
 impl Write for Lines {
@@ -37,7 +37,7 @@ impl Write for Lines {
     }
 }
 
-/// Shows what the engine says, of this group or of all, for the rest of the process.
+/// Prints the engine's log for the rest of the process, optionally for one group only.
 pub fn show_engine(group: Option<GroupId>) {
     let shown = tracing_subscriber::fmt()
         .with_timer(SimulatedTime)
@@ -46,17 +46,17 @@ pub fn show_engine(group: Option<GroupId>) {
         .with_target(false)
         .with_writer(move || Lines(group))
         .try_init();
-    // Another subscriber is as good.
+    // If a subscriber is already installed, keep it.
     drop(shown);
 }
 
-/// The engine's lines are stamped with this moment from here on, the time since the start of the simulation, and this host.
+/// Sets the time since the start of the run and the host for subsequent engine log lines.
 pub(crate) fn stamp(since_start: Time, host: HostId) {
     NANOS.store(since_start.0, Ordering::Relaxed);
     HOST.store(host.0, Ordering::Relaxed);
 }
 
-/// Whether a line belongs to the timeline of this group: it names that one, or none.
+/// Whether a line belongs in the group's timeline: it names that group, or none.
 pub(crate) fn concerns(line: &str, group: Option<GroupId>) -> bool {
     let Some(group) = group else { return true };
     let number = |after: &str| {

@@ -36,7 +36,7 @@ pub(crate) fn leads(world: &World, host: HostId, group: GroupId) -> bool {
     core.is_some_and(|core| core.role() == Role::Leader)
 }
 
-/// What a host says to a command for a group.
+/// Submits an empty proposal to a group on `host`, and returns whether the host admits it.
 pub(crate) fn command(world: &World, host: HostId, group: GroupId) -> Result<(), RequestError> {
     let shared = world.replica(host, group).expect("it runs");
     let deadline = world.now().plus_nanos(SECOND);

@@ -110,7 +110,7 @@ pub fn a_rolling_restart_neither_fails_nor_pauses_requests() {
     ]);
 }
 
-/// Random worlds whose operator drains, undrains and balances amid faults.
+/// Random runs in which the operator drains, undrains and balances during faults.
 pub fn random_drains_and_balancing_keep_groups_safe_and_live() {
     let has_plan = |seed: &u64| World::drawn(*seed, true).1.operations.leadership.is_some();
     for seed in (FIRST_SEED..).filter(has_plan).take(20) {

@@ -5,7 +5,8 @@ use crate::env::host::SimHost;
 use longboat_engine::AdminRequest;
 use longboat_raft::{ConfigChange, GroupId, HostId, Member, ReplicaId, StoreId};
 
-/// While a host is down, an empty one runs with its ID at another address. The real host must count again afterwards.
+/// While a host is down, an empty one runs with its ID at another address. The real host must count towards quorums
+/// again afterwards.
 pub fn an_empty_host_at_another_address_does_not_fence_the_real_one() {
     let (other, host) = (HostId(2), HostId(3));
     for seed in 1..=4 {

@@ -29,8 +29,8 @@ pub(super) fn all_silent(world: &World) -> bool {
     world.hosts.iter().filter_map(|h| h.life.as_ref()).all(|life| life.awake().is_none())
 }
 
-/// A world in which every group has been used and has quiesced.
-fn silent_world(seed: u64) -> World {
+/// A cluster in which every group has served requests and then quiesced.
+fn quiesced_world(seed: u64) -> World {
     let mut rng = Rng::new(seed);
     let mut swarm = Swarm::quiet(&mut rng, GROUPS);
     swarm.step_workers = 1 + (seed % 2) as usize;
@@ -57,7 +57,7 @@ pub(super) fn leader_of(world: &World, group: GroupId) -> Option<HostId> {
     (1..=3).map(HostId).find(|host| role(world, *host, group) == Some(Role::Leader))
 }
 
-fn silent_on(world: &World, host: HostId, group: GroupId) -> bool {
+fn is_quiesced_on(world: &World, host: HostId, group: GroupId) -> bool {
     let life = world.hosts[host.0 as usize - 1].life.as_ref();
     life.and_then(|l| l.core(group)).is_some_and(|core| core.is_quiesced())
 }
@@ -66,19 +66,19 @@ pub(super) fn others(host: HostId) -> impl Iterator<Item = HostId> {
     (1..=3).map(HostId).filter(move |h| *h != host)
 }
 
-/// The first group that is led on `host`.
+/// The groups that `host` leads.
 fn led_by(world: &World, host: HostId) -> Vec<GroupId> {
     groups().filter(|g| leader_of(world, *g) == Some(host)).collect()
 }
 
-/// A host that leads something, and what it leads.
+/// A host that leads some groups but not all, and those groups.
 fn some_leader(world: &World) -> (HostId, Vec<GroupId>) {
     let mut hosts = (1..=3).map(|h| (HostId(h), led_by(world, HostId(h))));
     hosts.find(|(_, led)| !led.is_empty() && led.len() < GROUPS as usize).expect("leaders are spread")
 }
 
-/// Every group takes a write, and all quiesce again with equal state.
-fn works(world: &mut World) {
+/// Checks that every group commits a write, converges and quiesces again.
+fn check_recovery(world: &mut World) {
     world.heal();
     world.converge();
     until(world, "all groups are quiesced again", 20 * SECOND, all_silent);
@@ -94,10 +94,10 @@ fn applied(world: &World, group: GroupId, host: HostId) -> u64 {
     world.replica(host, group).map_or(0, |r| r.published.applied.load(std::sync::atomic::Ordering::Relaxed))
 }
 
-/// A host dies; what it led has leaders as soon as it can be suspected and a campaign is over.
+/// After a host dies, its groups have new leaders within the time for suspicion and one campaign.
 pub fn groups_of_a_dead_host_elect_within_two_election_timeouts() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (dead, led) = some_leader(&world);
         world.stop(dead, false, 30 * SECOND);
         let timeout = world.around.swarm.election_timeout_nanos;
@@ -108,19 +108,20 @@ pub fn groups_of_a_dead_host_elect_within_two_election_timeouts() {
     }
 }
 
-/// A host dies whose followers have agreed to quiesce and wait for their disks: they are not left behind a dead leader.
+/// A leader dies while its followers have agreed to quiesce but are waiting for their disks. They must still elect a
+/// new one.
 pub fn followers_whose_disks_hang_while_their_leader_dies_elect_another() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (dead, led) = some_leader(&world);
         led.iter().for_each(|g| write(&mut world, *g, dead));
         until(&mut world, "written", 5 * SECOND, |w| w.clients.open() == 0);
         let asking = |w: &World| led.iter().any(|g| core(w, dead, *g).is_some_and(Core::is_quiescing));
         until(&mut world, "it asks", 5 * SECOND, asking);
-        // Its followers agree, and their disks hang until after it was suspected.
+        // The followers agree to quiesce, and their disks stall until after the leader is suspected.
         let timeout = world.around.swarm.election_timeout_nanos;
-        let hang = world.now().plus_nanos(timeout * 4 / 3);
-        others(dead).for_each(|h| world.hosts[h.0 as usize - 1].disk.stall_until(hang));
+        let stalled_until = world.now().plus_nanos(timeout * 4 / 3);
+        others(dead).for_each(|h| world.hosts[h.0 as usize - 1].disk.stall_until(stalled_until));
         pass(&mut world, 2 * MILLI);
         world.stop(dead, false, 30 * SECOND);
         let found = |w: &World| led.iter().all(|g| leader_of(w, *g).is_some());
@@ -128,7 +129,7 @@ pub fn followers_whose_disks_hang_while_their_leader_dies_elect_another() {
     }
 }
 
-/// A host that nobody hears for a moment too long: its groups are told to wake, and it is back before most had their turn.
+/// A host is suspected briefly, and returns before most of its groups have campaigned. It keeps leading those groups.
 pub fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
     let mut rng = Rng::new(7);
     let mut swarm = Swarm::quiet(&mut rng, 900);
@@ -154,21 +155,23 @@ pub fn a_host_that_is_back_before_its_groups_turn_came_goes_on_leading() {
     assert!(kept * 2 > groups.len(), "it leads {kept} of {} groups", groups.len());
 }
 
-/// A host dies; groups that others lead sleep on, and bring it up to date when it is back.
+/// A dead host wakes only the groups that it led. The others stay quiesced, and all bring it up to date when it
+/// returns.
 pub fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (dead, led) = some_leader(&world);
-        let sleeping: Vec<GroupId> = groups().filter(|g| !led.contains(g)).collect();
+        let quiesced: Vec<GroupId> = groups().filter(|g| !led.contains(g)).collect();
         world.stop(dead, false, 30 * SECOND);
         let by = world.now().plus_nanos(10 * SECOND);
-        let woken = world.run_until(by, |w| sleeping.iter().any(|g| others(dead).any(|host| !silent_on(w, host, *g))));
+        let woken =
+            world.run_until(by, |w| quiesced.iter().any(|g| others(dead).any(|host| !is_quiesced_on(w, host, *g))));
         assert!(!woken, "a follower's death is no reason to wake");
         for group in &led {
             assert!(leader_of(&world, *group).is_some());
         }
         assert!(all_silent(&world), "one dead host does not keep groups awake");
-        // What is written meanwhile reaches the host when it is back, and nobody has to ask for it.
+        // Writes made during the outage reach the host after its restart, without a further request.
         let other = others(dead).next().expect("two others");
         groups().for_each(|g| write(&mut world, g, other));
         until(&mut world, "the group is written and quiesced again", 10 * SECOND, |w| {
@@ -178,25 +181,25 @@ pub fn a_dead_host_wakes_the_groups_that_it_led_and_no_others() {
         let equal = |w: &World| groups().all(|g| applied(w, g, dead) == applied(w, g, other));
         until(&mut world, "the host has everything", 10 * SECOND, equal);
         until(&mut world, "all groups are quiesced again", 10 * SECOND, all_silent);
-        works(&mut world);
+        check_recovery(&mut world);
     }
 }
 
-/// A leader's replica stops on a live host; its followers hear it at once.
+/// When a leader's replica stops on a live host, its followers are notified before the next host heartbeat.
 pub fn followers_of_a_replica_that_stops_are_told_before_the_next_beat() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (host, led) = some_leader(&world);
         world.hosts[host.0 as usize - 1].stop_replica(led[0]);
-        let beat = world.around.swarm.election_timeout_nanos / 4;
-        let told = |w: &World| others(host).all(|h| !silent_on(w, h, led[0]));
-        until(&mut world, "the followers are awake", beat / 2, told);
+        let heartbeat_nanos = world.around.swarm.election_timeout_nanos / 4;
+        let notified = |w: &World| others(host).all(|h| !is_quiesced_on(w, h, led[0]));
+        until(&mut world, "the followers are awake", heartbeat_nanos / 2, notified);
         until(&mut world, "another replica leads", 2 * SECOND, |w| leader_of(w, led[0]).is_some_and(|l| l != host));
     }
 }
 
-/// Stops a leader while nothing that its host says arrives.
-fn stop_unheard(world: &mut World, host: HostId, group: GroupId) {
+/// Stops a replica while its host's outgoing messages are dropped.
+fn stop_without_notice(world: &mut World, host: HostId, group: GroupId) {
     others(host).for_each(|other| world.around.network.set_cut(host, other, true));
     world.hosts[host.0 as usize - 1].stop_replica(group);
     pass(world, 10 * MILLI);
@@ -207,60 +210,62 @@ fn stop_unheard(world: &mut World, host: HostId, group: GroupId) {
 /// other group.
 pub fn a_lost_word_of_a_stopped_leader_is_found_by_the_beats() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (host, led) = some_leader(&world);
-        let sleeping: Vec<GroupId> = groups().filter(|g| *g != led[0]).collect();
-        stop_unheard(&mut world, host, led[0]);
-        assert!(others(host).all(|h| silent_on(&world, h, led[0])), "the notice was lost");
+        let quiesced: Vec<GroupId> = groups().filter(|g| *g != led[0]).collect();
+        stop_without_notice(&mut world, host, led[0]);
+        assert!(others(host).all(|h| is_quiesced_on(&world, h, led[0])), "the notice was lost");
         let found = |w: &World| leader_of(w, led[0]).is_some_and(|l| l != host);
         until(&mut world, "another replica leads", 2 * SECOND, found);
-        let slept = |w: &World| sleeping.iter().all(|g| (1..=3).all(|h| silent_on(w, HostId(h), *g)));
-        assert!(slept(&world), "only the groups that differ wake");
+        let stayed_quiesced = |w: &World| quiesced.iter().all(|g| (1..=3).all(|h| is_quiesced_on(w, HostId(h), *g)));
+        assert!(stayed_quiesced(&world), "only the groups that differ wake");
     }
 }
 
 /// A follower's replica stops; its group quiesces without it, and brings it up to date when it starts.
 pub fn a_stopped_follower_does_not_keep_its_group_awake_and_is_missed_until_it_is_back() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (host, led) = some_leader(&world);
         let stopped = others(host).next().expect("two others");
         let group = led[0];
-        stop_unheard(&mut world, stopped, group);
-        until(&mut world, "the leader wakes", 2 * SECOND, |w| !silent_on(w, host, group));
+        stop_without_notice(&mut world, stopped, group);
+        until(&mut world, "the leader wakes", 2 * SECOND, |w| !is_quiesced_on(w, host, group));
         let rest = others(stopped).collect::<Vec<_>>();
         until(&mut world, "the other replicas quiesce without it", 10 * SECOND, |w| {
-            rest.iter().all(|h| silent_on(w, *h, group))
+            rest.iter().all(|h| is_quiesced_on(w, *h, group))
         });
         write(&mut world, group, host);
         until(&mut world, "written", 5 * SECOND, |w| w.clients.open() == 0);
-        until(&mut world, "the group is quiesced again", 10 * SECOND, |w| rest.iter().all(|h| silent_on(w, *h, group)));
+        until(&mut world, "the group is quiesced again", 10 * SECOND, |w| {
+            rest.iter().all(|h| is_quiesced_on(w, *h, group))
+        });
         world.hosts[stopped.0 as usize - 1].start_replica(group);
         let equal = |w: &World| applied(w, group, stopped) == applied(w, group, host);
         until(&mut world, "the replica has caught up", 5 * SECOND, equal);
         until(&mut world, "all replicas are quiesced", 10 * SECOND, all_silent);
-        works(&mut world);
+        check_recovery(&mut world);
     }
 }
 
-/// A host is cut off from a quiesced group that takes a write meanwhile.
+/// A host is partitioned while a quiesced group commits a write, and catches up afterwards.
 pub fn a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (host, led) = some_leader(&world);
         let cut = others(host).next().expect("two others");
         let group = led[0];
-        // It hears everybody and is heard by nobody: it has no reason to wake by itself.
+        // Only its outgoing links are cut, so it has no reason to wake.
         others(cut).for_each(|other| world.around.network.set_cut(cut, other, true));
         let timeout = world.around.swarm.election_timeout_nanos;
         pass(&mut world, 2 * timeout);
-        // The leader wakes and is written to; of that the cut one hears nothing.
+        // The leader wakes for a write, which the partitioned host does not receive.
         world.around.network.set_cut(host, cut, true);
         write(&mut world, group, host);
         let rest: Vec<HostId> = others(cut).collect();
         until(&mut world, "written", 5 * SECOND, |w| w.clients.open() == 0);
         until(&mut world, "the group quiesces without it", 10 * SECOND, |w| {
-            rest.iter().all(|h| silent_on(w, *h, group))
+            rest.iter().all(|h| is_quiesced_on(w, *h, group))
         });
         world.around.network.mend();
         let equal = |w: &World| applied(w, group, cut) == applied(w, group, host);
@@ -269,14 +274,14 @@ pub fn a_host_that_was_cut_off_while_its_groups_slept_is_brought_up_to_date() {
     }
 }
 
-/// A replica wakes while nobody hears it.
+/// A replica wakes while its outgoing messages are dropped.
 pub fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
     for seed in 1..6 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (host, led) = some_leader(&world);
         let group = led[0];
         let follower = others(host).next().expect("two others");
-        // Either side wakes for a write whose every message is lost for a while.
+        // The leader or a follower wakes for a write, and its messages are lost for a while.
         let wakes = if seed % 2 == 0 { host } else { follower };
         others(wakes).for_each(|other| world.around.network.set_cut(wakes, other, true));
         write(&mut world, group, wakes);
@@ -284,45 +289,45 @@ pub fn one_of_two_sides_wakes_from_quiesce_and_the_other_does_not() {
         world.around.network.mend();
         until(&mut world, "the write has ended", 5 * SECOND, |w| w.clients.open() == 0);
         until(&mut world, "all replicas are quiesced", 10 * SECOND, all_silent);
-        works(&mut world);
+        check_recovery(&mut world);
     }
 }
 
-/// All hosts lose power while all is quiesced.
+/// All hosts lose power while all groups are quiesced.
 pub fn silent_groups_survive_that_all_hosts_lose_power() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         (1..=3).for_each(|h| world.stop(HostId(h), true, (h + 1) * 100 * MILLI));
         pass(&mut world, SECOND);
         until(&mut world, "all replicas are quiesced", 20 * SECOND, all_silent);
         assert!(groups().all(|g| leader_of(&world, g).is_some()));
-        works(&mut world);
+        check_recovery(&mut world);
     }
 }
 
-/// A host restarts faster than anybody can miss it.
+/// A host restarts before its peers suspect it.
 pub fn a_host_that_starts_anew_before_it_is_suspected_leaves_no_group_behind() {
     for seed in 1..4 {
-        let mut world = silent_world(seed);
+        let mut world = quiesced_world(seed);
         let (host, led) = some_leader(&world);
         world.stop(host, false, 20 * MILLI);
         pass(&mut world, 100 * MILLI);
         let found = |w: &World| led.iter().all(|g| leader_of(w, *g).is_some());
         until(&mut world, "its groups have leaders", 2 * SECOND, found);
         until(&mut world, "all replicas are quiesced", 20 * SECOND, all_silent);
-        works(&mut world);
+        check_recovery(&mut world);
     }
 }
 
-/// Silent groups cost no frame beyond what their hosts send.
+/// Quiesced groups send no frames besides the host heartbeats.
 pub fn silent_groups_send_nothing_but_their_hosts_beats() {
-    let mut world = silent_world(5);
+    let mut world = quiesced_world(5);
     let timeout = world.around.swarm.election_timeout_nanos;
     let before = world.around.network.sent();
     pass(&mut world, 10 * SECOND);
     let frames = world.around.network.sent() - before;
     // Three hosts have six directed links, each with four host heartbeats per election timeout.
-    let beats = 6 * (10 * SECOND / (timeout / 4));
-    assert!(frames <= beats + 6, "{frames} frames, {beats} host heartbeats");
+    let heartbeats = 6 * (10 * SECOND / (timeout / 4));
+    assert!(frames <= heartbeats + 6, "{frames} frames, {heartbeats} host heartbeats");
     assert!(all_silent(&world));
 }

@@ -6,12 +6,12 @@ use crate::runner::report::run;
 use crate::swarm::FaultKind;
 use crate::world::Trace;
 
-/// Seeds that a campaign runs twice, in whose worlds replicas are stopped on hosts with several others.
-const TWICE: [u64; 2] = [399, 599];
+/// Seeds that a campaign runs twice, and in which a host with several peers stops a replica.
+const REPLAYED_SEEDS: [u64; 2] = [399, 599];
 
-/// A host that stops a replica tells all others of it.
+/// Stopping a replica notifies every peer, which must happen in a deterministic order.
 pub fn a_second_run_of_a_seed_is_the_same_run() {
-    for seed in TWICE {
+    for seed in REPLAYED_SEEDS {
         let mut found = None;
         campaign::run(
             seed..seed + 1,
@@ -26,7 +26,7 @@ pub fn a_second_run_of_a_seed_is_the_same_run() {
     }
 }
 
-/// A world that shows its bug under one schedule and no other.
+/// If a reduced run fails under only one schedule, the shrinker's result must include that schedule.
 pub fn a_smaller_world_fails_as_it_was_seen_to() {
     let fails = |with: &[Reduction]| {
         let shows = with.is_empty() || with.contains(&Reduction::Schedule(2));
@@ -37,7 +37,7 @@ pub fn a_smaller_world_fails_as_it_was_seen_to() {
     assert_eq!(fails(&smaller), Some(what), "{smaller:?}");
 }
 
-/// A world that fails in another way without the faults that its bug needs.
+/// The shrinker rejects a reduction that makes the run fail in a different way.
 pub fn a_smaller_world_fails_alike() {
     let needs = Reduction::Without(FaultKind::Kill);
     let fails = |with: &[Reduction]| {

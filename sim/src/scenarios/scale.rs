@@ -8,7 +8,7 @@ use longboat_raft::{Core, GroupId, HostId, Rng, Role};
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLI;
 
-/// A world with the default timeouts and no clients, whose groups have elected their leaders and not quiesced yet.
+/// A cluster with the default timeouts and no clients, whose groups have elected their leaders and not quiesced yet.
 fn elected(groups: u64) -> World {
     let mut rng = Rng::new(11);
     let swarm = Swarm::production(&mut rng, groups);

@@ -14,11 +14,11 @@ use longboat_raft::{GroupId, HostId};
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
 
-/// Groups of the largest worlds.
+/// The maximum number of groups in a run.
 const GROUPS_MAX: u64 = 200;
 
 impl Swarm {
-    /// In some worlds there are more hosts, or more groups.
+    /// Gives some runs more hosts or more groups.
     pub fn draw_size(&mut self, rng: &mut Rng) {
         if rng.chance(60) {
             self.hosts = rng.between(6, 7);
@@ -26,13 +26,13 @@ impl Swarm {
             self.groups = (1..=groups).map(|g| (GroupId(g), members(rng, self.hosts))).collect();
         }
         if rng.chance(30) {
-            // A few of them are busy at any moment: the clients' requests are spread over all.
+            // Requests are spread over all groups, so only a few are busy at a time.
             let (first, count) = (self.groups.len() as u64, rng.magnitude(20, GROUPS_MAX));
             self.groups.extend((first + 1..=count).map(|g| (GroupId(g), members(rng, self.hosts))));
             self.fault_nanos = self.fault_nanos.min(5 * SECOND);
             self.large = (0, 0);
             self.ballast = self.ballast.min(1000);
-            // The journal has space for a frame of each group between two of its segments.
+            // A journal segment must have space for one frame of every group.
             self.segment_bytes = self.segment_bytes.max(64 * 4096);
         }
     }
@@ -50,7 +50,7 @@ impl Swarm {
         }
     }
 
-    /// In some worlds a part of the groups is looked up and saved off views.
+    /// In some runs, some groups use the concurrent state machine, which reads and saves from views.
     pub fn draw_views(&mut self, rng: &mut Rng) {
         if rng.chance(400) {
             let groups = self.groups.iter().map(|g| g.0).filter(|g| !self.on_disk.contains_key(g));
@@ -58,7 +58,7 @@ impl Swarm {
         }
     }
 
-    /// In some worlds hosts have little memory for log, and each replica alone may hold more than its host.
+    /// In some runs, hosts have little log memory: one replica's cache limit may exceed the host's limit.
     pub fn draw_memory(&mut self, rng: &mut Rng) {
         if rng.chance(150) {
             self.log_cache_bytes_max = 64 << 10;
@@ -66,17 +66,17 @@ impl Swarm {
         }
     }
 
-    /// In some worlds writes and reads fail, too.
+    /// In some runs, disk writes and reads also fail.
     pub fn draw_errors(&mut self, rng: &mut Rng) {
         if rng.chance(200) {
             self.faults.extend((0..2).map(|_| *rng.pick(&[FaultKind::FailedWrite, FaultKind::FailedRead])));
         }
     }
 
-    /// In some worlds a disk loses what it was to read, processes run out of file handles, file systems can only be read; in some hosts
-    /// send and receive snapshots no faster than they may, and take few bytes of commands at once.
+    /// Gives some runs permanent read errors, descriptor limits, read-only file systems, snapshot rate limits or small
+    /// proposal queues.
     pub fn draw_limits(&mut self, rng: &mut Rng) {
-        // What one host can't read any more the others must have.
+        // Peers must still have the data that one host cannot read.
         let safe = self.hosts >= 3 && self.groups.iter().all(|(_, hosts)| hosts.len() >= 3);
         if rng.chance(300) && safe && !self.operations.is_on() {
             self.faults.extend([FaultKind::LostRead; 2]);
@@ -85,7 +85,7 @@ impl Swarm {
             self.faults.push(*rng.pick(&[FaultKind::NoHandles, FaultKind::NoHandles, FaultKind::ReadOnly]));
         }
         if rng.chance(300) {
-            // Slow enough that transfers wait for each other, and fast enough that a host has all its groups' within seconds.
+            // Slow enough that transfers queue, and fast enough that a host receives all its snapshots within seconds.
             let least = (100_000 + self.ballast as u64) * (1 + self.groups.len() as u64 / 8);
             let mut speed = || if rng.chance(300) { 0 } else { rng.magnitude(least, 20 * least) };
             self.snapshot_bytes_per_s = (speed(), speed());
@@ -95,12 +95,13 @@ impl Swarm {
         }
     }
 
-    /// In some worlds clients look at what a replica has, or wait until it has enough.
+    /// In some runs, clients read a replica's local state, immediately or once it has applied a given index.
     pub fn draw_local_reads(&mut self, rng: &mut Rng) {
         self.local_permille = if rng.chance(300) { 200 } else { 0 };
     }
 
-    /// In some worlds processes end in other ways than by being killed at rest, and start again with other settings.
+    /// In some runs, processes also crash during disk operations, shut down cleanly or restart with different settings,
+    /// and state machines fail.
     pub fn draw_ends(&mut self, rng: &mut Rng) {
         if rng.chance(350) {
             let kinds = [FaultKind::Midway, FaultKind::Midway, FaultKind::Close, FaultKind::FailedNaming];
@@ -112,8 +113,8 @@ impl Swarm {
         }
     }
 
-    /// In some worlds with operators hosts lose what they have, too. Nobody takes voters away there: with those that a host has taken along
-    /// too few would be left.
+    /// Adds data loss to some runs with operators. These operators remove no voters, because too few would remain after
+    /// a host is lost.
     pub fn draw_losses_among_operators(&mut self, rng: &mut Rng) {
         if self.operations.kinds.is_empty() || self.groups.len() > 20 || !rng.chance(300) {
             return;
@@ -125,24 +126,24 @@ impl Swarm {
                 hosts.remove(rng.below(hosts.len() as u64) as usize);
             }
         }
-        let takes = [Operation::Remove, Operation::Replace, Operation::Joint, Operation::AddWitness];
-        self.operations.kinds.retain(|kind| !takes.contains(kind));
+        let excluded = [Operation::Remove, Operation::Replace, Operation::Joint, Operation::AddWitness];
+        self.operations.kinds.retain(|kind| !excluded.contains(kind));
         // Data lost from one host's snapshots must survive elsewhere, so a run corrupts snapshots or loses hosts, never
         // both.
         let kinds = [FaultKind::Wipe, FaultKind::PutBack, FaultKind::Rot];
-        let rots = rng.chance(250);
-        let kinds = if rots { &[FaultKind::RotSnapshot][..] } else { &kinds[..] };
+        let corrupts_snapshots = rng.chance(250);
+        let kinds = if corrupts_snapshots { &[FaultKind::RotSnapshot][..] } else { &kinds[..] };
         self.faults.extend((0..rng.between(1, 3)).map(|_| *rng.pick(kinds)));
     }
 
-    /// Half of the worlds have the shipped transport, over connections.
+    /// Half of the runs use the production transport over simulated connections.
     pub fn draw_streams(&mut self, rng: &mut Rng) {
         let window_bytes = rng.magnitude(2, 256) as usize * 1024;
         let garble_permille = *rng.pick(&[0, 0, 0, 1, 5]);
         self.streams = rng.chance(500).then_some(Streams { window_bytes, garble_permille });
     }
 
-    /// Some worlds live for minutes.
+    /// Makes some runs last for minutes.
     pub fn draw_length(&mut self, rng: &mut Rng) {
         if self.groups.len() > 20 || !rng.chance(250) {
             return;

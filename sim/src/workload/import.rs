@@ -32,37 +32,37 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 const SECOND: u64 = 1_000_000_000;
-/// An export takes so long at most, in nanoseconds.
+/// The timeout of an export, in nanoseconds.
 const EXPORT_NANOS: u64 = 20 * SECOND;
-/// A straggler is told within this time that its history has ended, in nanoseconds.
-const TOLD_NANOS: u64 = 45 * SECOND;
-/// The data of a replica whose history has ended is removed within this time, in nanoseconds.
-const BURIED_NANOS: u64 = 20 * SECOND;
-/// A new member is added within this time, in nanoseconds, or never.
+/// The omitted member must learn within this time that its epoch has ended, in nanoseconds.
+const NOTIFIED_NANOS: u64 = 45 * SECOND;
+/// The omitted member's data must be removed within this time, in nanoseconds.
+const REMOVED_NANOS: u64 = 20 * SECOND;
+/// The timeout for adding the new member, in nanoseconds.
 const ADDED_NANOS: u64 = 10 * SECOND;
-/// How long a group goes on after it was exported, in nanoseconds.
+/// How long a group takes more writes after its export, in nanoseconds.
 const MORE_NANOS: u64 = 2 * SECOND;
-/// How long faults go on once a group was imported, in nanoseconds.
+/// How long faults resume after the import, in nanoseconds.
 const FAULTS_NANOS: u64 = 5 * SECOND;
-/// Time between connections that break in mid-frame meanwhile, in nanoseconds.
-const BREAKS_NANOS: u64 = SECOND / 2;
-/// Calls that change a disk before a first try dies, at most.
-const DIES_AFTER_MAX: u64 = 60;
+/// The interval between mid-frame connection resets during those faults, in nanoseconds.
+const RESET_INTERVAL_NANOS: u64 = SECOND / 2;
+/// The maximum number of disk mutations before a first import attempt crashes.
+const CRASH_AFTER_MAX: u64 = 60;
 
-/// What is imported.
+/// The export to import, and where to import it.
 struct Plan {
     group: GroupId,
     at: Index,
     files: Vec<(PathBuf, Vec<u8>)>,
     dir: PathBuf,
-    /// The members that go on, by host.
+    /// The members of the imported group, by host.
     members: BTreeMap<HostId, ReplicaId>,
-    /// Who is left out.
+    /// The omitted member.
     straggler: Option<(HostId, ReplicaId)>,
 }
 
 impl Swarm {
-    /// In some worlds without operators a group is imported in the end.
+    /// Ends some runs without operators with an import.
     pub fn draw_import(&mut self, rng: &mut Rng) {
         let drawn = rng.chance(400);
         self.imports = drawn && !self.operations.is_on();
@@ -70,14 +70,14 @@ impl Swarm {
 }
 
 impl World {
-    /// Imports a group, and looks whether it goes on.
+    /// Exports and imports one group, and checks that it recovers.
     pub(crate) fn import_one(&mut self) {
         let swarm = Arc::clone(&self.around.swarm);
         let group = self.plan.rng_mut().pick(&swarm.groups).0;
         let Some(plan) = self.export_all(group) else { return };
         self.around.oracle.exported(group);
         if self.plan.rng_mut().chance(500) {
-            self.go_on_for_a_while();
+            self.write_more();
         }
         if self.around.oracle.is_violated() {
             return;
@@ -91,7 +91,7 @@ impl World {
         });
         let mut found = BTreeMap::new();
         self.clients.sessions.forget(group);
-        // As many as it takes have the group's state.
+        // At most one import may stay incomplete, so that a quorum has the group's state.
         let mut may_be_left = plan.members.len() > 2;
         for host in plan.members.keys() {
             match self.import_on(*host, &plan, &mut may_be_left) {
@@ -106,10 +106,10 @@ impl World {
         }
         self.around.oracle.imported(group, plan.at, &plan.members, &found, plan.straggler);
         self.clients.expect_progress();
-        self.come_back(&plan);
+        self.check_restart(&plan);
     }
 
-    /// The members of a group that is at rest, and its state.
+    /// Exports an idle group and plans its import. `None` if the group is unsuitable or the export fails.
     fn export_all(&mut self, group: GroupId) -> Option<Plan> {
         let members = self.around.oracle.members(group);
         let plain = !members.is_joint() && members.learners.is_empty() && members.witnesses.is_empty();
@@ -133,7 +133,7 @@ impl World {
             done.is_some()
         });
         let Some(Ok(SnapshotOutcome::Exported { index: at, dir })) = done else { return None };
-        // What was committed since is lost by an import: the oracle is to know of none of it.
+        // The oracle treats its current state as the export's, so nothing may have been committed since.
         if self.around.oracle.last_applied(group) != at || self.clients.open() > 0 {
             return None;
         }
@@ -148,8 +148,8 @@ impl World {
         Some(Plan { group, at, files, dir, members: by_host, straggler })
     }
 
-    /// Clients ask for more, until all has come to rest again.
-    fn go_on_for_a_while(&mut self) {
+    /// Runs more client requests, and waits until the cluster has converged again.
+    fn write_more(&mut self) {
         self.busy = true;
         self.run_until(self.now().plus_nanos(MORE_NANOS), |_| false);
         self.busy = false;
@@ -158,24 +158,25 @@ impl World {
         self.come_to_rest(self.now());
     }
 
-    /// Imports on one host; returns what its store holds then. One that dies may be left at that once, if `may_be_left`.
+    /// Imports on one host and returns the stored state. If `may_be_left`, a crashed import may stay incomplete, which
+    /// clears the flag.
     fn import_on(&mut self, host: HostId, plan: &Plan, may_be_left: &mut bool) -> Result<GroupState, String> {
-        let (seed, dies_after) = (self.plan.rng_mut().next(), self.plan.rng_mut().below(2 * DIES_AFTER_MAX));
+        let (seed, crash_after) = (self.plan.rng_mut().next(), self.plan.rng_mut().below(2 * CRASH_AFTER_MAX));
         let now = self.now();
         let world = &self.around.swarm;
         let host = &self.hosts[host.0 as usize - 1];
-        // Whoever imports waits for the disk, and nothing else goes on meanwhile.
+        // An import blocks on the disk while nothing else runs, so its operations must complete at once.
         host.disk.set_now(now);
         host.disk.set_delays(0, 0);
         copy(&host.disk, plan).map_err(|e| format!("copy: {e}"))?;
         let store_seed = host.store_seed();
         let once = || import_once(&host.disk, host.id, plan, world, store_seed);
-        if dies_after < DIES_AFTER_MAX {
-            host.disk.stop_after(dies_after);
+        if crash_after < CRASH_AFTER_MAX {
+            host.disk.stop_after(crash_after);
             let died = once().is_err();
             sometimes!(died, "import-died-half-way");
             host.disk.reseed(seed);
-            if died && dies_after % 2 == 0 {
+            if died && crash_after % 2 == 0 {
                 host.disk.power_loss()
             } else {
                 host.disk.kill()
@@ -183,16 +184,17 @@ impl World {
             copy(&host.disk, plan).map_err(|e| format!("copy: {e}"))?;
         }
         let delays = world.disk();
-        let look = || look(&host.disk, host.id, plan, world, store_seed);
-        let begun = |state: &GroupState| state.snapshot.is_none() && state.bootstrap.membership.hosts.is_empty();
-        if let Some(state) = look()?.filter(|state| *may_be_left && begun(state)) {
+        let stored_state = || stored_state(&host.disk, host.id, plan, world, store_seed);
+        let is_incomplete =
+            |state: &GroupState| state.snapshot.is_none() && state.bootstrap.membership.hosts.is_empty();
+        if let Some(state) = stored_state()?.filter(|state| *may_be_left && is_incomplete(state)) {
             *may_be_left = false;
             sometimes!("import-left-half-way");
             host.disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
             return Ok(state);
         }
         once()?;
-        let state = look()?.ok_or("no replica found")?;
+        let state = stored_state()?.ok_or("no replica found")?;
         host.disk.set_delays(delays.latency_nanos, delays.jitter_nanos);
         if state.bootstrap.epoch == GroupEpoch(0) || state.start.index != plan.at {
             return Err(format!("{state:?} has epoch 0, or does not belong to {}", plan.at));
@@ -200,21 +202,21 @@ impl World {
         Ok(state)
     }
 
-    /// Everybody starts again; the group goes on, the straggler does not.
-    fn come_back(&mut self, plan: &Plan) {
+    /// Checks, as the hosts restart, that the group makes progress and that the omitted member stops.
+    fn check_restart(&mut self, plan: &Plan) {
         let group = plan.group;
         for host in plan.members.keys() {
             let placed = self.hosts[host.0 as usize - 1].replicas.get_mut(&group);
             placed.expect("a member is placed").imported = true;
         }
         self.left_out = plan.straggler.map(|(host, _)| (group, host));
-        // A generator of its own: worlds that stay calm go on as if there were no others.
+        // Draw from a copy of the generator, so that runs without further faults keep their sequence.
         if self.plan.rng_mut().clone().fork().chance(500) {
             self.progress();
-            self.go_on_under_faults();
+            self.run_under_faults();
         }
         if let Some((host, replica)) = plan.straggler {
-            let until = self.now().plus_nanos(TOLD_NANOS);
+            let until = self.now().plus_nanos(NOTIFIED_NANOS);
             let told = self.run_until(until, |w| {
                 w.replica(host, group).is_some_and(|shared| shared.refusal() == Some(RequestError::Superseded))
             });
@@ -234,12 +236,12 @@ impl World {
         self.come_to_rest(self.now());
         let joins = plan.straggler.filter(|_| self.plan.rng_mut().chance(700));
         if let Some((host, former)) = joins.filter(|_| !self.around.oracle.is_violated()) {
-            self.take_member(group, host, former);
+            self.replace_omitted_member(group, host, former);
         }
     }
 
-    /// Clients are busy and faults strike for a while, in a network as it was before; then all of it heals.
-    fn go_on_under_faults(&mut self) {
+    /// Resumes the client load and the run's transient and network faults for a while, then heals them.
+    fn run_under_faults(&mut self) {
         let (now, network) = (self.now(), self.around.swarm.network);
         let ends = now.plus_nanos(FAULTS_NANOS);
         self.say(|_| "-- faults begin again --".to_owned());
@@ -247,9 +249,9 @@ impl World {
         self.plan.begin_again(now, ends);
         self.busy = true;
         while self.now() < ends && !self.around.oracle.is_violated() {
-            let next = self.now().plus_nanos(BREAKS_NANOS).min(ends);
+            let next = self.now().plus_nanos(RESET_INTERVAL_NANOS).min(ends);
             self.run_until(next, |_| false);
-            // Chance rarely hits the moment at which a frame is half there.
+            // A random reset rarely hits a partly received frame, so wait for one.
             self.run_until(ends, |w| w.around.network.in_mid_frame().is_some());
             if let Some((one, other)) = self.around.network.in_mid_frame() {
                 self.say(|_| format!("the connections between {one} and {other} break in mid-frame"));
@@ -260,20 +262,20 @@ impl World {
         self.heal();
     }
 
-    /// What is left of the former replica of a host goes, and a new one joins, which knows nothing of the import.
-    fn take_member(&mut self, group: GroupId, host: HostId, former: ReplicaId) {
+    /// Removes the omitted member's data and adds a new member, which knows nothing of the import.
+    fn replace_omitted_member(&mut self, group: GroupId, host: HostId, former: ReplicaId) {
         let at = host.0 as usize - 1;
         self.hosts[at].replicas.insert(group, Placed { wanted: false, told: true, ..Placed::first(former) });
         self.desk.settling = Some(self.now());
         self.desk.next = self.now();
-        self.run_until(self.now().plus_nanos(BURIED_NANOS), |w| !w.hosts[at].replicas.contains_key(&group));
+        self.run_until(self.now().plus_nanos(REMOVED_NANOS), |w| !w.hosts[at].replicas.contains_key(&group));
         let Some((new, member)) = self.place(group, false) else {
             return self
                 .around
                 .oracle
                 .violate(format!("group {group}: the data of {former} on host {host} was not removed"));
         };
-        // Nobody has emptied its state machine's storage.
+        // The new replica inherits the former one's state machine storage, which was not cleared.
         self.hosts[member.host.0 as usize - 1].hand_storage_on(group, former, new);
         let members = self.around.oracle.members(group);
         let asked = members.hosts.values().next().expect("a group has members").host;
@@ -319,8 +321,14 @@ fn import_once(disk: &SimDisk, host: HostId, plan: &Plan, world: &Swarm, seed: u
     Ok(())
 }
 
-/// What a host's store holds of the group.
-fn look(disk: &SimDisk, host: HostId, plan: &Plan, world: &Swarm, seed: u64) -> Result<Option<GroupState>, String> {
+/// Reads the group's state from a host's store.
+fn stored_state(
+    disk: &SimDisk,
+    host: HostId,
+    plan: &Plan,
+    world: &Swarm,
+    seed: u64,
+) -> Result<Option<GroupState>, String> {
     let opened = SharedLog::open(disk.process(), world.store(host, seed)).map_err(|e| e.to_string())?;
     let state = opened.groups.into_iter().find(|state| state.group == plan.group);
     drop(opened.log);
@@ -328,7 +336,7 @@ fn look(disk: &SimDisk, host: HostId, plan: &Plan, world: &Swarm, seed: u64) -> 
     Ok(state)
 }
 
-/// Where an imported replica stands.
+/// The snapshot position of an imported replica.
 pub(crate) fn stands(state: &GroupState) -> LogPos {
     state.snapshot.as_ref().map_or(LogPos::default(), |snapshot| snapshot.meta.pos)
 }
@@ -354,9 +362,9 @@ mod tests {
             assert_eq!(world.around.oracle.violation(), None, "seed {seed}");
             let is_imported = |host: &SimHost| host.replicas.values().any(|placed| placed.imported);
             assert!(world.hosts.iter().any(is_imported), "nothing was imported, seed {seed}");
-            // Whether that was so before was drawn.
+            // The run resumes faults only by chance, so force that here.
             let before = world.counts();
-            world.go_on_under_faults();
+            world.run_under_faults();
             world.progress();
             world.come_to_rest(world.now());
             assert_eq!(world.around.oracle.violation(), None, "seed {seed}");

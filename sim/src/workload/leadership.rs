@@ -1,10 +1,10 @@
 //! The operator drains and undrains hosts, and enables leader balancing.
 //!
-//! Some worlds end with hosts still draining, even all of them. Their groups must make progress and quiesce like any
-//! others, and so must those of a world that balances.
+//! Some runs end with hosts still draining, even all of them. Their groups must make progress and quiesce like any
+//! others, and so must those of a run with balancing.
 //!
-//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that the worlds of
-//! regression seeds stay as they are.
+//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
+//! seeds keep their behaviour.
 
 use crate::swarm::Swarm;
 use crate::world::World;
@@ -14,7 +14,7 @@ use longboat_raft::Rng;
 /// The first seed whose operator drains and balances.
 pub const FIRST_SEED: u64 = 1_000_000;
 
-/// How the operator of one world moves leaders.
+/// How the operator of one run moves leaders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeadershipPlan {
     rng: Rng,
@@ -26,7 +26,7 @@ pub struct LeadershipPlan {
 }
 
 impl Swarm {
-    /// Lets the operator of a high seed drain and balance.
+    /// Enables draining and balancing for seeds from [`FIRST_SEED`] on.
     pub(crate) fn draw_leadership(&mut self, seed: u64) {
         let mut rng = Rng::new(seed.rotate_left(12) ^ 0xD8A1_BA1A);
         if seed >= FIRST_SEED && self.operations.is_on() {

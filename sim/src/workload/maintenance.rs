@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
-/// Leases of pins last up to so long, in nanoseconds.
+/// The maximum lease of a pin, in nanoseconds.
 const LEASE_NANOS_MAX: u64 = 2_000_000_000;
-/// Pins begin at most so many entries before what is applied.
+/// The maximum distance of a pin behind the applied index, in entries.
 const PINNED_BEHIND: u64 = 30;
 
 /// A pending maintenance request.
@@ -42,31 +42,31 @@ pub enum Kept {
     Verify(Pending<Verdict>),
     /// A pin.
     Pin {
-        /// Where.
+        /// The replica.
         shared: Arc<GroupShared>,
         /// When its lease ends.
         until: Time,
-        /// Snapshots that were installed before it was asked for.
+        /// The replica's count of installed snapshots when the pin was requested.
         installed: u64,
         /// The outcome.
         pending: Pending<LogPin>,
     },
-    /// Entries that a pin holds.
+    /// A read of pinned entries.
     Read {
-        /// The pin, which is not let go while the read is under way.
+        /// The pin, which is held until the read completes.
         pin: Arc<LogPin>,
-        /// Where.
+        /// The replica.
         shared: Arc<GroupShared>,
         /// When the pin's lease ends.
         until: Time,
-        /// Snapshots that were installed before it was asked for.
+        /// The replica's count of installed snapshots when the pin was requested.
         installed: u64,
         /// The outcome.
         pending: Pending<LogEntries>,
     },
 }
 
-/// An export that was reported.
+/// An export that was reported successful.
 #[derive(Debug)]
 pub(crate) struct Exported {
     pub(crate) host: HostId,
@@ -86,13 +86,14 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// On which host.
+    /// The host of the pinned replica.
     pub(crate) fn host(&self) -> HostId {
         self.host
     }
 }
 
-/// Whether the log goes on after a leader's snapshot whose record is not durable yet. By itself no log is truncated beyond what is applied.
+/// Whether a leader's snapshot has replaced the log but is not durable yet. Nothing else moves the log's start past the
+/// applied index.
 fn is_being_replaced(shared: &GroupShared) -> bool {
     let published = &shared.published;
     published.start.load(Ordering::Relaxed) > published.applied.load(Ordering::Relaxed)
@@ -158,7 +159,7 @@ impl Clients {
         false
     }
 
-    /// Reads what one of the pins holds.
+    /// Reads the entries of a random pin, or sometimes releases the pin.
     fn read_pinned(&mut self, rng: &mut Rng, now: Time, deadline: Time) {
         self.held.retain(|held| held.until > now && held.shared.refusal().is_none());
         if self.held.is_empty() {
@@ -183,7 +184,7 @@ impl Clients {
 }
 
 impl World {
-    /// Does one thing that keepers of data do.
+    /// Makes one random maintenance request.
     pub(crate) fn keep(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let now = self.around.clock.now();
         let group = shared.group;
@@ -227,7 +228,7 @@ impl World {
     fn export(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let dir = format!("/data/exports/{}", self.desk.next_export());
         let disk = self.hosts[host.0 as usize - 1].disk.process();
-        // A disk that is full takes no directory either.
+        // Creating the directory fails on a full disk.
         if disk.create_dir_all(Path::new(&dir)).is_err() {
             return;
         }
@@ -237,7 +238,7 @@ impl World {
         }
     }
 
-    /// Looks at the exports that were reported since the last look.
+    /// Verifies and removes the exports that were reported since the last call.
     pub(crate) fn check_exports(&mut self) {
         for export in self.clients.take_exports() {
             let at = &self.hosts[export.host.0 as usize - 1];
@@ -260,7 +261,7 @@ fn check_export(disk: &SharedDisk, oracle: &Oracle, ballast: usize, export: &Exp
     if (header.group, header.meta.pos.index) != (group, index) {
         oracle.violate(format!("group {group}: the export at {index} has the wrong header {header:?}"));
     }
-    // Those in memory write the same, with views or without.
+    // The in-memory and concurrent state machines have the same snapshot format.
     let mut machine: Box<dyn DynMachine> = match header.kind {
         MachineKind::OnDisk => on_disk::empty(ballast),
         _ => Box::new(Typed::new(Ledger::new(ballast))),

@@ -1,6 +1,6 @@
 //! An operator who adds voters that could never run: on an unknown host, or on the host of another voter.
 //!
-//! Invariant: such a voter never becomes a member, whichever replica is asked and whatever faults strike meanwhile.
+//! Invariant: such a voter never becomes a member, whichever replica gets the request and whatever faults occur.
 
 use crate::swarm::{FaultKind, Swarm};
 use crate::workload::operator::Operation;

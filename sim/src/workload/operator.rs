@@ -20,17 +20,18 @@ use longboat_rsm::RequestError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Time between looks at what waits to be started or removed, in nanoseconds.
-const LOOK_NANOS: u64 = 50_000_000;
-/// After the faults have healed, what was never a member is given up after this time, in nanoseconds: by then nothing is on
-/// its way that could still add it.
+/// The operator's polling interval after the faults have healed, in nanoseconds.
+const POLL_NANOS: u64 = 50_000_000;
+/// A replica that never became a member is abandoned this long after the faults have healed, in nanoseconds. By then no
+/// request in flight can still add it.
 const GIVE_UP_NANOS: u64 = 5_000_000_000;
-/// After the faults have healed, preferences are taken back for so long, in nanoseconds, and the first two times that the operator looks.
-const FORGET_NANOS: u64 = 500_000_000;
-/// Ids of replicas that join later are counted from here.
+/// Preferred leaders are cleared for this long after the faults have healed, in nanoseconds, and for at least two
+/// operation intervals.
+const CLEAR_PREFERENCE_NANOS: u64 = 500_000_000;
+/// The first ID for replicas that join later.
 const FIRST_JOINING: u64 = 100;
 
-/// Something that an operator does.
+/// An operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     /// Adds a voter.
@@ -45,17 +46,17 @@ pub enum Operation {
     AddWitness,
     /// Removes a member.
     Remove,
-    /// Puts a new replica in the place of a voter.
+    /// Replaces a voter with a new replica.
     Replace,
-    /// Several changes at once.
+    /// Makes several changes through joint consensus.
     Joint,
-    /// Hands leadership over.
+    /// Transfers leadership.
     Transfer,
-    /// Names a preferred leader, or none.
+    /// Sets or clears the preferred leader.
     Prefer,
     /// Stops a replica, to start it again later.
     Stop,
-    /// Exports a snapshot, aborts those under way, compacts, pins or reads the log.
+    /// Makes a maintenance request: an export, a snapshot abort, a consistency check, or a log compaction, pin or read.
     Keep,
     /// Adds a voter where it cannot run.
     MisplaceVoter,
@@ -77,14 +78,14 @@ const ALL: [Operation; 12] = [
     Operation::Keep,
 ];
 
-/// What operators do in one world.
+/// The operator's settings for one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
-    /// About how long it is from one operation to the next, in nanoseconds; 0 for none at all.
+    /// The mean interval between operations, in nanoseconds. Zero disables the operator.
     pub every_nanos: u64,
-    /// Which.
+    /// The enabled operations.
     pub kinds: Vec<Operation>,
-    /// Writes in 1,000 that are not to be forwarded, or for one term alone.
+    /// Writes in 1,000 that disable forwarding or are restricted to one term.
     pub options_permille: u32,
     /// Requests in 1,000 that ask for an index and read locally.
     pub index_read_permille: u32,
@@ -93,7 +94,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// Those of a seed.
+    /// Draws the settings for a run.
     pub fn draw(rng: &mut Rng) -> Self {
         if !rng.chance(500) {
             return Self::default();
@@ -111,23 +112,23 @@ impl Operations {
         }
     }
 
-    /// Whether anybody operates.
+    /// Whether the run has an operator.
     pub fn is_on(&self) -> bool {
         self.every_nanos > 0
     }
 }
 
-/// The operator's memory.
+/// The operator's state.
 #[derive(Debug)]
 pub(crate) struct Desk {
     pub(crate) rng: Rng,
     pub(crate) next: Time,
-    /// Healed at this moment: nothing new is begun.
+    /// When the faults healed. No new operation starts after that.
     pub(crate) settling: Option<Time>,
     pub(crate) leadership: Option<LeadershipPlan>,
     replicas: u64,
     exports: u64,
-    /// The newest replacement of each group, which may be asked for again.
+    /// The newest replacement of each group, which may be requested again.
     replacements: BTreeMap<GroupId, Replacement>,
 }
 
@@ -148,41 +149,41 @@ impl Desk {
 }
 
 impl Desk {
-    /// An id that no replica had before.
+    /// An unused replica ID.
     pub(crate) fn next_replica(&mut self) -> ReplicaId {
         self.replicas += 1;
         ReplicaId(self.replicas - 1)
     }
 
-    /// A number that no export had before.
+    /// An unused export number.
     pub(crate) fn next_export(&mut self) -> u64 {
         self.exports += 1;
         self.exports
     }
 }
 
-/// Whether it leads, and has not committed all of its log.
-fn has_open_entries(core: &Core) -> bool {
+/// Whether the replica is a leader with uncommitted entries.
+fn has_uncommitted_entries(core: &Core) -> bool {
     core.role() == Role::Leader && core.commit() < core.last().index
 }
 
 impl World {
-    /// The hosts that have a replica of the group, or are to have one.
+    /// The hosts on which a replica of the group is placed, running or not.
     pub(crate) fn hosts_of(&self, group: GroupId) -> Vec<HostId> {
         let has = |h: &&SimHost| h.replicas.contains_key(&group) && self.left_out != Some((group, h.id));
         self.hosts.iter().filter(has).map(|h| h.id).collect()
     }
 
-    /// Does what is due of the operator's work.
+    /// Runs one round of the operator's work.
     pub(crate) fn operate(&mut self, now: Time) {
         let operations = self.around.swarm.operations.clone();
         self.read_answers();
         self.check_exports();
-        self.tend();
+        self.maintain_replicas();
         self.tend_losses(now);
         self.move_leaders();
         if let Some(since) = self.desk.settling {
-            self.desk.next = now.plus_nanos(LOOK_NANOS);
+            self.desk.next = now.plus_nanos(POLL_NANOS);
             return self.settle(now, since);
         }
         self.desk.next = now.plus_nanos(1 + self.desk.rng.below(2 * operations.every_nanos));
@@ -197,7 +198,7 @@ impl World {
         }
         let host = *self.desk.rng.pick(&hosts);
         let kind = *self.desk.rng.pick(&operations.kinds);
-        // Whoever has lost a host looks after that first: another change could leave too few of those who are there.
+        // A lost host is repaired first: another membership change could leave too few live voters.
         let is_change = !matches!(kind, Operation::Transfer | Operation::Prefer | Operation::Keep | Operation::Stop);
         if is_change && self.describe_loss().is_some() {
             return;
@@ -232,8 +233,8 @@ impl World {
         }
     }
 
-    /// Starts what is to run, and removes what is gone.
-    fn tend(&mut self) {
+    /// Starts the replicas that should run, and removes the data of those that are no longer needed.
+    fn maintain_replicas(&mut self) {
         for at in 0..self.hosts.len() {
             let id = self.hosts[at].id;
             for group in self.hosts[at].replicas.keys().copied().collect::<Vec<_>>() {
@@ -270,37 +271,38 @@ impl World {
             }
             // The host is stopping: retry after it restarts.
             Some(Err(RequestError::Stopped)) | None => {}
-            // Nothing of it ever reached the store.
+            // The replica never reached the store.
             Some(Err(_)) => drop(self.hosts[at].replicas.remove(&group)),
         }
     }
 
-    /// Without faults: joint configurations are left, and what was never added is given up.
+    /// After the faults have healed, leaves joint configurations and abandons replicas that were never added.
     fn settle(&mut self, now: Time, since: Time) {
-        let patient = now.nanos_since(since) < GIVE_UP_NANOS;
-        let forgets = now.nanos_since(since) < FORGET_NANOS.max(2 * self.around.swarm.operations.every_nanos);
+        let in_grace_period = now.nanos_since(since) < GIVE_UP_NANOS;
+        let clears_preferences =
+            now.nanos_since(since) < CLEAR_PREFERENCE_NANOS.max(2 * self.around.swarm.operations.every_nanos);
         for (group, _) in self.around.swarm.groups.clone() {
             let members = self.around.oracle.members(group);
             let asked = self.clients.asks(group) || self.is_lost(group);
-            // An addition may be in a leader's log, and wait for whoever makes up the majority to be sent a snapshot.
+            // An addition may be in a leader's log, waiting for a quorum member to receive a snapshot.
             let mut cores = self.hosts.iter().filter_map(|h| h.life.as_ref()?.core(group));
-            let is_open = cores.any(|core| members.contains(core.replica()) && has_open_entries(core));
-            if forgets {
-                self.prefer_nobody(group);
+            let is_open = cores.any(|core| members.contains(core.replica()) && has_uncommitted_entries(core));
+            if clears_preferences {
+                self.clear_preferred_leader(group);
             }
             for host in self.hosts_of(group) {
                 let replicas = &mut self.hosts[host.0 as usize - 1].replicas;
                 let placed = replicas.get_mut(&group).expect("just listed");
                 let never = !self.around.oracle.ever_had(group, placed.replica);
-                // If none of those whom it knows is left, there is nobody whom it could ask.
-                let deaf =
+                // A non-member that knows no current member cannot learn of its removal.
+                let is_isolated =
                     !members.contains(placed.replica) && self.hosts[host.0 as usize - 1].knows_none_of(group, &members);
-                if (never || deaf) && !asked && !is_open && !patient {
+                if (never || is_isolated) && !asked && !is_open && !in_grace_period {
                     self.hosts[host.0 as usize - 1].replicas.get_mut(&group).expect("just listed").useless = true;
                 }
             }
-            let forgotten = self.never_believed(&members).filter(|_| !asked && !patient);
-            if let Some((at, replica)) = forgotten {
+            let fenced = self.never_believed(&members).filter(|_| !asked && !in_grace_period);
+            if let Some((at, replica)) = fenced {
                 self.remove_lost(group, at, replica);
             }
             if members.is_joint() && !members.auto_leave && !asked {
@@ -314,7 +316,7 @@ impl World {
         }
     }
 
-    /// What is not as it should be when all has settled.
+    /// Describes an unfinished repair or membership change, or a leftover replica.
     pub(crate) fn unsettled(&self) -> Option<String> {
         if let Some(loss) = self.describe_loss() {
             return Some(loss);
@@ -359,8 +361,8 @@ impl World {
         }
     }
 
-    /// Replicas that prefer different ones would hand leadership round for ever.
-    fn prefer_nobody(&mut self, group: GroupId) {
+    /// Clears the preferred leaders. Replicas with different preferences would transfer leadership forever.
+    fn clear_preferred_leader(&mut self, group: GroupId) {
         for host in self.hosts_of(group) {
             if let Some(shared) = self.replica(host, group)
                 && let Ok(pending) = shared.request(Time(u64::MAX), |reply| AdminRequest::Prefer(None, reply))
@@ -377,9 +379,9 @@ impl World {
         host.replicas.get_mut(&group).expect("it runs there").wanted = false;
     }
 
-    /// Finds a place for a new replica of the group.
+    /// Places a new replica of the group on a free host.
     pub(crate) fn place(&mut self, group: GroupId, witness: bool) -> Option<(ReplicaId, Member)> {
-        // Where a host was lost, first those come back that were there.
+        // A host that lost its data is reserved for the replacements of its former replicas.
         let is_free = |at: &usize| !self.hosts[*at].replicas.contains_key(&group) && !self.is_reserved(*at);
         let free: Vec<usize> = (0..self.hosts.len()).filter(is_free).collect();
         if free.is_empty() {
@@ -428,7 +430,7 @@ impl World {
             });
             let mut change = ConfigChange { changes: steps.collect(), ..ConfigChange::default() };
             let ways = [Transition::Auto, Transition::JointImplicit, Transition::JointExplicit];
-            // No member is changed twice at once.
+            // A change may name each member only once.
             let mut named = BTreeSet::new();
             change.changes.retain(|c| named.insert(c.replica));
             change.transition = *self.desk.rng.pick(&ways);

@@ -10,29 +10,32 @@ use longboat_rsm::RequestError;
 use longboat_rsm::retry::{Attempts, ClientSession, NextStep, Series};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Results that a session keeps.
+/// The number of results that a session caches.
 const WINDOW: usize = 64;
 
 #[derive(Clone, Debug, Default)]
-struct Kept {
+struct SessionState {
     used: Index,
     responded_to: u64,
     applied: BTreeSet<u64>,
 }
 
-/// The sessions of one group as its log says that they are.
+/// The sessions of one group, derived from its log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
-    sessions: BTreeMap<SessionId, Kept>,
+    sessions: BTreeMap<SessionId, SessionState>,
 }
 
 impl Table {
-    /// The committed entry at `index`. Returns whether it is a command that is applied.
+    /// Processes the committed entry at `index`. Returns whether it is a command that reaches the state machine.
     pub(crate) fn applies(&mut self, index: Index, call: Option<SessionCall>) -> bool {
         match call {
             None => true,
             Some(SessionCall::Register { sessions_max, history }) => {
-                self.sessions.insert(SessionId::registered(index, history), Kept { used: index, ..Kept::default() });
+                self.sessions.insert(
+                    SessionId::registered(index, history),
+                    SessionState { used: index, ..SessionState::default() },
+                );
                 while self.sessions.len() > sessions_max as usize {
                     let oldest = self.sessions.iter().min_by_key(|(_, kept)| kept.used).map(|(id, _)| *id);
                     self.sessions.remove(&oldest.expect("there are too many"));
@@ -60,20 +63,20 @@ impl Table {
     }
 }
 
-/// A command that its client has not given up.
+/// A command that its client is still tracking.
 #[derive(Debug)]
 pub(crate) struct Open {
     pub(crate) serial: u64,
     pub(crate) padding: usize,
     pub(crate) series: Series,
-    /// What it must not come before: what was seen before its first attempt.
+    /// The longest list observed before the first attempt, which the command must come after.
     pub(crate) floor: u64,
     attempts: Attempts,
-    /// Attempts on their way.
+    /// The number of attempts in flight.
     flying: u32,
-    /// It was answered. Sent again it is to be answered alike.
+    /// An attempt has succeeded. Any further attempt must return the same result.
     answered: bool,
-    /// It may be sent again.
+    /// The command may be sent again.
     again: bool,
 }
 
@@ -81,7 +84,7 @@ pub(crate) struct Open {
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) group: GroupId,
-    without: bool,
+    sessionless: bool,
     pub(crate) session: Option<ClientSession>,
     registering: bool,
     open: Vec<Open>,
@@ -93,12 +96,12 @@ pub(crate) enum Act {
     Nothing,
     Register,
     Begin,
-    /// This one of its open commands, once more.
+    /// Resends the open command at this position.
     Send(usize),
     Close(SessionId),
 }
 
-/// Where an attempt belongs: the client, its session then, and the command.
+/// Identifies an attempt by its client, the client's session at the time, and the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(crate) client: usize,
@@ -106,31 +109,31 @@ pub(crate) struct Sent {
     pub(crate) serial: u64,
 }
 
-/// What a client makes of a failed attempt.
+/// What a client concludes from a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Made {
-    /// Nothing is known for good.
+    /// The outcome is still unknown.
     Nothing,
     /// No attempt was or will be applied.
     NeverApplied,
 }
 
-/// All clients that work in sessions.
+/// All clients that retry commands.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     pub(crate) rng: Rng,
-    /// Requests in 1,000 that are theirs.
+    /// Requests in 1,000 that these clients make.
     pub(crate) permille: u32,
     pub(crate) clients: Vec<Client>,
 }
 
 impl Sessions {
-    /// None, ever.
+    /// No retrying clients.
     pub(crate) fn none() -> Self {
         Self { rng: Rng::new(0), permille: 0, clients: Vec::new() }
     }
 
-    /// Clients of these groups: up to seven each, of which most have sessions. None for a seed of zero.
+    /// Draws up to seven clients per group, most of them with sessions. A seed of zero gives none.
     pub(crate) fn draw(seed: u64, groups: impl Iterator<Item = GroupId>) -> Self {
         if seed == 0 {
             return Self::none();
@@ -140,24 +143,24 @@ impl Sessions {
         let mut clients = Vec::new();
         for group in groups {
             for _ in 0..rng.between(1, 7) {
-                let without = rng.chance(250);
-                let session = without.then(ClientSession::noop);
-                clients.push(Client { group, without, session, registering: false, open: Vec::new() });
+                let sessionless = rng.chance(250);
+                let session = sessionless.then(ClientSession::noop);
+                clients.push(Client { group, sessionless, session, registering: false, open: Vec::new() });
             }
         }
         if clients.is_empty() { Self::none() } else { Self { rng, permille, clients } }
     }
 
-    /// The clients of a group know of nothing any more that they did there.
+    /// Discards the sessions and open commands of a group's clients.
     pub(crate) fn forget(&mut self, group: GroupId) {
         for client in self.clients.iter_mut().filter(|client| client.group == group) {
-            client.session = client.without.then(ClientSession::noop);
+            client.session = client.sessionless.then(ClientSession::noop);
             client.registering = false;
             client.open.clear();
         }
     }
 
-    /// Some client, and what it does.
+    /// Picks a random client and its next action.
     pub(crate) fn next(&mut self) -> (usize, Act) {
         let at = self.rng.below(self.clients.len() as u64) as usize;
         let client = &self.clients[at];
@@ -173,7 +176,7 @@ impl Sessions {
         (at, act)
     }
 
-    /// A new command; nothing if as many are open as may be.
+    /// Opens a new command and returns its position. `None` if the session cannot take another.
     pub(crate) fn begin(&mut self, at: usize, serial: u64, padding: usize, floor: u64) -> Option<usize> {
         let client = &mut self.clients[at];
         let session = client.session.as_mut()?;
@@ -184,45 +187,45 @@ impl Sessions {
         Some(client.open.len() - 1)
     }
 
-    /// An open command is sent: what it is, and where its answer belongs.
+    /// Starts an attempt of an open command. Returns the attempt's identity, the command and its session call.
     pub(crate) fn send(&mut self, at: usize, open: usize) -> (Sent, &Open, Option<SessionCall>) {
         let client = &mut self.clients[at];
         let session = client.session.as_ref().expect("commands are of a session");
         let open = &mut client.open[open];
         open.flying += 1;
         // Without a session only a failure allows another attempt.
-        open.again = !client.without;
+        open.again = !client.sessionless;
         let sent = Sent { client: at, session: session.id(), serial: open.serial };
         (sent, open, session.call(open.series))
     }
 
-    /// An attempt was answered. Returns what the command must not come before; nothing if its client has given it up.
+    /// Records a successful attempt. Returns the command's `floor`, or `None` if the client has abandoned the command.
     pub(crate) fn answered(&mut self, sent: Sent) -> Option<u64> {
         let (client, at) = self.find(sent)?;
         let open = &mut client.open[at];
         open.flying -= 1;
         open.answered = true;
         let floor = open.floor;
-        // Sometimes it goes on asking, though it was told.
-        if client.without || self.rng.chance(500) {
+        // A client with a session sometimes keeps retrying after a success.
+        if client.sessionless || self.rng.chance(500) {
             self.give_up(sent);
         }
         Some(floor)
     }
 
-    /// An attempt failed.
+    /// Records a failed attempt.
     pub(crate) fn failed(&mut self, sent: Sent, error: &RequestError) -> Made {
-        let tired = self.rng.chance(100);
+        let gives_up = self.rng.chance(100);
         let Some((client, at)) = self.find(sent) else { return Made::Nothing };
         let open = &mut client.open[at];
         open.flying -= 1;
         let step = open.attempts.failed(error);
         let last = open.flying == 0 && !open.answered;
-        let step = if tired && last { open.attempts.give_up() } else { step };
+        let step = if gives_up && last { open.attempts.give_up() } else { step };
         open.again |= matches!(step, NextStep::Retry { .. });
         let expired = *error == RequestError::SessionExpired;
         if expired {
-            // Whatever it had open is given up with it.
+            // All open commands are abandoned with the session.
             client.session = None;
             client.open.clear();
         } else if step == NextStep::NotApplied || step == NextStep::Unknown {
@@ -231,19 +234,19 @@ impl Sessions {
         if step == NextStep::NotApplied && last { Made::NeverApplied } else { Made::Nothing }
     }
 
-    /// Registering has ended.
+    /// Records the result of a session registration.
     pub(crate) fn registered(&mut self, client: usize, session: Option<ClientSession>) {
         let client = &mut self.clients[client];
         client.registering = false;
         client.session = session;
     }
 
-    /// Registering has begun.
+    /// Records the start of a session registration.
     pub(crate) fn registers(&mut self, client: usize) {
         self.clients[client].registering = true;
     }
 
-    /// A session is being closed: its client has no more use for it.
+    /// Discards a client's session, which is being closed.
     pub(crate) fn closes(&mut self, client: usize) {
         let client = &mut self.clients[client];
         client.session = None;

@@ -6,21 +6,21 @@ use longboat_raft::{GroupId, HostId, Time};
 
 /// After all faults healed, every group acknowledges a write within this time, in nanoseconds.
 const PROGRESS_NANOS: u64 = 10_000_000_000;
-/// Or within so many election timeouts, where these are long.
+/// The same limit in election timeouts. The longer of the two applies.
 const PROGRESS_ELECTIONS: u64 = 25;
-/// After all faults healed, all replicas are equal within this time, in nanoseconds: a snapshot transfer whose last
-/// words were lost is given up by its sender after 30 s.
+/// After all faults healed, all replicas are equal within this time, in nanoseconds. It allows for the 30 s after which
+/// a sender abandons a snapshot transfer whose last messages were lost.
 const CONVERGE_NANOS: u64 = 45_000_000_000;
-/// After everything has come to rest, all groups are quiesced within this time beyond their idle time, in nanoseconds.
-const SILENCE_NANOS: u64 = 20_000_000_000;
-/// Time between the writes that look for progress, in nanoseconds.
+/// After convergence, all groups quiesce within this time plus their idle timeout, in nanoseconds.
+const QUIESCE_NANOS: u64 = 20_000_000_000;
+/// The interval between writes that probe for progress, in nanoseconds.
 const PROBE_NANOS: u64 = 200_000_000;
-/// Time between looks at whether the world has come to rest, in nanoseconds.
-const LOOK_NANOS: u64 = 50_000_000;
+/// The interval between checks for convergence, in nanoseconds.
+const POLL_NANOS: u64 = 50_000_000;
 
 impl World {
-    /// Checks that every group makes progress and that all replicas come to the same state; and, where groups quiesce, that all
-    /// of them do, and wake again.
+    /// Checks that every group makes progress and that its replicas converge. If quiescence is enabled, also checks
+    /// that all groups quiesce and wake again.
     pub fn converge(&mut self) {
         let healed = self.now();
         self.progress();
@@ -31,7 +31,7 @@ impl World {
         }
         self.come_to_rest(self.now().max(healed));
         if self.around.swarm.quiesce_after_nanos > 0 {
-            self.fall_silent();
+            self.wait_for_quiescence();
             self.clients.expect_progress();
             let woken = self.now();
             self.progress();
@@ -42,11 +42,11 @@ impl World {
         }
     }
 
-    /// Every group acknowledges a write.
+    /// Checks that every group acknowledges a write.
     pub(crate) fn progress(&mut self) {
         let groups = self.around.swarm.groups.clone();
         let (healed, mut probe) = (self.now(), self.now());
-        // Where members change, the one that makes up the majority may have to be sent a snapshot first.
+        // After membership changes, a quorum member may need a snapshot first.
         let operated = self.around.swarm.operations.is_on();
         let elections = PROGRESS_ELECTIONS * self.around.swarm.election_timeout_nanos;
         let progress_by = healed.plus_nanos(if operated { CONVERGE_NANOS } else { PROGRESS_NANOS.max(elections) });
@@ -71,10 +71,10 @@ impl World {
         }
     }
 
-    /// No membership change is under way, and nothing is left of replicas that are no members.
+    /// Waits until no membership change is in progress and no data of non-members remains.
     pub(crate) fn come_to_settle(&mut self, healed: Time) {
         let by = healed.plus_nanos(CONVERGE_NANOS);
-        let settled = self.comes_to(by, |w| w.clients.open() == 0 && w.unsettled().is_none());
+        let settled = self.poll_until(by, |w| w.clients.open() == 0 && w.unsettled().is_none());
         if !settled && !self.around.oracle.is_violated() {
             let what = self.unsettled().unwrap_or_else(|| self.clients.describe());
             let groups = self.around.swarm.groups.clone();
@@ -86,12 +86,12 @@ impl World {
         }
     }
 
-    /// All replicas come to the same state.
+    /// Waits until all replicas have the same state and no requests or leftover files remain.
     pub(crate) fn come_to_rest(&mut self, healed: Time) {
         let groups = self.around.swarm.groups.clone();
         let by = healed.plus_nanos(CONVERGE_NANOS);
         let converged =
-            self.comes_to(by, |w| w.clients.open() == 0 && w.differing().or_else(|| w.leftover()).is_none());
+            self.poll_until(by, |w| w.clients.open() == 0 && w.differing().or_else(|| w.leftover()).is_none());
         if converged {
             self.compare();
             self.check_cursors();
@@ -103,31 +103,31 @@ impl World {
         }
     }
 
-    /// Every replica quiesces.
-    fn fall_silent(&mut self) {
+    /// Waits until every replica has quiesced.
+    fn wait_for_quiescence(&mut self) {
         self.say(|_| "-- waiting for all groups to quiesce --".to_owned());
-        let by = self.now().plus_nanos(SILENCE_NANOS + self.around.swarm.quiesce_after_nanos);
-        let silent = self.comes_to(by, |w| w.awake().is_none());
-        if let Some((group, host)) = self.awake().filter(|_| !silent && !self.around.oracle.is_violated()) {
+        let by = self.now().plus_nanos(QUIESCE_NANOS + self.around.swarm.quiesce_after_nanos);
+        let quiesced = self.poll_until(by, |w| w.awake().is_none());
+        if let Some((group, host)) = self.awake().filter(|_| !quiesced && !self.around.oracle.is_violated()) {
             let what = self.describe(group);
             self.around.oracle.violate(format!("group {group} does not quiesce on host {host}: {what}"));
         }
     }
 
-    /// Runs until `is_so` holds or until `by`, and returns whether it held. It is expensive, so it is polled every
-    /// `LOOK_NANOS`.
-    fn comes_to(&mut self, by: Time, is_so: impl Fn(&Self) -> bool) -> bool {
-        let mut look = self.now();
+    /// Runs until `holds` is true or until `by`, and returns whether it held. It is expensive, so it is polled every
+    /// `POLL_NANOS`.
+    fn poll_until(&mut self, by: Time, holds: impl Fn(&Self) -> bool) -> bool {
+        let mut next_poll = self.now();
         self.run_until(by, |w| {
-            if w.now() < look {
+            if w.now() < next_poll {
                 return false;
             }
-            look = w.now().plus_nanos(LOOK_NANOS);
-            is_so(w)
+            next_poll = w.now().plus_nanos(POLL_NANOS);
+            holds(w)
         })
     }
 
-    /// A replica that is awake.
+    /// Finds a replica that is not quiesced.
     pub fn awake(&self) -> Option<(GroupId, HostId)> {
         self.hosts.iter().find_map(|h| Some((h.life.as_ref()?.awake()?, h.id)))
     }
@@ -139,7 +139,7 @@ impl World {
         }
     }
 
-    /// The first replica that has not applied all that others have.
+    /// Describes the first replica that is down or has not applied every entry.
     fn differing(&self) -> Option<String> {
         for (group, _) in &self.around.swarm.groups {
             let hosts = &self.hosts_of(*group);
@@ -155,7 +155,7 @@ impl World {
         None
     }
 
-    /// The first host with files that nothing needs, and which.
+    /// Describes the first leftover file on any host.
     fn leftover(&self) -> Option<String> {
         self.hosts.iter().find_map(SimHost::leftover)
     }

@@ -2,11 +2,11 @@
 
 use longboat_sim::model::{self, Limits, split};
 
-/// Distinct states of each configuration that every test run walks through.
+/// The number of distinct states to visit per configuration.
 const STATES: usize = 300_000;
 
 #[test]
-fn no_rule_is_broken_in_a_small_depth_of_every_configuration() {
+fn shallow_search_of_every_configuration_finds_no_violation() {
     let outcomes: Vec<_> =
         model::all().into_iter().map(|c| (c.name, model::explore(&c, Limits { states: STATES }))).collect();
     assert!(outcomes.len() >= 8);

@@ -12,7 +12,7 @@ use longboat_raft::{GroupId, HostId, Index, LogPos, ReplicaId, sometimes};
 use longboat_rsm::RequestError;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A group as it was exported.
+/// The model's state at an export.
 #[derive(Debug)]
 pub(super) struct Exported {
     entries: usize,
@@ -21,7 +21,7 @@ pub(super) struct Exported {
 }
 
 impl Group {
-    /// What came after the export never was. Whoever was told of it knows of a history that has ended; nothing of it may come back.
+    /// Discards the history after the export. Its writes count as refused, so that none may be applied again.
     fn roll_back(&mut self) {
         let Some(exported) = self.exported.take() else { return };
         self.committed.truncate(exported.entries);
@@ -34,7 +34,7 @@ impl Group {
         self.sessions = exported.sessions;
     }
 
-    /// The group's history ends at `at`; these go on from there.
+    /// Ends the group's history at `at` and continues it with the imported replicas.
     fn imported(
         &mut self,
         at: Index,
@@ -54,7 +54,7 @@ impl Group {
                 return Err(format!("host {host}: imported as {:?}, expected {}", state.bootstrap, members[host]));
             }
             if state.snapshot.is_none() && found.len() > 2 {
-                // Its import died half-way: it has nothing, and is to get it from the others.
+                // The import was interrupted: this replica is empty and must catch up from its peers.
                 self.shadows.insert(*host, Shadow::of(Fold::imported(state, 0)));
                 continue;
             }
@@ -67,13 +67,13 @@ impl Group {
                 ));
             }
             self.shadows.insert(*host, Shadow::of(Fold::imported(state, chain)));
-            // Who is left out knows other members, and is not looked at any more.
+            // The replica that was left out keeps the old membership, and is no longer checked.
             self.history = History::new(voters.clone());
         }
         if epochs.len() != 1 {
             return Err(format!("imported into the epochs {epochs:?}"));
         }
-        // What the former history's replicas had, and who led it, says nothing about this one.
+        // The previous epoch's logs and leaders do not constrain the new one.
         self.graves.clear();
         self.leaders.clear();
         self.told.clear();
@@ -86,7 +86,7 @@ impl Group {
 }
 
 impl Oracle {
-    /// A group that rests was exported as it is.
+    /// Records the export of an idle group.
     pub fn exported(&self, group: GroupId) {
         self.with(group, |g| {
             let (entries, listed, sessions) = (g.committed.len(), g.list.len(), g.sessions.clone());
@@ -95,7 +95,7 @@ impl Oracle {
         });
     }
 
-    /// A group goes on from an import at `at` on these hosts, whose stores hold this; somebody may be left out.
+    /// Checks the stores (`found`) after an import at `at`. `left_out` is a replica that stays in the old epoch.
     pub fn imported(
         &self,
         group: GroupId,

@@ -4,7 +4,7 @@ use super::Group;
 use longboat_raft::{Core, HostId, Index, LogPos, Role};
 
 impl Group {
-    /// Looks at a replica whose state machine has applied through `applied`.
+    /// Checks a replica whose state machine has applied through `applied`.
     pub(super) fn observe(&mut self, host: HostId, core: &Core, applied: Index) -> Result<(), String> {
         if !self.splits {
             self.history.observe(host, core.replica(), core.membership())?;
@@ -50,7 +50,8 @@ impl Group {
         let commit = core.commit();
         let told = self.told.range(..term).map(|told| *told.1).max().unwrap_or_default();
         let known = self.commits.values().map(|c| c.index).max().unwrap_or_default().max(told);
-        // What a leader had committed when it was first seen was committed before it, unless nobody knew of it.
+        // When a leader is first observed, entries up to the highest known commit index were committed by its
+        // predecessors.
         let before = self.commits.get(&term).map_or(known, |c| c.index);
         let own = core.term_at(commit).unwrap_or_default();
         if commit > before && own != term {
@@ -60,7 +61,7 @@ impl Group {
         Ok(())
     }
 
-    /// A new leader holds all that leaders of earlier terms have committed.
+    /// Checks that a new leader holds every entry committed in earlier terms.
     fn check_complete(&self, core: &Core) -> Result<(), String> {
         let (id, term) = (core.replica(), core.term());
         for pos in self.commits.range(..term).map(|c| c.1) {

@@ -5,21 +5,21 @@ use crate::check::shadow::Shadow;
 use longboat_raft::{Body, HostId, Index, Message, Term};
 
 impl Group {
-    /// The leader of a term says, in a message or in its store, that it has committed so much.
+    /// Records a commit index that the leader of `term` has sent or stored.
     pub(super) fn tells(&mut self, term: Term, commit: Index) {
         let told = self.told.entry(term).or_default();
         *told = (*told).max(commit);
     }
 
-    /// A message leaves `host`: what it rests on must be durable there.
+    /// Checks that the state on which an outgoing message depends is durable on `host`.
     pub(super) fn sent(&mut self, host: HostId, message: &Message) -> Result<(), String> {
         if let Body::Append { commit, .. } | Body::Commit { commit } | Body::Heartbeat { commit, .. } = &message.body {
             self.tells(message.term, *commit);
         }
-        let unborn = Shadow::default();
+        let empty = Shadow::default();
         let shadow = match self.shadows.get(&host) {
             Some(shadow) if shadow.durable.replica == message.from => shadow,
-            Some(_) if self.graves.iter().all(|f| f.replica != message.from) => &unborn,
+            Some(_) if self.graves.iter().all(|f| f.replica != message.from) => &empty,
             _ => return Ok(()),
         };
         let (hard, last) = (shadow.durable.hard, shadow.durable.last());
@@ -43,12 +43,13 @@ impl Group {
             Body::VoteResponse { pre: false, .. } | Body::AppendRejected { .. } if hard.term < message.term => {
                 early("a rejection")
             }
-            // A later term's leader may have cut the log meanwhile; the same term's never cuts what was acknowledged.
+            // A later term's leader may have truncated the log since. The same term's leader never truncates
+            // acknowledged entries.
             Body::AppendAccepted { matched } | Body::AppendPaused { matched } if !later => {
                 if hard.term < message.term || last.index < *matched {
                     return early("an acknowledgement");
                 }
-                // The log may be long enough with entries that others are about to take the place of.
+                // The durable log may reach that index only with entries that a pending write replaces.
                 match shadow.replaced_by(*matched, message.term) {
                     Some(place) => early(&format!("an acknowledgement that rests on {place:?},")),
                     None => Ok(()),

@@ -23,7 +23,7 @@ fn bootstrap(id: u64) -> Bootstrap {
     Bootstrap { replica, epoch, membership, ..Bootstrap::default() }
 }
 
-/// Term and vote.
+/// An update of the term and vote.
 fn hard(term: u64, vote: u64) -> Update {
     let hard_state = HardState { term: Term(term), vote: ReplicaId(vote), commit: Index::ZERO };
     Update { group: GROUP, hard_state, ..Update::default() }
@@ -33,7 +33,7 @@ fn records(term: u64, record: Record) -> Update {
     Update { record: Some(Box::new(record)), ..hard(term, 0) }
 }
 
-/// A leader's snapshot takes the place of the log.
+/// An update that replaces the log with a leader's snapshot.
 fn installs(term: u64, pos: LogPos) -> Update {
     let meta = SnapshotMeta { pos, membership: members_of(1..=3) };
     records(term, Record::Snapshot(SnapshotRecord { meta, bytes: 1, resets_log: true }))
@@ -53,7 +53,7 @@ fn overwrites(term: u64, first: u64, serials: &[u64]) -> Update {
     Update { cut_tail: Some(Index(first)), ..appends(term, first, serials) }
 }
 
-/// What a replica starts with: so many entries of term 1.
+/// A replica's initial state, with `entries` entries of term 1.
 fn with_log(term: u64, entries: u64, commit: u64) -> Restored {
     let is_empty = entries == 0;
     Restored {
@@ -71,7 +71,7 @@ fn follower(id: u64, restored: Restored) -> Core {
     Core::new(config, restored, Time::ZERO).expect("it hangs together")
 }
 
-/// The leader of the next term.
+/// A replica elected leader of the next term.
 fn leader(id: u64, restored: Restored) -> Core {
     let (mut core, mut out) = (follower(id, restored), Output::default());
     core.campaign(Time::ZERO);
@@ -84,23 +84,23 @@ fn leader(id: u64, restored: Restored) -> Core {
     core
 }
 
-/// Checkers of a group on three hosts, which have begun.
-struct Told {
+/// An oracle for one group, bootstrapped on three hosts.
+struct Fixture {
     oracle: Oracle,
     /// The last batch of each host's store.
     seqs: BTreeMap<u64, Seq>,
 }
 
-impl Told {
+impl Fixture {
     fn new() -> Self {
-        let mut told = Self { oracle: Oracle::default(), seqs: BTreeMap::new() };
-        told.oracle.group(GROUP, members_of(1..=3));
-        (1..=3).for_each(|id| told.writes(id, records(0, Record::Bootstrap(bootstrap(id)))));
-        told
+        let mut fixture = Self { oracle: Oracle::default(), seqs: BTreeMap::new() };
+        fixture.oracle.group(GROUP, members_of(1..=3));
+        (1..=3).for_each(|id| fixture.writes(id, records(0, Record::Bootstrap(bootstrap(id)))));
+        fixture
     }
 
-    /// The store of a host takes this, and does not have it on its disk yet.
-    fn takes(&mut self, host: u64, update: Update) {
+    /// Submits an update to a host's store without syncing it.
+    fn submits(&mut self, host: u64, update: Update) {
         let seq = self.seqs.entry(host).or_default();
         seq.0 += 1;
         self.oracle.submitted(HostId(host), *seq, &[update]);
@@ -111,22 +111,22 @@ impl Told {
     }
 
     fn writes(&mut self, host: u64, update: Update) {
-        self.takes(host, update);
+        self.submits(host, update);
         self.syncs(host);
     }
 
-    /// Replica `from`, on the host of the same number, speaks.
-    fn says(&self, from: u64, to: u64, term: u64, body: Body) {
+    /// Sends a message from replica `from`, on the host with the same number.
+    fn sends(&self, from: u64, to: u64, term: u64, body: Body) {
         let message = Message { from: ReplicaId(from), to: ReplicaId(to), term: Term(term), body };
         self.oracle.with(GROUP, |g| g.sent(HostId(from), &message));
     }
 
-    /// A leader of this term says that so much is committed.
+    /// Sends a heartbeat in which the leader of `term` announces `commit`.
     fn hears_of_commit(&self, term: u64, commit: u64) {
-        self.says(3, 1, term, Body::Heartbeat { commit: Index(commit), read_round: 0, delegate: false });
+        self.sends(3, 1, term, Body::Heartbeat { commit: Index(commit), read_round: 0, delegate: false });
     }
 
-    fn sees(&self, core: &Core, applied: u64) {
+    fn observes(&self, core: &Core, applied: u64) {
         let host = HostId(core.replica().0);
         self.oracle.with_replica(GROUP, host, |g| g.observe(host, core, Index(applied)));
     }
@@ -139,7 +139,7 @@ impl Told {
         self.oracle.applying(HostId(host), GROUP, &run(term, first, serials));
     }
 
-    /// These are the group's first entries, applied on the first host.
+    /// Commits the group's first entries and applies them on host 1.
     fn has_list(&mut self, serials: &[u64]) {
         self.proposes(serials);
         (1..=2).for_each(|host| self.writes(host, appends(1, 1, serials)));
@@ -147,59 +147,59 @@ impl Told {
     }
 }
 
-fn complaint(tell: impl FnOnce(&mut Told)) -> Option<String> {
-    let mut told = Told::new();
-    assert_eq!(told.oracle.violation(), None, "nothing has happened");
-    tell(&mut told);
-    told.oracle.violation()
+fn first_violation(history: impl FnOnce(&mut Fixture)) -> Option<String> {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.oracle.violation(), None, "nothing has happened");
+    history(&mut fixture);
+    fixture.oracle.violation()
 }
 
 #[track_caller]
-fn is_violated(what: &str, tell: impl FnOnce(&mut Told)) {
-    let found = complaint(tell);
+fn is_violated(what: &str, history: impl FnOnce(&mut Fixture)) {
+    let found = first_violation(history);
     assert!(found.as_ref().is_some_and(|found| found.contains(what)), "not {what:?}, but {found:?}");
 }
 
 #[track_caller]
-fn is_fine(tell: impl FnOnce(&mut Told)) {
-    assert_eq!(complaint(tell), None);
+fn is_fine(history: impl FnOnce(&mut Fixture)) {
+    assert_eq!(first_violation(history), None);
 }
 
 #[test]
 fn a_term_has_one_leader() {
-    is_fine(|t| (0..2).for_each(|_| t.sees(&leader(1, with_log(1, 0, 0)), 0)));
-    is_fine(|t| (1..=2).for_each(|id| t.sees(&leader(id, with_log(id, 0, 0)), 0)));
-    is_violated("two leaders in term 2", |t| (1..=2).for_each(|id| t.sees(&leader(id, with_log(1, 0, 0)), 0)));
+    is_fine(|t| (0..2).for_each(|_| t.observes(&leader(1, with_log(1, 0, 0)), 0)));
+    is_fine(|t| (1..=2).for_each(|id| t.observes(&leader(id, with_log(id, 0, 0)), 0)));
+    is_violated("two leaders in term 2", |t| (1..=2).for_each(|id| t.observes(&leader(id, with_log(1, 0, 0)), 0)));
 }
 
 #[test]
 fn leader_has_all_committed_entries_and_commits_only_in_its_own_term() {
     let second = |entries| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.hears_of_commit(1, 1);
-            t.sees(&leader(1, with_log(1, 1, 1)), 1);
-            t.sees(&leader(2, with_log(2, entries, 0)), 0);
+            t.observes(&leader(1, with_log(1, 1, 1)), 1);
+            t.observes(&leader(2, with_log(2, entries, 0)), 0);
         }
     };
     is_fine(second(1));
     is_violated("leader completeness", second(0));
-    is_violated("by counting", |t| t.sees(&leader(1, with_log(1, 1, 1)), 1));
+    is_violated("by counting", |t| t.observes(&leader(1, with_log(1, 1, 1)), 1));
 }
 
 #[test]
 fn no_replica_commits_or_applies_an_entry_before_a_leader() {
     is_fine(|t| {
         t.hears_of_commit(1, 1);
-        t.sees(&follower(1, with_log(1, 1, 1)), 1);
+        t.observes(&follower(1, with_log(1, 1, 1)), 1);
     });
-    is_violated("has commit index 1, but", |t| t.sees(&follower(1, with_log(1, 1, 1)), 1));
-    is_violated("has applied 1", |t| t.sees(&follower(1, with_log(1, 1, 0)), 1));
+    is_violated("has commit index 1, but", |t| t.observes(&follower(1, with_log(1, 1, 1)), 1));
+    is_violated("has applied 1", |t| t.observes(&follower(1, with_log(1, 1, 0)), 1));
 }
 
 #[test]
-fn logs_with_an_equal_place_are_equal_through_it() {
+fn logs_with_an_equal_position_match_through_it() {
     let two = |serial, term| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.writes(1, appends(1, 1, &[7, 8]));
             t.writes(2, appends(term, 1, &[serial, 8]));
         }
@@ -212,7 +212,7 @@ fn logs_with_an_equal_place_are_equal_through_it() {
 #[test]
 fn log_has_no_gap_and_compacts_only_entries_that_it_has() {
     let then = |update: Update| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.writes(1, appends(1, 1, &[7, 8]));
             t.writes(1, update);
         }
@@ -239,11 +239,11 @@ fn installed_snapshot_covers_only_committed_entries() {
 #[test]
 fn applied_entry_is_durable_locally_and_on_a_majority() {
     let written_on = |hosts: &'static [u64]| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.proposes(&[7]);
-            t.takes(1, appends(1, 1, &[7]));
-            t.takes(2, appends(1, 1, &[7]));
-            t.takes(3, appends(1, 1, &[7]));
+            t.submits(1, appends(1, 1, &[7]));
+            t.submits(2, appends(1, 1, &[7]));
+            t.submits(3, appends(1, 1, &[7]));
             hosts.iter().for_each(|host| t.syncs(*host));
             t.applies(1, 1, 1, &[7]);
         }
@@ -280,7 +280,7 @@ fn all_apply_the_same_entries_in_their_order() {
 #[test]
 fn state_is_equal_at_an_equal_index() {
     let states = |second| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.has_list(&[7]);
             t.oracle.applied(HostId(1), GROUP, Index(1), Some(5));
             t.oracle.applied(HostId(2), GROUP, Index(1), Some(second));
@@ -289,7 +289,7 @@ fn state_is_equal_at_an_equal_index() {
     is_fine(states(5));
     is_violated("host 2 has a different state", states(6));
     let compared = |hash| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             states(5)(t);
             let hashes = [(ReplicaId(1), 5), (ReplicaId(2), hash)].into();
             t.oracle.compared(GROUP, &Verdict { index: Index(1), hashes, not_compared: BTreeMap::new() });
@@ -304,17 +304,17 @@ fn votes_and_terms_are_durable_before_they_are_sent() {
     let campaign = || Body::RequestVote { pre: false, transfer: false, last: LogPos::ZERO };
     let vote = |granted| Body::VoteResponse { pre: false, granted };
     let rejection = || Body::AppendRejected { rejected: Index(1), hint: LogPos::ZERO };
-    // Replica 1 says this to replica 2 in term 2; it has voted for so and so.
+    // Replica 1 has voted for `voted` in term 2, and sends `body` to replica 2.
     let after = |voted: u64, body: Body| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.writes(1, hard(2, voted));
-            t.says(1, 2, 2, body);
+            t.sends(1, 2, 2, body);
         }
     };
     let before = |voted: u64, body: Body| {
-        move |t: &mut Told| {
-            t.takes(1, hard(2, voted));
-            t.says(1, 2, 2, body);
+        move |t: &mut Fixture| {
+            t.submits(1, hard(2, voted));
+            t.sends(1, 2, 2, body);
         }
     };
     is_fine(after(1, campaign()));
@@ -335,41 +335,41 @@ fn acknowledged_entries_are_durable() {
     for ack in acks() {
         is_fine(|t| {
             t.writes(1, appends(1, 1, &[7, 8]));
-            t.says(1, 2, 1, ack);
+            t.sends(1, 2, 1, ack);
         });
     }
     for ack in acks() {
         is_violated("sent an acknowledgement", |t| {
             t.writes(1, appends(1, 1, &[7]));
-            t.takes(1, appends(1, 2, &[8]));
-            t.says(1, 2, 1, ack);
+            t.submits(1, appends(1, 2, &[8]));
+            t.sends(1, 2, 1, ack);
         });
     }
 }
 
-/// The log is as long as what is acknowledged; but its end is another one, and what takes its place is on the way.
+/// The durable log reaches the acknowledged index, but a pending write replaces its tail.
 #[test]
 fn overwritten_entry_does_not_acknowledge_its_replacement() {
     let pending = |update: Update, term, matched| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.writes(1, appends(1, 1, &[7, 8]));
             t.writes(1, hard(2, 0));
-            t.takes(1, update);
-            t.says(1, 2, term, Body::AppendAccepted { matched: Index(matched) });
+            t.submits(1, update);
+            t.sends(1, 2, term, Body::AppendAccepted { matched: Index(matched) });
         }
     };
     is_violated("rests on 2/2", pending(overwrites(2, 2, &[9]), 2, 2));
     is_violated("rests on 2/2", pending(installs(2, pos(2, 2)), 2, 2));
     is_fine(pending(overwrites(2, 2, &[9]), 2, 1));
-    // Said to the leader of before; and what a later one has overwritten since.
+    // An acknowledgement to the previous leader, and one whose entry a later leader has since overwritten.
     is_fine(pending(overwrites(2, 2, &[9]), 1, 2));
     is_fine(pending(overwrites(3, 2, &[9]), 2, 2));
-    // The same entry once more.
+    // The same entry is written again.
     is_fine(pending(Update { hard_state: hard(2, 0).hard_state, ..overwrites(1, 2, &[8]) }, 2, 2));
 }
 
-/// What the store of the first host has after two entries.
-fn kept() -> GroupState {
+/// The state of host 1's store after two entries.
+fn stored_state() -> GroupState {
     let hard_state = HardState { term: Term(1), ..HardState::default() };
     let (last, terms) = (pos(1, 2), vec![pos(1, 1)]);
     GroupState { group: GROUP, bootstrap: bootstrap(1), hard_state, last, terms, ..GroupState::default() }
@@ -378,22 +378,22 @@ fn kept() -> GroupState {
 #[test]
 fn store_recovers_its_durable_data() {
     let finds = |found: Option<GroupState>| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.writes(1, appends(1, 1, &[7, 8]));
-            t.takes(1, appends(1, 3, &[9]));
+            t.submits(1, appends(1, 3, &[9]));
             t.oracle.recovered_store(HostId(1), found.as_slice());
         }
     };
-    is_fine(finds(Some(kept())));
-    is_fine(finds(Some(GroupState { last: pos(1, 3), ..kept() })));
+    is_fine(finds(Some(stored_state())));
+    is_fine(finds(Some(GroupState { last: pos(1, 3), ..stored_state() })));
     let lost = "durable state lost";
     is_violated(lost, finds(None));
-    is_violated(lost, finds(Some(GroupState { last: pos(1, 1), ..kept() })));
-    is_violated(lost, finds(Some(GroupState { hard_state: HardState::default(), ..kept() })));
+    is_violated(lost, finds(Some(GroupState { last: pos(1, 1), ..stored_state() })));
+    is_violated(lost, finds(Some(GroupState { hard_state: HardState::default(), ..stored_state() })));
     let former = Bootstrap { epoch: GroupEpoch::ZERO, ..bootstrap(1) };
-    is_violated(lost, finds(Some(GroupState { bootstrap: former, ..kept() })));
+    is_violated(lost, finds(Some(GroupState { bootstrap: former, ..stored_state() })));
     let others = Bootstrap { membership: members_of(1..=2), ..bootstrap(1) };
-    is_violated(lost, finds(Some(GroupState { bootstrap: others, ..kept() })));
+    is_violated(lost, finds(Some(GroupState { bootstrap: others, ..stored_state() })));
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn a_write_that_was_refused_is_never_applied() {
 #[test]
 fn write_is_acknowledged_at_its_index_and_after_earlier_observations() {
     let done = |serial, position| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.has_list(&[7, 8]);
             t.oracle.write_done(GROUP, serial, position, 0);
         }
@@ -449,7 +449,7 @@ fn write_is_acknowledged_at_its_index_and_after_earlier_observations() {
 #[test]
 fn read_sees_all_earlier_observations_and_only_committed_writes() {
     let reads = |count| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.has_list(&[7, 8]);
             t.oracle.write_done(GROUP, 7, 1, 0);
             t.oracle.read_done(GROUP, count, t.oracle.read_begins(GROUP));
@@ -466,13 +466,13 @@ fn read_sees_all_earlier_observations_and_only_committed_writes() {
 }
 
 #[test]
-fn every_replica_knows_the_members_that_the_log_gives_in_each_of_its_lives() {
+fn membership_matches_the_log_in_every_incarnation() {
     let knows = |ids: std::ops::RangeInclusive<u64>| {
         let membership = Arc::new(members_of(ids));
         follower(1, Restored { membership, ..with_log(1, 0, 0) })
     };
-    is_fine(|t| t.sees(&knows(1..=3), 0));
-    is_violated("wrong membership", |t| t.sees(&knows(1..=2), 0));
+    is_fine(|t| t.observes(&knows(1..=3), 0));
+    is_violated("wrong membership", |t| t.observes(&knows(1..=2), 0));
     let begun = GroupState { group: GROUP, bootstrap: bootstrap(1), ..GroupState::default() };
     type Begins<'a> = &'a dyn Fn(&Oracle);
     let lives: [(&str, Begins<'_>); 3] = [
@@ -482,10 +482,10 @@ fn every_replica_knows_the_members_that_the_log_gives_in_each_of_its_lives() {
     ];
     for (name, begins) in lives {
         let then = |ids| {
-            complaint(|t| {
-                t.sees(&knows(1..=3), 0);
+            first_violation(|t| {
+                t.observes(&knows(1..=3), 0);
                 begins(&t.oracle);
-                t.sees(&knows(ids), 0);
+                t.observes(&knows(ids), 0);
             })
         };
         assert_eq!(then(1..=3), None, "{name}");
@@ -506,8 +506,8 @@ fn membership_change_results_match_the_log() {
 #[test]
 fn successful_transfer_leaves_the_target_leading() {
     let told = |id| {
-        move |t: &mut Told| {
-            t.sees(&leader(1, with_log(1, 0, 0)), 0);
+        move |t: &mut Fixture| {
+            t.observes(&leader(1, with_log(1, 0, 0)), 0);
             t.oracle.transferred(GROUP, ReplicaId(id), Term(2));
         }
     };
@@ -515,7 +515,7 @@ fn successful_transfer_leaves_the_target_leading() {
     is_violated("a client is told that 2 leads term 2", told(2));
 }
 
-/// What the store of a host has after an import at the second entry, without the third host.
+/// The state of a host's store after an import that leaves out host 3.
 fn imported(id: u64, epoch: u64, at: LogPos) -> (HostId, GroupState) {
     let meta = SnapshotMeta { pos: at, membership: members_of(1..=2) };
     let begun = Bootstrap { replica: ReplicaId(id), epoch: GroupEpoch(epoch), ..Bootstrap::default() };
@@ -534,7 +534,7 @@ fn imported(id: u64, epoch: u64, at: LogPos) -> (HostId, GroupState) {
 #[test]
 fn import_resets_all_replicas_to_the_export() {
     let import = |epoch, at| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             t.has_list(&[7, 8]);
             t.oracle.exported(GROUP);
             t.proposes(&[9]);
@@ -546,7 +546,7 @@ fn import_resets_all_replicas_to_the_export() {
         }
     };
     let again = |serial| {
-        move |t: &mut Told| {
+        move |t: &mut Fixture| {
             import(2, pos(1, 2))(t);
             (1..=2).for_each(|host| t.writes(host, appends(2, 3, &[serial])));
             t.applies(2, 2, 3, &[serial]);
@@ -560,9 +560,9 @@ fn import_resets_all_replicas_to_the_export() {
         t.proposes(&[10]);
         again(10)(t);
     });
-    // Who is left out has the members that it had, and decides nothing.
+    // The replica that was left out keeps its old membership and is not checked.
     is_fine(|t| {
         import(2, pos(1, 2))(t);
-        t.sees(&follower(3, with_log(1, 1, 1)), 1);
+        t.observes(&follower(3, with_log(1, 1, 1)), 1);
     });
 }

@@ -7,23 +7,23 @@ use longboat_engine::{Work, Worker};
 use longboat_io::{Clock, Job, JobState};
 use longboat_raft::{HostId, Time};
 
-/// Bytes of work of one step of a job: little, so that much happens in between.
+/// The bytes that a job processes per step. It is small so that other events interleave.
 const STEP_BYTES: usize = 16 << 10;
-/// How long a job that waits is left alone at first, in nanoseconds, as on the shipped pool. Each time it is longer: most of what is waited
-/// for takes many times that.
+/// The initial backoff of a blocked job in nanoseconds, as in the production pool. It doubles each time, because most
+/// waits are much longer.
 const BLOCKED_NANOS: u64 = 500_000;
-/// And at most.
+/// The maximum backoff of a blocked job.
 const BLOCKED_NANOS_MAX: u64 = 16 * BLOCKED_NANOS;
 
-/// When the log writer looks again at a write that should be over, in nanoseconds.
-const LOOK_AGAIN_NANOS: u64 = 5_000;
+/// The delay before the log writer polls a write that should have completed, in nanoseconds.
+const REPOLL_NANOS: u64 = 5_000;
 
 pub(super) const NEVER: Time = Time(u64::MAX);
 
 /// The workers of a host, in the order in which the driver counts them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Reads what has arrived.
+    /// The network poller.
     Poller,
     /// A step worker.
     Step(usize),
@@ -38,66 +38,66 @@ pub enum Role {
 /// When a worker runs next.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Wake {
-    /// It was told that there is something to do.
+    /// The worker was notified.
     pending: bool,
-    /// It wants a round at this moment of the host's clock.
+    /// The worker's next deadline, on the host's clock.
     next: Option<Time>,
-    /// When that is in the world; never if it wants none.
+    /// That deadline in global time, or `NEVER`.
     due: Time,
-    /// Its thread is not scheduled before this moment.
+    /// The worker's thread is not scheduled before this time.
     paused_until: Time,
 }
 
 impl Wake {
-    /// Of one that has something to do at once.
+    /// The state of a worker that is runnable at once.
     pub(super) fn told() -> Self {
         Self { pending: true, due: NEVER, ..Self::default() }
     }
 }
 
-/// A job that is not done.
+/// An unfinished job.
 pub(crate) struct RunningJob {
     job: Box<dyn Job>,
     not_before: Time,
-    /// How long it is left alone if it waits.
+    /// The backoff if the job blocks again.
     blocked_nanos: u64,
 }
 
-/// When a host's clock shows `next`, in the world.
+/// Converts a deadline on the host's clock to global time.
 fn due(clock: &HostClock, next: Option<Time>) -> Time {
     next.map_or(NEVER, |next| clock.in_world(next))
 }
 
 impl Life {
-    /// The workers that have something to do now.
+    /// The workers that are runnable now.
     ///
-    /// They are looked at only when that may have changed. Invariant: whatever tells a worker something is a round of this host, an
-    /// arrival, or something that the driver does, which says so with [`Self::stir`]. [`Self::is_surprised`] looks whether it holds.
+    /// They are rescanned only when that may have changed. Invariant: every notification comes from a round of this
+    /// host, an arrival or a driver action, each of which calls [`Self::stir`]. [`Self::is_surprised`] checks this.
     pub fn runnable(&mut self, now: Time, job_step_nanos: u64) -> &[Role] {
         if self.stirred || self.next <= now || self.shipped.as_ref().is_some_and(|shipped| shipped.is_pending()) {
-            self.look_at_workers(now, job_step_nanos);
+            self.scan_workers(now, job_step_nanos);
         }
         &self.ready
     }
 
-    /// The same, as they were when that was last called.
+    /// The result of the last call to [`Self::runnable`].
     pub(crate) fn ready(&self) -> &[Role] {
         &self.ready
     }
 
-    /// Somebody may have told a worker something.
+    /// Forces a rescan, because a worker may have been notified.
     pub fn stir(&mut self) {
         self.stirred = true;
     }
 
-    /// Whether a worker has something to do that [`Self::runnable`] does not know of.
+    /// Whether a rescan finds a runnable worker that [`Self::runnable`] missed.
     pub(crate) fn is_surprised(&mut self, now: Time, job_step_nanos: u64) -> bool {
         let known = self.runnable(now, job_step_nanos).to_vec();
-        self.look_at_workers(now, job_step_nanos);
+        self.scan_workers(now, job_step_nanos);
         known != self.ready
     }
 
-    fn look_at_workers(&mut self, now: Time, job_step_nanos: u64) {
+    fn scan_workers(&mut self, now: Time, job_step_nanos: u64) {
         self.stirred = false;
         self.take_jobs(now, job_step_nanos);
         if self.clock.sets() != self.clock_sets {
@@ -112,7 +112,7 @@ impl Life {
                 Role::Step(i) => (self.notifiers.step[i].take(), NEVER),
                 Role::Apply(i) => (self.notifiers.apply[i].take(), NEVER),
                 Role::Writer => (self.notifiers.writer.take(), NEVER),
-                // Its transport has times of its own.
+                // The transport has its own timers.
                 Role::Poller => {
                     let is_pending = self.shipped.as_ref().is_some_and(|s| s.take_pending());
                     (is_pending || self.host.shared.calls.has_work(), self.shipped_due)
@@ -137,19 +137,19 @@ impl Life {
         }
     }
 
-    /// Its disk hangs: whoever reads or writes does nothing until then.
+    /// Stalls the disk: no job runs before `until`.
     pub fn stall(&mut self, until: Time) {
         self.stalled_until = self.stalled_until.max(until);
         self.jobs.iter_mut().for_each(|job| job.not_before = job.not_before.max(until));
     }
 
-    /// Whether none of its workers has anything to do, and nothing is being written.
+    /// Whether the host has no notified worker besides the poller, no job and no disk operation in flight.
     pub(crate) fn rests(&self) -> bool {
         let busy = self.wakes.iter().enumerate().any(|(at, wake)| wake.pending && self.role(at) != Role::Poller);
         !busy && self.jobs.is_empty() && self.disk.next_completion().is_none()
     }
 
-    /// Where jobs are slow, the first step takes as long as the others.
+    /// Schedules newly spawned jobs. Their first step is delayed like any other.
     fn take_jobs(&mut self, now: Time, takes_nanos_max: u64) {
         for job in self.spawner.take_new() {
             let not_before = now.plus_nanos(self.pace.below(takes_nanos_max + 1)).max(self.stalled_until);
@@ -167,30 +167,30 @@ impl Life {
         }
     }
 
-    /// When a worker has something to do that has nothing now, if nobody tells it anything.
+    /// The earliest time at which a waiting worker or job becomes runnable without a notification.
     pub fn next(&self) -> Option<Time> {
         (self.next != NEVER).then_some(self.next)
     }
 
-    /// Frames have arrived.
+    /// Notifies the poller that frames have arrived.
     pub fn arrived(&mut self) {
         self.wakes[0].pending = true;
         self.stir();
     }
 
-    /// The thread of one worker is not scheduled for a while.
+    /// Pauses one worker's thread until `until`.
     pub fn pause(&mut self, worker: u64, until: Time) {
         let at = (worker % self.wakes.len() as u64) as usize;
         self.wakes[at].paused_until = until;
     }
 
-    /// None of its threads is scheduled for a while.
+    /// Pauses all of the host's threads until `until`.
     pub fn suspend(&mut self, until: Time) {
         self.wakes.iter_mut().for_each(|wake| wake.paused_until = until);
         self.jobs.iter_mut().for_each(|job| job.not_before = job.not_before.max(until));
     }
 
-    /// Runs one round of a worker, and what is checked after it.
+    /// Runs one round of a worker, and the checks that follow it.
     pub fn run(&mut self, role: Role, now: Time, around: &Surroundings, id: HostId) {
         self.disk.set_now(now);
         self.rounds += 1;
@@ -228,15 +228,15 @@ impl Life {
         (self.wakes[at].next, self.wakes[at].due) = (work.next, due(&self.clock, work.next));
     }
 
-    /// While a write is under way there is nothing to do before it completes.
+    /// Runs the log writer, which then sleeps until its write in flight completes.
     fn write(&mut self, now: Time, here: Time) -> Work {
         let work = self.host.writer.run_round(here);
         if !work.again {
             return work;
         }
-        // What has completed already was a job's, or this one would have seen it.
-        let under_way = self.disk.next_completion_after(now).map_or(0, |completes| completes.nanos_since(now));
-        let completes = here.plus_nanos(under_way.max(LOOK_AGAIN_NANOS));
+        // An operation that has already completed belongs to a job, or this round would have seen it.
+        let in_flight = self.disk.next_completion_after(now).map_or(0, |completes| completes.nanos_since(now));
+        let completes = here.plus_nanos(in_flight.max(REPOLL_NANOS));
         let next = work.next.filter(|t| *t > here).map_or(completes, |t| t.min(completes));
         Work { again: false, next: Some(next), ..work }
     }

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 7000;
-/// Of every host, so that the handshake compares something.
+/// The deployment ID of every host. It is nonzero so that the handshake compares a real value.
 const DEPLOYMENT: u64 = 0x51B0;
 
 fn address(host: HostId) -> SocketAddr {
@@ -30,7 +30,7 @@ fn host_at(address: SocketAddr) -> Option<HostId> {
     }
 }
 
-/// One incarnation of a host, as its transport sees the network.
+/// The sockets of one host incarnation.
 #[derive(Debug)]
 struct SimSockets {
     network: Arc<Network>,
@@ -128,7 +128,7 @@ pub struct ShippedTransport {
 }
 
 impl ShippedTransport {
-    /// Listens as `host` at the address of `at`. `hosts` is how many there are.
+    /// Listens as `host` at the address of `at`, in a cluster of `hosts` hosts.
     pub(super) fn join(
         network: &Arc<Network>,
         host: HostId,
@@ -154,30 +154,30 @@ impl ShippedTransport {
         Arc::new(Self { tcp, network, host, at, pending })
     }
 
-    /// Whether its poller has something to do.
+    /// Whether the poller was woken.
     pub(crate) fn is_pending(&self) -> bool {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// As [`Self::is_pending`], asked once for each answer.
+    /// Like [`Self::is_pending`], but clears the flag.
     pub(crate) fn take_pending(&self) -> bool {
         self.is_pending() && self.pending.swap(false, Ordering::Relaxed)
     }
 
-    /// When its poller has something to do though nothing happens.
+    /// The transport's next timer deadline.
     pub(crate) fn due(&self) -> Option<Time> {
         self.tcp.due().map(|due| self.network.time(due))
     }
 }
 
-/// Hands on what a host hears, and keeps it for the timeline.
-struct Heard<'a> {
+/// A sink that forwards received frames and captures them for the timeline.
+struct CapturingSink<'a> {
     sink: &'a mut dyn FrameSink,
     network: &'a Network,
     to: HostId,
 }
 
-impl FrameSink for Heard<'_> {
+impl FrameSink for CapturingSink<'_> {
     fn frame(&mut self, from: HostId, lane: Lane, frame: Bytes) {
         self.network.overhear(|| Delivery { from, to: self.to, lane, frame: frame.clone() });
         self.sink.frame(from, lane, frame);
@@ -216,7 +216,7 @@ impl Transport for ShippedTransport {
     }
 
     fn poll(&self, sink: &mut dyn FrameSink) -> usize {
-        let frames = self.tcp.poll(&mut Heard { sink, network: &self.network, to: self.host });
+        let frames = self.tcp.poll(&mut CapturingSink { sink, network: &self.network, to: self.host });
         self.network.net.lock().look_again(self.at);
         frames
     }

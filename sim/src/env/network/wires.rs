@@ -15,57 +15,57 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const MILLI: u64 = 1_000_000;
-/// When what was lost is sent again at the earliest, in nanoseconds.
-const AGAIN_NANOS_MIN: u64 = 200 * MILLI;
-/// And at the latest.
-const AGAIN_NANOS_MAX: u64 = 1_600 * MILLI;
-/// When a connection is given up on which nothing gets through, in nanoseconds.
-const GIVEN_UP_NANOS: u64 = 5_000 * MILLI;
+/// The minimum retransmission delay, in nanoseconds.
+const RETRANSMIT_NANOS_MIN: u64 = 200 * MILLI;
+/// The maximum retransmission delay, in nanoseconds.
+const RETRANSMIT_NANOS_MAX: u64 = 1_600 * MILLI;
+/// A connection without progress times out after this many nanoseconds.
+const TIMEOUT_NANOS: u64 = 5_000 * MILLI;
 
-/// One end of a connection: its number, and 0 for who made it, 1 for who accepted it.
+/// One end of a connection: the connection's number, and 0 for the dialing side or 1 for the accepting side.
 pub(super) type EndId = (u64, usize);
 
-/// What travels.
+/// A simulated TCP segment.
 #[derive(Debug)]
-enum Cargo {
-    /// Somebody wants a connection.
-    Knock,
-    /// It is there.
-    Welcome,
+enum Packet {
+    /// A connection request.
+    Syn,
+    /// The connection was accepted.
+    SynAck,
     Bytes {
         bytes: Vec<u8>,
-        /// They end in the middle of what was to be written: the window was full.
+        /// A full window cut the write short, so the bytes end in the middle of a frame.
         is_cut: bool,
     },
-    /// No more bytes.
+    /// The end of the stream (FIN).
     End,
-    /// There is no such connection.
-    Break,
-    /// What was written has arrived. Sent only when that does not get through at once.
-    Received,
+    /// The connection does not exist (RST).
+    Reset,
+    /// Acknowledges data. Sent only when the return link is cut.
+    Ack,
 }
 
 #[derive(Debug)]
 struct End {
     host: HostId,
-    /// It can be written to.
+    /// The connection is established, so this end is writable.
     open: bool,
-    /// Its owner has closed it, or died.
+    /// The owning process has closed this end or exited.
     gone: bool,
     broken: Option<Errno>,
     watched: Option<(u64, EventFlags)>,
     arrived: VecDeque<u8>,
-    /// What has arrived ends in the middle of a frame, whether somebody has read it or not.
+    /// The data received so far, read or not, ends in the middle of a frame.
     in_mid_frame: bool,
-    /// Nothing comes after what has arrived.
+    /// The end of the stream has arrived.
     ended: bool,
-    /// On the way here.
-    flying: VecDeque<(Time, Cargo)>,
+    /// Packets in flight to this end.
+    flying: VecDeque<(Time, Packet)>,
     /// Written by the other end, and not read yet.
     unread: usize,
-    /// Since when nothing gets through to here.
+    /// The time since which deliveries to this end have failed.
     stuck: Option<Time>,
-    /// A relay discards everything on the way here, and the sender gets no error.
+    /// A relay discards everything sent to this end, and the sender gets no error.
     hung: bool,
 }
 
@@ -88,56 +88,56 @@ impl End {
     }
 }
 
-/// Whether a frame has arrived in part on a connection that is whole, and the rest is to come.
+/// Whether an intact connection has a partly received frame.
 fn is_in_mid_frame(ends: &[End; 2]) -> bool {
     ends.iter().all(|end| !end.gone && end.broken.is_none()) && ends.iter().any(|end| end.in_mid_frame)
 }
 
-/// A host as others reach it.
+/// A host's network stack.
 #[derive(Debug, Default)]
-struct Station {
-    /// Without power nobody answers; without a process the system says that nobody listens.
+struct Stack {
+    /// A host without power does not respond. A powered host without a process refuses connections.
     powered: bool,
     listens: bool,
     backlog: VecDeque<u64>,
     listener: Option<(u64, EventFlags)>,
-    /// Ends that may have something to do.
+    /// Ends that may have events.
     ready: BTreeSet<EndId>,
-    /// The poller of the present process is to look.
+    /// Wakes the poller of the current process.
     pending: Arc<AtomicBool>,
 }
 
-/// What connections are like in a world that has them.
+/// The settings of simulated connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Streams {
-    /// Bytes that are written and not read yet, at most.
+    /// The maximum number of bytes written but not yet read.
     pub window_bytes: usize,
-    /// Pieces in 1,000 of which a bit changes on the way.
+    /// Writes in 1,000 that have a bit flipped in transit.
     pub garble_permille: u32,
 }
 
-/// All connections of a world.
+/// All connections of a run.
 #[derive(Debug, Default)]
 pub(super) struct Wires {
     pub(super) streams: Streams,
     ends: BTreeMap<u64, [End; 2]>,
     made: u64,
     due: BinaryHeap<Reverse<(Time, EndId)>>,
-    stations: BTreeMap<HostId, Station>,
+    stacks: BTreeMap<HostId, Stack>,
 }
 
 impl Net {
-    /// A process has started on this host, and listens. Returns what tells it that there is something to do.
+    /// Starts listening for a new process on `host`. Returns the flag that wakes its poller.
     pub(super) fn listen(&mut self, host: HostId) -> Arc<AtomicBool> {
-        let station = self.wires.stations.entry(host).or_default();
-        *station = Station { powered: true, listens: true, ..Station::default() };
-        Arc::clone(&station.pending)
+        let stack = self.wires.stacks.entry(host).or_default();
+        *stack = Stack { powered: true, listens: true, ..Stack::default() };
+        Arc::clone(&stack.pending)
     }
 
-    /// The process is gone, and its connections with it; without power nobody is told.
+    /// Closes the connections of an exited process. After a power loss, peers are not notified.
     pub(super) fn unplug(&mut self, now: Time, host: HostId, power: bool) {
-        let station = self.wires.stations.entry(host).or_default();
-        *station = Station { powered: !power, ..Station::default() };
+        let stack = self.wires.stacks.entry(host).or_default();
+        *stack = Stack { powered: !power, ..Stack::default() };
         let its = |(number, ends): (&u64, &[End; 2])| {
             let at = ends.iter().position(|end| end.host == host && !end.gone)?;
             Some((*number, at))
@@ -146,25 +146,25 @@ impl Net {
         for end in ends {
             if power {
                 let one = self.end_mut(end).expect("just seen");
-                // Or the next process there would hear of it for ever.
+                // Otherwise the host's next process would get events for this end forever.
                 (one.gone, one.watched) = (true, None);
                 if one.unread > 0 {
-                    self.dispatch(now, end, Cargo::Bytes { bytes: Vec::new(), is_cut: false }, 0);
+                    self.dispatch(now, end, Packet::Bytes { bytes: Vec::new(), is_cut: false }, 0);
                 }
-                self.forget(end.0);
+                self.remove_if_closed(end.0);
             } else {
                 self.close(now, end);
             }
         }
     }
 
-    /// Two hosts between which a frame has arrived in part, if there are any.
+    /// Finds two hosts whose connection has a partly received frame.
     pub(super) fn in_mid_frame(&self) -> Option<(HostId, HostId)> {
         let ends = self.wires.ends.values().find(|ends| is_in_mid_frame(ends))?;
         Some((ends[0].host, ends[1].host))
     }
 
-    /// Every connection between two hosts breaks. Returns whether that cuts a frame in two, of which a part has arrived.
+    /// Resets every connection between two hosts. Returns whether one had a partly received frame.
     pub(super) fn break_between(&mut self, one: HostId, other: HostId) -> bool {
         let between = |ends: &[End; 2]| {
             (ends[0].host, ends[1].host) == (one, other) || (ends[1].host, ends[0].host) == (one, other)
@@ -188,26 +188,26 @@ impl Net {
         self.wires.made += 1;
         let number = self.wires.made;
         self.wires.ends.insert(number, [End::new(from), End::new(to)]);
-        self.dispatch(now, (number, 1), Cargo::Knock, 0);
+        self.dispatch(now, (number, 1), Packet::Syn, 0);
         number
     }
 
     pub(super) fn accept(&mut self, host: HostId) -> Option<(u64, HostId)> {
-        let number = self.wires.stations.get_mut(&host)?.backlog.pop_front()?;
+        let number = self.wires.stacks.get_mut(&host)?.backlog.pop_front()?;
         self.wires.ends.get(&number).map(|ends| (number, ends[0].host))
     }
 
     pub(super) fn watch_listener(&mut self, host: HostId, name: u64, events: EventFlags) {
-        let station = self.wires.stations.entry(host).or_default();
-        station.listener = Some((name, events));
-        station.pending.store(true, Ordering::Relaxed);
+        let stack = self.wires.stacks.entry(host).or_default();
+        stack.listener = Some((name, events));
+        stack.pending.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn watch(&mut self, end: EndId, name: u64, events: EventFlags) {
         if let Some(one) = self.end_mut(end) {
             one.watched = Some((name, events));
         }
-        self.look(end);
+        self.wake_poller(end);
     }
 
     pub(super) fn established(&mut self, end: EndId) -> Result<(), Errno> {
@@ -233,17 +233,17 @@ impl Net {
             let (mut bytes, mut is_cut) = (Vec::with_capacity(taken), false);
             for part in parts {
                 let left = taken - bytes.len();
-                // Frames are made of whole parts.
+                // Frames begin and end at part boundaries.
                 is_cut |= left > 0 && left < part.len();
                 bytes.extend_from_slice(&part[..part.len().min(left)]);
             }
             far.unread += taken;
-            self.dispatch(now, other, Cargo::Bytes { bytes, is_cut }, taken as u64);
+            self.dispatch(now, other, Packet::Bytes { bytes, is_cut }, taken as u64);
         }
         Ok(taken)
     }
 
-    /// Hands what has arrived to `take`, which says how much of it it has taken.
+    /// Passes the received bytes to `take`, which returns how many it consumed.
     pub(super) fn read(&mut self, end: EndId, take: impl FnOnce(&[u8]) -> usize) -> Result<usize, Errno> {
         let Some(one) = self.end_mut(end) else { return Err(Errno::BADF) };
         if let Some(errno) = one.broken {
@@ -256,11 +256,11 @@ impl Net {
         one.arrived.drain(..taken);
         one.unread -= taken;
         // The window has opened.
-        self.look((end.0, 1 - end.1));
+        self.wake_poller((end.0, 1 - end.1));
         Ok(taken)
     }
 
-    /// The owner of an end closes it.
+    /// Closes one end of a connection.
     pub(super) fn close(&mut self, now: Time, end: EndId) {
         let other = (end.0, 1 - end.1);
         let is_told = self.end_mut(other).is_some_and(|far| far.gone || far.broken.is_some());
@@ -269,36 +269,36 @@ impl Net {
         let lost = !one.arrived.is_empty();
         one.arrived.clear();
         if one.broken.is_none() {
-            self.dispatch(now, other, if lost { Cargo::Break } else { Cargo::End }, 0);
+            self.dispatch(now, other, if lost { Packet::Reset } else { Packet::End }, 0);
         } else if one.unread > 0 && !is_told {
-            // This end had given up, and nobody else knows. The other one's system sends again what it has written, and is told.
-            self.dispatch(now, other, Cargo::Break, 0);
+            // This end failed without the peer's knowledge. The peer's kernel retransmits its data and gets a reset.
+            self.dispatch(now, other, Packet::Reset, 0);
         }
-        self.forget(end.0);
+        self.remove_if_closed(end.0);
     }
 
-    /// What has happened to the connections of a host, and to its listener.
+    /// The pending events of a host's listener and connections.
     pub(super) fn events(&mut self, host: HostId) -> Vec<(u64, EventFlags)> {
-        let Some(station) = self.wires.stations.get_mut(&host) else { return Vec::new() };
-        station.pending.store(false, Ordering::Relaxed);
-        let ready = std::mem::take(&mut station.ready);
+        let Some(stack) = self.wires.stacks.get_mut(&host) else { return Vec::new() };
+        stack.pending.store(false, Ordering::Relaxed);
+        let ready = std::mem::take(&mut stack.ready);
         let wants = |listener: &(u64, EventFlags)| listener.1.contains(EventFlags::IN);
-        let knocks = station.listener.filter(wants).filter(|_| !station.backlog.is_empty());
-        let mut events: Vec<_> = knocks.map(|(name, _)| (name, EventFlags::IN)).into_iter().collect();
+        let incoming = stack.listener.filter(wants).filter(|_| !stack.backlog.is_empty());
+        let mut events: Vec<_> = incoming.map(|(name, _)| (name, EventFlags::IN)).into_iter().collect();
         for end in ready {
-            if let Some(event) = self.happens(end) {
+            if let Some(event) = self.event_for(end) {
                 events.push(event);
-                self.wires.stations.get_mut(&host).expect("just seen").ready.insert(end);
+                self.wires.stacks.get_mut(&host).expect("just seen").ready.insert(end);
             }
         }
         events
     }
 
-    /// After the poller of a host has handled its events: whether it is to look again.
+    /// Wakes the host's poller again if events remain after a poll.
     pub(super) fn look_again(&mut self, host: HostId) {
         let again = !self.events(host).is_empty();
-        if let Some(station) = self.wires.stations.get(&host).filter(|_| again) {
-            station.pending.store(true, Ordering::Relaxed);
+        if let Some(stack) = self.wires.stacks.get(&host).filter(|_| again) {
+            stack.pending.store(true, Ordering::Relaxed);
         }
     }
 
@@ -306,49 +306,49 @@ impl Net {
         self.wires.due.peek().map(|due| due.0.0)
     }
 
-    /// Moves on what has arrived by now. Calls `noted` with each of it, for the hash of all that goes in and out.
+    /// Delivers the packets that are due, and passes each to `noted` for the run's hash.
     pub(super) fn arrive(&mut self, now: Time, noted: &mut dyn FnMut(&[u64], &[u8])) {
         while self.wires.due.peek().is_some_and(|due| due.0.0 <= now) {
             let Reverse((_, end)) = self.wires.due.pop().expect("just seen");
-            while let Some(cargo) = self.next_cargo(now, end) {
+            while let Some(packet) = self.next_packet(now, end) {
                 let host = self.end_mut(end).expect("it has cargo").host;
-                let bytes: &[u8] = if let Cargo::Bytes { bytes, .. } = &cargo { bytes } else { &[] };
+                let bytes: &[u8] = if let Packet::Bytes { bytes, .. } = &packet { bytes } else { &[] };
                 noted(&[now.0, host.0, end.0, end.1 as u64, bytes.len() as u64], bytes);
-                self.deliver_cargo(now, end, cargo);
+                self.deliver_packet(now, end, packet);
             }
-            self.forget(end.0);
+            self.remove_if_closed(end.0);
         }
     }
 
-    /// What comes next at an end, if its time has come and the way there is open.
-    fn next_cargo(&mut self, now: Time, end: EndId) -> Option<Cargo> {
+    /// Takes the next packet for `end`, if it is due and the link is open.
+    fn next_packet(&mut self, now: Time, end: EndId) -> Option<Packet> {
         let ends = self.wires.ends.get(&end.0)?;
         let (from, to) = (ends[1 - end.1].host, ends[end.1].host);
         if ends[end.1].flying.front()?.0 > now {
             return None;
         }
         // While this end's data is unread, its kernel keeps sending window probes.
-        let asks = ends[1 - end.1].unread > 0;
-        let powered = self.wires.stations.get(&to).is_some_and(|station| station.powered);
+        let probes = ends[1 - end.1].unread > 0;
+        let powered = self.wires.stacks.get(&to).is_some_and(|stack| stack.powered);
         let passes = powered && !self.cuts.contains(&(from, to));
         let one = self.end_mut(end).expect("just seen");
         if passes {
             one.stuck = None;
-            return one.flying.pop_front().map(|(_, cargo)| cargo);
+            return one.flying.pop_front().map(|(_, packet)| packet);
         }
         let front = &one.flying.front().expect("just seen").1;
-        let (is_break, is_answer) = (matches!(front, Cargo::Break), matches!(front, Cargo::Break | Cargo::Received));
-        if is_break && !asks {
-            // Nobody repeats that unasked.
+        let (is_reset, is_answer) = (matches!(front, Packet::Reset), matches!(front, Packet::Reset | Packet::Ack));
+        if is_reset && !probes {
+            // A reset is not retransmitted unless the peer sends again.
             one.flying.pop_front();
             return None;
         }
         let stuck_nanos = now.nanos_since(*one.stuck.get_or_insert(now));
-        if stuck_nanos >= GIVEN_UP_NANOS {
+        if stuck_nanos >= TIMEOUT_NANOS {
             one.flying.clear();
             one.stuck = None;
-            // Whoever wrote what does not arrive gives up, and so does who hears nothing of what it wrote.
-            if is_answer || asks {
+            // An end times out if its data does not arrive, or if it gets no acknowledgement.
+            if is_answer || probes {
                 self.fail(end, Errno::TIMEDOUT);
             }
             if !is_answer {
@@ -356,70 +356,70 @@ impl Net {
             }
             sometimes!("connection-given-up-as-nothing-gets-through");
         } else {
-            let again = now.plus_nanos(stuck_nanos.clamp(AGAIN_NANOS_MIN, AGAIN_NANOS_MAX));
+            let again = now.plus_nanos(stuck_nanos.clamp(RETRANSMIT_NANOS_MIN, RETRANSMIT_NANOS_MAX));
             self.expect(again);
             self.wires.due.push(Reverse((again, end)));
         }
         None
     }
 
-    fn deliver_cargo(&mut self, now: Time, end: EndId, cargo: Cargo) {
+    fn deliver_packet(&mut self, now: Time, end: EndId, packet: Packet) {
         let other = (end.0, 1 - end.1);
         let one = self.end_mut(end).expect("it had cargo");
-        let (host, is_answered) = (one.host, matches!(cargo, Cargo::Welcome | Cargo::Bytes { .. }));
+        let (host, is_answered) = (one.host, matches!(packet, Packet::SynAck | Packet::Bytes { .. }));
         if one.hung {
             return;
         }
         if one.gone {
             if is_answered {
-                self.dispatch(now, other, Cargo::Break, 0);
+                self.dispatch(now, other, Packet::Reset, 0);
             }
             return;
         }
         let there = self.wires.ends[&other.0][other.1].host;
-        if matches!(cargo, Cargo::Bytes { .. }) && self.cuts.contains(&(host, there)) {
-            self.dispatch(now, other, Cargo::Received, 0);
+        if matches!(packet, Packet::Bytes { .. }) && self.cuts.contains(&(host, there)) {
+            self.dispatch(now, other, Packet::Ack, 0);
         }
         let one = self.end_mut(end).expect("it had cargo");
-        match cargo {
-            Cargo::Knock => {
-                let station = self.wires.stations.get_mut(&host).filter(|station| station.listens);
-                let Some(station) = station else {
+        match packet {
+            Packet::Syn => {
+                let stack = self.wires.stacks.get_mut(&host).filter(|stack| stack.listens);
+                let Some(stack) = stack else {
                     self.end_mut(end).expect("it had cargo").gone = true;
-                    return self.dispatch(now, other, Cargo::Break, 0);
+                    return self.dispatch(now, other, Packet::Reset, 0);
                 };
-                station.backlog.push_back(end.0);
-                station.pending.store(true, Ordering::Relaxed);
+                stack.backlog.push_back(end.0);
+                stack.pending.store(true, Ordering::Relaxed);
                 self.end_mut(end).expect("it had cargo").open = true;
-                return self.dispatch(now, other, Cargo::Welcome, 0);
+                return self.dispatch(now, other, Packet::SynAck, 0);
             }
-            Cargo::Welcome => one.open = true,
-            Cargo::Bytes { bytes, is_cut } => {
+            Packet::SynAck => one.open = true,
+            Packet::Bytes { bytes, is_cut } => {
                 one.arrived.extend(bytes);
                 one.in_mid_frame = is_cut;
             }
-            Cargo::End => one.ended = true,
-            Cargo::Received => return,
-            Cargo::Break => {
+            Packet::End => one.ended = true,
+            Packet::Ack => return,
+            Packet::Reset => {
                 let errno = if one.open { Errno::CONNRESET } else { Errno::CONNREFUSED };
                 sometimes!(one.open, "connection-broken-by-the-other-side");
                 return self.fail(end, errno);
             }
         }
-        self.look(end);
+        self.wake_poller(end);
     }
 
-    /// Sends something towards an end. It arrives after what was sent there before.
-    fn dispatch(&mut self, now: Time, end: EndId, mut cargo: Cargo, bytes: u64) {
+    /// Sends a packet to `end`, behind those already in flight.
+    fn dispatch(&mut self, now: Time, end: EndId, mut packet: Packet, bytes: u64) {
         let Some(ends) = self.wires.ends.get(&end.0) else { return };
         let (from, to) = (ends[1 - end.1].host, ends[end.1].host);
         let faults = self.faults;
         let mut at = self.carried(now, from, to, bytes).plus_nanos(self.on_the_way(bytes));
         while self.rng.chance(faults.drop_permille) {
             self.dropped += 1;
-            at = at.plus_nanos(AGAIN_NANOS_MIN);
+            at = at.plus_nanos(RETRANSMIT_NANOS_MIN);
         }
-        if let Cargo::Bytes { bytes, .. } = &mut cargo
+        if let Packet::Bytes { bytes, .. } = &mut packet
             && !bytes.is_empty()
             && self.rng.chance(self.wires.streams.garble_permille)
         {
@@ -429,7 +429,7 @@ impl Net {
         }
         let one = self.end_mut(end).expect("just seen");
         at = one.flying.back().map_or(at, |last| at.max(last.0));
-        one.flying.push_back((at, cargo));
+        one.flying.push_back((at, packet));
         self.expect(at);
         self.wires.due.push(Reverse((at, end)));
     }
@@ -438,15 +438,15 @@ impl Net {
         if let Some(one) = self.end_mut(end) {
             one.broken.get_or_insert(errno);
         }
-        self.look(end);
+        self.wake_poller(end);
     }
 
     fn end_mut(&mut self, end: EndId) -> Option<&mut End> {
         self.wires.ends.get_mut(&end.0).map(|ends| &mut ends[end.1])
     }
 
-    /// What an end has to tell whoever watches it.
-    fn happens(&self, end: EndId) -> Option<(u64, EventFlags)> {
+    /// The events to report to the watcher of `end`.
+    fn event_for(&self, end: EndId) -> Option<(u64, EventFlags)> {
         let ends = self.wires.ends.get(&end.0)?;
         let (one, far) = (&ends[end.1], &ends[1 - end.1]);
         let (name, wanted) = one.watched?;
@@ -461,20 +461,20 @@ impl Net {
         (!told.is_empty()).then_some((name, told))
     }
 
-    /// Its poller is to look at an end, if that has something to tell.
-    fn look(&mut self, end: EndId) {
-        if self.happens(end).is_none() {
+    /// Wakes the poller of `end` if that end has events.
+    fn wake_poller(&mut self, end: EndId) {
+        if self.event_for(end).is_none() {
             return;
         }
         let host = self.wires.ends[&end.0][end.1].host;
-        if let Some(station) = self.wires.stations.get_mut(&host) {
-            station.ready.insert(end);
-            station.pending.store(true, Ordering::Relaxed);
+        if let Some(stack) = self.wires.stacks.get_mut(&host) {
+            stack.ready.insert(end);
+            stack.pending.store(true, Ordering::Relaxed);
         }
     }
 
-    /// A connection without ends is none.
-    fn forget(&mut self, number: u64) {
+    /// Removes a connection once both ends are closed.
+    fn remove_if_closed(&mut self, number: u64) {
         if self.wires.ends.get(&number).is_some_and(|ends| ends.iter().all(|end| end.gone)) {
             self.wires.ends.remove(&number);
         }
@@ -500,7 +500,7 @@ mod tests {
         net.listen(HERE);
         net.listen(THERE);
         let mut now = Time::ZERO;
-        let mut go_on = |net: &mut Net, seconds: u64| {
+        let mut advance = |net: &mut Net, seconds: u64| {
             for _ in 0..seconds * 10 {
                 now = now.plus_nanos(100 * MILLI);
                 net.arrive(now, &mut |_, _| {});
@@ -509,21 +509,21 @@ mod tests {
         };
         let number = net.dial(Time::ZERO, HERE, THERE);
         let (near, far) = ((number, 0), (number, 1));
-        let at = go_on(net, 1);
+        let at = advance(net, 1);
         assert_eq!(net.accept(THERE), Some((number, HERE)));
 
-        // What is written there arrives, and nobody there hears of that. What is written here does not arrive.
+        // Data from the far end arrives but is not acknowledged. Data from the near end does not arrive.
         net.cuts.insert((HERE, THERE));
         assert_eq!(net.write(at, far, &[b"answer"]), Ok(6));
-        go_on(net, 1);
+        advance(net, 1);
         assert_eq!(net.read(near, <[u8]>::len), Ok(6));
         assert_eq!(net.write(at, near, &[b"a window's"]), Ok(8));
-        let at = go_on(net, 5);
+        let at = advance(net, 5);
         assert_eq!((net.established(near), net.established(far)), (Ok(()), Err(Errno::TIMEDOUT)));
 
         net.close(at, far);
         net.cuts.clear();
-        go_on(net, 1);
+        advance(net, 1);
         assert_eq!(net.established(near), Err(Errno::CONNRESET));
     }
 }

@@ -2,15 +2,18 @@
 //!
 //! The parent has committed the entry that begins the split, at index i. Its Raft protocol is reduced to one fact: the
 //! entry that ends the split needs a quorum of replicas that do not lag. Each parent replica takes the steps of the
-//! split at its own pace, or skips them by installing a snapshot. The child runs a small Raft: a vote or an append is one
-//! action, and each leader appends one entry. The child's creation and its first snapshot become durable separately
+//! split at its own pace, or skips them by installing a snapshot. The child runs a small Raft: a vote or an append is
+//! one action, and each leader appends one entry. The child's creation and its first snapshot become durable separately
 //! from the parent's writes, because the journal is not atomic across groups.
 //!
 //! Hosts crash and parents restart any number of times, and one host may be lost for good.
 //!
-//! Safety: the moved state always has a durable copy; the child has one leader per term and keeps its committed entries;
-//! the parent's state and the reported outcome match the state machine's decision; replicas that the child has left never form a second group.
-//! Liveness: from every state, the protocol alone brings all surviving replicas of both groups past i and ends every hold.
+//! Safety: the moved state always has a durable copy; the child has one leader per term and keeps its committed
+//! entries; the parent's state and the reported outcome match the state machine's decision; replicas that the child has
+//! left never form a second group.
+//!
+//! Liveness: from every state, the protocol alone brings all surviving replicas of both groups past i and ends every
+//! hold.
 
 use super::search::Model;
 use super::{Rule, Rules};
@@ -220,7 +223,8 @@ impl Replicas {
         self.setting == Setting::Witness && at == ODD
     }
 
-    /// Whether this host takes itself for a member of the child. `rule` tells a wiped host from its former store.
+    /// Whether this host considers itself a member of the child. `rule` distinguishes a wiped host from its former
+    /// store.
     fn is_named(&self, at: usize, rule: Rule) -> bool {
         match self.setting {
             Setting::WipedHost if at == LATER => !self.rules.has(rule),
@@ -585,7 +589,7 @@ impl Model for Replicas {
                 };
                 if is_free && has_host {
                     state.hosts[LATER].live = true;
-                    // Every replica takes a membership change as the end of the split.
+                    // Every replica treats a membership change as the end of the split.
                     state.end = state.end.or(Some(true));
                 }
             }
