@@ -16,80 +16,80 @@ use std::collections::{BTreeMap, BTreeSet};
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000_000_000;
 
-/// Entries that wait in the queue of one group at most.
+/// The maximum number of entries in one group's queue.
 const QUEUE_ENTRIES_MAX: usize = 256;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
-    /// One way between two hosts is cut for a while.
+    /// One direction of a link is cut temporarily.
     Cut,
-    /// The hosts are split in two for a while.
+    /// The hosts are temporarily partitioned into two sets.
     Partition,
     /// A group's leader is cut off, in one direction or both.
     IsolateLeader,
-    /// A process is killed and started again; the page cache survives.
+    /// A process is killed and restarted; the page cache survives.
     Kill,
-    /// A host loses power and starts again.
+    /// A host loses power and restarts.
     PowerLoss,
-    /// A process is killed and started again, and soon after it loses power.
+    /// A process is killed and restarted, and loses power soon after.
     KillThenPowerLoss,
     /// All hosts lose power at once.
     Blackout,
-    /// A sync fails: the host stops serving and is started again.
+    /// A sync fails: the host stops serving and is restarted.
     FailedSync,
-    /// A sync fails, the host is started again, and soon after it loses power.
+    /// A sync fails, the host is restarted, and it loses power soon after.
     FailedSyncThenPowerLoss,
-    /// Syncs of a host hang for a while.
+    /// A host's syncs stall temporarily.
     Stall,
-    /// Syncs of a group's leader hang, and it is cut off for a part of that time.
+    /// The syncs of a group's leader stall, and it is cut off for part of that time.
     StallLeader,
     /// A thread is not scheduled for a while.
     Pause,
     /// A host's disk is nearly full for a while.
     LittleRoom,
-    /// A host's disk is full for a while: what needs more of it fails.
+    /// A host's disk is temporarily full, so allocations fail.
     NoRoom,
-    /// A host's clock jumps on, by up to a minute.
+    /// A host's clock jumps forward by up to a minute.
     ClockForward,
     /// A host's clock is set back: it stands still until it has caught up.
     ClockBack,
-    /// A whole process is stopped for a while, and goes on.
+    /// A whole process is suspended temporarily.
     Suspend,
     /// The connections between two hosts break.
     Reset,
-    /// What one host sends another passes slowly for a while.
+    /// One direction of a link temporarily has low bandwidth.
     SlowLink,
     /// A host loses its directory.
     Wipe,
-    /// A host's directory is put back to what it was some time ago.
+    /// A host's directory is rolled back to an older copy.
     PutBack,
-    /// A byte of a host's journal changes.
+    /// A byte of a host's journal is corrupted.
     Rot,
-    /// A byte of one of a host's snapshots changes.
+    /// A byte of one of a host's snapshots is corrupted.
     RotSnapshot,
-    /// A write fails: whoever needed it goes without, or the host stops serving and is started again.
+    /// A write fails. Either only that operation fails, or the host stops serving and is restarted.
     FailedWrite,
-    /// The same for a read.
+    /// Like `FailedWrite`, for a read.
     FailedRead,
-    /// The same for making, renaming or removing a file or directory.
+    /// Like `FailedWrite`, for creating, renaming or removing a file or directory.
     FailedNaming,
-    /// A process ends in the middle of a change of its disk, while it runs or while it starts.
+    /// A process crashes during a disk mutation, while it runs or starts.
     Midway,
-    /// A host is closed in order, and started again.
+    /// A host shuts down cleanly and restarts.
     Close,
-    /// A state machine returns an error, or panics: its replica stops, and is started again.
+    /// A state machine returns an error or panics. Its replica stops and is restarted.
     MachineFails,
-    /// Something on a host's disk can't be read any more.
+    /// A read fails permanently.
     LostRead,
-    /// A process can open hardly any files for a while.
+    /// A process is temporarily almost out of file descriptors.
     NoHandles,
-    /// A host's file system can only be read for a while.
+    /// A host's file system is temporarily read-only.
     ReadOnly,
 }
 
 impl FaultKind {
-    /// So many kinds were there first: named seeds draw among them.
+    /// The number of leading kinds in `ALL` that the base configuration draws from. Regression seeds depend on it.
     const FIRST: usize = 12;
 
     /// Every kind.
@@ -127,12 +127,12 @@ impl FaultKind {
         Self::NoHandles,
         Self::ReadOnly,
     ];
-    /// Those of hosts' clocks, schedulers and links, drawn apart.
+    /// The clock, scheduler and link faults, which are drawn separately.
     const OF_THE_WORLD_AROUND: [Self; 5] =
         [Self::ClockForward, Self::ClockBack, Self::Suspend, Self::Reset, Self::SlowLink];
 }
 
-/// The world of one seed.
+/// The configuration of one run.
 #[derive(Clone, Debug)]
 pub struct Swarm {
     /// Hosts, numbered from 1.
@@ -143,31 +143,31 @@ pub struct Swarm {
     pub step_workers: usize,
     /// Apply workers of a host.
     pub apply_workers: usize,
-    /// How long faults go on, in nanoseconds.
+    /// The length of the fault phase, in nanoseconds.
     pub fault_nanos: u64,
-    /// About how long it is from one fault to the next, in nanoseconds.
+    /// The mean interval between faults, in nanoseconds.
     pub fault_every_nanos: u64,
     /// The faults of this seed.
     pub faults: Vec<FaultKind>,
-    /// About how long a fault lasts at most, in nanoseconds.
+    /// The approximate maximum duration of a fault, in nanoseconds.
     pub fault_lasts_nanos: u64,
-    /// The network while faults go on.
+    /// The network's behaviour during the fault phase.
     pub network: NetworkFaults,
-    /// What connections are like; nothing where whole frames travel.
+    /// The settings of simulated connections, or `None` for the frame-level network.
     pub streams: Option<Streams>,
-    /// About how long it is from one client's request to the next, in nanoseconds.
+    /// The mean interval between client requests, in nanoseconds.
     pub request_every_nanos: u64,
     /// Requests in 1,000 that are reads.
     pub read_permille: u32,
     /// Requests in 1,000 that ask for a snapshot.
     pub snapshot_permille: u32,
-    /// Bytes of padding of most writes at most.
+    /// The maximum padding of an ordinary write, in bytes.
     pub padding_max: usize,
-    /// Requests in 1,000 that are two or three large writes, and their bytes: appends then travel in several messages.
+    /// Requests in 1,000 that are two or three large writes, and the size of each. Their appends span several messages.
     pub large: (u32, usize),
-    /// When clients give up, in nanoseconds.
+    /// The mean client timeout, in nanoseconds.
     pub timeout_nanos: u64,
-    /// Bytes of a snapshot besides the list.
+    /// The padding of a snapshot, in bytes.
     pub ballast: usize,
     /// The smallest election timeout of every replica, in nanoseconds.
     pub election_timeout_nanos: u64,
@@ -178,13 +178,13 @@ pub struct Swarm {
     pub snapshots_kept: u32,
     /// The run lasts minutes.
     pub is_long: bool,
-    /// A group is imported in the end.
+    /// The run ends with an import.
     pub imports: bool,
     pub(crate) log_cache_bytes_max: usize,
     pub(crate) log_memory_bytes_max: u64,
-    /// Bytes that wait in the queue of one group at most, and the command that went beyond it.
+    /// The byte limit of one group's queue. The last accepted command may exceed it.
     pub(crate) queue_bytes_max: usize,
-    /// How fast a host sends snapshots, and how fast it receives them, in bytes per second; 0 for as fast as it can.
+    /// A host's snapshot send and receive rate limits, in bytes per second. Zero is unlimited.
     pub(crate) snapshot_bytes_per_s: (u64, u64),
     pre_vote: bool,
     check_quorum: bool,
@@ -194,23 +194,23 @@ pub struct Swarm {
     segments_max: u64,
     settle_segments: usize,
     disk: SimDiskConfig,
-    /// What operators do.
+    /// The operator's settings.
     pub operations: Operations,
     /// The sharded store, if there is one.
     pub splits: Option<SplitPlan>,
-    /// Groups whose state machines have storage of their own, and after how many commands that syncs by itself; 0 for never.
+    /// The groups with on-disk state machines, each with the number of commands between automatic syncs; 0 for never.
     pub on_disk: BTreeMap<GroupId, u64>,
-    /// Groups whose state machines are looked up and saved off views.
+    /// The groups with concurrent state machines, which read and save from views.
     pub with_views: BTreeSet<GroupId>,
-    /// Requests in 1,000 that concern what one replica has applied.
+    /// Requests in 1,000 that read one replica's local state.
     pub local_permille: u32,
-    /// The seed of the clients that work in sessions; 0 for none.
+    /// The seed of the clients that retry commands; 0 for none.
     pub sessions: u64,
     /// The seed of the change stream consumers, if there are any.
     pub consumers: Option<u64>,
-    /// How long a step of a background job takes at most, in nanoseconds.
+    /// The maximum duration of a background job's step, in nanoseconds.
     pub job_step_nanos: u64,
-    /// How much faster each host's clock goes than the world's, in millionths, or slower; nothing of those that don't drift.
+    /// The clock drift of each drifting host, in parts per million.
     pub drift_ppm: BTreeMap<HostId, i64>,
     /// A host alternates between two configurations across restarts.
     pub varies: bool,
@@ -221,7 +221,7 @@ pub struct Swarm {
 }
 
 impl Swarm {
-    /// The world of a seed: `rng` is drawn from it.
+    /// Draws the base configuration of a run.
     pub fn draw(rng: &mut Rng) -> Self {
         let hosts = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]);
         let count = rng.magnitude(1, 8);
@@ -282,20 +282,20 @@ impl Swarm {
             apply_nanos: BTreeMap::new(),
             is_production: false,
         };
-        // Hosts that keep little for each of their groups also have little for all of them.
+        // Pair a small cache per group with a small memory limit per host.
         if swarm.log_cache_bytes_max == 4 << 10 {
             swarm.log_memory_bytes_max = 128 << 10;
         }
         swarm
     }
 
-    /// What operators do in this world. Drawn by a generator of its own: a world without them is as if there were none.
+    /// Draws the operator's settings. `rng` is a separate generator, so that runs without an operator are unaffected.
     pub fn draw_operations(&mut self, rng: &mut Rng) {
         self.operations = Operations::draw(rng);
         if !self.operations.is_on() {
             return;
         }
-        // Some hosts are left free, for those who come later.
+        // Leave some hosts free for members that join later.
         for (_, hosts) in &mut self.groups {
             let keep = rng.between(1, hosts.len() as u64) as usize;
             while hosts.len() > keep {
@@ -304,7 +304,7 @@ impl Swarm {
         }
     }
 
-    /// In half of the worlds some groups have on-disk state machines. Drawn by a generator of its own, too.
+    /// In half of the runs, gives some groups on-disk state machines. `rng` is a separate generator.
     pub fn draw_machines(&mut self, rng: &mut Rng) {
         if rng.chance(500) {
             let groups: Vec<_> = self.groups.iter().map(|g| g.0).filter(|_| rng.chance(500)).collect();
@@ -312,14 +312,14 @@ impl Swarm {
         }
     }
 
-    /// In some worlds disks are filled, too.
+    /// Adds full or nearly full disks to some runs.
     pub fn draw_room(&mut self, rng: &mut Rng) {
         if rng.chance(300) {
             self.faults.extend([*rng.pick(&[FaultKind::LittleRoom, FaultKind::LittleRoom, FaultKind::NoRoom])]);
         }
     }
 
-    /// In some worlds clocks drift and jump, processes are suspended, connections break, links are slow.
+    /// Adds clock drift and jumps, suspended processes, connection resets and slow links to some runs.
     pub fn draw_surroundings(&mut self, rng: &mut Rng) {
         if rng.chance(300) {
             let drift_max = *rng.pick(&[200, 5_000, 50_000]);
@@ -335,12 +335,12 @@ impl Swarm {
             self.job_step_nanos = *rng.pick(&[200_000, 2 * MILLI, 20 * MILLI]);
         }
         if self.large.0 > 0 && rng.chance(200) {
-            // What gathers behind a hung disk is more than one record takes.
+            // Make the backlog behind a stalled disk exceed one journal record.
             self.faults.extend([FaultKind::Stall; 2]);
             (self.large.0, self.segments_max, self.fault_lasts_nanos) = (150, 16, 3 * SECOND);
         }
         if self.large.0 == 0 && rng.chance(150) {
-            // Small segments of many groups have large footers, and many of them.
+            // Small segments with many groups produce many large footers.
             let first = self.groups.len() as u64;
             self.groups.extend((first + 1..=10).map(|g| (GroupId(g), members(rng, self.hosts))));
             (self.segment_bytes, self.disk.sector_bytes) = (8 * 4096, 512);
@@ -348,33 +348,33 @@ impl Swarm {
         }
     }
 
-    /// The host whose disk loses what it has, where only one may.
+    /// The one host that may have permanent read errors and corrupt snapshots.
     pub(crate) fn worn_host(&self) -> HostId {
         HostId(1 + self.fault_nanos % self.hosts)
     }
 
-    /// What a command takes at most, in bytes: besides the padding the serial number, and what is noted of an entry.
+    /// The maximum size of a command in bytes: its padding, serial number and entry overhead.
     pub(crate) fn command_bytes_max(&self) -> u64 {
         self.padding_max.max(self.large.1) as u64 + 100
     }
 
-    /// What one group's queue of a host takes at most, in bytes.
+    /// The most bytes that one group's queue can hold on a host.
     pub(crate) fn queue_bytes(&self) -> u64 {
         QUEUE_ENTRIES_MAX as u64 * self.command_bytes_max()
     }
 
-    /// Leaders speak so often, and election timeouts are so much longer.
+    /// Sets the heartbeat interval, and an election timeout of `times` intervals.
     pub(crate) fn set_heartbeat(&mut self, nanos: u64, times: u64) {
         self.quiesce_after_nanos = self.quiesce_after_nanos / self.heartbeat_interval_nanos * nanos;
         (self.heartbeat_interval_nanos, self.election_timeout_nanos) = (nanos, nanos * times);
     }
 
-    /// How much faster this host's clock goes than the world's, in millionths.
+    /// The host's clock drift, in parts per million.
     pub fn drift_ppm(&self, host: HostId) -> i64 {
         self.drift_ppm.get(&host).copied().unwrap_or(0)
     }
 
-    /// A quiet world of three hosts for scenarios: no faults but those that the scenario makes.
+    /// A configuration of three hosts for scenarios, without random faults.
     pub fn quiet(rng: &mut Rng, groups: u64) -> Self {
         let hosts: Vec<HostId> = (1..=3).map(HostId).collect();
         Self {
@@ -420,7 +420,7 @@ impl Swarm {
         }
     }
 
-    /// The first members of a group.
+    /// The initial members of a group.
     pub fn first_members(&self, group: GroupId) -> Membership {
         let hosts = self.groups.iter().filter(|g| g.0 == group).flat_map(|g| &g.1);
         Membership::from_voters(hosts.map(|host| (ReplicaId(host.0), Member { host: *host, store: StoreId::ZERO })))
@@ -431,7 +431,7 @@ impl Swarm {
         NetworkFaults { latency_nanos: 100_000, jitter_nanos: 200_000, ..NetworkFaults::default() }
     }
 
-    /// Settings of a host's engine, in one incarnation of it.
+    /// The engine settings for one incarnation of a host.
     pub fn engine(&self, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
         let limit = |small, default| if self.is_production { default } else { small };
         EngineConfig {
@@ -439,7 +439,7 @@ impl Swarm {
             step_workers: self.step_workers,
             apply_workers: self.apply_workers,
             payload_bytes_max: limit(1 << 20, 4 << 20),
-            // Few, so that queues hold several chunks.
+            // A small limit, so that queues hold several chunks.
             chunk_entries_max: if self.is_production { longboat_raft::run::RUN_ENTRIES_MAX } else { 16 },
             queue_entries_max: limit(QUEUE_ENTRIES_MAX, 64 << 10),
             queue_bytes_max: self.queue_bytes_max,
@@ -462,13 +462,13 @@ impl Swarm {
         }
     }
 
-    /// As [`Self::engine`], in this incarnation of a host.
+    /// Like [`Self::engine`], but with different settings on every other start if `varies` is set.
     pub(crate) fn engine_in(&self, life: u64, host: HostId, seed: u64, incarnation: u64) -> EngineConfig {
         let config = self.engine(host, seed, incarnation);
         if !self.varies || life.is_multiple_of(2) {
             return config;
         }
-        // Fewer or more threads, another share of the memory for each group, and admission control at a low load.
+        // Change the worker counts, halve the cache per group, and trigger admission control at a low load.
         EngineConfig {
             step_workers: 3 - config.step_workers,
             apply_workers: 3 - config.apply_workers,
@@ -479,13 +479,13 @@ impl Swarm {
         }
     }
 
-    /// As [`Self::store`], in this incarnation of a host.
+    /// Like [`Self::store`], but with different settings on every other start if `varies` is set.
     pub(crate) fn store_in(&self, life: u64, host: HostId, seed: u64) -> SharedLogConfig {
         let config = self.store(host, seed);
         if !self.varies || life.is_multiple_of(2) {
             return config;
         }
-        // What was written in larger segments, or in smaller ones, is still there.
+        // Segments written with the other size remain on disk.
         let halves = self.segment_bytes >= 16 * 4096;
         SharedLogConfig {
             segment_bytes: if halves { self.segment_bytes / 8192 * 4096 } else { self.segment_bytes },
@@ -508,7 +508,7 @@ impl Swarm {
             auto_compaction: true,
             snapshots_kept: self.snapshots_kept,
             snapshot_compression: self.compression(replica.0 / 3),
-            // Each replica has its own: all must read what any of them writes.
+            // Replicas use different codecs, since each must read what any other writes.
             entry_compression: [Compression::None, Compression::Lz4, Compression::Zstd][codec],
             pre_vote: self.pre_vote,
             check_quorum: self.check_quorum,
@@ -519,7 +519,7 @@ impl Swarm {
         }
     }
 
-    /// Of the snapshots of such a replica, in worlds that vary.
+    /// A replica's snapshot compression. Only runs with `varies` compress snapshots.
     fn compression(&self, number: u64) -> Compression {
         let all = [Compression::None, Compression::Lz4, Compression::Zstd];
         if self.varies { all[(number + self.segments_max) as usize % 3] } else { Compression::None }
@@ -539,22 +539,23 @@ impl Swarm {
         }
         SharedLogConfig {
             settle_segments: self.settle_segments,
-            // A third of the worlds settle everything as rows, a third keep what they can in place, a third as the size goes.
+            // A third of the runs checkpoint everything as rows, a third archive whatever they can in place, and a
+            // third decide by size.
             archive_span_bytes_min: [u64::MAX, 1, 1 << 10][self.segments_max as usize % 3],
-            // A quarter of the worlds have batches that one record does not hold.
+            // A quarter of the runs have batches that span several records.
             record_bytes_max: if self.segments_max.is_multiple_of(4) { 1 << 10 } else { 4 << 20 },
             ..config
         }
     }
 
-    /// What a host's journal is to take at most, in bytes.
+    /// The size limit of a host's journal, in bytes.
     pub(crate) fn journal_bytes_max(&self) -> u64 {
         self.segment_bytes * self.segments_max
     }
 
-    /// What clients must leave free on a host's disk, in bytes.
+    /// The disk space that client writes must leave free, in bytes.
     pub fn disk_reserve_bytes(&self) -> u64 {
-        // The simulated rows are one file, of which there are two while it is written.
+        // The simulated rows are one file, which exists twice while it is rewritten.
         (8 << 20) + 4 * self.segment_bytes
     }
 
@@ -564,7 +565,7 @@ impl Swarm {
     }
 }
 
-/// The hosts of a group's first members.
+/// Draws the hosts of a group's initial members.
 pub(crate) fn members(rng: &mut Rng, hosts: u64) -> Vec<HostId> {
     let mut members: Vec<HostId> = (1..=hosts).map(HostId).collect();
     let keep = if hosts > 3 && rng.chance(400) { 3 } else { members.len() };

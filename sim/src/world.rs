@@ -28,41 +28,42 @@ use std::sync::Arc;
 
 /// The longest that a round takes, in nanoseconds.
 const ROUND_NANOS_MAX: u64 = 12_000;
-/// Steps between two looks whether the driver knows who has something to do.
-const SURPRISE_EVERY: u64 = 512;
-/// How long some clients wait for a write, in nanoseconds: longer than a world has left. When all has come to rest their writes have
-/// ended, too: what is lost must be found out, and not only given up.
-const PATIENT_NANOS: u64 = 600_000_000_000;
-/// One in so many clients.
-const PATIENT_SHARE: u64 = 4;
+/// The number of steps between checks for a missed worker notification.
+const NOTIFICATION_CHECK_EVERY: u64 = 512;
+/// The timeout of some writes, in nanoseconds. It exceeds the rest of the run, so the convergence check fails unless
+/// the engine detects a lost proposal without a timeout.
+const LONG_TIMEOUT_NANOS: u64 = 600_000_000_000;
+/// One in this many write requests uses that timeout.
+const LONG_TIMEOUT_SHARE: u64 = 4;
 
-/// Makes another generator of a seed, for clients in sessions: worlds without them are as if there were none anywhere.
+/// Derives the seed of the session clients. Each feature has its own generator, so that it does not affect the other
+/// draws of a seed.
 const SESSIONS: u64 = 0x5E55_1075;
-/// The same for state machines with storage of their own.
+/// Derives the seed for on-disk state machines.
 const MACHINES: u64 = 0x0D15_C0DE;
-/// The same for clocks, schedulers and links.
+/// Derives the seed for clock, scheduler and link faults.
 const SURROUNDINGS: u64 = 0xC10C_0A7E;
-/// The same for long runs and larger configurations.
+/// Derives the seed for long runs and larger configurations.
 const LENGTH: u64 = 0x0A6E_5EED;
-/// The same for hosts that lose what they have.
+/// Derives the seed for data loss.
 const LOSSES: u64 = 0x105E_D15C;
-/// The same for what a process may take of its host, and for disks that wear out.
+/// Derives the seed for resource limits and permanent read errors.
 const LIMITS: u64 = 0x0F11_E5EF;
 
-/// Counts of one simulation.
+/// The statistics of one run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Rounds of workers and steps of jobs.
     pub steps: u64,
-    /// Faults that have struck.
+    /// Faults that took effect.
     pub faults: u64,
     /// Frames lost.
     pub frames_lost: u64,
     /// Frames that arrived twice.
     pub frames_doubled: u64,
-    /// What clients learnt.
+    /// The outcomes of client requests.
     pub outcomes: Outcomes,
-    /// The most journal segments that a host had archived.
+    /// The highest number of archived segments on any host.
     pub archived: u64,
     /// Simulated time, in nanoseconds.
     pub nanos: u64,
@@ -71,17 +72,17 @@ pub struct Counts {
 /// The trace settings of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// Whether anything is.
+    /// Whether to print the timeline.
     pub on: bool,
-    /// Only what concerns this group is, and its messages.
+    /// Restricts the timeline to this group, and adds its messages.
     pub group: Option<GroupId>,
 }
 
-/// A simulated world.
+/// The state of one simulation run.
 pub struct World {
     /// What all hosts share.
     pub around: Surroundings,
-    /// The hosts, number 1 first.
+    /// The hosts, in order of ID from 1.
     pub hosts: Vec<SimHost>,
     /// The clients.
     pub clients: Clients,
@@ -94,9 +95,9 @@ pub struct World {
     requests: Rng,
     next_request: Time,
     next_traffic_check: Time,
-    /// Whether clients ask for anything.
+    /// Whether clients make random requests.
     pub busy: bool,
-    /// The host of a replica that an import has left out: nobody takes it for one of the group.
+    /// The group and host of a replica that an import left out, which no longer counts as part of the group.
     pub(crate) left_out: Option<(GroupId, HostId)>,
     started: Time,
     steps: u64,
@@ -104,12 +105,13 @@ pub struct World {
 }
 
 impl World {
-    /// What a seed draws: the generator that goes on, and the world. `attended`: with operators.
+    /// Draws a seed's configuration, with operators if `attended`. Also returns the generator for the run.
     pub fn drawn(seed: u64, attended: bool) -> (Rng, Swarm) {
         Self::drawn_with(seed, attended, Some(Rng::new(seed.rotate_left(48) ^ LENGTH)))
     }
 
-    /// As [`World::drawn`], of the kind that worlds were at first.
+    /// Like [`World::drawn`], without the long runs, larger configurations and features that early regression seeds
+    /// lack.
     pub fn drawn_narrow(seed: u64, attended: bool) -> (Rng, Swarm) {
         Self::drawn_with(seed, attended, None)
     }
@@ -122,7 +124,7 @@ impl World {
         }
         swarm.draw_surroundings(&mut Rng::new(seed.rotate_left(24) ^ SURROUNDINGS));
         if attended {
-            // A generator of its own: worlds without operators are as if there were none anywhere.
+            // Separate generators, so that runs without operators are unaffected.
             swarm.draw_operations(&mut Rng::new(!seed));
             swarm.draw_room(&mut Rng::new(!seed.rotate_left(17)));
             swarm.draw_losses(&mut Rng::new(seed.rotate_left(8) ^ LOSSES));
@@ -153,19 +155,19 @@ impl World {
         (rng, swarm)
     }
 
-    /// The world of a seed.
+    /// Builds the run of a seed.
     pub fn new(seed: u64, trace: Trace) -> Self {
         let (rng, swarm) = Self::drawn(seed, true);
         Self::with(rng, swarm, trace)
     }
 
-    /// The world of a seed as it is if nobody changes members, moves leaders, or stops replicas.
+    /// Builds the run of a seed without an operator.
     pub fn unattended(seed: u64, trace: Trace) -> Self {
         let (rng, swarm) = Self::drawn(seed, false);
         Self::with(rng, swarm, trace)
     }
 
-    /// A world with these settings.
+    /// Builds a run with this configuration.
     pub fn with(mut rng: Rng, swarm: Swarm, trace: Trace) -> Self {
         let (clock, oracle) = (SimClock::new(), Arc::new(Oracle::default()));
         let network = Network::new(rng.fork(), swarm.network, Arc::clone(&clock), Arc::clone(&oracle));
@@ -179,7 +181,7 @@ impl World {
         let mut operators = rng.clone();
         let operations = swarm.operations.clone();
         let sessions = {
-            // What is on a disk has no sessions.
+            // On-disk state machines have no sessions.
             let groups = swarm.groups.iter().map(|g| g.0).filter(|g| !swarm.on_disk.contains_key(g));
             Sessions::draw(swarm.sessions, groups)
         };
@@ -212,12 +214,12 @@ impl World {
         world
     }
 
-    /// The current moment.
+    /// The current global time.
     pub fn now(&self) -> Time {
         self.around.clock.now()
     }
 
-    /// What a host takes for the current moment.
+    /// The current time on a host's clock.
     pub fn now_at(&self, host: HostId) -> Time {
         self.hosts[host.0 as usize - 1].clock.now()
     }
@@ -247,7 +249,7 @@ impl World {
         }
     }
 
-    /// What the engine says from here on, it says on this host at this moment.
+    /// Attributes subsequent engine log lines to this host and the current time.
     fn stamp(&self, host: HostId) {
         if self.trace.on {
             timeline::stamp(Time(self.now().nanos_since(self.started)), host);
@@ -261,7 +263,7 @@ impl World {
         }
     }
 
-    /// Lets the world go on until `until`, or until `stop` says so after a step. Returns whether it did.
+    /// Runs until `until`, a violation, or a step after which `stop` is true. Returns whether `stop` ended it.
     pub fn run_until(&mut self, until: Time, mut stop: impl FnMut(&Self) -> bool) -> bool {
         self.stir();
         while self.now() < until && !self.around.oracle.is_violated() {
@@ -318,7 +320,7 @@ impl World {
         self.hosts[host.0 as usize - 1].life.as_ref()?.groups.get(&group).cloned()
     }
 
-    /// What each replica of a group is like.
+    /// Describes each replica of a group.
     pub(crate) fn describe(&self, group: GroupId) -> String {
         let describe = |h: &SimHost| {
             let running = h.life.as_ref().and_then(|life| life.describe(group));
@@ -327,17 +329,17 @@ impl World {
         self.hosts.iter().filter_map(describe).collect::<Vec<String>>().join(", ")
     }
 
-    /// Something was done to hosts that may have told their workers something.
+    /// Makes every host rescan its workers, after an action that may have notified them.
     fn stir(&mut self) {
         self.hosts.iter_mut().filter_map(|host| host.life.as_mut()).for_each(|life| life.stir());
     }
 
-    /// One step: a round of some worker, or time passes.
+    /// Runs one round of a random runnable worker, or advances time if there is none.
     fn turn(&mut self, until: Time) {
         self.due();
         let (now, job_step_nanos) = (self.now(), self.around.swarm.job_step_nanos);
-        if self.steps.is_multiple_of(SURPRISE_EVERY) {
-            self.look_for_surprises(now);
+        if self.steps.is_multiple_of(NOTIFICATION_CHECK_EVERY) {
+            self.check_notifications(now);
         }
         let lives = self.hosts.iter_mut().filter_map(|host| host.life.as_mut());
         let runnable: usize = lives.map(|life| life.runnable(now, job_step_nanos).len()).sum();
@@ -357,7 +359,7 @@ impl World {
         self.after_round(at);
     }
 
-    /// The host and the role of the nth worker that has something to do, in their order.
+    /// The host and role of the nth runnable worker.
     fn nth_runnable(&self, mut nth: usize) -> (usize, Role) {
         for (at, host) in self.hosts.iter().enumerate() {
             let ready = host.life.as_ref().map_or(&[][..], |life| life.ready());
@@ -369,8 +371,8 @@ impl World {
         unreachable!("there are as many as were counted")
     }
 
-    /// Whether each host knows which of its workers have something to do.
-    fn look_for_surprises(&mut self, now: Time) {
+    /// Checks that no host has missed a worker notification.
+    fn check_notifications(&mut self, now: Time) {
         let job_step_nanos = self.around.swarm.job_step_nanos;
         let lives = self.hosts.iter_mut().filter_map(|host| Some((host.id, host.life.as_mut()?)));
         for (id, life) in lives {
@@ -395,7 +397,7 @@ impl World {
             let id = host.id;
             self.say(|_| format!("host {id}: its log store failed"));
             if self.around.swarm.operations.is_on() {
-                // Whoever runs it may take a while to see that.
+                // An operator may take a while to notice the failure.
                 self.hosts[at].is_failing = true;
                 self.plan.stop_later(id, self.around.clock.now());
             } else {
@@ -413,12 +415,12 @@ impl World {
         self.clients.forget(id);
         if power {
             self.splits.iter().for_each(|splits| splits.lose_power(id));
-            // The user did not make the names of their directories durable.
+            // Exports may be lost, because the user did not sync their parent directories.
             self.clients.exports.retain(|export| export.host != id);
         }
     }
 
-    /// When something happens that no worker does.
+    /// The time of the next event.
     fn next(&self) -> Time {
         let mut next = self.plan.next().min(self.consumers.next).min(self.desk.next);
         if self.busy {
@@ -432,7 +434,7 @@ impl World {
         lives.chain(self.around.network.next()).chain(splits).fold(next, Time::min)
     }
 
-    /// Does what is due: deliveries, restarts, faults, requests.
+    /// Runs the deliveries, restarts, faults and requests that are due.
     fn due(&mut self) {
         let now = self.now();
         if let Some(group) = self.trace.group {
@@ -488,7 +490,7 @@ impl World {
         }
     }
 
-    /// A client that works in a session does something, through some replica of its group.
+    /// Performs the next action of a retrying client, through a random replica of its group.
     fn session_request(&mut self) {
         let (at, act) = self.clients.sessions.next();
         let group = self.clients.sessions.clients[at].group;
@@ -504,7 +506,7 @@ impl World {
         }
     }
 
-    /// A client asks some replica of some group for something.
+    /// Makes a random request to a random replica.
     fn request(&mut self) {
         let sessions = &mut self.clients.sessions;
         if sessions.permille > 0 && sessions.rng.chance(sessions.permille) {
@@ -530,7 +532,8 @@ impl World {
         if self.requests.chance(swarm.read_permille) {
             return self.clients.read(host, &shared, deadline);
         }
-        let deadline = if more.is_multiple_of(PATIENT_SHARE) { here.plus_nanos(PATIENT_NANOS) } else { deadline };
+        let deadline =
+            if more.is_multiple_of(LONG_TIMEOUT_SHARE) { here.plus_nanos(LONG_TIMEOUT_NANOS) } else { deadline };
         let large = self.requests.chance(swarm.large.0);
         let count = if large { self.requests.between(2, 3) } else { self.requests.magnitude(1, 12) };
         for _ in 0..count {
@@ -541,7 +544,7 @@ impl World {
         }
     }
 
-    /// How a write is to be proposed.
+    /// Draws the options of a write.
     fn options(&mut self, shared: &GroupShared) -> ProposeOptions {
         let (permille, rng) = (self.around.swarm.operations.options_permille, &mut self.desk.rng);
         if permille == 0 || !rng.chance(permille) {

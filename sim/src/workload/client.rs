@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// What a client waits for.
+/// A pending client request.
 #[derive(Debug)]
 enum Request {
     Write { serial: u64, floor: u64, pending: Pending<u64> },
@@ -33,60 +33,60 @@ enum Request {
     Session(InSession),
 }
 
-/// What an operator waits for.
+/// A pending operator request.
 #[derive(Debug)]
 pub enum Asked {
     /// A membership change.
     Change {
-        /// What it adds, or makes something else.
+        /// The replicas that it adds or whose role it changes.
         adds: Vec<ReplicaId>,
-        /// What it removes.
+        /// The replicas that it removes.
         removes: Vec<ReplicaId>,
-        /// Refused, nothing of it was made.
+        /// The change is a single step, so a refusal means that none of it took effect.
         one_step: bool,
         /// The outcome.
         pending: Pending<Changed>,
     },
     /// A leader transfer.
     Transfer {
-        /// Who is to lead.
+        /// The target.
         to: ReplicaId,
         /// The outcome.
         pending: Pending<Transferred>,
     },
-    /// That a preferred leader is known.
+    /// A change of the preferred leader.
     Prefer {
         /// The outcome.
         pending: Pending<()>,
     },
-    /// Something about a group's data.
+    /// A maintenance request.
     Kept(Kept),
-    /// That a replica's data is gone.
+    /// The removal of a replica's data.
     Bury {
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
         /// The outcome.
         pending: Pending<()>,
     },
 }
 
-/// What an operator has to know.
+/// The outcome of a request that the operator must act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The data of a replica is gone.
+    /// A replica's data was removed.
     Buried {
-        /// From here.
+        /// The replica's host.
         host: HostId,
-        /// Of this group.
+        /// The replica's group.
         group: GroupId,
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
     },
-    /// A replica will not be added.
+    /// A replica's addition was definitively rejected.
     Refused {
-        /// To this group.
+        /// The replica's group.
         group: GroupId,
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
     },
 }
@@ -98,7 +98,7 @@ struct Waiting {
     request: Request,
 }
 
-/// Counts of what clients asked for and what they learnt.
+/// Counts of client requests and their outcomes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcomes {
     /// Requests made.
@@ -109,15 +109,15 @@ pub struct Outcomes {
     pub reads: u64,
     /// Snapshots saved on request.
     pub snapshots: u64,
-    /// Indexes given, and read at.
+    /// Local reads at a read index or an awaited index.
     pub index_reads: u64,
-    /// Looks at what a replica has.
+    /// Stale reads of a replica's local state.
     pub stale_reads: u64,
-    /// Membership changes in effect.
+    /// Membership changes that took effect.
     pub changes: u64,
     /// Groups split off.
     pub splits: u64,
-    /// Leaders that were asked for.
+    /// Completed leader transfers.
     pub transfers: u64,
     /// Replicas whose data was removed.
     pub buried: u64,
@@ -125,33 +125,33 @@ pub struct Outcomes {
     pub exports: u64,
     /// Logs compacted on request.
     pub compactions: u64,
-    /// Reads of what a pin holds.
+    /// Reads of pinned entries.
     pub pinned_reads: u64,
     /// Sessions registered.
     pub sessions: u64,
-    /// Attempts in sessions, or of commands that may be sent again, that were answered.
+    /// Answered attempts of retryable commands.
     pub attempts: u64,
     /// Requests that were refused or timed out.
     pub errors: u64,
 }
 
-/// Requests that were completed since somebody looked.
+/// The requests that have completed since the last `Clients::collect`.
 #[derive(Debug, Default)]
-struct Rung {
+struct Completed {
     any: AtomicBool,
     requests: Mutex<Vec<u64>>,
 }
 
 #[derive(Debug)]
-struct Bell {
-    rung: Arc<Rung>,
+struct RequestWaker {
+    completed: Arc<Completed>,
     request: u64,
 }
 
-impl Wake for Bell {
+impl Wake for RequestWaker {
     fn wake(self: Arc<Self>) {
-        self.rung.requests.lock().push(self.request);
-        self.rung.any.store(true, Ordering::Relaxed);
+        self.completed.requests.lock().push(self.request);
+        self.completed.any.store(true, Ordering::Relaxed);
     }
 }
 
@@ -164,23 +164,23 @@ pub struct Clients {
     next_serial: u64,
     /// `None` if the network reorders the frames of a lane, which no real transport may do.
     order: Option<ProposalOrder>,
-    rung: Arc<Rung>,
+    completed: Arc<Completed>,
     /// Writes from this serial number on show whether their group makes progress.
     probes_from: u64,
     progressed: BTreeSet<GroupId>,
     ended: Vec<Ended>,
-    /// Exports that were reported.
+    /// Successful exports that have not been verified yet.
     pub(crate) exports: Vec<Exported>,
     /// Log pins.
     pub(crate) held: Vec<Held>,
-    /// The clients that work in sessions.
+    /// The clients that retry commands.
     pub(crate) sessions: Sessions,
     /// Counts so far.
     pub outcomes: Outcomes,
 }
 
 impl Clients {
-    /// Clients that have asked for nothing yet.
+    /// Creates clients without pending requests.
     pub(crate) fn new(around: &Surroundings, sessions: Sessions) -> Self {
         let is_ordered = around.swarm.streams.is_some() || !around.swarm.network.reorder;
         Self {
@@ -189,7 +189,7 @@ impl Clients {
             waiting: BTreeMap::new(),
             next_request: 0,
             next_serial: 1,
-            rung: Arc::default(),
+            completed: Arc::default(),
             probes_from: u64::MAX,
             progressed: BTreeSet::new(),
             ended: Vec::new(),
@@ -200,29 +200,29 @@ impl Clients {
         }
     }
 
-    /// Writes that begin from here on show whether their group makes progress.
+    /// Starts a progress check: only writes that begin after this call count as progress.
     pub fn expect_progress(&mut self) {
         self.probes_from = self.next_serial;
         self.progressed.clear();
     }
 
-    /// Whether a write of this group was acknowledged that began after progress was expected.
+    /// Whether the group has acknowledged a write that began after [`Self::expect_progress`].
     pub fn has_progressed(&self, group: GroupId) -> bool {
         self.progressed.contains(&group)
     }
 
-    /// Requests whose outcome is open.
+    /// The number of pending requests.
     pub fn open(&self) -> usize {
         self.waiting.len()
     }
 
-    /// The first few requests whose outcome is open.
+    /// Describes the first few pending requests.
     pub fn describe(&self) -> String {
         let some = self.waiting.values().take(3).map(|w| format!("host {} group {} {:?}", w.host, w.group, w.request));
         format!("{}, among them {}", self.waiting.len(), some.collect::<Vec<_>>().join(", "))
     }
 
-    /// Proposes a write of its own; returns its serial number.
+    /// Proposes a new write and returns its serial number.
     pub fn write(&mut self, host: HostId, shared: &GroupShared, padding: usize, deadline: Time) -> u64 {
         self.write_with(host, shared, padding, ProposeOptions::default(), deadline)
     }
@@ -275,7 +275,7 @@ impl Clients {
         self.wait(host, shared.group, Request::Snapshot { pending });
     }
 
-    /// Asks for an index, to read locally there.
+    /// Requests a read index, for a local read at that index.
     pub fn read_index(&mut self, host: HostId, shared: &Arc<GroupShared>, deadline: Time) {
         let floor = self.oracle.read_begins(shared.group);
         if let Ok(pending) = shared.enqueue_read_index(deadline) {
@@ -284,10 +284,11 @@ impl Clients {
         }
     }
 
-    /// Looks at what a replica has; or, with `more`, waits until that is all that any has applied, or so many entries more.
+    /// Reads a replica's local state: at once if `more` is zero, or else once it has applied `more - 1` entries beyond
+    /// the group's highest applied index.
     pub fn look_here(&mut self, host: HostId, shared: &Arc<GroupShared>, more: u64, deadline: Time) {
         if more == 0 {
-            // It may lag behind. But what it has is committed: whoever reads later sees it.
+            // The replica may lag, but its state is committed, so any later read must include it.
             let seen = length_here(shared);
             self.outcomes.stale_reads += u64::from(seen.is_some());
             return seen.into_iter().for_each(|count| self.oracle.read_done(shared.group, count, 0));
@@ -300,12 +301,12 @@ impl Clients {
         }
     }
 
-    /// An operator asked for this.
+    /// Tracks an operator request.
     pub fn ask(&mut self, host: HostId, group: GroupId, asked: Asked) {
         self.wait(host, group, Request::Asked(asked));
     }
 
-    /// Whether an operator waits for anything of this group.
+    /// Whether an operator request for this group is pending.
     pub fn asks(&self, group: GroupId) -> bool {
         self.waiting.values().any(|w| w.group == group && matches!(w.request, Request::Asked(_)))
     }
@@ -319,17 +320,17 @@ impl Clients {
         self.oracle.violate(what);
     }
 
-    /// What operators have to know since the last call.
+    /// Takes the operator's outcomes since the last call.
     pub fn take_ended(&mut self) -> Vec<Ended> {
         std::mem::take(&mut self.ended)
     }
 
-    /// A change ended without having been made, if the error says so.
+    /// Handles a failed membership change. If the error is definitive, its additions must never take effect.
     pub fn change_refused(&mut self, group: GroupId, adds: &[ReplicaId], error: &RequestError) {
         if error.may_have_applied() {
             return;
         }
-        // A member that was to become something else is none that was to be added.
+        // A role change of an existing member is not an addition.
         for replica in adds.iter().copied().filter(|r| !self.oracle.ever_had(group, *r)) {
             self.oracle.addition_refused(group, replica, error);
             self.ended.push(Ended::Refused { group, replica });
@@ -342,23 +343,23 @@ impl Clients {
         self.next_request += 1;
         self.outcomes.requests += 1;
         self.waiting.insert(number, Waiting { host, group, request });
-        self.look(number);
+        self.poll_request(number);
     }
 
-    /// Looks at the requests that were completed since the last call. Returns whether there were any.
+    /// Processes the requests that have completed since the last call. Returns whether there were any.
     pub fn collect(&mut self) -> bool {
-        if !self.rung.any.load(Ordering::Relaxed) {
+        if !self.completed.any.load(Ordering::Relaxed) {
             return false;
         }
-        self.rung.any.store(false, Ordering::Relaxed);
-        let rung = std::mem::take(&mut *self.rung.requests.lock());
-        for number in rung {
-            self.look(number);
+        self.completed.any.store(false, Ordering::Relaxed);
+        let completed = std::mem::take(&mut *self.completed.requests.lock());
+        for number in completed {
+            self.poll_request(number);
         }
         true
     }
 
-    /// The host has lost its memory: nobody will ever answer what was asked there.
+    /// Abandons the requests and pins of a host whose process has stopped.
     pub fn forget(&mut self, host: HostId) {
         self.held.retain(|held| held.host() != host);
         let (lost, waiting) = std::mem::take(&mut self.waiting).into_iter().partition(|(_, w)| w.host == host);
@@ -371,12 +372,12 @@ impl Clients {
         }
     }
 
-    fn look(&mut self, number: u64) {
+    fn poll_request(&mut self, number: u64) {
         let Some(mut waiting) = self.waiting.remove(&number) else { return };
-        let waker = Waker::from(Arc::new(Bell { rung: Arc::clone(&self.rung), request: number }));
+        let waker = Waker::from(Arc::new(RequestWaker { completed: Arc::clone(&self.completed), request: number }));
         let mut cx = Context::from_waker(&waker);
         if let Request::Asked(asked) = &mut waiting.request {
-            let open = self.look_asked(waiting.host, waiting.group, asked, &mut cx);
+            let open = self.poll_asked(waiting.host, waiting.group, asked, &mut cx);
             if open {
                 self.waiting.insert(number, waiting);
             }
@@ -461,8 +462,8 @@ impl Clients {
         }
     }
 
-    /// Looks at what an operator asked for. Returns whether its outcome is open.
-    fn look_asked(&mut self, host: HostId, group: GroupId, asked: &mut Asked, cx: &mut Context<'_>) -> bool {
+    /// Polls an operator request. Returns whether it is still pending.
+    fn poll_asked(&mut self, host: HostId, group: GroupId, asked: &mut Asked, cx: &mut Context<'_>) -> bool {
         match asked {
             Asked::Change { adds, removes, one_step, pending } => match Pin::new(pending).poll(cx) {
                 Poll::Pending => return true,
@@ -512,7 +513,7 @@ impl Clients {
     }
 }
 
-/// The length of the list of a replica, as it is now; nothing while its state machine is busy.
+/// The current length of a replica's list. `None` if the replica is closed or its state machine is busy.
 pub(crate) fn length_here(shared: &GroupShared) -> Option<u64> {
     shared.check_open().ok()?;
     let machine = shared.machine.try_lock()?;
@@ -534,7 +535,7 @@ fn ask<S: Machine<Query = (), Answer = Seen>>(shared: &GroupShared, machine: &dy
     pending
 }
 
-/// Through where a replica has applied.
+/// A replica's applied index.
 pub(crate) fn applied_here(shared: &GroupShared) -> Index {
     Index(shared.published.applied.load(Ordering::Relaxed))
 }

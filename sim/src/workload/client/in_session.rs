@@ -11,7 +11,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// A request of a client that works in a session.
+/// A pending request of a client that retries commands.
 #[derive(Debug)]
 pub(super) enum InSession {
     Register { client: usize, pending: Pending<SessionAnswer> },
@@ -20,7 +20,7 @@ pub(super) enum InSession {
 }
 
 impl Clients {
-    /// The client with this number does what it is to do, through the replica of its group on `host`.
+    /// Performs a client's next action through its group's replica on `host`.
     pub(crate) fn act(
         &mut self,
         host: HostId,
@@ -86,7 +86,7 @@ impl Clients {
         }
     }
 
-    /// The host that was to answer has lost its memory.
+    /// Fails a request whose host has stopped.
     pub(super) fn lost(&mut self, group: GroupId, request: &InSession) {
         match request {
             InSession::Register { client, .. } => self.sessions.registered(*client, None),
@@ -95,7 +95,7 @@ impl Clients {
         }
     }
 
-    /// Returns whether the outcome is open.
+    /// Polls a request. Returns whether it is still pending.
     pub(super) fn look_in_session(&mut self, group: GroupId, asked: &mut InSession, cx: &mut Context<'_>) -> bool {
         match asked {
             InSession::Register { client, pending } => match Pin::new(pending).poll(cx) {
@@ -104,12 +104,12 @@ impl Clients {
                     self.outcomes.sessions += 1;
                     self.sessions.registered(*client, Some(ClientSession::new(id)));
                 }
-                Poll::Ready(answer) => self.not_as_asked(group, answer, Some(*client)),
+                Poll::Ready(answer) => self.session_call_failed(group, answer, Some(*client)),
             },
             InSession::Close { pending } => match Pin::new(pending).poll(cx) {
                 Poll::Pending => return true,
                 Poll::Ready(Ok(SessionAnswer::Closed { .. })) => {}
-                Poll::Ready(answer) => self.not_as_asked(group, answer, None),
+                Poll::Ready(answer) => self.session_call_failed(group, answer, None),
             },
             InSession::Attempt { sent, pending } => match Pin::new(pending).poll(cx) {
                 Poll::Pending => return true,
@@ -125,7 +125,12 @@ impl Clients {
         false
     }
 
-    fn not_as_asked(&mut self, group: GroupId, answer: Result<SessionAnswer, RequestError>, client: Option<usize>) {
+    fn session_call_failed(
+        &mut self,
+        group: GroupId,
+        answer: Result<SessionAnswer, RequestError>,
+        client: Option<usize>,
+    ) {
         match answer {
             Ok(answer) => {
                 self.oracle.violate(format!("group {group}: the response {answer:?} does not match the request"))
