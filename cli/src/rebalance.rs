@@ -36,6 +36,9 @@ pub(crate) enum Command {
         /// End an unfinished decommission, so that the host takes replicas again.
         #[arg(long, conflicts_with_all = ["dry_run", "replicas", "min_zones", "no_balance"])]
         undo: bool,
+        /// Retire the host even if a group may exist only on it and on other hosts that are down.
+        #[arg(long, conflicts_with = "undo")]
+        accept_data_loss: bool,
         #[command(flatten)]
         aims: Aims,
         #[command(flatten)]
@@ -95,8 +98,13 @@ pub(crate) struct Run {
 pub(crate) fn run(command: Command) -> Outcome<bool> {
     match command {
         Command::Rebalance { aims, run } => run.moves(json!({ "command": "rebalance" }), &aims),
-        Command::Decommission { host, undo: false, aims, run } => {
-            run.moves(json!({ "command": "decommission", "host": host }), &aims)
+        Command::Decommission { host, undo: false, accept_data_loss, aims, run } => {
+            let mut request = json!({ "command": "decommission", "host": host });
+            // A host of release 0.1.1 refuses the field.
+            if accept_data_loss {
+                request["options"]["accept_data_loss"] = true.into();
+            }
+            run.moves(request, &aims)
         }
         Command::Decommission { host, undo: true, run, .. } => {
             let request = json!({ "command": "undo_decommission", "host": host });
@@ -110,7 +118,7 @@ pub(crate) fn run(command: Command) -> Outcome<bool> {
 
 impl Run {
     fn moves(&self, mut request: Value, aims: &Aims) -> Outcome<bool> {
-        request["options"] = json!({
+        let options = json!({
             "dry_run": self.dry_run,
             "replicas": aims.replicas,
             "min_zones": aims.min_zones,
@@ -120,6 +128,7 @@ impl Run {
             "rate": self.rate,
             "stall_timeout_ms": self.timeout.as_millis() as u64,
         });
+        options.as_object().into_iter().flatten().for_each(|(name, value)| request["options"][name] = value.clone());
         let (mut steps, mut progress) = (Vec::new(), Progress::default());
         let mut report = AdminClient::new(&self.data_dir).request(&request, SILENCE_MAX, |line| match line {
             Value::Array(page) => steps.extend(page),
@@ -195,5 +204,15 @@ fn warn(report: &Value) {
         let listed: Vec<_> = unhealthy.iter().take(LISTED_MAX).map(cell).collect();
         let (count, more) = (unhealthy.len(), if unhealthy.len() > LISTED_MAX { ", ..." } else { "" });
         eprintln!("warning: groups left alone because a member does not run: {count} ({}{more})", listed.join(", "));
+    }
+    let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
+    if !unsurveyed.is_empty() {
+        eprintln!(
+            "warning: hosts {} did not answer; a group that exists only there is not listed",
+            unsurveyed.join(", ")
+        );
+    }
+    if let Some(obstacle) = report["obstacle"].as_str() {
+        eprintln!("warning: {}", printable(obstacle));
     }
 }

@@ -35,7 +35,7 @@ impl Layout {
     /// Plans the steps that empty leaving hosts, replace lost replicas, give each group its number of replicas, spread
     /// it over the zones and even out the hosts, in this order of priority.
     ///
-    /// A group that needs a step but cannot have it is listed in [`Plan::skipped`].
+    /// A group that has no quorum, or needs a step but cannot have it, is listed in [`Plan::skipped`].
     ///
     /// # Errors
     /// Fails if `options` are invalid, or ask for more hosts or zones than there are.
@@ -102,7 +102,7 @@ impl Layout {
     pub(crate) fn plan_for(&self, goal: Goal, options: &PlanOptions) -> Result<Plan, PlanError> {
         options.validate()?;
         let mut hosts = self.hosts_for(goal, options)?;
-        let (mut plan, mut drafts) = (Plan::default(), Vec::new());
+        let (mut plan, mut drafts, mut blocking) = (Plan::default(), Vec::new(), Vec::new());
         for (&id, group) in &self.groups {
             let is_on = |host| group.members.iter().any(|member| member.host == host);
             let (in_scope, is_required) = match goal {
@@ -117,9 +117,12 @@ impl Layout {
                 Ok(draft::Outcome::Draft(draft)) => drafts.push(draft),
                 Ok(draft::Outcome::Pending) => plan.pending.push(id),
                 Ok(draft::Outcome::Unchanged) => {}
-                Err(reason) if is_required => return Err(PlanError::Group { group: id, reason }),
+                Err(reason) if is_required => blocking.push(Skipped { group: id, reason }),
                 Err(reason) => plan.skipped.push(Skipped { group: id, reason }),
             }
+        }
+        if let Some((&Skipped { group, reason }, others)) = blocking.split_first() {
+            return Err(PlanError::Group { group, reason, others: others.to_vec() });
         }
         if let Goal::Repair(host) = goal {
             let is_missing = |member: &MemberLayout| member.host == host && member.state == MemberState::Unavailable;

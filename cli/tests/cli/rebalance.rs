@@ -105,6 +105,29 @@ fn a_wiped_host_is_repaired_and_groups_without_a_quorum_fail_the_command() {
 }
 
 #[test]
+fn a_dry_run_fails_and_names_the_groups_if_two_of_three_hosts_are_dead() {
+    let mut hosts = Hosts::start();
+    hosts.0.drain(1..3).for_each(|(host, _)| host.abort().unwrap());
+    let output = on(hosts.dir(), "rebalance --dry-run");
+    assert_eq!(output.status.code(), Some(1));
+    for group in 1..=4 {
+        assert_has(&String::from_utf8_lossy(&output.stderr), &format!("group {group} was skipped: no quorum"));
+    }
+    let (code, planned) = report(hosts.dir(), "rebalance --dry-run");
+    assert_eq!((code, &planned["complete"]), (Some(1), &json!(false)));
+}
+
+#[test]
+fn a_dead_host_that_may_hide_a_group_is_retired_only_with_a_flag() {
+    let mut hosts = Hosts::default();
+    (1..=2).for_each(|id| hosts.open(id));
+    hosts.0[0].0.create_group(NewGroup::new(GroupId(1), "sum", [HostId(2)]), PATIENCE).wait().unwrap();
+    hosts.0.pop().unwrap().0.abort().unwrap();
+    assert_has(&refusal(hosts.dir(), "decommission 2 --dry-run"), "--accept-data-loss");
+    assert_has(&text(hosts.dir(), "decommission 2 --accept-data-loss"), "host 2 is retired");
+}
+
+#[test]
 fn bad_arguments_are_refused() {
     let mut hosts = Hosts::default();
     hosts.open(1);

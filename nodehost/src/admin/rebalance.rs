@@ -44,5 +44,6 @@ fn options(moves: &Moves) -> RebalanceOptions {
         concurrent_moves_per_host: moves.per_host.unwrap_or(default.concurrent_moves_per_host),
         moves_per_second: moves.rate.unwrap_or(default.moves_per_second),
         stall_timeout: moves.stall_timeout_ms.map_or(default.stall_timeout, |timeout| timeout.millis()),
+        accept_data_loss: moves.accept_data_loss,
     }
 }

@@ -78,6 +78,7 @@ pub(crate) struct Moves {
     pub(crate) per_host: Option<usize>,
     pub(crate) rate: Option<u32>,
     pub(crate) stall_timeout_ms: Option<ExportTimeout>,
+    pub(crate) accept_data_loss: bool,
 }
 
 /// The member that is to lead.

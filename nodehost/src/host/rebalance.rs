@@ -39,7 +39,8 @@ impl NodeHost {
     ///
     /// # Errors
     /// Fails without a change if `host` is this host or unknown, or if one of its groups has no quorum, has no factory,
-    /// or would have too few hosts or zones. Fails before the retirement if another host is down.
+    /// or would have too few hosts or zones. Fails before the retirement if another host is down, or if a group may
+    /// exist only on leaving hosts that are down: see [`RebalanceOptions::accept_data_loss`].
     pub fn decommission(
         &self,
         host: HostId,

@@ -74,15 +74,12 @@ impl<'a> Draft<'a> {
         let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
         let voters = draft.voters().count();
         let wanted = options.replicas.filter(|_| !has_witness && machine_type.is_some()).unwrap_or(voters);
-        let obstacle = match machine_type {
-            None => Some(SkipReason::Unmanaged),
-            Some(_) => (!has_quorum(group, hosts)).then_some(SkipReason::NoQuorum),
-        };
-        match obstacle {
-            Some(obstacle) if draft.priority().is_some() || wanted != voters => return Err(obstacle),
-            Some(_) => return Ok(Outcome::Unchanged),
-            None if is_pending => return Ok(Outcome::Pending),
-            None => {}
+        match machine_type {
+            None if draft.priority().is_some() => return Err(SkipReason::Unmanaged),
+            _ if !has_quorum(group, hosts) => return Err(SkipReason::NoQuorum),
+            None => return Ok(Outcome::Unchanged),
+            Some(_) if is_pending => return Ok(Outcome::Pending),
+            Some(_) => {}
         }
         // The zone of a host that is down may be unknown.
         let is_known = |seat: &&Seat| hosts.layout(seat.host).up || hosts.layout(seat.host).zone.is_some();

@@ -6,6 +6,8 @@ use std::fmt;
 
 /// The most voters, and so the most zones, that a group can be asked to have.
 const REPLICAS_MAX: usize = 15;
+/// The most further groups that an error message names.
+const LISTED_MAX: usize = 19;
 
 /// What a plan is for. Public only for the simulator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +41,7 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// Groups with a membership change under way. They are counted as if it had finished, and get no step.
     pub pending: Vec<GroupId>,
-    /// Groups that need a step but cannot have it.
+    /// Groups that have no quorum, or need a step but cannot have it.
     pub skipped: Vec<Skipped>,
     /// Groups that are not moved for zones or balance, because one of their members does not run. In a repair, the
     /// groups whose member on that host does not run but is not known to be lost.
@@ -106,7 +108,7 @@ pub enum Reason {
     Balance,
 }
 
-/// A group that needs a step but cannot have it.
+/// A group that has no quorum, or needs a step but cannot have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Skipped {
@@ -178,14 +180,26 @@ pub enum PlanError {
         available: usize,
     },
     /// A group cannot be moved off the host to decommission.
-    #[error("cannot move group {group}: {reason}")]
+    #[error("cannot move group {group}{}: {reason}", list_alike(others, *reason))]
     #[non_exhaustive]
     Group {
         /// The first such group.
         group: GroupId,
         /// The obstacle.
         reason: SkipReason,
+        /// The other such groups.
+        others: Vec<Skipped>,
     },
+}
+
+/// Names the first groups that were skipped for this reason.
+fn list_alike(others: &[Skipped], reason: SkipReason) -> String {
+    let mut alike = others.iter().filter(|other| other.reason == reason);
+    let listed: String = alike.by_ref().take(LISTED_MAX).map(|other| format!(", {}", other.group)).collect();
+    match alike.count() {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
 }
 
 impl Default for PlanOptions {

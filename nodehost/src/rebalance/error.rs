@@ -30,6 +30,17 @@ pub enum RebalanceError {
         /// The hosts that did not answer.
         down: Vec<HostId>,
     },
+    /// The host is down, and a group may have all its replicas on it and on other leaving hosts that are down.
+    #[error(
+        "cannot retire host {host}: a group may exist only on hosts {down:?}, which are down; start them, or repeat this with accept_data_loss (--accept-data-loss)"
+    )]
+    #[non_exhaustive]
+    MayLoseGroups {
+        /// The host to retire.
+        host: HostId,
+        /// The hosts that did not answer.
+        down: Vec<HostId>,
+    },
     /// Nothing progressed for [`stall_timeout`](crate::RebalanceOptions::stall_timeout).
     #[error("no progress within the timeout, with {remaining} steps left: {cause}; fix that and repeat this to resume")]
     #[non_exhaustive]

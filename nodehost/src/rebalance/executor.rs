@@ -5,7 +5,7 @@ use super::service::{CALL_TIMEOUT, Call, call};
 use super::steps::{Steps, TICK};
 use super::survey::{Survey, Surveyor};
 use super::{RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
-use crate::planner::{Goal, Layout, Plan};
+use crate::planner::{Goal, Layout, Plan, SkipReason};
 use crate::{GroupId, HostId, ReplicaId};
 use longboat_engine::HostShared;
 use longboat_raft::Rng;
@@ -79,25 +79,26 @@ impl Executor {
         if self.leaving() == Some(self.host.config.host) {
             return Err(RebalanceError::LocalHost(self.host.config.host));
         }
-        let mut layout = self.surveyor.survey(false).await?.layout;
-        let (before, mut plan) = (layout.replica_counts(), layout.plan_for(self.goal, &self.options.plan)?);
+        let mut survey = self.surveyor.survey(false).await?;
+        let before = survey.layout.replica_counts();
+        let mut plan = survey.layout.plan_for(self.goal, &self.options.plan)?;
         if self.options.dry_run {
-            plan.steps.iter().for_each(|step| layout.apply(step));
+            plan.steps.iter().for_each(|step| survey.layout.apply(step));
         } else {
             if let Some(host) = self.leaving() {
                 self.surveyor.mark(host, true).await?;
             }
-            (layout, plan) = self.execute(progress).await?;
+            (survey, plan) = self.execute(progress).await?;
             plan.steps = self.steps.take_done();
         }
-        Ok(self.report(&before, &layout, plan))
+        Ok(self.report(&before, &survey, plan))
     }
 
-    /// Returns the final layout, and its empty plan.
+    /// Returns the final survey, and its empty plan.
     async fn execute(
         &mut self,
         mut report: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
-    ) -> Result<(Layout, Plan), RebalanceError> {
+    ) -> Result<(Survey, Plan), RebalanceError> {
         // Jitter keeps two executors from planning in step.
         let mut rng = Rng::new(self.host.config.host.0 ^ self.host.clock.now().0);
         let (mut idle_survey, mut busy_survey) = (Duration::ZERO, Duration::ZERO);
@@ -133,8 +134,8 @@ impl Executor {
         }
     }
 
-    /// Surveys and plans. Returns the layout and the plan once nothing is left to do.
-    async fn replan(&mut self) -> Result<Option<(Layout, Plan)>, RebalanceError> {
+    /// Surveys and plans. Returns both once nothing is left to do.
+    async fn replan(&mut self) -> Result<Option<(Survey, Plan)>, RebalanceError> {
         let mut survey = self.surveyor.survey(true).await?;
         if let Some(host) = self.leaving().filter(|id| !survey.layout.hosts.get(id).is_some_and(|host| host.leaving)) {
             return Err(RebalanceError::Undone(host));
@@ -173,16 +174,14 @@ impl Executor {
         survey: Survey,
         plan: Plan,
         was_done: bool,
-    ) -> Result<Option<(Layout, Plan)>, RebalanceError> {
+    ) -> Result<Option<(Survey, Plan)>, RebalanceError> {
         let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.leftovers.is_empty();
         if !self.has_settled() && !is_clean {
             return Ok(None);
         }
         if let Some(host) = self.leaving() {
-            let down = survey.layout.hosts.iter().filter(|(_, host)| !host.up && !host.leaving);
-            let down: Vec<_> = down.map(|(id, _)| *id).collect();
-            if !down.is_empty() {
-                return self.blocked(RebalanceError::HostsDown { host, down });
+            if let Err(error) = self.check_retirement(host, &survey) {
+                return self.blocked(error);
             }
             // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
             if !was_done || survey.named.contains(&host) {
@@ -193,7 +192,21 @@ impl Executor {
                 return self.blocked(error);
             }
         }
-        Ok(Some((survey.layout, plan)))
+        Ok(Some((survey, plan)))
+    }
+
+    /// Checks that the survey cannot have missed a group that needs `host`.
+    fn check_retirement(&self, host: HostId, survey: &Survey) -> Result<(), RebalanceError> {
+        let down = survey.layout.hosts.iter().filter(|(id, other)| !other.up && !other.leaving && **id != host);
+        let down: Vec<_> = down.map(|(id, _)| *id).collect();
+        if !down.is_empty() {
+            return Err(RebalanceError::HostsDown { host, down });
+        }
+        let down = survey.unsurveyed(self.goal);
+        match down.contains(&host) && !self.options.accept_data_loss {
+            true => Err(RebalanceError::MayLoseGroups { host, down }),
+            false => Ok(()),
+        }
     }
 
     /// Retires a host here, and then on the others, which may not gossip.
@@ -244,12 +257,18 @@ impl Executor {
         if let Goal::Decommission(host) = self.goal { Some(host) } else { None }
     }
 
-    fn report(&self, before: &BTreeMap<HostId, usize>, layout: &Layout, plan: Plan) -> RebalanceReport {
+    fn report(&self, before: &BTreeMap<HostId, usize>, survey: &Survey, plan: Plan) -> RebalanceReport {
         let (dry_run, Plan { steps, skipped, unhealthy, .. }) = (self.options.dry_run, plan);
         let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
-        let complete = subject.is_some() || (skipped.is_empty() && unhealthy.is_empty());
-        let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, layout, subject));
-        RebalanceReport { dry_run, complete, retired, steps, hosts, skipped, unhealthy }
+        let unsurveyed = survey.unsurveyed(self.goal);
+        let obstacle = self.leaving().and_then(|host| self.check_retirement(host, survey).err());
+        let complete = match subject {
+            Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
+            None => skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),
+        };
+        let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, &survey.layout, subject));
+        let obstacle = obstacle.map(|error| error.to_string());
+        RebalanceReport { dry_run, complete, retired, steps, hosts, skipped, unhealthy, unsurveyed, obstacle }
     }
 }
 

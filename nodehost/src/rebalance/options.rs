@@ -25,6 +25,9 @@ pub struct RebalanceOptions {
     /// How long to wait for any step to finish. It must cover the transfer of the largest snapshot. Default: 10
     /// minutes; from 1 ms to a week.
     pub stall_timeout: Duration,
+    /// Whether a decommission retires a host that is down, even if a group may exist only on hosts that are down.
+    /// Default: false.
+    pub accept_data_loss: bool,
 }
 
 impl Default for RebalanceOptions {
@@ -36,6 +39,7 @@ impl Default for RebalanceOptions {
             concurrent_moves_per_host: 8,
             moves_per_second: 50,
             stall_timeout: Duration::from_secs(600),
+            accept_data_loss: false,
         }
     }
 }

@@ -25,8 +25,8 @@ pub struct RebalanceProgress {
 pub struct RebalanceReport {
     /// Whether this is only a plan.
     pub dry_run: bool,
-    /// Whether no group was left out: `skipped` and `unhealthy` are empty. Always true for a decommission, which fails
-    /// unless it empties its host.
+    /// Whether no group was left out: `skipped`, `unhealthy` and `unsurveyed` are empty. A decommission fails unless it
+    /// empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
     pub complete: bool,
     /// Whether a host was retired.
     pub retired: bool,
@@ -34,10 +34,14 @@ pub struct RebalanceReport {
     pub steps: Vec<Step>,
     /// The hosts, sorted by ID.
     pub hosts: Vec<HostReport>,
-    /// Groups that need a step but cannot have it.
+    /// Groups that have no quorum, or need a step but cannot have it.
     pub skipped: Vec<Skipped>,
     /// See [`Plan::unhealthy`](crate::planner::Plan::unhealthy).
     pub unhealthy: Vec<GroupId>,
+    /// The hosts that did not answer, if they are enough to hold all replicas of a group. Such a group is not listed.
+    pub unsurveyed: Vec<HostId>,
+    /// In the dry run of a decommission, why the host could not be retired.
+    pub obstacle: Option<String>,
 }
 
 /// A host in a [`RebalanceReport`].

@@ -5,7 +5,7 @@
 use super::marks::Marks;
 use super::service::{Answer, CALL_TIMEOUT, Call, call};
 use super::{RebalanceError, now};
-use crate::planner::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
+use crate::planner::{Goal, GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
 use crate::{GroupEpoch, GroupId, HostId, HostedReplica, HostedState, Membership, PlacementError, ReplicaId, StoreId};
 use longboat_engine::{HostShared, Placement, STORE_NOT_KNOWN};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +40,18 @@ pub(super) struct Survey {
     pub(super) leftovers: Vec<(GroupId, ReplicaId)>,
     /// The hosts that any running member's membership names, even if that is stale.
     pub(super) named: BTreeSet<HostId>,
+    /// The hosts that did not answer, and are not retired.
+    silent: Vec<HostId>,
+}
+
+impl Survey {
+    /// The hosts that did not answer, if they are enough to hold a whole group, which the survey would then lack.
+    /// The smallest group that it has found is the measure. A repaired host may have lost that group's last member.
+    pub(super) fn unsurveyed(&self, goal: Goal) -> Vec<HostId> {
+        let smallest = self.layout.groups.values().map(|group| group.members.len()).min().unwrap_or(1);
+        let hides_group = self.silent.len() + usize::from(matches!(goal, Goal::Repair(_))) >= smallest;
+        if hides_group { self.silent.clone() } else { Vec::new() }
+    }
 }
 
 /// What the replicas of one group have reported.
@@ -96,7 +108,9 @@ impl Surveyor {
     pub(super) async fn survey(&mut self, spread: bool) -> Result<Survey, RebalanceError> {
         let mut hosts = self.exchange(spread).await?;
         let (stores, groups) = self.list(&mut hosts).await?;
-        let mut survey = Survey { layout: Layout::default(), leftovers: Vec::new(), named: BTreeSet::new() };
+        let silent = (self.known)().into_iter().filter(|(id, _, is_retired)| !is_retired && self.down.contains(id));
+        let silent = silent.map(|(id, ..)| id).collect();
+        let mut survey = Survey { layout: Layout::default(), leftovers: Vec::new(), named: BTreeSet::new(), silent };
         survey.layout.hosts = hosts;
         let mut absent = BTreeMap::<HostId, Vec<_>>::new();
         for (id, reports) in groups {

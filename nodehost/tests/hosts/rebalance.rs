@@ -195,6 +195,50 @@ fn a_host_that_is_down_is_decommissioned_once_all_others_answer() {
 }
 
 #[test]
+fn groups_without_a_quorum_are_named_although_they_need_no_step() {
+    let mut hosts = Hosts::default().start(4, 2);
+    hosts.crash(2);
+    hosts.crash(3);
+    let dry_run = options(|o| o.dry_run = true);
+    for report in [
+        hosts[1].rebalance(&dry_run, go_on),
+        hosts[1].rebalance(&defaults(), go_on),
+        hosts[1].repair(HostId(1), &defaults(), go_on),
+        hosts[1].decommission(HostId(4), &dry_run, go_on),
+    ] {
+        let report = report.unwrap();
+        let skipped: Vec<_> = report.skipped.iter().map(|skipped| (skipped.group.0, skipped.reason)).collect();
+        assert_eq!((report.complete, skipped), (false, vec![(1, SkipReason::NoQuorum), (2, SkipReason::NoQuorum)]));
+    }
+    let error = hosts[1].decommission(HostId(3), &dry_run, go_on).unwrap_err().to_string();
+    assert!(error.contains("group 1, 2: no quorum"), "{error}");
+}
+
+#[test]
+fn a_host_that_may_have_the_only_replica_of_a_group_is_retired_only_on_request() {
+    let mut hosts = Hosts::default().start(3, 0);
+    for id in [1, 3] {
+        hosts[1].create_group(NewGroup::new(GroupId(id), MACHINE, [HostId(id)]), PATIENCE).wait().unwrap();
+    }
+    hosts.crash(3);
+    let dry_run = options(|o| o.dry_run = true);
+    for report in [
+        hosts[1].rebalance(&dry_run, go_on),
+        hosts[1].repair(HostId(2), &dry_run, go_on),
+        hosts[1].decommission(HostId(3), &dry_run, go_on),
+    ] {
+        let report = report.unwrap();
+        assert!(!report.complete, "{report:?}");
+        assert_eq!(report.unsurveyed, [HostId(3)]);
+    }
+    let error = hosts[1].decommission(HostId(3), &defaults(), go_on).unwrap_err();
+    assert!(matches!(&error, RebalanceError::MayLoseGroups { down, .. } if *down == [HostId(3)]), "{error}");
+    assert!(hosts[2].hosts().iter().any(|known| known.host == HostId(3)));
+    assert!(hosts[1].decommission(HostId(3), &options(|o| o.accept_data_loss = true), go_on).unwrap().retired);
+    assert!(hosts[1].rebalance(&dry_run, go_on).unwrap().complete);
+}
+
+#[test]
 fn refused_requests_change_nothing() {
     let mut hosts = Hosts { zones: vec!["a", "b", "c", "a"], ..Hosts::default() }.start(3, 2);
     let before = hosts.state();
