@@ -3,6 +3,7 @@
 //! Each request is a task of the host's [`Calls`](crate::shared::calls::Calls), so it needs no thread or runtime and
 //! runs in the simulator. Below this file, commands and results are bytes.
 
+mod epochs;
 mod error;
 pub mod message;
 mod operation;
@@ -143,6 +144,7 @@ pub struct Clients {
 impl Clients {
     /// Starts the service. Searches ask the hosts that `known_hosts` returns, which must not block.
     pub fn start(host: &Arc<HostShared>, known_hosts: impl Fn() -> Vec<HostId> + Send + Sync + 'static) -> Self {
+        epochs::announce_imports(host, known_hosts());
         Self { server: Server::start(host), known_hosts: Arc::new(known_hosts), routers: Mutex::default() }
     }
 

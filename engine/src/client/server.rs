@@ -4,6 +4,7 @@
 //! command reaches the log only if it decodes here, because one that does not would stop every replica.
 
 use super::RemoteMachine;
+use super::epochs::LaterEpochs;
 use super::message::{Action, Cause, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
 use crate::shared::calls::{self, Service};
 use crate::shared::{GroupShared, HostShared, MachineHandle, Operation, Parts};
@@ -47,12 +48,14 @@ impl MachineType {
 pub(super) struct Server {
     pub(super) host: Arc<HostShared>,
     types: RwLock<Vec<(String, MachineType)>>,
+    later_epochs: LaterEpochs,
 }
 
 impl Server {
     /// Starts answering other hosts, at first with no types.
     pub(super) fn start(host: &Arc<HostShared>) -> Arc<Self> {
-        let server = Arc::new(Self { host: Arc::clone(host), types: RwLock::default() });
+        let server =
+            Arc::new(Self { host: Arc::clone(host), types: RwLock::default(), later_epochs: LaterEpochs::default() });
         let serving = Arc::clone(&server);
         host.calls.serve(Service::Client, move |call| serving.answer(call));
         server
@@ -96,10 +99,12 @@ impl Server {
     /// Finds the replica, and checks its type and history against the request.
     fn admit(&self, name: &str, request: &Request) -> Result<(Arc<GroupShared>, MachineType), Failure> {
         let Some(replica) = self.host.group(request.group) else {
-            let mut exists = self.host.registry.is_quarantined(request.group);
-            self.host
-                .registry
-                .inspect(request.group, |stored, running| exists |= stored.is_some() || running.is_some());
+            let stopped = self.host.hosted_replica(request.group);
+            let exists = stopped.is_some() || self.host.registry.is_quarantined(request.group);
+            // It may be about to start.
+            if let Some(stopped) = stopped {
+                self.later_epochs.latest(request, stopped.epoch);
+            }
             let cause = if exists { Cause::Unavailable } else { Cause::NoReplica };
             return Err(Failure::new(cause, self.host.not_running(request.group)));
         };
@@ -108,8 +113,9 @@ impl Server {
             return Err(Failure::new(Cause::Unavailable, "the replica is a witness"));
         }
         let history = replica.history();
-        if history.epoch() < request.epoch {
-            let detail = format!("the replica is in epoch {}, and the group in {}", history.epoch(), request.epoch);
+        let latest = self.later_epochs.latest(request, history.epoch());
+        if history.epoch() < latest {
+            let detail = format!("the replica is in epoch {}, and the group in {latest}", history.epoch());
             return Err(Failure::new(Cause::Unavailable, detail));
         }
         let machine = self.machine_type(name, &replica)?;

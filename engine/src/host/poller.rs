@@ -130,6 +130,7 @@ impl FrameSink for Sink {
     fn connected(&mut self, host: HostId, store: StoreId, incarnation: u64) {
         self.host.link_established(host, incarnation);
         self.host.leadership.set_connected(host, true);
+        self.host.calls.connected(host);
         let job = self.host.store_seen(host, store);
         self.detector.store(self.now, host, store);
         self.detector.shown(self.now, host, incarnation);

@@ -229,3 +229,28 @@ fn a_cut_off_host_reaches_the_group_after_the_partition_heals() {
     cluster.heal();
     assert_eq!((pending.wait(), count(&clients[0], ALL)), (Ok(3), 3));
 }
+
+#[test]
+fn replicas_that_an_import_left_behind_refuse_clients() {
+    let (mut cluster, clients) = start();
+    assert_eq!(clients[0].propose(GROUP, &7, PATIENCE).wait(), Ok(1));
+    let target = tempfile::TempDir::new().unwrap();
+    let exported =
+        cluster.host(0).replica(GROUP).unwrap().request_snapshot(SnapshotOptions::export_to(target.path()), PATIENCE);
+    let Ok(SnapshotOutcome::Exported { dir, .. }) = exported.unwrap().wait() else { panic!("not exported") };
+
+    // The new epoch shares no host with the old one, which keeps its quorum.
+    let new = cluster.add_closed();
+    let (replica, host) = (ReplicaId(new as u64 + 1), HostId(new as u64 + 1));
+    import_snapshots(&cluster.host_config(new), [Import::new(dir, replica, FirstMembers::voters([(replica, host)]))])
+        .unwrap();
+    cluster.open_empty(new);
+    let imported = cluster.host(new).client::<Bag>("bag").unwrap();
+    cluster.host(new).start_replica(ReplicaStart::Restart, cluster.config(new, 1), Bag::default).unwrap();
+    assert_eq!(imported.propose(GROUP, &9, PATIENCE).wait(), Ok(2));
+    for (position, client) in (3..).zip(&clients) {
+        until("the new epoch", || (count(client, 9) == 1).then_some(()));
+        assert_eq!(client.propose(GROUP, &8, PATIENCE).wait(), Ok(position));
+    }
+    assert_eq!(count(&imported, 8), clients.len() as u64);
+}

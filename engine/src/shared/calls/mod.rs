@@ -76,6 +76,7 @@ struct State {
     /// The last number given to a call or timer.
     number: u64,
     handlers: BTreeMap<u8, Handler>,
+    on_connect: Vec<Arc<dyn Fn(HostId) + Send + Sync>>,
     peers: BTreeMap<HostId, Peer>,
     /// When to scan for expired calls.
     expire_at: Option<Time>,
@@ -227,6 +228,15 @@ impl Calls {
 
     fn end(&self, peer: HostId, number: u64) -> Option<Caller> {
         self.with(|state| state.peers.get_mut(&peer)?.end(number))?
+    }
+
+    /// Calls `listener` for each later connection, until the host closes. It runs on the poller and must not block.
+    pub(crate) fn on_connect(&self, listener: impl Fn(HostId) + Send + Sync + 'static) {
+        self.with(|state| state.on_connect.push(Arc::new(listener)));
+    }
+
+    pub(crate) fn connected(&self, peer: HostId) {
+        self.with(|state| state.on_connect.clone()).into_iter().flatten().for_each(|listener| listener(peer));
     }
 
     /// Fails the calls whose request or reply may have been lost with a connection to `peer`.
