@@ -6,6 +6,7 @@
 pub(crate) mod admin;
 pub(crate) mod cold;
 pub(crate) mod context;
+mod deletion;
 pub(crate) mod flow;
 mod forwarded;
 pub(crate) mod liveness;

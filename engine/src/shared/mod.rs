@@ -41,5 +41,6 @@ pub(crate) use host::transfers::{TransferProgress, Transfers};
 pub(crate) use host::{HostCounters, HostShared};
 pub(crate) use mailbox::apply::ApplyInbox;
 pub(crate) use mailbox::apply_queue::{ApplyQueue, Call, Next, ReplicaKey};
+pub(crate) use mailbox::deletion::{LastState, StoppedForDeletion};
 pub(crate) use mailbox::step::WorkerInbox;
 pub(crate) use mailbox::{ApplyItem, ApplyItems, ApplyTask, Command, InFrame, MachineJob, PeerEvent, Recovery, Waiter};

@@ -18,6 +18,14 @@ impl StepWorker {
             Command::Stop(shared) => self.with_slot(&shared, |w, slot| {
                 w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
             }),
+            Command::StopDeleted { shared, may_defer, mut reply } => self.with_slot(&shared, |w, slot| {
+                let state = w.table.replica(slot).state_for_deletion(may_defer);
+                if state.is_some() {
+                    shared.stopping.store(true, Ordering::SeqCst);
+                    w.stop(now, slot, &RequestError::Stopped, &RequestError::OutcomeUnknown);
+                }
+                reply.resolve(state.ok_or(RequestError::Busy));
+            }),
             Command::RemoveData(group, reply) => self.teardown.remove_data(&mut self.cx, group, reply),
             Command::Survey(mut reply) => reply.resolve(Ok(self.survey(now))),
             Command::Request(shared, request) => {

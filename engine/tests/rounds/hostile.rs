@@ -363,9 +363,10 @@ pub fn peers(data: &[u8]) {
     assert_eq!(kept.standing(HostId(3)).map(|standing| standing.store), Some(StoreId(77)));
 }
 
-/// The catalog of managed replicas is refused as invalid, or read.
+/// The catalog of managed replicas is refused as invalid, or read. Bit 1 of the first byte selects version 2.
 pub fn placement(data: &[u8]) {
-    let disk = with_file("placement", b"LBPLACE1", data);
+    let magic = if data.first().is_some_and(|mode| mode & 2 != 0) { b"LBPLACE2" } else { b"LBPLACE1" };
+    let disk = with_file("placement", magic, data);
     if let Err(error) = longboat_engine::Catalog::open(PeerFile::new(disk.process(), DIR)) {
         assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
     }

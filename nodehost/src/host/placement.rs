@@ -1,13 +1,14 @@
 //! Creates, moves and deletes the replicas of any group, from any host.
 
+use super::network::Network;
 use super::{NodeHost, OpenError};
 use longboat_engine::{
     Catalog, GroupLocation, MachineFactory, NewGroup, PeerFile, PendingPlacement, ReplicaChange, ReplicaPage,
     StartError,
 };
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
-use longboat_transport::Registry;
-use std::sync::Arc;
+use longboat_transport::{Registry, Transport};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Reads the catalog of a host that has factories.
@@ -25,7 +26,13 @@ impl NodeHost {
         let (directory, unlisted) = (Arc::clone(&self.inner.discovery.directory), Arc::downgrade(&self.inner.shared));
         // A custom transport may know a host only from its frames.
         let sharing = move || unlisted.upgrade().map(|shared| shared.peers.sharing()).unwrap_or_default();
-        self.inner.placement.set_hosts(move || [directory.hosts(), sharing()].concat());
+        let custom =
+            if let Network::Custom(adapter, _) = &self.inner.transport { Arc::downgrade(adapter) } else { Weak::new() };
+        let senders = move || {
+            let known = custom.upgrade().map(|c| c.senders().into_keys().filter(|host| c.knows(*host)).collect());
+            known.unwrap_or_default()
+        };
+        self.inner.placement.set_hosts(move || [directory.hosts(), sharing(), senders()].concat());
         for (group, error) in self.resume_managed() {
             tracing::error!(%group, %error, "cannot resume a managed replica");
         }
@@ -49,6 +56,8 @@ impl NodeHost {
     ///
     /// Resolves to [`GroupExists`](crate::PlacementError::GroupExists) if a reachable host has the group with other
     /// members, as it does after a move, and to [`GroupDeleted`](crate::PlacementError::GroupDeleted) for a used ID.
+    /// Resolves to [`Unreachable`](crate::PlacementError::Unreachable) if the hosts that do not answer are enough to
+    /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     pub fn create_group(&self, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
         self.inner.placement.create_group(group, timeout)
     }
@@ -115,8 +124,8 @@ impl NodeHost {
     /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
     ///
     /// It needs no quorum, and is refused if a reachable host has a replica that no factory manages. Resolves to
-    /// [`Incomplete`](crate::PlacementError::Incomplete) if a member's host is unreachable. That host deletes its
-    /// replica when it returns. Repeating the call is harmless.
+    /// [`Incomplete`](crate::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
+    /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
     pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
         self.inner.placement.delete_group(group, timeout)
     }

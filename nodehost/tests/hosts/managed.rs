@@ -1,6 +1,7 @@
 //! Groups that factories manage: created, moved, repaired and deleted from any host.
 
 mod machines;
+mod partial_views;
 mod refusals;
 
 use crate::cluster::{PATIENCE, config, members, until};
@@ -29,6 +30,8 @@ struct Fleet {
     dirs: BTreeMap<u64, (TempDir, TempDir)>,
     /// Makes the factory "file" of a host fail.
     broken: BTreeMap<u64, Arc<AtomicBool>>,
+    /// Replaces TCP.
+    network: Option<partial_views::Network>,
 }
 
 impl Fleet {
@@ -40,7 +43,8 @@ impl Fleet {
 
     fn builder(&mut self, id: u64) -> NodeHostBuilder {
         let dirs = self.dirs.entry(id).or_insert_with(|| (TempDir::new().unwrap(), TempDir::new().unwrap()));
-        NodeHost::builder(config(&dirs.0, id))
+        let builder = NodeHost::builder(config(&dirs.0, id));
+        self.network.iter().fold(builder, |builder, network| builder.transport(network.port(id)))
     }
 
     fn open(&mut self, id: u64) {

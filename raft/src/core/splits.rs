@@ -5,7 +5,7 @@
 
 use super::{Core, Role};
 use crate::ids::{Term, Time};
-use crate::log::run::{ControlKind, Origin, RunBuilder};
+use crate::log::run::{ControlKind, Origin, Run, RunBuilder};
 use crate::message::Body;
 
 impl Core {
@@ -16,7 +16,19 @@ impl Core {
 
     /// Like [`Core::has_pending_change`], for membership changes only.
     pub fn has_pending_config(&self) -> bool {
-        self.has_pending_change() && self.log.may_have_config(self.apply.handed.next(), self.log.last().index)
+        self.has_pending_change() && self.may_have_unapplied_config()
+    }
+
+    /// Whether the log may have a membership change that is not in effect, in any role.
+    pub fn may_have_unapplied_config(&self) -> bool {
+        self.log.may_have_config(self.apply.handed.next(), self.log.last().index)
+    }
+
+    /// Whether the log is known to have a split entry that is not handed out yet, in any role.
+    pub fn has_unapplied_split(&self) -> bool {
+        let is_split = |run: &Run| matches!(run.control(), Some((ControlKind::Split, _)));
+        self.apply.handed < self.log.last().index
+            && self.log.tail_from(self.apply.handed.next()).is_some_and(|runs| runs.iter().any(is_split))
     }
 
     /// Appends or forwards the entry that ends a split, if possible. The caller repeats it until one is committed. A

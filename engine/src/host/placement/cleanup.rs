@@ -7,10 +7,12 @@
 //! Invariant: the intent is durable before the tombstone, and the tombstone before the storage is deleted.
 
 use super::operation::Search;
+use super::protocol::{Notice, Receipt};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use crate::shared::calls::nanos;
-use crate::shared::host::catalog::{DeletedGroup, Managed};
+use crate::shared::host::catalog::{Catalog, Managed, Remains};
 use crate::shared::host::hosted::{HostedReplica, HostedState};
+use crate::shared::{Command, GroupShared, LastState, Reply, StoppedForDeletion};
 use crate::util::NEVER;
 use longboat_raft::{GroupId, History, ReplicaId, Time};
 use longboat_rsm::RequestError;
@@ -25,6 +27,16 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
 const SEARCHES_PER_INTERVAL: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a deleted group's replica may go on to finish a split or a membership change.
+const DEFERRAL_MAX: Duration = Duration::from_secs(10);
+
+/// A local replica of a deleted group, from the first notice until the group's final membership is known.
+pub(super) struct Deleting {
+    history: u64,
+    defer_until: Time,
+    /// Kept for repeated notices.
+    last_state: Option<LastState>,
+}
 
 /// The started replicas that have not been seen as members with a leader.
 #[derive(Default)]
@@ -81,24 +93,69 @@ impl Placement {
     }
 
     /// Records that a group is deleted, and deletes its replica.
-    pub(super) async fn delete_here(
-        self: &Arc<Self>,
-        group: GroupId,
-        deleted: DeletedGroup,
-        exact: bool,
-        deadline: Time,
-    ) -> Result<()> {
+    pub(super) async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
+        let (group, history) = (notice.group, notice.deleted.history());
         let _claim = self.claim(group, deadline).await?;
         let hosted = self.host.hosted_replica(group);
-        if exact && hosted.as_ref().is_none_or(|hosted| hosted.history().0 != deleted.history) {
-            return Ok(());
-        }
-        if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none()) {
+        let is_spared = |r: &HostedReplica| r.epoch > history.epoch() || (notice.exact && !r.may_share(history));
+        let known = self.hosts().into_iter().filter(|host| self.knows(*host)).collect();
+        if hosted.as_ref().is_some_and(|hosted| !is_spared(hosted) && hosted.machine.is_none()) {
             return Err(PlacementError::NoFactory { host: self.id(), machine: None });
         }
-        let Some(catalog) = self.host.factories.catalog() else { return Ok(()) };
-        catalog.set_deleted(group, Some(deleted));
-        self.purge(group, hosted).await
+        let Some(catalog) = self.host.factories.catalog().filter(|_| !hosted.as_ref().is_some_and(is_spared)) else {
+            return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known });
+        };
+        self.record(catalog, &notice);
+        self.spread_deletions();
+        if let Some(hosted) = &hosted
+            && !self.stop_deleted(catalog, hosted, &notice).await
+        {
+            return self.purge(group, None).await.map(|()| Receipt::Deferred);
+        }
+        self.purge(group, hosted).await?;
+        let mut deleting = self.deleting.lock();
+        let last_state =
+            deleting.get(&group).filter(|own| own.history == history.0).and_then(|own| own.last_state.clone());
+        if catalog.deleted(group).is_none_or(|deleted| deleted.is_final()) {
+            deleting.remove(&group);
+        }
+        Ok(Receipt::Done { last_state, remains: catalog.ranked_remains(group), known })
+    }
+
+    /// Updates the record of a deletion, unless an invitation to a later epoch has replaced it. Does not flush.
+    pub(super) fn record_progress(&self, notice: &Notice) {
+        let Some(catalog) = self.host.factories.catalog() else { return };
+        if catalog.deleted(notice.group).is_some_and(|deleted| deleted.history == notice.deleted.history) {
+            self.record(catalog, notice);
+        }
+    }
+
+    fn record(&self, catalog: &Catalog, notice: &Notice) {
+        let remains = if self.host.finalized_level() >= 2 { notice.remains.clone() } else { Remains::default() };
+        catalog.record_deletion(notice.group, notice.deleted.clone(), remains);
+    }
+
+    /// Stops a deleted group's replica, and keeps what it knew. Returns false if it must run for a while longer.
+    async fn stop_deleted(&self, catalog: &Catalog, hosted: &HostedReplica, notice: &Notice) -> bool {
+        let Some(shared) = self.host.group(hosted.group) else { return true };
+        let (now, history) = (self.host.clock.now(), notice.deleted.history);
+        let fresh = || Deleting { history, defer_until: now.plus_nanos(nanos(DEFERRAL_MAX)), last_state: None };
+        let may_defer = {
+            let mut deleting = self.deleting.lock();
+            let earlier = deleting.remove(&hosted.group).filter(|earlier| earlier.history == history);
+            now < deleting.entry(hosted.group).or_insert(earlier.unwrap_or_else(fresh)).defer_until
+        };
+        let (stopped, reply) = Reply::new(NEVER);
+        self.host.command(shared.worker(), Command::StopDeleted { shared: Arc::clone(&shared), may_defer, reply });
+        match stopped.await {
+            Ok(StoppedForDeletion { state, progress, is_splitting }) if hosted.may_share(History(history)) => {
+                let remains = Remains::new(progress, remains_of(&shared, !is_splitting && !state.may_change));
+                self.record(catalog, &Notice { remains, ..notice.clone() });
+                self.deleting.lock().entry(hosted.group).and_modify(|deleting| deleting.last_state = Some(state));
+                true
+            }
+            outcome => !matches!(outcome, Err(RequestError::Busy)),
+        }
     }
 
     /// Flushes the catalog, and deletes a managed replica with its storage. The caller has claimed the group.
@@ -187,4 +244,9 @@ impl Placement {
             self.delete_removed(group, own.replica);
         }
     }
+}
+
+/// What must outlive a deleted group's replica, which has stopped.
+fn remains_of(_shared: &GroupShared, _is_final: bool) -> Vec<u8> {
+    Vec::new()
 }

@@ -5,9 +5,9 @@
 
 use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement, Survey};
-use super::protocol::{Ask, Invitation};
+use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
-use longboat_raft::{GroupId, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
+use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,13 +22,14 @@ pub struct NewGroup {
     group: GroupId,
     machine: String,
     members: Vec<(HostId, ReplicaKind)>,
+    unreachable_hosts_max: Option<usize>,
 }
 
 impl NewGroup {
     /// Describes a group with a voter on each of `voters`, built by the factory named `machine`.
     pub fn new(group: GroupId, machine: &str, voters: impl IntoIterator<Item = HostId>) -> Self {
         let members = voters.into_iter().map(|host| (host, ReplicaKind::Voter)).collect();
-        Self { group, machine: machine.to_owned(), members }
+        Self { group, machine: machine.to_owned(), members, unreachable_hosts_max: None }
     }
 
     /// Adds a witness.
@@ -42,6 +43,16 @@ impl NewGroup {
     #[must_use]
     pub fn and_non_voting(mut self, host: HostId) -> Self {
         self.members.push((host, ReplicaKind::NonVoting));
+        self
+    }
+
+    /// Sets how many other hosts may fail to answer whether they have a group with this ID.
+    ///
+    /// The default is one fewer than this group has members, so that they cannot hide a group of the same size. Pass 0
+    /// if groups differ in size, and `usize::MAX` if the ID is certain to be new.
+    #[must_use]
+    pub fn unreachable_hosts_max(mut self, hosts: usize) -> Self {
+        self.unreachable_hosts_max = Some(hosts);
         self
     }
 
@@ -80,6 +91,10 @@ impl NewGroup {
         let replicas = answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
         // A child of a split, or an imported group, may have the same members but has another history.
         let history = first_history(&self.first_members(|_| Ok(StoreId::default()))?);
+        if let Some((host, _)) = replicas.clone().find(|(_, r)| !r.may_share(history)) {
+            return Err(PlacementError::GroupExists { group, host });
+        }
+        let failures = || survey.values().filter_map(|answer| answer.as_ref().err()).cloned();
         let membership = match replicas.max_by_key(|(_, r)| (r.epoch, r.membership.change_id, !r.is_blank())) {
             Some((host, r))
                 if r.machine.as_ref() != Some(&self.machine)
@@ -91,12 +106,17 @@ impl NewGroup {
             Some((_, r)) if !r.membership.change_id.is_zero() => return Ok((r.membership.clone(), Vec::new())),
             Some((_, r)) => r.membership.clone(),
             None if answers().any(|(_, answer)| !answer.tombstones.is_empty()) => {
-                return Err(PlacementError::GroupDeleted(group));
+                // It may have moved to the hosts that did not answer.
+                return Err(failures().next().unwrap_or(PlacementError::GroupDeleted(group)));
             }
-            None => match answers().find(|(_, answer)| answer.is_reserved) {
-                Some((host, _)) => return Err(PlacementError::Busy(host)),
-                None => self.first_members(|host| Ok(survey[&host].as_ref().map_err(Clone::clone)?.store))?,
-            },
+            None => {
+                if let Some((host, _)) = answers().find(|(_, answer)| answer.is_reserved) {
+                    return Err(PlacementError::Busy(host));
+                }
+                let members = self.first_members(|host| Ok(survey[&host].as_ref().map_err(Clone::clone)?.store))?;
+                let tolerated = self.unreachable_hosts_max.unwrap_or(self.members.len() - 1);
+                failures().nth(tolerated).map_or(Ok(members), Err)?
+            }
         };
         let mut missing = Vec::new();
         for (&replica, &Member { host, store }) in &membership.hosts {
@@ -149,6 +169,14 @@ impl NewGroup {
             }
             for invitation in invitations {
                 invitation.await?;
+            }
+        }
+        // Of two creations on different hosts, at least one sees the other's members after starting its own.
+        let others = survey.iter().filter(|(host, answer)| answer.is_ok() && !hosts.contains(host));
+        let others: Vec<_> = others.map(|(host, _)| *host).collect();
+        for (host, answer) in op.ask_all::<Inspection>(others, &Ask::Inspect { group, machine: None }).await {
+            if answer?.replica.is_some_and(|replica| !replica.may_share(History(history))) {
+                return Err(PlacementError::GroupExists { group, host });
             }
         }
         Ok(())

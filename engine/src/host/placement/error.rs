@@ -13,8 +13,8 @@ pub enum PlacementError {
     /// An argument is invalid.
     #[error("invalid request: {0}")]
     Invalid(String),
-    /// No reachable host has a replica of the group.
-    #[error("group {0} has no replica on any reachable host")]
+    /// Every known host has answered that it has no replica of the group.
+    #[error("group {0} has no replica on any known host")]
     UnknownGroup(GroupId),
     /// The group exists with other members or another state machine.
     #[error("group {group} already exists on host {host}, with other members or another state machine")]
@@ -108,8 +108,8 @@ pub enum PlacementError {
         /// The cause, such as the error of a factory.
         reason: String,
     },
-    /// The group is deleted, but these hosts were unreachable and may still have replicas of it.
-    #[error("the group is deleted except on the unreachable hosts {0:?}; repeat the call when they are back")]
+    /// The deletion has begun and cannot be undone, but these hosts may still have replicas that serve requests.
+    #[error("the group is being deleted, but hosts {0:?} may still serve it; repeat the call when they are reachable")]
     Incomplete(Vec<HostId>),
     /// The host is starting or closing, or did not reply in time.
     #[error("host {0} is busy or did not reply; try again later")]

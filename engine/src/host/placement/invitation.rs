@@ -68,7 +68,7 @@ impl Placement {
             return Err(PlacementError::Tombstone { host, replica });
         }
         let machine = self.check_admits(group, machine)?;
-        self.host.factories.catalog().into_iter().for_each(|catalog| catalog.set_deleted(group, None));
+        self.host.factories.catalog().into_iter().for_each(|catalog| catalog.forget_deletion(group));
         let witness = membership.is_witness(replica);
         let start = match membership.change_id.is_zero() && history == first_history(&membership) {
             true => Start::Bootstrap(Arc::new(membership)),
@@ -144,6 +144,9 @@ impl Placement {
                 let Some(_claim) = self.try_claim(group) else { continue };
                 let deleted = self.host.delete_leftover_storage(group);
                 failures.extend(deleted.err().map(|reason| (group, StartError::Machine { group, reason })));
+            }
+            if !catalog.unfinished_deletions().is_empty() {
+                self.spread_deletions();
             }
             for stored in starter.stored() {
                 let Some(_claim) = self.try_claim(stored.group) else { continue };

@@ -35,7 +35,7 @@ use crate::util::NEVER;
 use longboat_io::{Job, JobState, Spawner};
 use longboat_raft::{GroupId, HostId, ReplicaId, Time};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -59,6 +59,9 @@ pub struct Placement {
     /// The groups without a replica here whose messages are being followed up.
     strays: Mutex<BTreeSet<GroupId>>,
     unsettled: Mutex<cleanup::Unsettled>,
+    deleting: Mutex<BTreeMap<GroupId, cleanup::Deleting>>,
+    /// A task repeats the unfinished deletions.
+    is_spreading: AtomicBool,
 }
 
 /// The exclusive right to start or delete a group's local replica.
@@ -81,6 +84,8 @@ impl Placement {
             claimed: Mutex::default(),
             strays: Mutex::default(),
             unsettled: Mutex::default(),
+            deleting: Mutex::default(),
+            is_spreading: AtomicBool::new(false),
         });
         let serving = Arc::clone(&placement);
         placement.host.calls.serve(Service::Placement, move |request| serving.serve(request));
@@ -113,6 +118,11 @@ impl Placement {
     /// All known hosts, including this one.
     fn hosts(&self) -> BTreeSet<HostId> {
         self.hosts.get().into_iter().flat_map(|hosts| hosts()).chain([self.id()]).collect()
+    }
+
+    /// Whether the host has an address, and is not retired.
+    fn knows(&self, host: HostId) -> bool {
+        !host.is_zero() && (host == self.id() || self.host.transport.upgrade().is_some_and(|t| t.knows(host)))
     }
 
     fn is_serving(&self) -> bool {

@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// The longest wait for one reply. The request is then repeated.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an operation that has changed nothing waits for a host that is unreachable, or unknown to the leader.
 const CONNECT_GRACE: Duration = Duration::from_secs(5);
 /// The bounds of the pause between attempts. Within them it is an eighth of the operation's age.
@@ -144,6 +144,12 @@ impl Operation {
         Duration::from_nanos(self.deadline.nanos_since(self.now().min(self.deadline)))
     }
 
+    /// This operation with half of its remaining time, so that a host that hangs leaves some for the next step.
+    pub(super) fn half(&self) -> Self {
+        let deadline = self.now().plus_nanos(nanos(self.remaining() / 2));
+        Self { placement: Arc::clone(&self.placement), deadline, ..*self }
+    }
+
     fn age(&self) -> Duration {
         Duration::from_nanos(self.now().nanos_since(self.began))
     }
@@ -154,9 +160,7 @@ impl Operation {
     }
 
     pub(super) fn check_known(&self, host: HostId) -> Result<()> {
-        let placement = &self.placement;
-        let knows = host == placement.id() || placement.host.transport.upgrade().is_some_and(|t| t.knows(host));
-        if knows && !host.is_zero() { Ok(()) } else { Err(PlacementError::UnknownHost(host)) }
+        if self.placement.knows(host) { Ok(()) } else { Err(PlacementError::UnknownHost(host)) }
     }
 
     /// Sends a request at once, so that several run in parallel however they are awaited.
@@ -278,9 +282,8 @@ impl Operation {
                 Search::NotFound { failure: Some(_), .. } if self.has_begun || self.awaits_connections() => {
                     PlacementError::NoLeader(group)
                 }
-                Search::NotFound {
-                    failure: Some(error @ (PlacementError::Busy(_) | PlacementError::Closed)), ..
-                } => error,
+                // A host that has not answered may have the group.
+                Search::NotFound { failure: Some(error), .. } => error,
                 Search::NotFound { .. } => PlacementError::UnknownGroup(group),
             };
             self.retry(error).await?;

@@ -3,10 +3,11 @@
 //! The encoding depends on the order of variants and fields. Every request is idempotent.
 
 use super::{PlacementError, Result};
-use crate::shared::host::catalog::DeletedGroup;
+use crate::shared::LastState;
+use crate::shared::host::catalog::{DeletedGroup, Remains};
 use crate::shared::host::hosted::HostedReplica;
 use bytes::Bytes;
-use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, StoreId};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -28,10 +29,37 @@ pub(super) enum Ask {
     Invite(Box<Invitation>),
     /// Deletes a replica whose removal is confirmed. A `bool`: whether data remains, because it is not managed.
     Discard { group: GroupId, history: u64, replica: ReplicaId },
-    /// Deletes a group. With `exact`, only if the host has a replica with this very history. `()`.
+    /// Release 0.1.1's form of [`Ask::Notify`]. `()`.
     Delete { group: GroupId, deleted: DeletedGroup, exact: bool },
     /// Has the host check whether its replica was removed. `()`.
     Watch { group: GroupId },
+    /// Deletes a group. A [`Receipt`].
+    Notify(Box<Notice>),
+}
+
+/// Tells a host that a group is deleted. It never affects a replica of a later epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Notice {
+    pub(super) group: GroupId,
+    pub(super) deleted: DeletedGroup,
+    pub(super) remains: Remains,
+    /// Also spares a replica of an earlier epoch, or of another origin.
+    pub(super) exact: bool,
+}
+
+/// A host's answer to a [`Notice`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Receipt {
+    /// It has no replica of the deleted group, and will start none.
+    Done {
+        /// Its replica's, if that was running.
+        last_state: Option<LastState>,
+        remains: Remains,
+        /// The hosts that it knows.
+        known: BTreeSet<HostId>,
+    },
+    /// It has recorded the deletion, and its replica is finishing a split or a membership change.
+    Deferred,
 }
 
 /// Tells a host to start a member of a group.

@@ -1,9 +1,10 @@
 //! Answers the placement requests of other hosts, and of this one.
 
-use super::protocol::{Ask, Inspection, Role, View, decode, encode};
+use super::protocol::{Ask, Inspection, Notice, Receipt, Role, View, decode, encode};
 use super::{Placement, PlacementError, Result};
 use crate::shared::AdminRequest;
 use crate::shared::calls::Request;
+use crate::shared::host::catalog::Remains;
 use bytes::Bytes;
 use longboat_raft::{ChangeError, ConfigChange, GroupId, History, Membership, Time};
 use longboat_rsm::RequestError;
@@ -42,7 +43,13 @@ impl Placement {
                 self.watch(group);
                 ok(())
             }
-            Ask::Delete { group, deleted, exact } => self.delete_here(group, deleted, exact, deadline).await.map(ok)?,
+            Ask::Delete { group, deleted, exact } => {
+                match self.delete_here(Notice { group, deleted, remains: Remains::default(), exact }, deadline).await? {
+                    Receipt::Done { .. } => ok(()),
+                    Receipt::Deferred => return Err(PlacementError::Busy(self.id())),
+                }
+            }
+            Ask::Notify(notice) => self.delete_here(*notice, deadline).await.map(ok)?,
         })
     }
 

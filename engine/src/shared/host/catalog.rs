@@ -4,14 +4,20 @@
 //! storage is deleted. A change counts only once [`Catalog::flush`] has returned.
 
 use crate::shared::PeerFile;
-use longboat_raft::{GroupEpoch, GroupId, HostId, ReplicaId, crc};
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, ReplicaId, crc};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 const FILE: &str = "placement";
-const MAGIC: [u8; 8] = *b"LBPLACE1";
+const MAGIC_1: [u8; 8] = *b"LBPLACE1";
+/// Written only while there are remains, which need feature level 2.
+const MAGIC_2: [u8; 8] = *b"LBPLACE2";
+/// The size limit of one group's remains.
+const REMAINS_BYTES_MAX: usize = 64 << 10;
+/// Among the hosts of a deleted group, it stands for all hosts. Release 0.1.1 ignores it, as it does a retired host.
+const ANY_HOST: HostId = HostId(0);
 /// Enough for more than half a million groups with the longest names.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
@@ -30,8 +36,68 @@ pub(crate) struct Managed {
 pub(crate) struct DeletedGroup {
     /// The bits of its last history.
     pub(crate) history: u64,
-    /// The hosts that had its members or replicas.
+    /// The hosts that may still have a replica.
     pub(crate) hosts: BTreeSet<HostId>,
+}
+
+impl DeletedGroup {
+    /// A group that any host may still have.
+    pub(crate) fn new(history: History) -> Self {
+        Self { history: history.0, hosts: [ANY_HOST].into() }
+    }
+
+    pub(crate) fn history(&self) -> History {
+        History(self.history)
+    }
+
+    /// Whether no other host than those named can have a member.
+    pub(crate) fn is_final(&self) -> bool {
+        !self.hosts.contains(&ANY_HOST)
+    }
+
+    /// Narrows a record that is not final to these hosts.
+    pub(crate) fn finalize(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+        if !self.is_final() {
+            self.hosts = hosts.into_iter().filter(|host| *host != ANY_HOST).collect();
+        }
+    }
+
+    /// Combines two records of one group. Each is true by itself, so a host that either rules out has no replica.
+    pub(crate) fn merge(self, newer: Self) -> Self {
+        if self.history != newer.history {
+            return if self.history().epoch() > newer.history().epoch() { self } else { newer };
+        }
+        match (self.is_final(), newer.is_final()) {
+            (true, true) => Self { hosts: &self.hosts & &newer.hosts, ..self },
+            (true, false) => self,
+            (false, true) => newer,
+            (false, false) => Self { hosts: &self.hosts | &newer.hosts, ..self },
+        }
+    }
+}
+
+/// What outlives a deleted group, such as the list of its children. The catalog does not interpret it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Remains {
+    /// The last index that the replica which left them had handed to apply, and the last in its log.
+    progress: (Index, Index),
+    bytes: Vec<u8>,
+}
+
+impl Remains {
+    pub(crate) fn new(progress: (Index, Index), bytes: Vec<u8>) -> Self {
+        Self { progress, bytes }
+    }
+
+    /// Keeps the newer of the two, and returns whether that is `other`.
+    pub(crate) fn merge(&mut self, other: Self) -> bool {
+        let is_newer = (1..=REMAINS_BYTES_MAX).contains(&other.bytes.len())
+            && (self.bytes.is_empty() || other.progress > self.progress);
+        if is_newer {
+            *self = other;
+        }
+        is_newer
+    }
 }
 
 /// The file's body. Its format depends on the order of the fields.
@@ -39,6 +105,9 @@ pub(crate) struct DeletedGroup {
 struct Records {
     replicas: BTreeMap<GroupId, Managed>,
     deleted: BTreeMap<GroupId, DeletedGroup>,
+    /// Follows the other fields in version 2.
+    #[serde(skip)]
+    remains: BTreeMap<GroupId, Remains>,
 }
 
 #[derive(Default)]
@@ -89,9 +158,47 @@ impl Catalog {
         state.version += u64::from(set(&mut state.records.replicas, group, replica));
     }
 
-    pub(crate) fn set_deleted(&self, group: GroupId, deleted: Option<DeletedGroup>) {
+    /// Whether the group was deleted.
+    pub fn is_deleted(&self, group: GroupId) -> bool {
+        self.state.lock().records.deleted.contains_key(&group)
+    }
+
+    /// What is left of a deleted group, which is empty if that is nothing or unknown. `None` if it was not deleted.
+    pub fn remains(&self, group: GroupId) -> Option<Vec<u8>> {
+        self.is_deleted(group).then(|| self.ranked_remains(group).bytes)
+    }
+
+    pub(crate) fn ranked_remains(&self, group: GroupId) -> Remains {
+        self.state.lock().records.remains.get(&group).cloned().unwrap_or_default()
+    }
+
+    /// The deleted groups that some host may still have.
+    pub(crate) fn unfinished_deletions(&self) -> Vec<(GroupId, DeletedGroup)> {
+        let state = self.state.lock();
+        let unfinished = state.records.deleted.iter().filter(|(_, deleted)| !deleted.hosts.is_empty());
+        unfinished.map(|(group, deleted)| (*group, deleted.clone())).collect()
+    }
+
+    /// Merges a deletion into the group's record.
+    pub(crate) fn record_deletion(&self, group: GroupId, deleted: DeletedGroup, remains: Remains) {
+        let State { records, version } = &mut *self.state.lock();
+        let (history, earlier) = (deleted.history, records.deleted.remove(&group));
+        let before = earlier.as_ref().map(|earlier| (earlier.history, earlier.is_final()));
+        let merged = earlier.into_iter().fold(deleted, |deleted, earlier| earlier.merge(deleted));
+        // Fewer hosts alone are not worth a write: after a crash they are told again.
+        *version += u64::from(before != Some((merged.history, merged.is_final())));
+        let is_same = before.is_some_and(|(history, _)| history == merged.history);
+        let mut kept = records.remains.remove(&group).filter(|_| is_same).unwrap_or_default();
+        *version += u64::from(history == merged.history && kept.merge(remains));
+        records.remains.extend((!kept.bytes.is_empty()).then_some((group, kept)));
+        records.deleted.insert(group, merged);
+    }
+
+    /// Drops the record of a deleted group, because an import has brought it back.
+    pub(crate) fn forget_deletion(&self, group: GroupId) {
         let mut state = self.state.lock();
-        state.version += u64::from(set(&mut state.records.deleted, group, deleted));
+        state.records.remains.remove(&group);
+        state.version += u64::from(set(&mut state.records.deleted, group, None));
     }
 
     /// Makes all changes durable. Blocks on the disk.
@@ -128,8 +235,12 @@ fn set<T: PartialEq>(map: &mut BTreeMap<GroupId, T>, group: GroupId, value: Opti
 }
 
 fn encode(records: &Records) -> io::Result<Vec<u8>> {
-    let body = postcard::to_extend(records, Vec::new()).map_err(|error| io::Error::other(error.to_string()))?;
-    let bytes = [&MAGIC[..], &crc::crc32c(0, &body).to_le_bytes(), &body].concat();
+    let (magic, body) = match records.remains.is_empty() {
+        true => (MAGIC_1, postcard::to_extend(records, Vec::new())),
+        false => (MAGIC_2, postcard::to_extend(&(records, &records.remains), Vec::new())),
+    };
+    let body = body.map_err(|error| io::Error::other(error.to_string()))?;
+    let bytes = [&magic[..], &crc::crc32c(0, &body).to_le_bytes(), &body].concat();
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, "too many managed replicas and deleted groups"));
     }
@@ -137,11 +248,18 @@ fn encode(records: &Records) -> io::Result<Vec<u8>> {
 }
 
 fn decode(bytes: &[u8]) -> Option<Records> {
-    let (sum, body) = bytes.strip_prefix(&MAGIC)?.split_first_chunk::<4>()?;
+    let (magic, rest) = bytes.split_first_chunk()?;
+    let (sum, body) = rest.split_first_chunk()?;
     if crc::crc32c(0, body) != u32::from_le_bytes(*sum) {
         return None;
     }
-    postcard::take_from_bytes(body).ok().and_then(|(records, rest)| rest.is_empty().then_some(records))
+    let (records, rest) = postcard::take_from_bytes(body).ok()?;
+    let (remains, rest) = match *magic {
+        MAGIC_1 => (BTreeMap::new(), rest),
+        MAGIC_2 => postcard::take_from_bytes(rest).ok()?,
+        _ => return None,
+    };
+    rest.is_empty().then_some(Records { remains, ..records })
 }
 
 #[cfg(test)]
@@ -149,6 +267,7 @@ mod tests {
     use super::*;
 
     const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/placement-1");
+    const FIXTURE_2: &[u8] = include_bytes!("../../../tests/fixtures/placement-2");
 
     #[test]
     fn the_first_version_is_read_and_written_unchanged() {
@@ -162,9 +281,34 @@ mod tests {
             replicas: [(GroupId(1), managed(4, false, None)), (GroupId(300), managed(3, true, Some(GroupEpoch(1))))]
                 .into(),
             deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [HostId(1), HostId(2)].into() })].into(),
+            remains: BTreeMap::new(),
         };
         assert_eq!(encode(&records).expect("encodes"), FIXTURE);
         assert_eq!(decode(FIXTURE), Some(records));
+    }
+
+    #[test]
+    fn the_second_version_is_read_and_written_unchanged() {
+        let records = Records {
+            replicas: BTreeMap::new(),
+            deleted: [(GroupId(7), DeletedGroup { history: 1, hosts: [ANY_HOST, HostId(2)].into() })].into(),
+            remains: [(GroupId(7), Remains::new((Index(9), Index(10)), b"abc".to_vec()))].into(),
+        };
+        assert_eq!(encode(&records).expect("encodes"), FIXTURE_2);
+        assert_eq!(decode(FIXTURE_2), Some(records));
+    }
+
+    #[test]
+    fn merged_records_keep_the_later_epoch_and_what_either_has_ruled_out() {
+        let record =
+            |history, hosts: &[u64]| DeletedGroup { history, hosts: hosts.iter().copied().map(HostId).collect() };
+        for (one, other, merged) in [
+            (record(1, &[0, 1]), record(1, &[2, 3]), record(1, &[2, 3])),
+            (record(1, &[1, 2]), record(1, &[2, 3]), record(1, &[2])),
+            (record(1, &[]), record(2, &[0]), record(2, &[0])),
+        ] {
+            assert_eq!([one.clone().merge(other.clone()), other.merge(one)], [merged.clone(), merged]);
+        }
     }
 
     #[test]

@@ -113,6 +113,11 @@ impl Factories {
         self.deleted(group).is_some()
     }
 
+    /// See [`Catalog::remains`].
+    pub fn remains(&self, group: GroupId) -> Option<Vec<u8>> {
+        self.catalog()?.remains(group)
+    }
+
     /// Sets whether the host refuses invitations and new groups.
     pub fn refuse_new_replicas(&self, refuse: bool) {
         self.refuses.store(refuse, Ordering::SeqCst);

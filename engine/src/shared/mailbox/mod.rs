@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub(crate) mod apply_queue;
+pub(crate) mod deletion;
 pub mod step;
 
 use crate::shared::status::{GroupSummary, ReplicaStatus};
@@ -26,6 +27,15 @@ pub enum Command {
     Start,
     /// Stop the replica.
     Stop(Arc<GroupShared>),
+    /// Stop the replica of a deleted group.
+    StopDeleted {
+        /// The replica.
+        shared: Arc<GroupShared>,
+        /// Whether it may answer `Busy`, to finish a split or a membership change.
+        may_defer: bool,
+        /// Its state at the stop.
+        reply: Reply<deletion::StoppedForDeletion>,
+    },
     /// Remove the group's data once it is unloaded.
     RemoveData(GroupId, Reply<()>),
     /// List the groups that depend on this host.

@@ -1,0 +1,25 @@
+//! What a step worker reports when it stops the replica of a deleted group.
+
+use longboat_raft::{Index, Membership, ReplicaId};
+use serde::{Deserialize, Serialize};
+
+/// A replica at the moment of its stop.
+#[derive(Debug)]
+pub struct StoppedForDeletion {
+    pub(crate) state: LastState,
+    /// The last index that it handed to apply, and the last in its log.
+    pub(crate) progress: (Index, Index),
+    /// A split had not ended.
+    pub(crate) is_splitting: bool,
+}
+
+/// What a deleted replica knew of its group's members. Hosts exchange it, so the order of its fields is fixed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LastState {
+    pub(crate) replica: ReplicaId,
+    pub(crate) membership: Membership,
+    /// The members that may have forgotten entries.
+    pub(crate) fenced: Vec<ReplicaId>,
+    /// Its log may have had a later membership change.
+    pub(crate) may_change: bool,
+}
