@@ -4,6 +4,7 @@
 //! - Replicas agree on every split's outcome, and have equal state at equal indexes, the child's first state included.
 //! - No acknowledged write is lost, no write is applied twice, and each key's history is linearizable.
 //! - Only accepted splits create groups, and the requester learns the true outcome.
+//! - A write that was reported as not applied never is, and neither is one that begins after its group was deleted.
 //!
 //! The [`Oracle`] checks the Raft invariants of these groups, and keeps the first violation.
 
@@ -36,6 +37,22 @@ struct State {
     refused: BTreeSet<GroupId>,
     /// How often each host has dropped each child's keys.
     drops: BTreeMap<(HostId, GroupId), u64>,
+    /// The parent of each child.
+    parents: BTreeMap<GroupId, GroupId>,
+    deletions: BTreeMap<GroupId, Deletion>,
+    /// The writes that were reported as not applied.
+    unapplied: BTreeSet<u64>,
+}
+
+/// What the callers of `delete_group` have learned, in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Deletion {
+    /// Nothing.
+    Requested,
+    /// It is incomplete.
+    Recorded,
+    /// It has succeeded, and writes with higher serial numbers began after that.
+    Done { last_serial: u64 },
 }
 
 #[derive(Clone, Debug)]
@@ -67,10 +84,16 @@ impl SplitOracle {
     pub(crate) fn appended(&self, group: GroupId, index: Index, Append { key, serial }: Append, position: u64) {
         self.check(|state| {
             let (known, write) = (&mut state.keys[usize::from(key)], (serial, group, index));
+            let is_deleted =
+                matches!(state.deletions.get(&group), Some(Deletion::Done { last_serial }) if serial > *last_serial);
             match known.list.get(position as usize - 1) {
                 Some(first) if *first == write => Ok(()),
                 Some(first) => Err(format!("position {position} of key {key} is both {first:?} and {write:?}")),
                 None if known.owner != group => Err(format!("group {group} writes key {key} of {}", known.owner)),
+                None if state.unapplied.contains(&serial) => Err(format!("write {serial} is applied after it failed")),
+                None if is_deleted => {
+                    Err(format!("group {group} applies write {serial}, which began after its deletion"))
+                }
                 None if !state.serials.insert(serial) => Err(format!("write {serial} is applied twice")),
                 None => {
                     known.list.push(write);
@@ -103,6 +126,7 @@ impl SplitOracle {
                 return Err(format!("group {child} is split off, although it exists or its request was refused"));
             }
             self.oracle.splitting_group(child, index);
+            state.parents.insert(child, parent);
             for key in &mut state.keys[usize::from(moved.start)..usize::from(moved.end)] {
                 if std::mem::replace(&mut key.owner, child) != parent {
                     return Err(format!("group {parent} gives away keys that it does not own: {moved:?}"));
@@ -150,6 +174,44 @@ impl SplitOracle {
                 write => Err(format!("write {serial} got position {position} after {floor}, which holds {write:?}")),
             }
         });
+    }
+
+    /// A write's requester learned that it was not applied, and will not be.
+    pub(crate) fn not_applied(&self, Append { serial, .. }: Append) {
+        self.check(|state| {
+            state.unapplied.insert(serial);
+            if state.serials.contains(&serial) { Err(format!("write {serial} failed, but is applied")) } else { Ok(()) }
+        });
+    }
+
+    /// The deletion of a group has come this far.
+    pub(crate) fn deletes(&self, group: GroupId, deletion: Deletion) {
+        let mut state = self.state.lock();
+        let known = state.deletions.entry(group).or_insert(deletion);
+        if !matches!(known, Deletion::Done { .. }) {
+            *known = deletion.max(*known);
+        }
+    }
+
+    pub(crate) fn deletion(&self, group: GroupId) -> Option<Deletion> {
+        self.state.lock().deletions.get(&group).copied()
+    }
+
+    /// The groups that nobody has tried to delete.
+    pub(crate) fn live_groups(&self) -> Vec<GroupId> {
+        self.groups().into_iter().filter(|group| self.deletion(*group).is_none()).collect()
+    }
+
+    /// Whether the group has applied a write.
+    pub(crate) fn has_written(&self, group: GroupId) -> bool {
+        self.state.lock().keys.iter().flat_map(|key| &key.list).any(|write| write.1 == group)
+    }
+
+    /// Whether a child may have been deleted with its parent, because no replica of the parent finished the split.
+    pub(crate) fn may_be_unborn(&self, child: GroupId) -> bool {
+        let state = self.state.lock();
+        let is_orphan = state.parents.get(&child).is_some_and(|parent| state.deletions.contains_key(parent));
+        is_orphan && state.drops.keys().all(|(_, dropped)| *dropped != child)
     }
 
     /// A linearizable read saw a list of this length.
@@ -217,6 +279,15 @@ mod tests {
         assert!(violation(|o| o.appended(ROOT, Index(6), SECOND, 2)).contains("writes key 9"));
         assert!(violation(|o| o.appended(CHILD, Index(7), FIRST, 2)).contains("applied twice"));
         assert!(violation(|o| o.appended(CHILD, Index(7), SECOND, 1)).contains("is both"));
+        assert!(violation(|o| o.not_applied(FIRST)).contains("but is applied"));
+        let append_after = |first: fn(&SplitOracle)| {
+            violation(|o| {
+                first(o);
+                o.appended(CHILD, Index(7), SECOND, 2);
+            })
+        };
+        assert!(append_after(|o| o.not_applied(SECOND)).contains("after it failed"));
+        assert!(append_after(|o| o.deletes(CHILD, Deletion::Done { last_serial: 1 })).contains("after its deletion"));
         assert!(violation(|o| o.written(SECOND, 1, 0)).contains("got position 1"));
         assert!(violation(|o| o.read(9, 0, o.floor(9))).contains("saw 0 writes"));
         assert!(violation(|o| o.state(HostId(2), CHILD, Index(5), 8)).contains("another state"));

@@ -50,6 +50,20 @@ impl Codec for Append {
     }
 }
 
+/// The length of a key's list, if the group owns the key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Length(pub(crate) Option<u64>);
+
+impl Codec for Length {
+    fn encode(&self, out: &mut BytesMut) {
+        self.0.map_or(0, |len| len + 1).encode(out);
+    }
+
+    fn decode(payload: Payload<'_>) -> Result<Self, CodecError> {
+        u64::decode(payload).map(|word| Self(word.checked_sub(1)))
+    }
+}
+
 /// The replicated state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shard {
@@ -60,8 +74,8 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    fn len(&self, key: u8) -> Option<u64> {
-        self.lists.get(&key).map(|list| list.len() as u64)
+    fn len(&self, key: u64) -> Length {
+        Length(self.lists.get(&(key as u8)).map(|list| list.len() as u64))
     }
 
     /// The keys that move. The argument is the first of them, and each side must keep a key.
@@ -201,9 +215,9 @@ macro_rules! common_items {
     () => {
         type Command = Append;
         type Output = u64;
-        type Query = u8;
-        /// The length of the key's list, if the group owns the key.
-        type Answer = Option<u64>;
+        /// A key.
+        type Query = u64;
+        type Answer = Length;
 
         fn recover(&mut self, input: &mut dyn io::Read) -> Result<(), MachineError> {
             self.restore(input)
@@ -239,7 +253,7 @@ impl StateMachine for ShardMachine {
         self.append(index, command)
     }
 
-    fn lookup(&self, key: u8) -> Result<Option<u64>, MachineError> {
+    fn lookup(&self, key: u64) -> Result<Length, MachineError> {
         Ok(self.storage.lock().current.len(key))
     }
 
@@ -264,7 +278,7 @@ impl ConcurrentMachine for ShardMachine {
         (self.state(), self.settings.ballast)
     }
 
-    fn lookup((shard, _): &Self::View, key: u8) -> Result<Option<u64>, MachineError> {
+    fn lookup((shard, _): &Self::View, key: u64) -> Result<Length, MachineError> {
         Ok(shard.len(key))
     }
 
@@ -290,7 +304,7 @@ impl DiskMachine for ShardMachine {
         Arc::clone(&self.storage)
     }
 
-    fn lookup(storage: &Self::Reader, key: u8) -> Result<Option<u64>, MachineError> {
+    fn lookup(storage: &Self::Reader, key: u64) -> Result<Length, MachineError> {
         Ok(storage.lock().current.len(key))
     }
 

@@ -2,6 +2,7 @@
 //! scenario ends with the same check for convergence.
 
 use super::cluster::{MILLI, SECOND};
+use crate::check::splits::Deletion;
 use crate::env::host::SimHost;
 use crate::machines::shard::{Append, MACHINE, NOT_OWNER, ROOT, ShardSettings};
 use crate::swarm::Swarm;
@@ -51,7 +52,8 @@ impl Store {
         (swarm.hosts, swarm.groups[0].1, swarm.ballast) = (BYSTANDER.0, vec![BYSTANDER], 0);
         (swarm.step_workers, swarm.apply_workers, swarm.snapshot_entries) = (1, 1, 0);
         let machines = ShardSettings { kind, ballast: 0, syncs: true };
-        swarm.splits = Some(SplitPlan { rng: rng.fork(), machines, operate_every_nanos: None, wipe: None });
+        swarm.splits =
+            Some(SplitPlan { deletes: false, rng: rng.fork(), machines, operate_every_nanos: None, wipe: None });
         let mut world = World::with(rng, swarm, Trace::default());
         world.busy = false;
         let context = world.splits.as_ref().expect("it was planned").context.clone();
@@ -379,6 +381,23 @@ pub fn a_split_ends_although_the_child_was_deleted_meanwhile() {
         store.pass(5 * SECOND);
         hosts.into_iter().for_each(|host| store.compact(host));
         assert!(hosts.iter().all(|host| replica(&store.world, *host, CHILD).is_none()), "the child runs again");
+    }
+}
+
+/// The parent is deleted when its split is committed and not yet applied. Each replica creates its child first.
+pub fn a_deletion_waits_for_a_split() {
+    for kind in KINDS {
+        let mut store = Store::start(13, kind);
+        store.followers.into_iter().for_each(|host| store.pause_applies(host, true));
+        store.commit_split();
+        store.context.oracle.deletes(ROOT, Deletion::Requested);
+        let deleted = store.context.host(SPARE).expect("it runs").placement.delete_group(ROOT, LONG);
+        store.pass(SECOND);
+        store.followers.into_iter().for_each(|host| store.pause_applies(host, false));
+        assert_eq!(store.run(async |_| deleted.await), Ok(()));
+        assert_eq!([1, 2, 3].map(|host| store.context.oracle.drops(HostId(host), CHILD)), [1; 3]);
+        store.write(KEY);
+        store.finish();
     }
 }
 

@@ -8,7 +8,9 @@
 mod client;
 mod context;
 mod convergence;
+mod deletion;
 mod operator;
+mod remote;
 
 pub(crate) use client::Client;
 pub(crate) use context::Context;
@@ -31,6 +33,9 @@ use std::task::{self, Waker};
 pub const FIRST_SEED: u64 = 2_000_000;
 /// One seed in so many does.
 pub const SEED_STRIDE: u64 = 4;
+/// From this seed on, those that leave this remainder also delete groups and use the engine's client.
+pub const FIRST_DELETION_SEED: u64 = 3_000_000;
+const DELETION_REMAINDER: u64 = 2;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLI;
@@ -61,16 +66,23 @@ pub struct SplitPlan {
     pub(crate) operate_every_nanos: Option<u64>,
     /// A host that loses its directory just after so many splits have committed. Its replicas are repaired at the end.
     pub(crate) wipe: Option<(HostId, usize)>,
+    /// Whether groups are deleted, and requests also go through the engine's client.
+    pub(crate) deletes: bool,
 }
 
 impl Swarm {
     /// Adds a sharded store to some of the high seeds. One ordinary group remains, without an operator.
     pub(crate) fn draw_splits(&mut self, seed: u64) {
-        if seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE) {
+        let deletes = seed >= FIRST_DELETION_SEED && seed % SEED_STRIDE == DELETION_REMAINDER;
+        if !deletes && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
             return;
         }
         let mut rng = Rng::new(seed.rotate_left(20) ^ 0x5B11_7ED5);
         self.hosts = self.hosts.max(*rng.pick(&[1, 3, 3, 4, 4, 5]));
+        if deletes {
+            // With six, a group can move to hosts that none of its old members knows.
+            self.hosts = self.hosts.max(*rng.pick(&[3, 6, 6]));
+        }
         self.groups.truncate(1);
         (self.operations, self.imports, self.is_long) = (Operations::default(), false, false);
         // A split takes several round trips and an election.
@@ -93,7 +105,7 @@ impl Swarm {
         if let Some((wiped, _)) = wipe {
             self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
         }
-        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe });
+        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe, deletes });
     }
 }
 
@@ -126,6 +138,11 @@ impl Splits {
         }
         if let Some(every_nanos) = plan.operate_every_nanos {
             (0..OPERATORS).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
+        }
+        if plan.deletes {
+            splits.tasks.extend(remote::tasks(&context));
+            let (network, healing) = (Arc::clone(&around.network), context.now().plus_nanos(around.swarm.fault_nanos));
+            splits.spawn(deletion::Deleter { context, network, healing }.run());
         }
         splits
     }

@@ -85,6 +85,7 @@ scenario_tests! {
     splits::a_split_completes_with_a_follower_that_needs_a_snapshot,
     splits::a_parent_is_held_until_the_child_has_committed,
     splits::a_split_ends_although_the_child_was_deleted_meanwhile,
+    splits::a_deletion_waits_for_a_split,
     splits::a_witness_is_invited_to_the_child,
     splits::later_members_of_the_parent_create_no_child,
     splits::a_retry_across_a_split_and_a_restart_is_applied_once,

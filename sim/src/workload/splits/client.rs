@@ -2,11 +2,12 @@
 //! key. It retries a write at the same group until that group answers, and only then follows the key.
 
 use super::{Context, MILLI};
-use crate::machines::shard::{Append, KEYS, NOT_OWNER, ROOT, ShardMachine};
+use crate::machines::shard::{Append, KEYS, Length, NOT_OWNER, ROOT, ShardMachine};
 use longboat_raft::{GroupId, ProposeOptions, SessionCall};
 use longboat_rsm::retry::ClientSession;
-use longboat_rsm::{Concurrent, MachineKind, OnDisk, Pending, RequestError, SessionAnswer};
+use longboat_rsm::{Concurrent, MachineKind, OnDisk, Pending, PendingBatch, RequestError, SessionAnswer};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The mean time between two requests.
 const REQUEST_NANOS: u64 = 20 * MILLI;
@@ -42,7 +43,8 @@ impl Client {
         let context = self.context.clone();
         let (command, floor) = (Append { key, serial: context.fresh_number() }, context.oracle.floor(key));
         loop {
-            match self.write_to(self.routes[usize::from(key)], command).await? {
+            let group = self.route(key);
+            match self.write_to(group, command).await? {
                 NOT_OWNER => self.reroute(key)?,
                 position => {
                     context.oracle.written(command, position, floor);
@@ -58,15 +60,8 @@ impl Client {
         let context = self.context.clone();
         let floor = context.oracle.floor(key);
         loop {
-            let replica = context.any_replica(self.routes[usize::from(key)])?;
-            let (query, deadline) = (std::iter::once(key), replica.deadline_after(context.timeout()));
-            let request = match context.kind {
-                MachineKind::Exclusive => replica.enqueue_reads::<ShardMachine>(query, deadline),
-                MachineKind::Concurrent => replica.enqueue_reads::<Concurrent<ShardMachine>>(query, deadline),
-                MachineKind::OnDisk => replica.enqueue_reads::<OnDisk<ShardMachine>>(query, deadline),
-            };
-            let request = request.map(|(completion, slots)| Pending::new(completion, slots.start));
-            let Some(len) = context.outcome(&replica, request).await.ok()? else {
+            let group = self.route(key);
+            let Length(Some(len)) = self.look_up(group, key..key + 1).await?[0] else {
                 self.reroute(key)?;
                 continue;
             };
@@ -74,6 +69,27 @@ impl Client {
             context.outcomes.borrow_mut().reads += 1;
             return Some(len);
         }
+    }
+
+    /// Reads these keys at one index, through any replica.
+    pub(super) async fn look_up(&self, group: GroupId, keys: Range<u8>) -> Option<Vec<Length>> {
+        let (context, replica) = (&self.context, self.context.any_replica(group)?);
+        let (queries, deadline) = (keys.map(u64::from), replica.deadline_after(context.timeout()));
+        let part = match context.kind {
+            MachineKind::Exclusive => replica.enqueue_reads::<ShardMachine>(queries, deadline),
+            MachineKind::Concurrent => replica.enqueue_reads::<Concurrent<ShardMachine>>(queries, deadline),
+            MachineKind::OnDisk => replica.enqueue_reads::<OnDisk<ShardMachine>>(queries, deadline),
+        };
+        context.on(&replica.host, PendingBatch::new(vec![part.ok()?])).await?.into_iter().map(Result::ok).collect()
+    }
+
+    /// A deleted group no longer says that a key has moved.
+    fn route(&mut self, key: u8) -> GroupId {
+        let route = &mut self.routes[usize::from(key)];
+        if self.context.oracle.deletion(*route).is_some() {
+            *route = self.context.oracle.owner(key);
+        }
+        *route
     }
 
     fn reroute(&mut self, key: u8) -> Option<()> {

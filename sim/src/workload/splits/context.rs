@@ -10,7 +10,7 @@ use longboat_engine::{GroupShared, Placement};
 
 use longboat_engine::shared::host::HostShared;
 use longboat_io::Clock;
-use longboat_raft::{GroupId, HostId, Rng};
+use longboat_raft::{GroupId, HostId, Rng, Time};
 use longboat_rsm::{MachineKind, Pending, RequestError};
 use std::cell::{Cell, RefCell, RefMut};
 use std::future::poll_fn;
@@ -116,6 +116,10 @@ impl Context {
     pub(crate) fn fresh_number(&self) -> u64 {
         self.last_number.set(self.last_number.get() + 1);
         self.last_number.get()
+    }
+
+    pub(super) fn now(&self) -> Time {
+        self.clock.now()
     }
 
     pub(super) fn timeout(&self) -> Duration {

@@ -1,8 +1,9 @@
-//! The liveness check of the sharded store. Once the faults have healed, every key can be written and read, every member
-//! of every group runs with the same state, and no split still holds back snapshots.
+//! The liveness check of the sharded store. Once the faults have healed, deleted groups are gone, every other key has
+//! exactly one owner and can be written and read, every member of every group runs with the same state, and no split
+//! still holds back snapshots.
 
 use super::{Client, Context, MILLI};
-use crate::machines::shard::KEYS;
+use crate::machines::shard::{KEYS, Length};
 use crate::workload::client::applied_here;
 use longboat_raft::GroupId;
 use std::cell::Cell;
@@ -24,24 +25,31 @@ impl Context {
     }
 
     async fn check_store(&self) -> Result<(), String> {
+        self.check_deletions().await?;
         if let (Some(wiped), Some(host)) = (self.wiped, self.pick(&self.hosts())) {
-            for group in self.oracle.groups() {
+            for group in self.oracle.live_groups() {
                 // This fails if the host has no member. Any other failure leaves a member that does not run.
                 self.on(&host.shared, host.placement.repair_replica(group, wiped, self.timeout())).await;
             }
         }
         let mut client = Client::new(self.clone());
-        for key in 0..KEYS {
+        for key in (0..KEYS).filter(|key| self.oracle.deletion(self.oracle.owner(*key)).is_none()) {
             let failed = || format!("key {key} of group {} is unavailable", self.oracle.owner(key));
             client.write(key).await.ok_or_else(failed)?;
             client.read(key).await.ok_or_else(failed)?;
         }
         self.pause(RETRY_NANOS).await;
-        let groups = self.oracle.groups();
+        let groups = self.oracle.live_groups();
         for group in &groups {
             self.check_group(*group).await.map_err(|what| format!("group {group}: {what}"))?;
+            let lengths = client.look_up(*group, 0..KEYS).await.ok_or(format!("group {group} answers no read"))?;
+            for (key, Length(len)) in (0..KEYS).zip(lengths) {
+                if len.is_some() != (self.oracle.owner(key) == *group) {
+                    return Err(format!("group {group} has {len:?} writes of key {key} of {}", self.oracle.owner(key)));
+                }
+            }
         }
-        if groups == self.oracle.groups() { Ok(()) } else { Err("groups still split".to_owned()) }
+        if groups == self.oracle.live_groups() { Ok(()) } else { Err("groups still split".to_owned()) }
     }
 
     async fn check_group(&self, group: GroupId) -> Result<(), String> {

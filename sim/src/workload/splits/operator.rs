@@ -30,7 +30,8 @@ impl Context {
             if let Some(host) = self.pick(&self.hosts()) {
                 let outcome = self.on(&host.shared, host.placement.create_group(group.clone(), self.timeout())).await;
                 self.say(format!("group {ROOT}: its creation gave {outcome:?}"));
-                if let Some(Ok(_) | Err(PlacementError::GroupExists { .. })) = outcome {
+                if let Some(Ok(_) | Err(PlacementError::GroupExists { .. } | PlacementError::GroupDeleted(_))) = outcome
+                {
                     return;
                 }
             }

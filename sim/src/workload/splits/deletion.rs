@@ -1,0 +1,144 @@
+//! Deletes groups of the sharded store, at any moment or after arranging the most misleading view of one.
+//!
+//! A deleted group's keys are gone. Clients keep writing to them, and the oracle checks that none succeeds.
+
+use super::{Client, Context, MILLI};
+use crate::check::splits::Deletion;
+use crate::env::network::Network;
+use crate::machines::shard::{Append, KEYS, ROOT};
+use longboat_engine::PlacementError;
+use longboat_raft::{GroupId, HostId, Time};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The mean time between two deletions.
+const DELETE_NANOS: u64 = 1_000 * MILLI;
+/// The mean time that a partition lasts after a deletion.
+const HOLD_NANOS: u64 = 500 * MILLI;
+/// The attempts to move one member.
+const MOVE_ATTEMPTS: usize = 3;
+
+/// The task that deletes groups.
+pub(super) struct Deleter {
+    pub(super) context: Context,
+    pub(super) network: Arc<Network>,
+    /// When the faults heal. No link is cut after that.
+    pub(super) healing: Time,
+}
+
+impl Deleter {
+    pub(super) async fn run(self) {
+        while self.context.now() < self.healing && !self.context.is_stopped() {
+            self.context.pause(DELETE_NANOS).await;
+            let oracle = &self.context.oracle;
+            // One group stays, so that the run goes on.
+            let mut groups = oracle.live_groups();
+            let repeats = groups.len() < 2 || self.context.rng().chance(150);
+            if repeats {
+                groups = oracle.groups().into_iter().filter(|group| !groups.contains(group)).collect();
+            }
+            let Some(group) = self.context.pick(&groups) else { continue };
+            let mut callers = self.all_hosts();
+            if !repeats && self.context.rng().chance(600) {
+                callers = self.mislead(group).await.unwrap_or(callers);
+            }
+            if let Some(caller) = self.context.pick(&Vec::from_iter(callers)) {
+                self.context.delete(group, caller).await;
+            }
+            self.context.pause(HOLD_NANOS).await;
+            self.partition(&BTreeSet::new());
+        }
+    }
+
+    /// Cuts a member off, moves all members away, and then cuts their old hosts off. Returns those.
+    async fn mislead(&self, group: GroupId) -> Option<BTreeSet<HostId>> {
+        let context = &self.context;
+        let members = Arc::clone(&context.any_replica(group)?.membership.lock());
+        let old: BTreeSet<_> = members.hosts.values().map(|member| member.host).collect();
+        let stale = context.pick(&Vec::from_iter(old.clone()))?;
+        let mut leaving: Vec<_> = members.hosts.iter().map(|(id, member)| (member.host != stale, *id)).collect();
+        leaving.sort_unstable();
+        self.partition(&[stale].into());
+        for ((_, replica), to) in leaving.into_iter().zip(&self.all_hosts() - &old) {
+            for _ in 0..MOVE_ATTEMPTS {
+                let Some(host) = context.host(to).filter(|_| context.now() < self.healing) else { continue };
+                let request = host.placement.move_replica(group, replica, to, None, context.timeout());
+                let moved = context.on(&host.shared, request).await;
+                context.say(format!("group {group}: the move of replica {replica} to host {to} gave {moved:?}"));
+                if matches!(moved, Some(Ok(_))) {
+                    break;
+                }
+                context.pause(HOLD_NANOS / 5).await;
+            }
+        }
+        self.partition(&old);
+        Some(old)
+    }
+
+    fn all_hosts(&self) -> BTreeSet<HostId> {
+        (1..=self.context.host_count).map(HostId).collect()
+    }
+
+    /// Cuts exactly the links that leave `side`.
+    fn partition(&self, side: &BTreeSet<HostId>) {
+        if self.context.now() >= self.healing {
+            return;
+        }
+        self.context.say(format!("hosts {side:?} are cut off"));
+        for (from, to) in self.all_hosts().into_iter().flat_map(|a| self.all_hosts().into_iter().map(move |b| (a, b))) {
+            let cuts = side.contains(&from) != side.contains(&to);
+            if cuts != self.network.is_cut(from, to) {
+                self.network.set_cut(from, to, cuts);
+            }
+        }
+    }
+}
+
+impl Context {
+    /// Deletes a group from this host. After a success, tries to write through each replica that still runs.
+    async fn delete(&self, group: GroupId, caller: HostId) {
+        let Some(host) = self.host(caller) else { return };
+        self.oracle.deletes(group, Deletion::Requested);
+        let outcome = self.on(&host.shared, host.placement.delete_group(group, 2 * self.timeout())).await;
+        self.say(format!("group {group}: its deletion at host {caller} gave {outcome:?}"));
+        match outcome {
+            Some(Ok(())) => self.oracle.deletes(group, Deletion::Done { last_serial: self.fresh_number() }),
+            // The only record may be lost with a directory.
+            Some(Err(PlacementError::Incomplete(_))) if self.wiped.is_none() => {
+                return self.oracle.deletes(group, Deletion::Recorded);
+            }
+            Some(Err(PlacementError::UnknownGroup(_))) if self.oracle.has_written(group) && self.wiped.is_none() => {
+                return self.oracle.violate(format!("group {group} is reported as unknown"));
+            }
+            _ => return,
+        }
+        let Some(key) = (0..KEYS).find(|key| self.oracle.owner(*key) == group) else { return };
+        for _ in self.replicas(group) {
+            drop(Client::new(self.clone()).send(group, None, Append { key, serial: self.fresh_number() }).await);
+        }
+    }
+
+    /// Checks that the deleted groups are gone. A recorded deletion must get that far without another call.
+    pub(super) async fn check_deletions(&self) -> Result<(), String> {
+        let caller = self.pick(&self.hosts()).ok_or("no host runs")?.shared.config.host;
+        for group in self.oracle.groups() {
+            let holder = self.hosts().into_iter().find(|host| host.shared.hosted_replica(group).is_some());
+            match (self.oracle.deletion(group), holder) {
+                // A deletion that cannot wait for a split takes the child's keys with it.
+                (None, None) if group != ROOT && self.oracle.may_be_unborn(group) => {
+                    self.oracle.deletes(group, Deletion::Done { last_serial: self.fresh_number() });
+                }
+                (None, _) | (Some(Deletion::Done { .. }), None) => {}
+                (Some(Deletion::Requested), None) if !self.oracle.has_written(group) => {}
+                (Some(Deletion::Requested), _) | (Some(Deletion::Recorded), None) => {
+                    self.delete(group, caller).await;
+                    return Err(format!("the deletion of group {group} does not succeed"));
+                }
+                (Some(_), Some(host)) => {
+                    return Err(format!("host {} keeps deleted group {group}", host.shared.config.host));
+                }
+            }
+        }
+        Ok(())
+    }
+}
