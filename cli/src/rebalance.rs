@@ -1,6 +1,6 @@
 //! `longboat rebalance`, `decommission` and `repair`: move replicas through the admin socket of any host.
 
-use crate::text::{Out, cell, items, printable};
+use crate::text::{Out, cell, items, note, printable};
 use crate::{Outcome, time_within};
 use clap::{Args, Subcommand, value_parser};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -166,7 +166,7 @@ impl Progress {
             bar.set_position(done);
             bar.set_message(text);
         } else if is_due && total > 0 {
-            eprintln!("{text}");
+            note(&text);
             self.last_line = Some((Instant::now(), text));
         }
     }
@@ -195,24 +195,27 @@ fn print(out: &mut Out, report: &Value) -> Outcome<()> {
 fn warn(report: &Value) {
     let (skipped, unhealthy) = (items(&report["skipped"]), items(&report["unhealthy"]));
     for group in skipped.iter().take(LISTED_MAX) {
-        eprintln!("warning: group {} was skipped: {}", cell(&group["group"]), cell(&group["message"]));
+        note(format_args!("warning: group {} was skipped: {}", cell(&group["group"]), cell(&group["message"])));
     }
     if skipped.len() > LISTED_MAX {
-        eprintln!("warning: {} more groups were skipped; --json lists all", skipped.len() - LISTED_MAX);
+        note(format_args!("warning: {} more groups were skipped; --json lists all", skipped.len() - LISTED_MAX));
     }
     if !unhealthy.is_empty() {
         let listed: Vec<_> = unhealthy.iter().take(LISTED_MAX).map(cell).collect();
         let (count, more) = (unhealthy.len(), if unhealthy.len() > LISTED_MAX { ", ..." } else { "" });
-        eprintln!("warning: groups left alone because a member does not run: {count} ({}{more})", listed.join(", "));
+        note(format_args!(
+            "warning: groups left alone because a member does not run: {count} ({}{more})",
+            listed.join(", ")
+        ));
     }
     let unsurveyed: Vec<_> = items(&report["unsurveyed"]).iter().map(cell).collect();
     if !unsurveyed.is_empty() {
-        eprintln!(
+        note(format_args!(
             "warning: hosts {} did not answer; a group that exists only there is not listed",
             unsurveyed.join(", ")
-        );
+        ));
     }
     if let Some(obstacle) = report["obstacle"].as_str() {
-        eprintln!("warning: {}", printable(obstacle));
+        note(format_args!("warning: {obstacle}"));
     }
 }
