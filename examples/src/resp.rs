@@ -59,7 +59,7 @@ fn find_args(input: &[u8]) -> Result<Found, ProtocolError> {
         let Some((bytes, start)) = length_line(input, at, "bulk", BULK_BYTES_MAX)? else { return Ok(None) };
         let end = start + bytes;
         if end > COMMAND_BYTES_MAX {
-            return refuse("too big command");
+            return refuse(format!("command is above the limit of {COMMAND_BYTES_MAX} bytes"));
         }
         match input.get(end..end + 2) {
             None => return Ok(None),
@@ -88,6 +88,10 @@ fn length_line(input: &[u8], at: usize, what: &str, limit: usize) -> Result<Opti
         // Redis takes an empty or negative count of arguments as no command.
         Some(n) if n <= 0 && what == "multibulk" => after_line(input, at + 1 + digits, 0),
         Some(n) if n >= 0 && n <= limit as i64 => after_line(input, at + 1 + digits, n as usize),
+        Some(n) if n > 0 => {
+            let unit = if what == "bulk" { "bytes" } else { "arguments" };
+            refuse(format!("invalid {what} length: {n} is above the limit of {limit} {unit}"))
+        }
         _ => refuse(format!("invalid {what} length")),
     }
 }
@@ -109,7 +113,10 @@ fn find_words(input: &[u8]) -> Result<Found, ProtocolError> {
         return refuse("invalid bytes in inline command");
     }
     let Some(end) = end else {
-        return if seen.len() == LINE_BYTES_MAX { refuse("too big inline request") } else { Ok(None) };
+        return match seen.len() {
+            LINE_BYTES_MAX => refuse(format!("inline command is above the limit of {LINE_BYTES_MAX} bytes")),
+            _ => Ok(None),
+        };
     };
     let mut words = Vec::new();
     let mut start = None;
@@ -324,7 +331,7 @@ mod tests {
         for _ in 0..COMMAND_BYTES_MAX / BULK_BYTES_MAX {
             large.push_str(&format!("${}\r\n{value}\r\n", value.len()));
         }
-        assert_eq!(all(large.as_bytes()), refuse("too big command"));
+        assert_eq!(all(large.as_bytes()), refuse("command is above the limit of 8388608 bytes"));
     }
 
     #[test]

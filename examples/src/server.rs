@@ -6,6 +6,7 @@
 pub mod admin;
 mod commands;
 mod conn;
+mod input;
 mod rounds;
 mod transaction;
 
@@ -18,6 +19,8 @@ use longboat::GroupId;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use rounds::{ConnId, Op, Ready, Rounds};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
@@ -166,6 +169,8 @@ struct EventLoop<S> {
     listed: Vec<u32>,
     /// Connections to read in the next pass. mio reports only new input, not what is left over.
     unread: Vec<u32>,
+    /// Connections to process at a given time.
+    timers: BinaryHeap<Reverse<(Instant, u32)>>,
     rounds: Rounds<S>,
     counters: Arc<Counters>,
     buffer: Vec<u8>,
@@ -184,6 +189,7 @@ impl<S: Shards> EventLoop<S> {
             free: Vec::new(),
             listed: Vec::new(),
             unread: Vec::new(),
+            timers: BinaryHeap::new(),
             rounds,
             counters,
             buffer: vec![0; READ_BYTES],
@@ -202,7 +208,12 @@ impl<S: Shards> EventLoop<S> {
         }
         self.accept();
         self.read();
-        self.rounds.add_due_retries(Instant::now());
+        let now = Instant::now();
+        self.rounds.handle_timers(now);
+        while let Some(&Reverse((_, slot))) = self.timers.peek().filter(|Reverse((at, _))| *at <= now) {
+            self.timers.pop();
+            self.list(slot);
+        }
         loop {
             self.take_commands();
             self.rounds.send();
@@ -214,9 +225,10 @@ impl<S: Shards> EventLoop<S> {
     }
 
     fn wait(&mut self, events: &mut Events) -> io::Result<()> {
-        let retry = self.rounds.next_retry().map(|at| at.saturating_duration_since(Instant::now()));
+        let next = self.timers.peek().map(|Reverse((at, _))| *at).into_iter().chain(self.rounds.next_timer()).min();
+        let timeout = next.map(|at| at.saturating_duration_since(Instant::now()));
         let is_busy = self.acceptable || !self.unread.is_empty();
-        match self.poll.poll(events, if is_busy { Some(Duration::ZERO) } else { retry }) {
+        match self.poll.poll(events, if is_busy { Some(Duration::ZERO) } else { timeout }) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
             result => result,
         }
@@ -308,12 +320,15 @@ impl<S: Shards> EventLoop<S> {
             let sink = &mut LoopSink { rounds: &mut self.rounds, counters: &self.counters, conn: id, now };
             // Flush first, and after each locally answered command, to free pipeline capacity.
             let mut flushed = conn.flush();
-            while flushed.is_ok() && conn.advance(sink) {
+            while flushed.is_ok() && conn.advance(sink, now) {
                 flushed = conn.flush();
             }
-            if flushed.is_err() || conn.is_over() {
+            if flushed.is_err() || conn.is_over(now) {
                 self.close(n);
-            } else if conn.can_read() {
+                continue;
+            }
+            self.timers.extend(conn.start_timer(now).map(|at| Reverse((at, n))));
+            if conn.can_read() {
                 self.unread.push(n);
             }
         }
@@ -322,7 +337,10 @@ impl<S: Shards> EventLoop<S> {
     fn close(&mut self, n: u32) {
         let slot = &mut self.slots[n as usize];
         // Closing the socket also ends its registration.
-        if slot.conn.take().is_some() {
+        if let Some(conn) = slot.conn.take() {
+            if !conn.is_answered() {
+                self.rounds.abandon(ConnId { slot: n, generation: slot.generation });
+            }
             slot.generation = slot.generation.wrapping_add(1);
             self.free.push(n);
             self.counters.connections.fetch_sub(1, Ordering::Relaxed);
@@ -359,7 +377,7 @@ impl<S: Shards> EventLoop<S> {
             let Some(conn) = self.conn(op.conn) else { continue };
             match result {
                 Ok(value) => conn.done(op.place, outcome(value)),
-                Err(error @ Failure::Transient(_)) if op.deadline > now => {
+                Err(error @ Failure::Transient(_)) if op.has_time(now) => {
                     conn.failed_without_effect(op.place);
                     failed.push((op, error));
                     continue;
@@ -374,9 +392,10 @@ impl<S: Shards> EventLoop<S> {
         // Decide only after recording all the batch's failures, so that its tasks can be retried together.
         for (op, error) in failed {
             let Some(conn) = self.conn(op.conn) else { continue };
-            if conn.may_retry(op.place) {
-                let Op { conn, place, deadline, work: inner } = op;
-                self.rounds.retry(Op { conn, place, deadline, work: work(inner) }, now);
+            let op = Op { conn: op.conn, place: op.place, deadline: op.deadline, work: work(op.work) };
+            let is_abandoned = op.work.is_write() && conn.may_have_closed() && !op.is_recent(now);
+            if !is_abandoned && conn.may_retry(op.place) {
+                self.rounds.retry(op, now);
             } else {
                 conn.done(op.place, error.into());
                 self.list(op.conn.slot);

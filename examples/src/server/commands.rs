@@ -19,8 +19,11 @@ pub(crate) enum Request {
     Info(Option<String>),
     /// Work for groups, and how to reply to its results.
     Work(Shape, SmallVec<[Work; 1]>),
-    /// Switches the protocol.
-    Hello(Protocol),
+    /// Switches the protocol, and may name the connection.
+    Hello(Protocol, Option<Vec<u8>>),
+    /// Names the connection, or removes its name.
+    SetName(Vec<u8>),
+    GetName,
     Multi,
     Exec,
     Discard,
@@ -119,13 +122,12 @@ pub(crate) fn interpret(args: &[Bytes], protocol: Protocol) -> Request {
         (b"MULTI", []) => Request::Multi,
         (b"EXEC", []) => Request::Exec,
         (b"DISCARD", []) => Request::Discard,
-        (b"HELLO", []) => Request::Hello(protocol),
-        (b"HELLO", [version]) if version == "2" => Request::Hello(Protocol::Two),
-        (b"HELLO", [version]) if version == "3" => Request::Hello(Protocol::Three),
-        (b"HELLO", [_]) => error("NOPROTO unsupported protocol version"),
-        (b"HELLO", _) => error("ERR HELLO takes only a protocol version; there is no authentication"),
+        (b"HELLO", []) => Request::Hello(protocol, None),
+        (b"HELLO", [version, options @ ..]) => handshake(version, options),
         (b"CLIENT", [sub, _, _]) if sub.eq_ignore_ascii_case(b"SETINFO") => Request::Reply(b"+OK\r\n".to_vec()),
-        (b"CLIENT", _) => error("ERR only CLIENT SETINFO is supported"),
+        (b"CLIENT", [sub, name]) if sub.eq_ignore_ascii_case(b"SETNAME") => named(name, Request::SetName),
+        (b"CLIENT", [sub]) if sub.eq_ignore_ascii_case(b"GETNAME") => Request::GetName,
+        (b"CLIENT", _) => error("ERR CLIENT takes SETNAME name, GETNAME, or SETINFO attribute value"),
         (b"PING", []) => Request::Reply(b"+PONG\r\n".to_vec()),
         (b"PING" | b"ECHO", [text]) => reply(|out| resp::write_bulk(out, Some(text))),
         (b"QUIT", _) => Request::Quit(b"+OK\r\n".to_vec()),
@@ -151,6 +153,9 @@ const COMMANDS: &[&str] = &[
     "HELLO", "INCR", "INCRBY", "INFO", "LONGBOAT", "MGET", "MSET", "MULTI", "PING", "QUIT", "SELECT", "SET",
 ];
 
+/// The longest name of a connection.
+const NAME_BYTES_MAX: usize = 1024;
+
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
 fn integer(text: &[u8]) -> Option<i64> {
@@ -160,6 +165,30 @@ fn integer(text: &[u8]) -> Option<i64> {
 fn incr(key: &Bytes, by: Option<i64>) -> Request {
     let Some(by) = by else { return error(NOT_AN_INTEGER) };
     each(Shape::Sum, std::slice::from_ref(key), |key| Work::Write(Command::Incr { key: key.clone(), by }))
+}
+
+fn handshake(version: &[u8], options: &[Bytes]) -> Request {
+    let protocol = match version {
+        b"2" => Protocol::Two,
+        b"3" => Protocol::Three,
+        _ => return error("NOPROTO unsupported protocol version"),
+    };
+    match options {
+        [] => Request::Hello(protocol, None),
+        [option, name] if option.eq_ignore_ascii_case(b"SETNAME") => {
+            named(name, |name| Request::Hello(protocol, Some(name)))
+        }
+        _ => error("ERR HELLO takes only a protocol version and SETNAME; there is no authentication"),
+    }
+}
+
+fn named(name: &[u8], request: impl FnOnce(Vec<u8>) -> Request) -> Request {
+    if name.len() > NAME_BYTES_MAX || !name.iter().all(u8::is_ascii_graphic) {
+        return error(&format!(
+            "ERR a client name has at most {NAME_BYTES_MAX} printable ASCII characters, and no space"
+        ));
+    }
+    request(name.to_vec())
 }
 
 /// The reply to `HELLO`.

@@ -4,18 +4,25 @@
 //! are reads or both are writes in the same round, which keeps their order.
 
 use super::commands::{Outcome, Request, Shape, Work, error, hello, interpret};
+use super::input::{BACKLOG_BYTES_MAX, Input};
 use super::transaction::Transaction;
 use crate::resp::{self, Protocol};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
+use std::time::{Duration, Instant};
 
-/// Commands of one connection that wait for their replies; further ones wait in the socket.
+/// Commands of one connection that wait for their replies; further ones wait in its input.
 const PIPELINE_MAX: usize = 256;
 /// Replies that wait for the client to read them; no further command is taken beyond.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
+/// How long a client may neither read nor be able to write, before the rest of its pipeline is refused.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long input is discarded after the last reply. Closing with unread input would reset the connection, and a client
+/// that is still writing would never read that reply.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies a task within its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +36,7 @@ pub(crate) struct Place {
 #[derive(Debug)]
 pub(crate) struct Conn {
     pub(crate) stream: TcpStream,
-    input: BytesMut,
+    input: Input,
     output: Vec<u8>,
     sent: usize,
     /// Commands without a reply yet, oldest first.
@@ -38,8 +45,12 @@ pub(crate) struct Conn {
     first: u64,
     /// A command that waits for others about its keys.
     held: Option<(Shape, SmallVec<[Work; 1]>)>,
-    /// No more commands are taken: the client quit, broke the protocol, or ended its side.
+    /// No more commands are taken: the client quit or broke the protocol.
     ending: bool,
+    /// The pipeline exceeded the limit, so commands are refused until all have their replies.
+    overflowed: bool,
+    /// When a stall or the lingering ends.
+    deadline: Option<Instant>,
     /// The client ended its side; what it sent before is still carried out.
     end_of_input: bool,
     /// The socket may have input that no new event will announce.
@@ -47,6 +58,8 @@ pub(crate) struct Conn {
     /// The socket has received the end of the input, which a short read leaves unread.
     read_closed: bool,
     protocol: Protocol,
+    /// From `CLIENT SETNAME`, or empty.
+    name: Vec<u8>,
     /// Present between `MULTI` and `EXEC`.
     transaction: Option<Transaction>,
 }
@@ -64,6 +77,8 @@ struct Entry {
 #[derive(Debug)]
 enum Reply {
     Ready(Vec<u8>),
+    /// The errors of this many commands beyond the limit of a pipeline.
+    Overflow(u64),
     Made(Shape, SmallVec<[Part; 1]>),
 }
 
@@ -104,17 +119,20 @@ impl Conn {
     pub(crate) fn new(stream: TcpStream) -> Self {
         Self {
             stream,
-            input: BytesMut::new(),
+            input: Input::default(),
             output: Vec::new(),
             sent: 0,
             queue: VecDeque::new(),
             first: 0,
             held: None,
             ending: false,
+            overflowed: false,
+            deadline: None,
             end_of_input: false,
             readable: false,
             read_closed: false,
             protocol: Protocol::default(),
+            name: Vec::new(),
             transaction: None,
         }
     }
@@ -127,31 +145,44 @@ impl Conn {
 
     /// Whether the socket may have input, and there is room for it.
     pub(crate) fn can_read(&self) -> bool {
-        self.readable && !self.ending && !self.end_of_input && self.can_take()
+        self.readable && !self.end_of_input && self.input.room() > 0
     }
 
-    /// Whether replies wait for the socket.
-    fn wants_output(&self) -> bool {
-        self.sent < self.output.len()
+    /// Whether the client has ended its side. It may have closed, or may still read: only a reply tells.
+    pub(crate) fn may_have_closed(&self) -> bool {
+        self.read_closed || self.end_of_input
+    }
+
+    /// Whether every command that was taken has its reply in the socket.
+    pub(crate) fn is_answered(&self) -> bool {
+        self.queue.is_empty() && self.held.is_none() && self.sent == self.output.len()
     }
 
     /// Returns whether the connection is finished.
-    pub(crate) fn is_over(&self) -> bool {
-        (self.ending || self.end_of_input) && self.queue.is_empty() && self.held.is_none() && !self.wants_output()
+    pub(crate) fn is_over(&self, now: Instant) -> bool {
+        self.is_answered() && (self.end_of_input || self.ending && self.deadline.is_some_and(|at| at <= now))
+    }
+
+    fn is_output_full(&self) -> bool {
+        self.output.len() - self.sent >= OUTPUT_BYTES_MAX
     }
 
     fn can_take(&self) -> bool {
-        self.held.is_none() && self.queue.len() < PIPELINE_MAX && self.output.len() - self.sent < OUTPUT_BYTES_MAX
+        let has_room = self.queue.len() < PIPELINE_MAX && !self.is_output_full();
+        !self.ending && self.held.is_none() && (has_room || self.overflowed && self.input.room() == 0)
     }
 
     /// Reads what the socket has, at most a buffer full.
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        let wanted = buffer.len().min(self.input.room());
         loop {
-            match self.stream.read(buffer) {
+            match self.stream.read(&mut buffer[..wanted]) {
                 Ok(0) => self.end_of_input = true,
                 Ok(bytes) => {
-                    self.input.extend_from_slice(&buffer[..bytes]);
-                    self.readable = bytes == buffer.len() || self.read_closed;
+                    if !self.ending {
+                        self.input.push(&buffer[..bytes]);
+                    }
+                    self.readable = bytes == wanted || self.read_closed;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.readable = false,
@@ -161,32 +192,61 @@ impl Conn {
         }
     }
 
-    /// Takes commands off the input until one has to wait; whether it took any.
-    pub(crate) fn advance(&mut self, sink: &mut impl Sink) -> bool {
+    /// Begins to time a stall or the lingering. Returns when the connection must be processed again, if that is new.
+    pub(crate) fn start_timer(&mut self, now: Instant) -> Option<Instant> {
+        let timeout = match self.deadline {
+            None if self.ending && self.is_answered() => {
+                // A failure shows in the next read.
+                let _ = self.stream.shutdown(Shutdown::Write);
+                LINGER_TIMEOUT
+            }
+            None if self.input.room() == 0 && self.is_output_full() => STALL_TIMEOUT,
+            _ => return None,
+        };
+        self.deadline = Some(now + timeout);
+        self.deadline
+    }
+
+    /// Takes commands off the input until one has to wait. Returns whether to flush and call it again.
+    pub(crate) fn advance(&mut self, sink: &mut impl Sink, now: Instant) -> bool {
         let before = self.queue.len();
         if let Some((shape, tasks)) = self.held.take() {
             self.work(shape, tasks, sink);
         }
-        while !self.ending && self.can_take() {
-            match resp::parse(&mut self.input) {
+        self.overflowed |= self.deadline.is_some_and(|at| at <= now);
+        // Refusals share an entry, so the queue does not limit them.
+        for _ in 0..PIPELINE_MAX {
+            self.overflowed &= !(self.input.is_empty() && self.queue.is_empty());
+            if !self.can_take() {
+                return self.queue.len() > before;
+            }
+            match self.input.parse() {
                 Ok(Some(args)) => self.command(&args, sink),
-                Ok(None) => break,
+                Ok(None) => return self.queue.len() > before,
                 Err(error) => {
                     sink.protocol_error();
                     let mut reply = Vec::new();
                     resp::write_error(&mut reply, &format!("ERR Protocol error: {}", error.0));
-                    self.reply(reply);
-                    self.ending = true;
+                    self.end_with(reply);
                 }
             }
         }
-        self.queue.len() > before
+        true
+    }
+
+    fn end_with(&mut self, reply: Vec<u8>) {
+        self.reply(reply);
+        (self.ending, self.input, self.deadline) = (true, Input::default(), None);
     }
 
     fn command(&mut self, args: &[Bytes], sink: &mut impl Sink) {
         sink.command();
         let ok = || Request::Reply(b"+OK\r\n".to_vec());
-        let request = match (interpret(args, self.protocol), &mut self.transaction) {
+        let request = interpret(args, self.protocol);
+        if self.overflowed {
+            return self.refuse(&request);
+        }
+        let request = match (request, &mut self.transaction) {
             (Request::Multi, None) => {
                 self.transaction = Some(Transaction::default());
                 ok()
@@ -202,24 +262,47 @@ impl Conn {
         };
         match request {
             Request::Multi | Request::Exec | Request::Discard => self.reply(b"-ERR no MULTI is open\r\n".to_vec()),
-            Request::Hello(protocol) => {
+            Request::Hello(protocol, name) => {
                 self.protocol = protocol;
+                if let Some(name) = name {
+                    self.name = name;
+                }
                 self.reply(hello(protocol));
+            }
+            Request::SetName(name) => {
+                self.name = name;
+                self.reply(b"+OK\r\n".to_vec());
+            }
+            Request::GetName => {
+                let mut reply = Vec::new();
+                self.protocol.write_value(&mut reply, Some(&self.name[..]).filter(|name| !name.is_empty()));
+                self.reply(reply);
             }
             Request::Work(_, tasks) if !tasks.iter().all(|task| sink.may_propose(task)) => {
                 self.reply(b"-ERR this command needs a finalized upgrade; see LONGBOAT FINALIZE\r\n".to_vec());
             }
             Request::Reply(reply) => self.reply(reply),
-            Request::Quit(reply) => {
-                self.reply(reply);
-                self.ending = true;
-            }
+            Request::Quit(reply) => self.end_with(reply),
             Request::Info(section) => {
                 let mut reply = Vec::new();
                 resp::write_bulk(&mut reply, Some(sink.info(section.as_deref()).as_bytes()));
                 self.reply(reply);
             }
             Request::Work(shape, tasks) => self.work(shape, tasks, sink),
+        }
+    }
+
+    /// Answers a command beyond the limit, in constant memory. Closing instead would make the client send it all again.
+    fn refuse(&mut self, request: &Request) {
+        let is_open = match request {
+            Request::Multi => true,
+            Request::Exec | Request::Discard => false,
+            _ => self.transaction.is_some(),
+        };
+        self.transaction = is_open.then(Transaction::aborted);
+        match self.queue.back_mut() {
+            Some(Entry { reply: Reply::Overflow(count), .. }) => *count += 1,
+            _ => self.queue.push_back(Entry { reply: Reply::Overflow(1), protocol: self.protocol, open: 0 }),
         }
     }
 
@@ -294,12 +377,27 @@ impl Conn {
 
     /// Writes the replies that are complete, in order, as far as the socket takes them.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
-        while self.queue.front().is_some_and(|entry| entry.open == 0) {
-            if let Some(entry) = self.queue.pop_front() {
-                self.first += 1;
+        loop {
+            while !self.is_output_full()
+                && let Some(entry) = self.queue.front_mut().filter(|entry| entry.open == 0)
+            {
                 entry.write(&mut self.output);
+                if let Reply::Overflow(count @ 2..) = &mut entry.reply {
+                    *count -= 1;
+                } else {
+                    self.queue.pop_front();
+                    self.first += 1;
+                }
+            }
+            if !self.write_output()? {
+                return Ok(());
             }
         }
+    }
+
+    /// Returns whether the socket took anything.
+    fn write_output(&mut self) -> io::Result<bool> {
+        let before = self.sent;
         while self.sent < self.output.len() {
             match self.stream.write(&self.output[self.sent..]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -309,18 +407,27 @@ impl Conn {
                 Err(error) => return Err(error),
             }
         }
-        if self.sent == self.output.len() {
-            self.output.clear();
-            self.sent = 0;
+        if self.sent == before {
+            return Ok(false);
         }
-        Ok(())
+        self.deadline = None;
+        if self.sent >= self.output.len() / 2 {
+            self.output.drain(..std::mem::take(&mut self.sent));
+        }
+        // A client that has closed answers with a reset, which must stop its next commands.
+        if self.may_have_closed()
+            && let Some(error) = self.stream.take_error()?
+        {
+            return Err(error);
+        }
+        Ok(true)
     }
 }
 
 impl Entry {
     fn parts(&self) -> &[Part] {
         match &self.reply {
-            Reply::Ready(_) => &[],
+            Reply::Ready(_) | Reply::Overflow(_) => &[],
             Reply::Made(_, parts) => parts,
         }
     }
@@ -328,6 +435,12 @@ impl Entry {
     fn write(&self, out: &mut Vec<u8>) {
         match &self.reply {
             Reply::Ready(reply) => out.extend_from_slice(reply),
+            Reply::Overflow(_) => resp::write_error(
+                out,
+                &format!(
+                    "ERR not executed: the pipeline is above the limit of {BACKLOG_BYTES_MAX} bytes; read replies sooner"
+                ),
+            ),
             Reply::Made(shape, parts) => shape.write(parts.iter().map(Part::outcome), self.protocol, out),
         }
     }

@@ -3,7 +3,7 @@
 //! A round is routed by one slot map, and a group's writes are sent in order. So the writes of one key in one round keep
 //! their order, also while its slot moves.
 
-use super::admin::{Answering, Said};
+use super::admin::{Admin, Answering, Said};
 use super::commands::Work;
 use super::conn::Place;
 use super::{Failure, Results, Shards};
@@ -15,20 +15,28 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::{Duration, Instant};
 
 /// Tasks in one batch: more are split, so that a batch always fits a group's queue.
 const BATCH_TASKS_MAX: usize = 1024;
 /// Bytes in one batch, for the same reason.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// How long a command may take in all. Redis clients commonly time out after 5 seconds, and then send it again.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long one attempt may take: then a leader is most likely gone.
-const ATTEMPT: Duration = Duration::from_secs(2);
-/// How long a command may take in all.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const ATTEMPT_MAX: Duration = Duration::from_secs(2);
+/// The least time for an attempt. A shorter one would make unknown outcomes likely, for its whole batch.
+const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+/// The time for an admin command, so that it can report its own failure before [`COMMAND_TIMEOUT`].
+const ADMIN_TIMEOUT: Duration = Duration::from_millis(3_500);
+/// How long a write is retried for a client that has ended its side. One that does so at once usually still reads,
+/// while one that does so later has given up, and may have sent the command again.
+const HALF_CLOSED_RETRY: Duration = Duration::from_millis(250);
 /// Between two attempts: a fraction of an election.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+const OVERDUE: &str = "UNKNOWN the command is still in progress; repeat it to wait for its result";
 const CROSS_SLOT: &str = "CROSSSLOT the keys of a transaction must be in one group; give them a common {tag}";
 
 /// A connection's slot, and which use of the slot it is.
@@ -47,6 +55,24 @@ pub(crate) struct Op<W> {
     pub(crate) work: W,
 }
 
+impl<W> Op<W> {
+    /// Whether there is time for another attempt.
+    pub(crate) fn has_time(&self, now: Instant) -> bool {
+        now + RETRY_DELAY + ATTEMPT_MIN <= self.deadline
+    }
+
+    /// Whether a client that has ended its side probably still waits for this task.
+    pub(crate) fn is_recent(&self, now: Instant) -> bool {
+        now + COMMAND_TIMEOUT < self.deadline + HALF_CLOSED_RETRY
+    }
+}
+
+/// The timeout of an attempt at these tasks.
+fn attempt_timeout<W>(ops: &[Op<W>], now: Instant) -> Duration {
+    let deadline = ops.iter().map(|op| op.deadline).min().unwrap_or(now);
+    deadline.saturating_duration_since(now).clamp(ATTEMPT_MIN, ATTEMPT_MAX)
+}
+
 /// A completed batch and its results.
 pub(crate) type Finished<W, T> = (Vec<Op<W>>, Vec<Result<T, Failure>>);
 
@@ -59,14 +85,54 @@ pub(crate) struct Collected {
     pub(crate) said: Vec<(ConnId, Place, Result<Said, String>)>,
 }
 
-struct Batch<W, T> {
-    ops: Vec<Op<W>>,
-    results: Results<T>,
+/// A round's writes to one group. They are proposed in batches that keep to the limits, each after the previous one.
+struct Writes {
+    group: GroupId,
+    ops: Vec<Op<Command>>,
+    /// How many of them have been proposed.
+    proposed: usize,
+    results: Vec<Result<Output, Failure>>,
+    batch: Option<Results<Output>>,
+}
+
+impl Writes {
+    fn poll(&mut self, shards: &impl Shards, cx: &mut Context<'_>) -> Poll<Finished<Command, Output>> {
+        loop {
+            let now = Instant::now();
+            if let Some(batch) = &mut self.batch {
+                let outputs = ready!(batch.as_mut().poll(cx));
+                self.results.extend(outputs.into_iter().map(|result| unless(&Output::Moved, result)));
+                let is_late = !self.ops[self.proposed..].iter().all(|op| op.has_time(now));
+                // A group that is unavailable would cost a timeout per batch.
+                match self.results.last().cloned() {
+                    Some(failure @ Err(Failure::Transient(_))) => self.results.resize(self.ops.len(), failure),
+                    Some(last) if is_late || last.is_err() => {
+                        let failure = Failure::Transient(format!("group {} is slow or unavailable", self.group));
+                        self.results.resize(self.ops.len(), Err(failure));
+                    }
+                    _ => {}
+                }
+            }
+            let rest = &self.ops[self.results.len()..];
+            if rest.is_empty() {
+                return Poll::Ready((mem::take(&mut self.ops), mem::take(&mut self.results)));
+            }
+            let mut bytes = 0;
+            let fits = |op: &&Op<Command>| {
+                bytes += op.work.bytes();
+                bytes <= BATCH_BYTES_MAX
+            };
+            let ops = &rest[..rest.iter().take(BATCH_TASKS_MAX).take_while(fits).count().max(1)];
+            let commands: Vec<_> = ops.iter().map(|op| op.work.clone()).collect();
+            self.proposed += ops.len();
+            self.batch = Some(shards.propose(self.group, &commands, attempt_timeout(rest, now)));
+        }
+    }
 }
 
 enum InFlight {
-    Writes(Batch<Command, Output>, Waker),
-    Reads(Batch<Query, Answer>, Waker),
+    Writes(Writes, Waker),
+    Reads(Vec<Op<Query>>, Results<Answer>, Waker),
     Admin(ConnId, Place, Answering, Waker),
 }
 
@@ -82,6 +148,8 @@ pub(crate) struct Rounds<S> {
     ready: Arc<Ready>,
     /// Failed tasks that are tried again, in the order in which they failed.
     retries: VecDeque<(Instant, Op<Work>)>,
+    /// The deadlines of admin commands, in order. Those that have a reply by then ignore the second one.
+    admin_deadlines: VecDeque<(Instant, ConnId, Place)>,
     collected: Collected,
 }
 
@@ -96,6 +164,7 @@ impl<S: Shards> Rounds<S> {
             free: Vec::new(),
             ready: Arc::new(Ready { ids: Mutex::default(), signaled: AtomicBool::new(false), waker }),
             retries: VecDeque::new(),
+            admin_deadlines: VecDeque::new(),
             collected: Collected::default(),
         }
     }
@@ -115,7 +184,11 @@ impl<S: Shards> Rounds<S> {
             Work::Write(work) => self.writes.push(Op { conn, place, deadline, work }),
             Work::Read(work) => self.reads.push(Op { conn, place, deadline, work }),
             Work::Admin(admin) => {
-                let answering = self.shards.admin(admin, COMMAND_TIMEOUT);
+                // Repeating a snapshot starts it over, so a large one could never report its result.
+                if !matches!(admin, Admin::Snapshot { .. }) {
+                    self.admin_deadlines.push_back((deadline, conn, place));
+                }
+                let answering = self.shards.admin(admin, ADMIN_TIMEOUT);
                 self.start(|waker| InFlight::Admin(conn, place, answering, waker));
             }
         }
@@ -126,18 +199,34 @@ impl<S: Shards> Rounds<S> {
         self.retries.push_back((now + RETRY_DELAY, op));
     }
 
-    /// Adds the failed tasks whose time has come to the round.
-    pub(crate) fn add_due_retries(&mut self, now: Instant) {
+    /// Drops the tasks of a closed connection that have not been proposed.
+    pub(crate) fn abandon(&mut self, conn: ConnId) {
+        self.writes.retain(|op| op.conn != conn);
+        self.retries.retain(|(_, op)| op.conn != conn);
+        for in_flight in &mut self.in_flight {
+            if let Some(InFlight::Writes(writes, _)) = in_flight {
+                writes.ops.extract_if(writes.proposed.., |op| op.conn == conn).for_each(drop);
+            }
+        }
+    }
+
+    /// Adds the failed tasks whose time has come to the round, and answers the admin commands that are overdue.
+    pub(crate) fn handle_timers(&mut self, now: Instant) {
         while self.retries.front().is_some_and(|(at, _)| *at <= now) {
             if let Some((_, op)) = self.retries.pop_front() {
                 self.add_op(op);
             }
         }
+        while let Some(&(_, conn, place)) = self.admin_deadlines.front().filter(|(at, ..)| *at <= now) {
+            self.admin_deadlines.pop_front();
+            self.collected.said.push((conn, place, Err(OVERDUE.to_owned())));
+        }
     }
 
-    /// When the next failed task is due.
-    pub(crate) fn next_retry(&self) -> Option<Instant> {
-        self.retries.front().map(|(at, _)| *at)
+    /// When [`Rounds::handle_timers`] has work.
+    pub(crate) fn next_timer(&self) -> Option<Instant> {
+        let retry = self.retries.front().map(|(at, _)| *at);
+        retry.into_iter().chain(self.admin_deadlines.front().map(|(at, ..)| *at)).min()
     }
 
     /// Ends the round: gives every group its batch of writes and its batch of reads.
@@ -146,7 +235,7 @@ impl<S: Shards> Rounds<S> {
             return;
         }
         self.number += 1;
-        let map = self.shards.slot_map();
+        let (map, now) = (self.shards.slot_map(), Instant::now());
         let mut writes = BTreeMap::<GroupId, Vec<_>>::new();
         for op in mem::take(&mut self.writes) {
             match route(&map, &op.work) {
@@ -158,24 +247,23 @@ impl<S: Shards> Rounds<S> {
             }
         }
         for (group, ops) in writes {
-            let commands = ops.iter().map(|op| op.work.clone()).collect();
-            let results = Box::pin(write(Arc::clone(&self.shards), group, commands));
-            self.start(|waker| InFlight::Writes(Batch { ops, results }, waker));
+            let writes = Writes { group, results: Vec::with_capacity(ops.len()), ops, proposed: 0, batch: None };
+            self.start(|waker| InFlight::Writes(writes, waker));
         }
         let mut reads = BTreeMap::<GroupId, Vec<_>>::new();
         for op in mem::take(&mut self.reads) {
             match op.work.key() {
                 Some(key) => reads.entry(map.owner_of(key)).or_default().push(op),
                 None => {
-                    let results = count(&*self.shards, &map);
-                    self.start(|waker| InFlight::Reads(Batch { ops: vec![op], results }, waker));
+                    let results = count(&*self.shards, &map, attempt_timeout(std::slice::from_ref(&op), now));
+                    self.start(|waker| InFlight::Reads(vec![op], results, waker));
                 }
             }
         }
         for (group, ops) in reads {
             let queries: Vec<_> = ops.iter().map(|op| op.work.clone()).collect();
-            let results = read(&*self.shards, group, &queries);
-            self.start(|waker| InFlight::Reads(Batch { ops, results }, waker));
+            let results = read(&*self.shards, group, &queries, attempt_timeout(&ops, now));
+            self.start(|waker| InFlight::Reads(ops, results, waker));
         }
     }
 
@@ -192,13 +280,13 @@ impl<S: Shards> Rounds<S> {
     fn poll(&mut self, id: u32) {
         let Some(batch) = &mut self.in_flight[id as usize] else { return };
         match batch {
-            InFlight::Writes(batch, waker) => match poll_batch(batch, waker) {
-                Some(finished) => self.collected.writes.push(finished),
-                None => return,
+            InFlight::Writes(writes, waker) => match writes.poll(&*self.shards, &mut Context::from_waker(waker)) {
+                Poll::Ready(finished) => self.collected.writes.push(finished),
+                Poll::Pending => return,
             },
-            InFlight::Reads(batch, waker) => match poll_batch(batch, waker) {
-                Some(finished) => self.collected.reads.push(finished),
-                None => return,
+            InFlight::Reads(ops, results, waker) => match results.as_mut().poll(&mut Context::from_waker(waker)) {
+                Poll::Ready(results) => self.collected.reads.push((mem::take(ops), results)),
+                Poll::Pending => return,
             },
             InFlight::Admin(conn, place, answering, waker) => {
                 match answering.as_mut().poll(&mut Context::from_waker(waker)) {
@@ -217,13 +305,6 @@ impl<S: Shards> Rounds<S> {
             self.poll(id);
         }
         mem::take(&mut self.collected)
-    }
-}
-
-fn poll_batch<W, T>(batch: &mut Batch<W, T>, waker: &Waker) -> Option<Finished<W, T>> {
-    match batch.results.as_mut().poll(&mut Context::from_waker(waker)) {
-        Poll::Ready(results) => Some((mem::take(&mut batch.ops), results)),
-        Poll::Pending => None,
     }
 }
 
@@ -246,31 +327,9 @@ fn unless<T: PartialEq>(moved: &T, result: Result<T, Failure>) -> Result<T, Fail
     }
 }
 
-/// Proposes commands in batches that keep to the limits, each after the result of the previous one.
-async fn write<S: Shards>(shards: Arc<S>, group: GroupId, commands: Vec<Command>) -> Vec<Result<Output, Failure>> {
-    let (mut results, mut rest) = (Vec::with_capacity(commands.len()), &commands[..]);
-    while !rest.is_empty() {
-        let mut bytes = 0;
-        let fits = |command: &&Command| {
-            bytes += command.bytes();
-            bytes <= BATCH_BYTES_MAX
-        };
-        let batch;
-        (batch, rest) = rest.split_at(rest.iter().take(BATCH_TASKS_MAX).take_while(fits).count().max(1));
-        let outputs = shards.propose(group, batch, ATTEMPT).await;
-        results.extend(outputs.into_iter().map(|result| unless(&Output::Moved, result)));
-        // A group that is unavailable would cost a timeout per batch.
-        if let Some(failure @ Err(Failure::Transient(_))) = results.last().cloned() {
-            results.resize(commands.len(), failure);
-            break;
-        }
-    }
-    results
-}
-
 /// Reads in concurrent batches that keep to the limit.
-fn read(shards: &impl Shards, group: GroupId, queries: &[Query]) -> Results<Answer> {
-    let batches: Vec<_> = queries.chunks(BATCH_TASKS_MAX).map(|batch| shards.read(group, batch, ATTEMPT)).collect();
+fn read(shards: &impl Shards, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer> {
+    let batches: Vec<_> = queries.chunks(BATCH_TASKS_MAX).map(|batch| shards.read(group, batch, timeout)).collect();
     Box::pin(async move {
         let mut results = Vec::new();
         for batch in batches {
@@ -281,8 +340,9 @@ fn read(shards: &impl Shards, group: GroupId, queries: &[Query]) -> Results<Answ
 }
 
 /// Counts all keys. Each group confirms its range, so that no slot is missed or counted twice.
-fn count(shards: &impl Shards, map: &SlotMap) -> Results<Answer> {
-    let counts: Vec<_> = map.ranges().map(|(slots, group)| read(shards, group, &[Query::CountIn(slots)])).collect();
+fn count(shards: &impl Shards, map: &SlotMap, timeout: Duration) -> Results<Answer> {
+    let counts: Vec<_> =
+        map.ranges().map(|(slots, group)| read(shards, group, &[Query::CountIn(slots)], timeout)).collect();
     Box::pin(async move {
         let mut total = 0;
         for count in counts {

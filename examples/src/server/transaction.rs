@@ -28,13 +28,18 @@ pub(crate) enum Queued {
 }
 
 impl Transaction {
+    /// A transaction of which a command was refused.
+    pub(crate) fn aborted() -> Self {
+        Self { aborted: true, ..Self::default() }
+    }
+
     /// Queues a command, and returns the immediate reply.
     pub(crate) fn queue(&mut self, request: Request) -> Request {
         let refusal = match self.push(request) {
             Ok(()) => return Request::Reply(b"+QUEUED\r\n".to_vec()),
             Err(refusal) => refusal,
         };
-        *self = Self { aborted: true, ..Self::default() };
+        *self = Self::aborted();
         refusal
     }
 
