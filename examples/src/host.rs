@@ -1,11 +1,14 @@
 //! A host of the key-value server: one `NodeHost`, with replicas of any of the groups, that serves all keys.
 
 mod admin;
+mod agreement;
 mod changes;
 mod cluster;
 mod layout;
 mod machines;
 mod reshard;
+mod restore;
+mod startup;
 mod watcher;
 
 use crate::kv::{Answer, Command, Output, Query};
@@ -16,9 +19,10 @@ use cluster::Cluster;
 pub use layout::Layout;
 use longboat::{
     ClientError, ClientErrorKind, ConfigFile, GroupConfig, GroupId, GroupInfo, HostId, Listeners, NodeHost,
-    NodeHostConfig, ReplicaId, ReplicaStart, StartError,
+    NodeHostConfig, StartError,
 };
 use machines::Machines;
+use startup::{Doubt, Gate, Startup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write;
@@ -26,7 +30,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use watcher::Watcher;
 
 /// This many values of the largest size fit in one reply from another host.
@@ -92,12 +96,14 @@ impl Settings {
 /// A running host. Dropping it closes it.
 pub struct KvHost {
     host: NodeHost,
-    file: ConfigFile,
+    host_id: HostId,
+    has_seeds: bool,
     /// The file from which `LONGBOAT TLS RELOAD` takes the TLS settings.
     config_path: Option<PathBuf>,
     layout: Layout,
     machines: Arc<Machines>,
     cluster: Arc<Cluster>,
+    gate: Arc<Gate>,
     watcher: Watcher,
     /// Caches `HostInfo::upgrade_finalized`, which never reverts.
     upgraded: AtomicBool,
@@ -121,7 +127,8 @@ impl Drop for KvHost {
 }
 
 impl KvHost {
-    /// Opens the host, restarts its replicas except quarantined ones, and bootstraps the initial groups.
+    /// Opens the host and restarts its replicas, except quarantined ones. A new host bootstraps the initial groups and
+    /// serves keys once other hosts have confirmed its settings: see [`KvHost::wait_until_serving`].
     ///
     /// # Errors
     /// Fails if a setting is invalid, or the directory or address cannot be used.
@@ -136,16 +143,20 @@ impl KvHost {
     /// # Errors
     /// As [`KvHost::open`].
     pub fn open_with(file: ConfigFile, mut layout: Layout, listeners: Listeners) -> Result<Self, Box<dyn Error>> {
-        let is_recorded = layout.prepare(&file)?;
+        let record = layout.prepare(&file)?;
         let machines = Arc::new(Machines::new(&file));
-        if is_recorded || !layout.join {
+        if record.has_layout {
             machines.choose(layout.on_disk);
         }
         let builder = NodeHost::builder(file.host.clone()).options(file.options.clone()).listeners(listeners);
-        let host =
-            machines.factories().into_iter().fold(builder, |builder, factory| builder.factory(factory)).open()?;
-        if !is_recorded && layout.join {
-            layout.learn(&host);
+        let statement = (record.has_layout || !layout.join).then(|| Machines::stating(&layout.statement()));
+        let factories = machines.factories().into_iter().chain(statement);
+        let host = factories.fold(builder, |builder, factory| builder.factory(factory)).open()?;
+        if !record.has_layout {
+            if layout.join {
+                layout.learn(&host);
+            }
+            layout.check_storage(&file, &host)?;
             machines.choose(layout.on_disk);
         }
         for (group, error) in host.resume_managed() {
@@ -158,16 +169,29 @@ impl KvHost {
                 error => return Err(error.into()),
             }
         }
-        if !is_recorded {
-            layout.record(&file, &host, &machines)?;
-        }
-        layout.publish(&file, &host);
         let cluster = Arc::new(Cluster::new(host.clone(), &layout)?);
-        let watcher = Watcher::start(&cluster, file.options.discovery.gossip && !layout.join)?;
+        let gate = Startup::new(&cluster, &machines, &layout, &file, record)?.run()?;
+        let watcher = Watcher::start(&cluster, &gate, file.options.discovery.gossip && !layout.join)?;
+        let (host_id, has_seeds) = (file.host.host_id, !file.options.discovery.seeds.is_empty());
         let upgraded = AtomicBool::new(false);
-        let kv = Self { host, file, config_path: None, layout, machines, cluster, watcher, upgraded };
-        kv.bootstrap()?;
-        Ok(kv)
+        Ok(Self { host, host_id, has_seeds, config_path: None, layout, machines, cluster, gate, watcher, upgraded })
+    }
+
+    /// Blocks until the host serves keys. A new or restored host first needs other hosts, and answers `TRYAGAIN`.
+    ///
+    /// # Errors
+    /// Fails if the settings are not those of the cluster. The host then never serves keys.
+    pub fn wait_until_serving(&self) -> Result<(), String> {
+        self.gate.wait()
+    }
+
+    /// The results of a batch, if the host does not serve keys.
+    fn refusal<T: Send + 'static>(&self, count: usize) -> Option<Results<T>> {
+        let failure = match self.gate.check().err()? {
+            Doubt::Wait(reason) => Failure::Transient(reason),
+            Doubt::Refuse(error) => Failure::Final(format!("ERR {error}")),
+        };
+        Some(Box::pin(std::future::ready((0..count).map(|_| Err(failure.clone())).collect())))
     }
 
     /// Returns the number of groups that the cluster began with.
@@ -180,32 +204,6 @@ impl KvHost {
     pub fn reloading_from(mut self, config_path: Option<PathBuf>) -> Self {
         self.config_path = config_path;
         self
-    }
-
-    /// Starts this host's replicas of the initial groups, unless it has or had them.
-    fn bootstrap(&self) -> Result<(), StartError> {
-        // A restored directory has no tombstones, so a merged group would start again, empty.
-        if layout::was_resharded(&self.host) {
-            return Ok(());
-        }
-        let own = self.file.host.host_id.0;
-        for group in (1..=self.layout.groups.into()).map(GroupId).filter(|group| !self.host.has_replica(*group)) {
-            let hosts = self.layout.initial_hosts(group);
-            if !hosts.contains(&own) {
-                continue;
-            }
-            let start = ReplicaStart::bootstrap(hosts.iter().map(|id| (ReplicaId(*id), HostId(*id))));
-            match self.machines.start(&self.host, start, group, ReplicaId(own)) {
-                // It has moved away, or an invitation came first.
-                Ok(())
-                | Err(StartError::Removed { .. } | StartError::BeingRemoved(_) | StartError::AlreadyStarted(_)) => {}
-                Err(error @ (StartError::Rotten { .. } | StartError::RottenUnknown { .. })) => {
-                    tracing::error!(%error, "skipping a corrupt replica; replace it under a new ID");
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
     }
 
     /// Shuts the host down cleanly. Killing it instead also loses no acknowledged write.
@@ -270,18 +268,25 @@ impl Shards for KvHost {
     }
 
     fn propose(&self, group: GroupId, commands: &[Command], timeout: Duration) -> Results<Output> {
+        if let Some(refusal) = self.refusal(commands.len()) {
+            return refusal;
+        }
         let pending = self.cluster.propose(group, commands, timeout);
         Box::pin(async { classify(pending.await) })
     }
 
     fn read(&self, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer> {
-        let pending = self.cluster.read(group, queries, timeout);
+        if let Some(refusal) = self.refusal(queries.len()) {
+            return refusal;
+        }
+        let (pending, deadline) = (self.cluster.read(group, queries, timeout), Instant::now() + timeout);
         let (cluster, queries) = (Arc::clone(&self.cluster), queries.to_vec());
         Box::pin(async move {
             let mut results = pending.await;
             if results.iter().any(|result| result.as_ref().is_err_and(|e| e.kind == ClientErrorKind::TooLarge)) {
                 results.clear();
                 for queries in queries.chunks(LARGE_READS) {
+                    let timeout = deadline.saturating_duration_since(Instant::now());
                     results.extend(cluster.read(group, queries, timeout).await);
                 }
             }
@@ -292,8 +297,11 @@ impl Shards for KvHost {
     fn is_upgraded(&self) -> bool {
         if !self.upgraded.load(Ordering::Relaxed) {
             let upgraded = match self.layout.members.len() {
+                _ if self.host.info().upgrade_finalized => true,
                 // A host that joined may not know the hosts of release 0.1.0, which do not gossip.
-                0 => self.host.info().upgrade_finalized,
+                0 => false,
+                // It may have yet to meet its seeds.
+                _ if self.has_seeds && self.gate.check().is_err() => false,
                 // A single host has no rolling upgrade to wait for.
                 1 if self.host.hosts().len() == 1 => self.host.finalize_upgrade().is_ok(),
                 _ => self.host.require_finalized().is_ok(),

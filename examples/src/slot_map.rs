@@ -53,7 +53,8 @@ pub struct Boundary {
     pub at: u16,
 }
 
-/// A command to the slot map. Each is safe to repeat, and its output is the resulting map.
+/// A command to the slot map, whose output is the resulting map. Each is safe to repeat, but a `Split` or `Merge` that
+/// arrives late can undo a later operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapCommand {
     /// Spreads the slots over this many initial groups, if the map is empty.
@@ -108,6 +109,16 @@ impl SlotMap {
         self.owners.iter().map(|(first, group)| (self.range_of(*first), GroupId(*group)))
     }
 
+    /// The slots of a group, which may be none.
+    pub fn slots_of(&self, group: GroupId) -> Range<u16> {
+        self.owners.iter().find(|(_, owner)| **owner == group.0).map_or(0..0, |(first, _)| self.range_of(*first))
+    }
+
+    /// The child of the next split.
+    pub fn next_child(&self) -> GroupId {
+        GroupId(MAP_GROUP.0 + self.children + 1)
+    }
+
     /// The unfinished operations, by ID.
     pub fn operations(&self) -> &BTreeMap<u64, Operation> {
         &self.operations
@@ -143,8 +154,8 @@ impl SlotMap {
             }
             _ if self.owners.is_empty() => None,
             MapCommand::Split(at) if at < SLOTS && !self.starts_range(at) && self.is_idle(at) => {
+                let (left, right) = (self.owner(at).0, self.next_child().0);
                 self.children += 1;
-                let (left, right) = (self.owner(at).0, MAP_GROUP.0 + self.children);
                 Some(Operation::Split(Boundary { left, right, slots: self.range_of(at), at }))
             }
             MapCommand::Merge(at) if at > 0 && self.starts_range(at) && self.is_idle(at - 1) && self.is_idle(at) => {

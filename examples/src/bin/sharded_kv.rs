@@ -39,11 +39,13 @@ const FILE_REPLACES: [&str; 12] = [
     "tls_mode",
 ];
 
+const GROUPS_DEFAULT: u16 = 64;
 /// The time that requests in progress get at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Run one host of a replicated key-value server that speaks the Redis protocol (RESP).
 #[derive(Debug, Parser)]
+#[command(name = "sharded_kv", version = longboat::BUILD_VERSION)]
 struct Options {
     /// TOML file with the settings of the host and its groups, in place of the flags for them.
     #[arg(long, value_name = "FILE", conflicts_with_all = FILE_REPLACES)]
@@ -85,9 +87,10 @@ struct Options {
     /// Address to listen on for clients.
     #[arg(long, value_name = "ADDRESS")]
     resp: SocketAddr,
-    /// Initial number of Raft groups, 1 to 16384. It must be the same on every host, also after splits.
-    #[arg(long, default_value_t = 64)]
-    groups: u16,
+    /// Initial number of Raft groups, 1 to 16384. It must be the same on every host, also after splits. Without it,
+    /// a host that has seeds and is not one of the --members takes it from the cluster [default: 64]
+    #[arg(long)]
+    groups: Option<u16>,
     /// Directory for logs and snapshots.
     #[arg(long, required_unless_present = "config")]
     data: Option<PathBuf>,
@@ -146,13 +149,16 @@ impl Options {
         Ok(file)
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self, file: &ConfigFile) -> Layout {
         let mut members: BTreeSet<_> = self.members.iter().copied().collect();
         if members.is_empty() && self.join.is_empty() {
             members.extend(self.peers.iter().map(|(id, _)| *id).chain(self.host_id));
         }
-        let (groups, replicas, on_disk) = (self.groups, self.replicas, self.on_disk);
-        Layout { groups, members, replicas, on_disk, join: !self.join.is_empty() }
+        let is_outsider = !members.is_empty() && !members.contains(&file.host.host_id.0);
+        let has_seeds = !file.options.discovery.seeds.is_empty();
+        let join = !self.join.is_empty() || is_outsider && has_seeds && self.groups.is_none();
+        let (groups, replicas) = (self.groups.unwrap_or(GROUPS_DEFAULT), self.replicas.filter(|_| !join));
+        Layout { groups, members, replicas, on_disk: self.on_disk, join }
     }
 
     fn config_from_flags(&self) -> Result<ConfigFile, Box<dyn Error>> {
@@ -174,7 +180,7 @@ impl Options {
             host_id,
             peers,
             members: self.members.iter().copied().collect(),
-            groups: self.groups,
+            groups: self.groups.unwrap_or(GROUPS_DEFAULT),
             data: self.data.clone().expect("required without --config"),
             snapshot_entries: self.snapshot_entries,
             compaction_overhead: self.compaction_overhead,
@@ -282,13 +288,14 @@ fn serve(options: &Options) -> Result<(), Box<dyn Error>> {
         die_with_parent()?;
     }
     let file = options.config_file()?;
-    let id = file.host.host_id;
+    let (id, layout) = (file.host.host_id, options.layout(&file));
     let listeners = Listeners { system: Some(Arc::new(ExitOnFailure)), raft: None };
-    let host = KvHost::open_with(file, options.layout(), listeners)?.reloading_from(options.config.clone());
+    let host = KvHost::open_with(file, layout, listeners)?.reloading_from(options.config.clone());
     let (groups, host) = (host.initial_groups(), Arc::new(host));
     close_on_signal(Arc::clone(&host))?;
-    let server = Server::start(options.resp, options.resp_threads, host)
+    let server = Server::start(options.resp, options.resp_threads, Arc::clone(&host))
         .map_err(|error| format!("cannot serve clients on {}: {error}", options.resp))?;
     println!("host {id} serves {groups} groups at {}", server.address());
+    host.wait_until_serving()?;
     Ok(server.wait()?)
 }

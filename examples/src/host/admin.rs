@@ -1,6 +1,7 @@
 //! Runs `LONGBOAT` admin commands through the public API.
 
 use super::cluster::Cluster;
+use super::startup::Doubt;
 use super::{KvHost, changes};
 use crate::server::Shards;
 use crate::server::admin::{Admin, Answering, CursorAction, Kind, Said};
@@ -11,7 +12,10 @@ use longboat::{
 };
 use std::error::Error;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
+
+/// The time to save or export a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl KvHost {
     pub(super) fn admin(&self, admin: Admin, timeout: Duration) -> Answering {
@@ -22,23 +26,37 @@ impl KvHost {
     }
 
     fn replica(&self, group: u64) -> Result<Replica, String> {
-        self.host.replica(GroupId(group)).map_err(|error| failed(&error))
+        // A host that is starting may have yet to bootstrap it.
+        let is_member = self.layout.members.contains(&self.host_id.0);
+        let starting = if is_member { self.require_serving().err() } else { None };
+        self.host.replica(GroupId(group)).map_err(|error| starting.unwrap_or_else(|| failed(&error)))
+    }
+
+    fn require_serving(&self) -> Result<(), String> {
+        self.gate.check().map_err(|doubt| match doubt {
+            Doubt::Wait(reason) => format!("TRYAGAIN {reason}"),
+            Doubt::Refuse(error) => format!("ERR {error}"),
+        })
     }
 
     fn begin(&self, admin: Admin, timeout: Duration) -> Result<Answering, String> {
         let changes = |group, change| changed(self.replica(group)?.change_membership(change, timeout));
+        let deadline = Instant::now() + timeout;
+        if matches!(admin, Admin::Slots | Admin::Split(_) | Admin::Merge(_)) {
+            self.require_serving()?;
+        }
         match admin {
             Admin::Slots => {
                 let is_upgraded = self.is_upgraded();
-                self.in_thread(move |cluster| Ok(slots(&*cluster.current_slot_map(is_upgraded)?)))
+                self.in_thread(move |cluster| Ok(slots(&*cluster.current_slot_map(is_upgraded, deadline)?)))
             }
             Admin::Split(at) => {
                 self.require_upgraded()?;
-                self.in_thread(move |cluster| cluster.split(at).map(|group| Said::Number(group.0)))
+                self.in_thread(move |cluster| cluster.split(at, deadline).map(|group| Said::Number(group.0)))
             }
             Admin::Merge(at) => {
                 self.require_upgraded()?;
-                self.in_thread(move |cluster| cluster.merge(at).map(|group| Said::Number(group.0)))
+                self.in_thread(move |cluster| cluster.merge(at, deadline).map(|group| Said::Number(group.0)))
             }
             Admin::Move { group, replica, host } => {
                 let pending = self.host.move_replica(GroupId(group), ReplicaId(replica), HostId(host), None, timeout);
@@ -127,7 +145,8 @@ impl KvHost {
                 let pending = replica.read_index(timeout).map_err(|error| failed(&error))?;
                 Ok(Box::pin(async move {
                     pending.await.map_err(|error| failed(&error))?;
-                    let saved = replica.request_snapshot(options, timeout).map_err(|error| failed(&error))?.await;
+                    let saved =
+                        replica.request_snapshot(options, SNAPSHOT_TIMEOUT).map_err(|error| failed(&error))?.await;
                     Ok(Said::Line(match saved.map_err(|error| failed(&error))? {
                         SnapshotOutcome::Saved { index } => format!("OK saved at index {index}"),
                         SnapshotOutcome::Exported { index, dir } => format!("OK index {index} to {}", dir.display()),

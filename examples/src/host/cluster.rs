@@ -5,23 +5,47 @@ use super::machines::{DISK, MAP, MEMORY};
 use crate::kv::{Answer, Command, DiskShard, Kv, Output, Query, Shard};
 use crate::slot_map::{MAP_GROUP, MapCommand, SlotMap};
 use longboat::{
-    Client, ClientError, ClientErrorKind, ConfigError, GroupId, NewGroup, NodeHost, OnDisk, PendingRequests,
-    PlacementError, Postcard,
+    Client, ClientError, ConfigError, GroupId, HostId, NewGroup, NodeHost, OnDisk, PendingRequests, PlacementError,
+    Postcard, ReplicaPage,
 };
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::Arc;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 /// The time for one request that a split or merge makes.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The time to read the slot map. Until a map exists, every read takes this long while a host is down.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most threads for splits, merges and `LONGBOAT SLOTS`.
 const THREADS_MAX: usize = 128;
 
 pub(super) type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
+
+/// The answers of hosts to a request for all their replicas.
+pub(super) type Survey = BTreeMap<HostId, Result<ReplicaPage, PlacementError>>;
+
+/// A data group, as of a linearizable read.
+pub(super) struct Described {
+    pub(super) shard: Shard,
+    /// The slots that it owns.
+    pub(super) slots: Range<u16>,
+    /// The slots whose keys it has: those that it owns, or owned before it was frozen.
+    pub(super) stored: Range<u16>,
+}
+
+impl Described {
+    pub(super) fn is_frozen(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    pub(super) fn operation(&self) -> u64 {
+        self.shard.ownership().operation()
+    }
+}
 
 enum DataClient {
     Memory(Client<Kv>),
@@ -33,10 +57,13 @@ pub(super) struct Cluster {
     data: DataClient,
     map: Client<SlotMap>,
     initial_groups: u16,
+    initial: SlotMap,
     /// The newest map that this host has seen.
     latest: RwLock<Arc<SlotMap>>,
     /// Each thread holds a clone.
     threads: Arc<()>,
+    /// The operations of the slot map that a thread runs.
+    running: Mutex<BTreeMap<u64, Weak<()>>>,
     stopped: AtomicBool,
 }
 
@@ -52,8 +79,10 @@ impl Cluster {
             map: host.client(MAP)?,
             host,
             initial_groups: layout.groups,
+            initial: SlotMap::initial(layout.groups),
             latest: RwLock::new(Arc::new(SlotMap::initial(layout.groups))),
             threads: Arc::default(),
+            running: Mutex::default(),
             stopped: AtomicBool::new(false),
         })
     }
@@ -92,6 +121,35 @@ impl Cluster {
         spawned.map(drop).map_err(|error| format!("TRYAGAIN cannot start a thread: {error}"))
     }
 
+    /// Reserves an operation of the slot map until the result is dropped, unless another thread runs it.
+    pub(super) fn reserve(&self, id: u64) -> Option<Arc<()>> {
+        let (mut running, reservation) = (self.running.lock(), Arc::new(()));
+        running.retain(|_, reservation| reservation.strong_count() > 0);
+        running.entry(id).or_insert_with(|| Arc::downgrade(&reservation));
+        (Arc::weak_count(&reservation) > 0).then_some(reservation)
+    }
+
+    /// Lists the replicas of all hosts that are not retired, including this one.
+    pub(super) fn survey(&self, timeout: Duration) -> Survey {
+        let ask = |host, after| self.host.list_replicas(host, after, timeout);
+        let hosts = self.host.hosts().into_iter().filter(|known| !known.retired);
+        let asked: Vec<_> = hosts.map(|known| (known.host, known.connected.then(|| ask(known.host, None)))).collect();
+        let complete = |host, mut all: ReplicaPage| {
+            while all.next.is_some() {
+                let page = ask(host, all.next).wait()?;
+                all.replicas.extend(page.replicas);
+                all.next = page.next;
+            }
+            Ok(all)
+        };
+        let mut survey = Survey::new();
+        for (host, pending) in asked {
+            let first = pending.map_or(Err(PlacementError::Unreachable(host)), |pending| pending.wait());
+            survey.insert(host, first.and_then(|page| complete(host, page)));
+        }
+        survey
+    }
+
     pub(super) fn propose(&self, group: GroupId, commands: &[Command], timeout: Duration) -> PendingRequests<Output> {
         match &self.data {
             DataClient::Memory(client) => client.propose_batch(group, commands, timeout),
@@ -107,8 +165,27 @@ impl Cluster {
     }
 
     /// Reads a data group's state apart from its keys.
-    pub(super) fn describe(&self, group: GroupId) -> Result<Shard> {
-        described(self.read(group, &[Query::Describe], TIMEOUT).wait())
+    pub(super) fn describe(&self, group: GroupId) -> Result<Described> {
+        self.describe_all([group], TIMEOUT).remove(&group).expect("it has an entry for each group")
+    }
+
+    pub(super) fn describe_all(
+        &self,
+        groups: impl IntoIterator<Item = GroupId>,
+        timeout: Duration,
+    ) -> BTreeMap<GroupId, Result<Described>> {
+        let ask = |group| (group, self.read(group, &[Query::Describe], timeout));
+        let with_slots = |group, shard: Shard| {
+            let or_initial = |slots: Option<_>| slots.unwrap_or_else(|| self.initial.slots_of(group));
+            Described { slots: or_initial(shard.assigned()), stored: or_initial(shard.assigned_before_freeze()), shard }
+        };
+        let asked: Vec<_> = groups.into_iter().map(ask).collect();
+        asked.into_iter().map(|(group, read)| (group, described(read.wait()).map(|s| with_slots(group, s)))).collect()
+    }
+
+    /// The map before any split or merge.
+    pub(super) fn initial_map(&self) -> &SlotMap {
+        &self.initial
     }
 
     /// The newest slot map that this host has seen.
@@ -126,53 +203,76 @@ impl Cluster {
     }
 
     /// Reads the slot map from its group, which exists from the first split or merge on.
-    pub(super) fn fetch_slot_map(&self) -> Result<Arc<SlotMap>, ClientError> {
-        self.map.read(MAP_GROUP, &(), READ_TIMEOUT).wait().map(|map| self.observe(map))
+    pub(super) fn fetch_slot_map(&self, timeout: Duration) -> Result<Arc<SlotMap>, ClientError> {
+        self.map.read(MAP_GROUP, &(), timeout).wait().map(|map| self.observe(map))
     }
 
     /// Returns the current slot map, or the text of an error reply.
-    pub(super) fn current_slot_map(&self, is_upgraded: bool) -> Result<Arc<SlotMap>, String> {
-        let error = match is_upgraded.then(|| self.fetch_slot_map()) {
+    pub(super) fn current_slot_map(&self, is_upgraded: bool, deadline: Instant) -> Result<Arc<SlotMap>, String> {
+        let error = match is_upgraded.then(|| self.fetch_slot_map(READ_TIMEOUT)) {
             Some(Ok(map)) => return Ok(map),
             Some(Err(error)) => error.to_string(),
             None => "this host has not finalized the upgrade".to_owned(),
         };
-        // There may be no map yet. The groups know whether the initial one still holds.
+        // There may be no map yet.
         let map = self.slot_map();
-        let is_unassigned =
-            |pending: PendingRequests<Answer>| described(pending.wait()).is_ok_and(|s| s.is_unassigned());
-        let describe_all =
-            || map.ranges().map(|(_, group)| self.read(group, &[Query::Describe], TIMEOUT)).collect::<Vec<_>>();
-        if map.version() == 0 && describe_all().into_iter().all(is_unassigned) {
+        if map.version() == 0 && self.confirm_initial_map(deadline).is_ok() {
             return Ok(map);
         }
         Err(format!("TRYAGAIN cannot read the slot map: {error}"))
     }
 
+    /// Fails unless every initial group answers that it has never taken part in a split or merge.
+    fn confirm_initial_map(&self, deadline: Instant) -> Result<()> {
+        for (group, described) in self.describe_all(self.initial.ranges().map(|(_, group)| group), left(deadline)) {
+            if !described?.shard.is_unassigned() {
+                return Err(format!("group {group} has been split or merged, but no known host has the map").into());
+            }
+        }
+        Ok(())
+    }
+
     /// Changes the slot map, and returns it as it is then or later.
-    pub(super) fn change_slot_map(&self, command: MapCommand) -> Result<Arc<SlotMap>> {
+    pub(super) fn change_slot_map(&self, command: MapCommand) -> Result<Arc<SlotMap>, ClientError> {
         Ok(self.observe(self.map.propose(MAP_GROUP, &Postcard(command), TIMEOUT).wait()?))
     }
 
-    /// Creates the slot map on the hosts of group 1, unless it exists. A merge never deletes that group.
-    pub(super) fn create_slot_map(&self) -> Result<()> {
+    /// Checks that the slot map is available, or creates it if it is certain that there has never been one.
+    pub(super) fn open_slot_map(&self, deadline: Instant) -> Result<()> {
+        let fetched = self.fetch_slot_map(left(deadline).min(READ_TIMEOUT));
         if self.slot_map().version() > 0 {
-            return Ok(());
+            return Ok(fetched.map(drop)?);
         }
-        match self.fetch_slot_map() {
-            Ok(_) => {}
-            Err(error) if matches!(error.kind, ClientErrorKind::UnknownGroup | ClientErrorKind::Timeout) => {
-                let members = self.host.locate_group(GroupId(1), TIMEOUT).wait()?.membership;
-                let hosts = members.voters.iter().filter_map(|voter| members.host_of(*voter));
-                match self.host.create_group(NewGroup::new(MAP_GROUP, MAP, hosts), TIMEOUT).wait() {
-                    Ok(_) | Err(PlacementError::GroupExists { .. }) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
+        // A host that does not answer may have the map, and a second one would reuse the IDs of its operations.
+        let survey = self.survey(left(deadline));
+        if let Some(error) = survey.values().find_map(|answer| answer.as_ref().err()) {
+            return Err(format!("it may not exist yet, and creating it needs every host: {error}").into());
+        }
+        self.confirm_initial_map(deadline)?;
+        self.create_slot_map(&survey, deadline)
+    }
+
+    /// Creates the slot map on the hosts of group 1, which a merge never deletes, or completes its creation. Every host
+    /// must have answered the survey.
+    pub(super) fn create_slot_map(&self, survey: &Survey, deadline: Instant) -> Result<()> {
+        let mut replicas = survey.values().flatten().flat_map(|page| &page.replicas);
+        let members = match replicas.find(|replica| replica.group == MAP_GROUP) {
+            Some(replica) => replica.membership.clone(),
+            None => self.host.locate_group(GroupId(1), left(deadline)).wait()?.membership,
+        };
+        let hosts = members.voters.iter().filter_map(|voter| members.host_of(*voter));
+        match self.host.create_group(NewGroup::new(MAP_GROUP, MAP, hosts), left(deadline)).wait() {
+            Ok(_) | Err(PlacementError::GroupExists { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        self.change_slot_map(MapCommand::Initialize(self.initial_groups)).map(drop)
+        let initialize = Postcard(MapCommand::Initialize(self.initial_groups));
+        self.observe(self.map.propose(MAP_GROUP, &initialize, left(deadline)).wait()?);
+        Ok(())
     }
+}
+
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
 /// The result of a batch of one request.

@@ -1,21 +1,31 @@
 //! The settings with which a cluster begins. A data directory records them and refuses others, because they decide the
-//! group of every key, the origin of every group and the kind of state machine. Joining hosts learn them by gossip.
+//! group of every key, the origin of every group and the kind of state machine. Joining hosts learn them by gossip, and
+//! all hosts state them in the name of a factory, which reaches peers without gossip too.
 
-use super::machines::Machines;
+use super::machines::{DATABASE, Machines};
 use crate::slot_map::MAP_GROUP;
 use crate::slots::SLOTS;
 use longboat::{ConfigFile, GroupId, NodeHost, ReplicaId, ReplicaStart, StartError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 // Files in the data directory that hold one decimal number, and keys of gossiped metadata. `GROUPS` is written last.
 const GROUPS: &str = "kv-groups";
 const ON_DISK: &str = "kv-on-disk";
 const REPLICAS: &str = "kv-replicas";
+const JOINED: &str = "kv-joined";
+const RESTORES: &str = "kv-restores";
+
+/// The start of a [`Layout::statement`].
+const STATEMENT: &str = "kv-layout ";
+/// The time to list this host's own replicas.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a joining host looks for the settings, and how often it reports that it is waiting.
 const JOIN_POLL: Duration = Duration::from_millis(20);
@@ -36,14 +46,65 @@ pub struct Layout {
     pub join: bool,
 }
 
+/// The settings that every host must share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Keyspace {
+    pub(super) groups: u16,
+    pub(super) on_disk: bool,
+}
+
+impl Keyspace {
+    fn new(groups: &str, on_disk: bool) -> Option<Self> {
+        Some(Self { groups: groups.parse().ok().filter(|groups| (1..=SLOTS).contains(groups))?, on_disk })
+    }
+
+    pub(super) fn from_metadata(metadata: &BTreeMap<String, String>) -> Option<Self> {
+        Self::new(metadata.get(GROUPS)?, metadata.contains_key(ON_DISK))
+    }
+
+    pub(super) fn from_statement(name: &str) -> Option<Self> {
+        let mut words = name.strip_prefix(STATEMENT)?.split(' ');
+        Self::new(words.next()?, words.next()? == "disk")
+    }
+}
+
+impl fmt::Display for Keyspace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--groups {} {} --on-disk", self.groups, if self.on_disk { "with" } else { "without" })
+    }
+}
+
+/// What a data directory has recorded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Record {
+    pub(super) has_layout: bool,
+    /// Whether the host bootstraps nothing, even if it is one of the members.
+    pub(super) joined: bool,
+    /// The value of [`restores`] when the groups were last compared with the slot map.
+    pub(super) restores: u64,
+}
+
 impl Layout {
-    /// Checks the settings and fills in the defaults. Returns whether the data directory has recorded them.
-    pub(super) fn prepare(&mut self, file: &ConfigFile) -> Result<bool, Box<dyn Error>> {
+    pub(super) fn keyspace(&self) -> Keyspace {
+        Keyspace { groups: self.groups, on_disk: self.on_disk }
+    }
+
+    /// The number of groups, `disk` or `memory`, and a hash of the initial placement.
+    pub(super) fn statement(&self) -> String {
+        let numbers = self.members.iter().copied().chain([self.replicas.unwrap_or(self.members.len()) as u64]);
+        let placement = numbers.fold(0_u64, |hash, number| (hash ^ number).wrapping_mul(0x0100_0000_01b3));
+        format!("{STATEMENT}{} {} {placement:x}", self.groups, if self.on_disk { "disk" } else { "memory" })
+    }
+
+    /// Checks the settings, also against those that the data directory has recorded, and fills in the defaults.
+    pub(super) fn prepare(&mut self, file: &ConfigFile) -> Result<Record, Box<dyn Error>> {
         if self.join {
             self.members.clear();
         } else if self.members.is_empty() {
             if file.options.discovery.gossip {
-                return Err("--members is required with gossip, which does not tell the initial members".into());
+                return Err("with gossip, the peers do not tell which hosts began the cluster: to add this host to a running \
+                            cluster, pass --join SEED; on the hosts that begin one, pass the same --members and --groups"
+                    .into());
             }
             let peers = file.host.peers.keys().chain(file.options.discovery.peers.keys());
             self.members.extend(peers.chain([&file.host.host_id]).map(|host| host.0));
@@ -55,8 +116,8 @@ impl Layout {
             return Err(format!("replicas is {replicas}: must be from 1 to {}, the members", self.members.len()).into());
         }
         let dir = &file.host.data_dir;
-        let Some(groups) = read(dir, GROUPS)? else { return Ok(false) };
-        let (on_disk, replicas) = (read(dir, ON_DISK)?.is_some(), read(dir, REPLICAS)?.map(usize::from));
+        let Some(groups) = read(dir, GROUPS)? else { return Ok(Record::default()) };
+        let (on_disk, replicas) = (read::<u64>(dir, ON_DISK)?.is_some(), read(dir, REPLICAS)?);
         if self.join {
             (self.groups, self.on_disk) = (groups, on_disk);
         } else if groups != self.groups {
@@ -68,28 +129,30 @@ impl Layout {
             let with = replicas.map_or("without --replicas".to_owned(), |n| format!("with --replicas {n}"));
             return Err(format!("{} was created {with}; restart {with}", dir.display()).into());
         }
-        Ok(true)
+        let (joined, restores) = (read::<u64>(dir, JOINED)?.is_some(), read(dir, RESTORES)?.unwrap_or(0));
+        Ok(Record { has_layout: true, joined, restores })
     }
 
     fn mismatch(&self, dir: &Path, stored: u64) -> String {
         let (asked, dir) = (self.groups, dir.display());
-        format!("--groups is {asked}, but {dir} has {stored} groups; restart with the original number")
+        format!(
+            "--groups is {asked}, but {dir} has {stored} groups; restart with the original number, or if that is \
+             {asked}, write it to {dir}/{GROUPS}"
+        )
     }
 
     /// Waits until a host gossips the settings.
     pub(super) fn learn(&mut self, host: &NodeHost) {
-        let settings = |metadata: &BTreeMap<String, String>| {
-            let groups = metadata.get(GROUPS)?.parse().ok().filter(|groups| (1..=SLOTS).contains(groups))?;
-            Some((groups, metadata.contains_key(ON_DISK)))
-        };
         let mut warned = Instant::now();
         loop {
-            if let Some(found) = host.hosts().iter().find_map(|known| settings(&known.metadata)) {
-                (self.groups, self.on_disk) = found;
+            if let Some(found) = host.hosts().iter().find_map(|known| Keyspace::from_metadata(&known.metadata)) {
+                (self.groups, self.on_disk) = (found.groups, found.on_disk);
                 return;
             }
             if warned.elapsed() > JOIN_WARNING {
-                tracing::warn!("waiting for a seed; check that it runs with --gossip at the address in --join");
+                tracing::warn!(
+                    "waiting for a seed; check that it runs with --gossip at the address in --join or in `seeds`"
+                );
                 warned = Instant::now();
             }
             std::thread::sleep(JOIN_POLL);
@@ -108,26 +171,48 @@ impl Layout {
         }
     }
 
-    /// Records the settings in a directory that is new, or was written by release 0.1.0 or by an import.
-    pub(super) fn record(&self, file: &ConfigFile, host: &NodeHost, machines: &Machines) -> Result<(), Box<dyn Error>> {
-        let (dir, asked) = (&file.host.data_dir, u64::from(self.groups));
-        let highest = if self.join { 0 } else { highest_initial_group(file, host, machines) };
-        if highest != 0 && highest != asked {
-            let has_all =
-                self.replicas.is_none() && self.members.contains(&file.host.host_id.0) && !was_resharded(host);
-            if highest > asked || has_all {
-                let (mismatch, path) = (self.mismatch(dir, highest), dir.join(GROUPS));
-                return Err(format!("{mismatch}, or if that is {asked}, write it to {}", path.display()).into());
-            }
-            tracing::warn!(asked, highest, "cannot verify --groups: this host may have only some groups");
-            return Ok(());
-        }
-        let numbers =
-            [(ON_DISK, self.on_disk.then_some(1)), (REPLICAS, self.replicas), (GROUPS, Some(self.groups.into()))];
-        for (name, number) in numbers {
-            write(dir, name, number).map_err(|error| format!("cannot write {}: {error}", dir.join(name).display()))?;
+    /// Refuses `--on-disk` for a directory of release 0.1.0, before its replicas start.
+    pub(super) fn check_storage(&self, file: &ConfigFile, host: &NodeHost) -> Result<(), Box<dyn Error>> {
+        let dir = &file.host.data_dir;
+        let has_keys = host.replicas().iter().any(|replica| replica.group != MAP_GROUP);
+        if self.on_disk && has_keys && !dir.join(DATABASE).try_exists()? && restores(host, file)? == 0 {
+            return Err(format!("{} was created without --on-disk; restart without it", dir.display()).into());
         }
         Ok(())
+    }
+
+    /// Compares the number of groups with a directory that has not recorded it. Returns whether that proves it.
+    pub(super) fn check_groups(
+        &self,
+        file: &ConfigFile,
+        host: &NodeHost,
+        machines: &Machines,
+    ) -> Result<bool, Box<dyn Error>> {
+        let (asked, had) = (u64::from(self.groups), initial_groups(file, host, machines));
+        let Some(&highest) = had.last() else { return Ok(false) };
+        let has_all = self.replicas.is_none()
+            && self.members.contains(&file.host.host_id.0)
+            && !was_resharded(host)
+            && had.len() as u64 == highest;
+        if highest > asked || has_all && highest < asked {
+            return Err(self.mismatch(&file.host.data_dir, highest).into());
+        }
+        Ok(has_all)
+    }
+
+    pub(super) fn record(&self, dir: &Path, record: Record) -> Result<(), String> {
+        // A host that joins keeps the record that its earlier flags need.
+        let replicas = if self.join { read(dir, REPLICAS)? } else { self.replicas.map(|replicas| replicas as u64) };
+        let numbers = [
+            (ON_DISK, self.on_disk.then_some(1)),
+            (REPLICAS, replicas),
+            (JOINED, record.joined.then_some(1)),
+            (RESTORES, Some(record.restores).filter(|restores| *restores > 0)),
+            (GROUPS, Some(self.groups.into())),
+        ];
+        numbers.into_iter().try_for_each(|(name, number)| {
+            write(dir, name, number).map_err(|error| format!("cannot write {}: {error}", dir.join(name).display()))
+        })
     }
 
     /// The hosts that bootstrap a group. Consecutive groups take the members in turn.
@@ -138,24 +223,40 @@ impl Layout {
     }
 }
 
+/// The number of restores and imports that this host's replicas have gone through.
+pub(super) fn restores(host: &NodeHost, file: &ConfigFile) -> Result<u64, Box<dyn Error>> {
+    let (mut restores, mut after) = (0_u64, None);
+    loop {
+        let page = host.list_replicas(file.host.host_id, after, LIST_TIMEOUT).wait()?;
+        restores = page.replicas.iter().fold(restores, |sum, r| sum.saturating_add(r.epoch.0.saturating_sub(1)));
+        after = page.next;
+        if after.is_none() {
+            return Ok(restores);
+        }
+    }
+}
+
 /// Whether this host has a replica of the slot map, or of the child of a split.
 pub(super) fn was_resharded(host: &NodeHost) -> bool {
     host.replicas().last().is_some_and(|replica| replica.group >= MAP_GROUP)
 }
 
-/// The highest initial group that has had a replica here, or 0.
-fn highest_initial_group(file: &ConfigFile, host: &NodeHost, machines: &Machines) -> u64 {
+/// The initial groups that have had a replica here.
+fn initial_groups(file: &ConfigFile, host: &NodeHost, machines: &Machines) -> BTreeSet<u64> {
     let groups = host.replicas().into_iter().map(|replica| replica.group).chain(host.stopped_groups());
-    let stored = groups.filter(|group| *group < MAP_GROUP).max().map_or(0, |group| group.0);
+    let mut had: BTreeSet<_> = groups.filter(|group| *group < MAP_GROUP).map(|group| group.0).collect();
     // These groups have no replica, so nothing starts.
     let was_deleted = |group: &u64| {
         let started = machines.start(host, ReplicaStart::Restart, GroupId(*group), ReplicaId(file.host.host_id.0));
         matches!(started, Err(StartError::Removed { .. }))
     };
-    (stored + 1..).take_while(was_deleted).last().unwrap_or(stored)
+    let highest = had.last().copied().unwrap_or(0);
+    let gaps: Vec<_> = (1..highest).filter(|group| !had.contains(group)).filter(was_deleted).collect();
+    had.extend(gaps.into_iter().chain((highest + 1..).take_while(was_deleted)));
+    had
 }
 
-fn read(dir: &Path, name: &str) -> Result<Option<u16>, String> {
+fn read<T: FromStr<Err: fmt::Display>>(dir: &Path, name: &str) -> Result<Option<T>, String> {
     let path = dir.join(name);
     match std::fs::read_to_string(&path) {
         Ok(text) => {
@@ -167,7 +268,7 @@ fn read(dir: &Path, name: &str) -> Result<Option<u16>, String> {
 }
 
 /// Durably writes a number, or removes the file that an interrupted start has left.
-fn write(dir: &Path, name: &str, number: Option<usize>) -> io::Result<()> {
+fn write(dir: &Path, name: &str, number: Option<u64>) -> io::Result<()> {
     let path = dir.join(name);
     let Some(number) = number else { return if path.try_exists()? { std::fs::remove_file(path) } else { Ok(()) } };
     let next = path.with_extension("tmp");

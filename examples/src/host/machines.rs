@@ -2,7 +2,9 @@
 
 use crate::kv::{Database, Kv};
 use crate::slot_map::{MAP_GROUP, SlotMap};
-use longboat::{ConfigFile, Factory, GroupConfig, GroupId, NodeHost, OnDisk, ReplicaId, ReplicaStart, StartError};
+use longboat::{
+    ConfigFile, Factory, GroupConfig, GroupId, MachineError, NodeHost, OnDisk, ReplicaId, ReplicaStart, StartError,
+};
 use std::sync::{Arc, OnceLock};
 
 // The names of the machine types.
@@ -11,7 +13,7 @@ pub(super) const DISK: &str = "kv-disk";
 pub(super) const MAP: &str = "kv-slot-map";
 
 /// The directory of the on-disk state machines, in the data directory.
-const DATABASE: &str = "kv-state";
+pub(super) const DATABASE: &str = "kv-state";
 
 /// Builds this host's state machines.
 #[derive(Debug)]
@@ -56,6 +58,11 @@ impl Machines {
             let template = self.template.clone();
             factory.config(move |_| template.clone())
         })
+    }
+
+    /// A factory that builds nothing. Other hosts read its name, which is a statement of this host's layout.
+    pub(super) fn stating(statement: &str) -> Factory {
+        Factory::new::<SlotMap>(statement, |_, _| Err(MachineError::user("this factory has no state machine")))
     }
 
     pub(super) fn config(&self, group: GroupId, replica: ReplicaId) -> GroupConfig {

@@ -1,70 +1,100 @@
 //! Splits and merges. The slot map records each one first, and every step is safe to repeat, also from several hosts at
 //! once. So an interrupted operation is finished by running it again from the start.
+//!
+//! Invariant: the map is never proof of what a group owns. An operation is committed, and a group is deleted, only after
+//! the groups themselves have confirmed their slots.
 
-use super::cluster::{Cluster, Result, TIMEOUT, only};
-use crate::kv::{Answer, Command, Query, Reshard, SplitPlan};
-use crate::slot_map::{Boundary, MapCommand, Operation};
-use longboat::{GroupId, Pending, PlacementError, RequestError, SplitError};
+use super::cluster::{Cluster, READ_TIMEOUT, Result, TIMEOUT, only};
+use crate::kv::{Answer, Command, Pair, Query, Reshard, SplitPlan};
+use crate::slot_map::{Boundary, MapCommand, Operation, SlotMap};
+use crate::slots::slot;
+use longboat::{ClientError, ClientErrorKind, GroupId, Pending, PlacementError, RequestError, SplitError};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How long a failing operation is retried before its command gets an error.
-const RETRY_FOR: Duration = Duration::from_secs(10);
+/// How long a command retries a failing operation. The map's leader then takes over.
+const COMMAND_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a merge's reply waits for the deletion of its source.
+const DELETE_SOON: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+const MISMATCH: &str = "ERR the groups do not own the slots that the slot map gives them, so nothing was changed";
 
 impl Cluster {
     /// Makes `at` the first slot of a range. Returns its group, or the text of an error reply.
-    pub(super) fn split(&self, at: u16) -> Result<GroupId, String> {
-        self.set_boundary(at, true)
+    pub(super) fn split(&self, at: u16, deadline: Instant) -> Result<GroupId, String> {
+        self.set_boundary(at, true, deadline)
     }
 
     /// Merges the range that `at` starts into the preceding one. Returns as [`Cluster::split`] does.
-    pub(super) fn merge(&self, at: u16) -> Result<GroupId, String> {
-        self.set_boundary(at, false)
+    pub(super) fn merge(&self, at: u16, deadline: Instant) -> Result<GroupId, String> {
+        self.set_boundary(at, false, deadline)
     }
 
-    fn set_boundary(&self, at: u16, wanted: bool) -> Result<GroupId, String> {
-        let begin = if wanted { MapCommand::Split(at) } else { MapCommand::Merge(at) };
-        self.retry(|_| self.create_slot_map())
-            .map_err(|error| format!("TRYAGAIN cannot create the slot map: {error}"))?;
+    fn set_boundary(&self, at: u16, wanted: bool, deadline: Instant) -> Result<GroupId, String> {
         let unknown =
-            |error| format!("UNKNOWN {error}; the operation may continue, and repeating the command waits for it");
-        let mut map = self.retry(|_| self.change_slot_map(begin)).map_err(unknown)?;
+            |error: String| format!("UNKNOWN {error}; it may continue, and repeating the command waits for it");
+        while let Err(error) = self.open_slot_map(deadline) {
+            if Instant::now() + RETRY_DELAY >= deadline || self.is_stopped() {
+                return Err(format!("TRYAGAIN cannot read the slot map: {error}"));
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+        // Proposed only once: a copy that arrived after the reply could undo a later operation.
+        let begun = self.change_slot_map(if wanted { MapCommand::Split(at) } else { MapCommand::Merge(at) });
+        let mut map = begun.map_err(|error| match error.may_have_applied {
+            true => unknown(error.to_string()),
+            false => format!("TRYAGAIN cannot change the slot map: {error}"),
+        })?;
         let mut refusal = None;
         if let Some((id, operation)) = map.operation_at(at).filter(|_| map.starts_range(at) != wanted) {
-            refusal = self.finish(id, operation).map_err(unknown)?;
+            while self.slot_map().operations().contains_key(&id) {
+                if let Some(_reservation) = self.reserve(id) {
+                    refusal = self.finish(id, operation, COMMAND_PATIENCE).map_err(|e| unknown(e.to_string()))?;
+                    break;
+                } else if Instant::now() >= deadline {
+                    return Err(unknown("the operation is in progress".to_owned()));
+                }
+                std::thread::sleep(RETRY_DELAY);
+            }
             map = self.slot_map();
         }
-        match refusal {
-            _ if map.starts_range(at) == wanted && map.operation_at(at).is_none() => Ok(map.owner(at)),
-            Some(error) if error.is_transient() => Err(format!("TRYAGAIN {error}")),
-            Some(error) => Err(format!("ERR {error}")),
-            None => Err("TRYAGAIN another split or merge of this range interfered; see LONGBOAT SLOTS".to_owned()),
+        if map.starts_range(at) == wanted && map.operation_at(at).is_none() {
+            return Ok(map.owner(at));
         }
+        Err(refusal.unwrap_or("TRYAGAIN another split or merge of this range interfered; see LONGBOAT SLOTS".into()))
     }
 
-    /// Carries out an operation of the slot map. Returns the library's refusal if this call cancelled a split.
-    pub(super) fn finish(&self, id: u64, operation: &Operation) -> Result<Option<SplitError>> {
+    /// Carries out an operation of the slot map, and retries each step for `patience`. Returns the text of an error
+    /// reply if this call cancelled it.
+    pub(super) fn finish(&self, id: u64, operation: &Operation, patience: Duration) -> Result<Option<String>> {
+        // The groups of an operation that another host has finished may have changed again, or be gone.
+        let is_finished = || self.fetch_slot_map(READ_TIMEOUT).is_ok_and(|map| !map.operations().contains_key(&id));
         match operation {
-            Operation::Split(split) => self.retry(|is_last| self.finish_split(id, split, is_last)),
+            Operation::Split(split) => self.retry(patience, |is_last| {
+                self.finish_split(id, split, is_last).or_else(|e| is_finished().then_some(None).ok_or(e))
+            }),
             Operation::Merge(merge) => {
-                self.retry(|_| self.copy_and_activate(id, merge))?;
-                let map = self.retry(|_| self.change_slot_map(MapCommand::Commit(id)))?;
+                let copy = |_| self.copy_and_activate(id, merge).or_else(|e| is_finished().then_some(false).ok_or(e));
+                let happened = self.retry(patience, copy)?;
+                let end = if happened { MapCommand::Commit(id) } else { MapCommand::Cancel(id) };
+                let map = self.retry(patience, |_| Ok(self.change_slot_map(end)?))?;
                 // The merge is complete. A deletion that has to wait for a host is left to the map's leader.
                 let deletion = map.operations().iter().find(|(_, next)| **next == Operation::Delete(merge.right));
-                if let Some(Err(error)) = deletion.map(|(id, _)| self.delete(*id, GroupId(merge.right))) {
+                if let Some(Err(error)) = deletion.map(|(id, _)| self.delete(*id, GroupId(merge.right), DELETE_SOON)) {
                     tracing::info!(%error, group = merge.right, "the merged group will be deleted later");
                 }
-                Ok(None)
+                Ok((!happened && map.starts_range(merge.at)).then(|| MISMATCH.to_owned()))
             }
-            Operation::Delete(group) => self.delete(id, GroupId(*group)).map(|()| None),
+            Operation::Delete(group) => self.delete(id, GroupId(*group), TIMEOUT).map(|()| None),
         }
     }
 
     /// Repeats `attempt`, and tells it whether this is the last one.
-    fn retry<T>(&self, mut attempt: impl FnMut(bool) -> Result<T>) -> Result<T> {
+    fn retry<T>(&self, patience: Duration, mut attempt: impl FnMut(bool) -> Result<T>) -> Result<T> {
         let mut first_failure = None;
         loop {
-            let is_last = first_failure.is_some_and(|at: Instant| at.elapsed() > RETRY_FOR);
+            let is_last = first_failure.is_some_and(|at: Instant| at.elapsed() > patience);
             match attempt(is_last) {
                 Err(_) if !is_last && !self.is_stopped() => first_failure.get_or_insert_with(Instant::now),
                 result => return result,
@@ -74,57 +104,114 @@ impl Cluster {
     }
 
     /// Proposes a step, which the group ignores if it has completed the operation.
-    fn step(&self, group: GroupId, operation: u64, step: Reshard) -> Result<()> {
+    pub(super) fn step(&self, group: GroupId, operation: u64, step: Reshard) -> Result<()> {
         only(self.propose(group, &[Command::Reshard { operation, step }], TIMEOUT).wait()).map(drop)
     }
 
-    fn finish_split(&self, id: u64, split: &Boundary, is_last: bool) -> Result<Option<SplitError>> {
-        let (parent, child, mut refusal) = (GroupId(split.left), GroupId(split.right), None);
-        if !self.describe(parent)?.ownership().has_completed(id) {
-            let argument = SplitPlan { operation: id, slots: split.slots.clone(), at: split.at }.encode();
-            let pending = self.host().split_group(parent, child, self.machine_type(), &argument, TIMEOUT);
-            match pending.and_then(Pending::wait) {
-                Ok(_) => return self.change_slot_map(MapCommand::Commit(id)).map(|_| None),
+    /// Has the library split a group, which refuses if it has completed the operation.
+    pub(super) fn split_group(&self, id: u64, split: &Boundary) -> Result<(), RequestError> {
+        let argument = SplitPlan { operation: id, slots: split.slots.clone(), at: split.at }.encode();
+        let (parent, child) = (GroupId(split.left), GroupId(split.right));
+        self.host().split_group(parent, child, self.machine_type(), &argument, TIMEOUT).and_then(Pending::wait)?;
+        Ok(())
+    }
+
+    fn finish_split(&self, id: u64, split: &Boundary, is_last: bool) -> Result<Option<String>> {
+        let (parent, mut refusal) = (GroupId(split.left), None);
+        let before = self.describe(parent)?;
+        if before.operation() < id && before.slots == split.slots {
+            match self.split_group(id, split) {
+                Ok(()) => return Ok(self.change_slot_map(MapCommand::Commit(id)).map(|_| None)?),
                 // `ChildExists` usually comes from another attempt at this split.
                 Err(RequestError::SplitRefused(error))
                     if is_last || !(error.is_transient() || matches!(error, SplitError::ChildExists { .. })) =>
                 {
                     // Another attempt may be in the parent's log. After this step it has succeeded or never will.
                     self.step(parent, id, Reshard::Assign(split.slots.clone()))?;
-                    refusal = Some(error);
+                    refusal = Some(format!("{} {error}", if error.is_transient() { "TRYAGAIN" } else { "ERR" }));
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        let happened = self.describe(parent)?.ownership().matches(&(split.slots.start..split.at));
+        // Groups that were restored from after the map may have been split further.
+        let happened = self.describe(parent)?.stored.end <= split.at
+            && self.describe(GroupId(split.right))?.stored.start == split.at;
         self.change_slot_map(if happened { MapCommand::Commit(id) } else { MapCommand::Cancel(id) })?;
-        Ok(refusal)
+        Ok(refusal.or((!happened && before.slots != split.slots).then(|| MISMATCH.to_owned())))
     }
 
     /// The merge recipe: freeze the source for good, copy its keys from where the target stands, and activate them.
-    fn copy_and_activate(&self, id: u64, merge: &Boundary) -> Result<()> {
-        let (target, source) = (GroupId(merge.left), GroupId(merge.right));
-        let progress = self.describe(target)?;
-        if progress.ownership().has_completed(id) {
-            return Ok(());
+    /// Returns `false`, without a change, if the groups are in a state that this merge cannot have come from.
+    pub(super) fn copy_and_activate(&self, id: u64, merge: &Boundary) -> Result<bool> {
+        let (target, source, moving) = (GroupId(merge.left), GroupId(merge.right), merge.at..merge.slots.end);
+        // In this order, any progress of the target implies that the source is frozen.
+        let (to, from) = (self.describe(target)?, self.describe(source)?);
+        if to.slots == merge.slots {
+            return Ok(from.is_frozen());
+        }
+        let may_freeze = from.operation() < id && to.shard.imported().is_none();
+        let may_import = to.operation() < id && to.slots == (merge.slots.start..merge.at);
+        if !may_import || from.stored != moving || !(from.is_frozen() || may_freeze) {
+            return Ok(false);
         }
         self.step(source, id, Reshard::Assign(0..0))?;
-        let mut after = progress.imported().map(<[u8]>::to_vec);
-        while let Answer::Page(pairs) = only(self.read(source, &[Query::Page(after)], TIMEOUT).wait())?
-            && let Some((last, _)) = pairs.last()
-        {
-            after = Some(last.clone());
-            self.step(target, id, Reshard::Import(pairs))?;
-        }
-        let keys = self.describe(source)?.keys();
-        self.step(target, id, Reshard::Activate { source: source.0, slots: merge.slots.clone(), at: merge.at, keys })
+        let import = |pairs| self.step(target, id, Reshard::Import(pairs));
+        self.scan(source, to.shard.imported().map(<[u8]>::to_vec), &moving, import)?;
+        let keys = self.describe(source)?.shard.keys();
+        let activate = Reshard::Activate { source: source.0, slots: merge.slots.clone(), at: merge.at, keys };
+        self.step(target, id, activate)?;
+        Ok(self.describe(target)?.slots == merge.slots)
     }
 
-    fn delete(&self, id: u64, group: GroupId) -> Result<()> {
-        match self.host().delete_group(group, TIMEOUT).wait() {
-            Ok(()) | Err(PlacementError::UnknownGroup(_) | PlacementError::GroupDeleted(_)) => {}
-            Err(error) => return Err(error.into()),
+    /// Visits the pages of a group's keys after `after` that are in `slots`.
+    pub(super) fn scan(
+        &self,
+        group: GroupId,
+        mut after: Option<Vec<u8>>,
+        slots: &Range<u16>,
+        mut visit: impl FnMut(Vec<Pair>) -> Result<()>,
+    ) -> Result<()> {
+        loop {
+            let Answer::Page(mut pairs) = only(self.read(group, &[Query::Page(after)], TIMEOUT).wait())? else {
+                return Err("a group gave the wrong kind of answer".into());
+            };
+            let Some((last, _)) = pairs.last() else { return Ok(()) };
+            after = Some(last.clone());
+            pairs.retain(|(key, _)| slots.contains(&slot(key)));
+            if !pairs.is_empty() {
+                visit(pairs)?;
+            }
         }
-        self.change_slot_map(MapCommand::Commit(id)).map(drop)
+    }
+
+    /// Whether the groups to which `map` gives these slots confirm that they own them.
+    pub(super) fn are_owned(&self, map: &SlotMap, slots: &Range<u16>) -> Result<bool> {
+        for (range, owner) in map.ranges() {
+            let part = range.start.max(slots.start)..range.end.min(slots.end);
+            if !part.is_empty() {
+                let owned = self.describe(owner)?.slots;
+                if part.start < owned.start || owned.end < part.end {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Deletes the source of a merge, once other groups own all its slots.
+    fn delete(&self, id: u64, group: GroupId, timeout: Duration) -> Result<()> {
+        match self.describe_all([group], timeout).remove(&group).expect("it has an entry for each group") {
+            Ok(source) if source.is_frozen() && self.are_owned(&self.slot_map(), &source.stored)? => {
+                match self.host().delete_group(group, timeout).wait() {
+                    Ok(()) | Err(PlacementError::GroupDeleted(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Ok(_) => return Err(format!("keeping group {group}, because no other group owns its slots yet").into()),
+            // Every host has answered.
+            Err(e) if e.downcast_ref::<ClientError>().is_some_and(|e| e.kind == ClientErrorKind::UnknownGroup) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(self.change_slot_map(MapCommand::Commit(id)).map(drop)?)
     }
 }

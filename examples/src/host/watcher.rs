@@ -1,11 +1,12 @@
 //! A thread that keeps this host's slot map current and, on the map's leader, finishes abandoned splits and merges.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, READ_TIMEOUT};
+use super::startup::Gate;
 use crate::slot_map::{MAP_GROUP, SlotMap};
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The longest and the shortest time between two reads of the slot map.
@@ -13,24 +14,19 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// How long an operation is left to the host that began it. Two hosts that run it at once only waste work.
 const GRACE: Duration = Duration::from_secs(2);
+/// How long a failing step is retried. A split that the library still refuses is then cancelled.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The thread's handle. Dropping it ends the thread.
 pub(super) struct Watcher {
     wake: SyncSender<()>,
 }
 
-/// What the map's leader knows about an unfinished operation.
-struct Attempt {
-    not_before: Instant,
-    /// Alive while a thread runs the operation.
-    running: Weak<()>,
-}
-
 impl Watcher {
     /// With `finalizes`, the thread also finalizes a new cluster, which the hosts that join cannot do.
-    pub(super) fn start(cluster: &Arc<Cluster>, finalizes: bool) -> io::Result<Self> {
-        let ((wake, woken), cluster) = (mpsc::sync_channel(1), Arc::clone(cluster));
-        std::thread::Builder::new().name("slot-map".into()).spawn(move || watch(&cluster, &woken, finalizes))?;
+    pub(super) fn start(cluster: &Arc<Cluster>, gate: &Arc<Gate>, finalizes: bool) -> io::Result<Self> {
+        let ((wake, woken), cluster, gate) = (mpsc::sync_channel(1), Arc::clone(cluster), Arc::clone(gate));
+        std::thread::Builder::new().name("slot-map".into()).spawn(move || watch(&cluster, &gate, &woken, finalizes))?;
         Ok(Self { wake })
     }
 
@@ -41,18 +37,18 @@ impl Watcher {
     }
 }
 
-fn watch(cluster: &Arc<Cluster>, woken: &Receiver<()>, mut finalizes: bool) {
+fn watch(cluster: &Arc<Cluster>, gate: &Gate, woken: &Receiver<()>, mut finalizes: bool) {
     let (host, mut attempts) = (cluster.host(), BTreeMap::new());
     loop {
-        finalizes = finalizes && host.require_finalized().is_err();
+        finalizes = finalizes && (gate.check().is_err() || host.require_finalized().is_err());
         let has_map = || cluster.slot_map().version() > 0 || host.has_replica(MAP_GROUP);
         let is_due = match woken.recv_timeout(INTERVAL_MAX) {
             Ok(()) => has_map() || host.info().upgrade_finalized,
             Err(RecvTimeoutError::Timeout) => has_map(),
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        if is_due && let Ok(map) = cluster.fetch_slot_map() {
-            if host.replica(MAP_GROUP).is_ok_and(|replica| replica.is_leader()) {
+        if is_due && let Ok(map) = cluster.fetch_slot_map(READ_TIMEOUT) {
+            if gate.check().is_ok() && host.replica(MAP_GROUP).is_ok_and(|replica| replica.is_leader()) {
                 resume(cluster, &map, &mut attempts);
             } else {
                 attempts.clear();
@@ -62,24 +58,23 @@ fn watch(cluster: &Arc<Cluster>, woken: &Receiver<()>, mut finalizes: bool) {
     }
 }
 
-fn resume(cluster: &Arc<Cluster>, map: &SlotMap, attempts: &mut BTreeMap<u64, Attempt>) {
+/// `attempts` has the earliest time of the next attempt at each operation.
+fn resume(cluster: &Arc<Cluster>, map: &SlotMap, attempts: &mut BTreeMap<u64, Instant>) {
     attempts.retain(|id, _| map.operations().contains_key(id));
     let now = Instant::now();
     for (&id, operation) in map.operations() {
-        let attempt = attempts.entry(id).or_insert(Attempt { not_before: now + GRACE, running: Weak::new() });
-        if now < attempt.not_before || attempt.running.strong_count() > 0 {
-            continue;
-        }
-        let (running, operation) = (Arc::new(()), operation.clone());
-        *attempt = Attempt { not_before: now + GRACE, running: Arc::downgrade(&running) };
+        let not_before = attempts.entry(id).or_insert(now + GRACE);
+        let Some(reservation) = (*not_before <= now).then(|| cluster.reserve(id)).flatten() else { continue };
+        *not_before = now + GRACE;
+        let operation = operation.clone();
         // Without a thread, the next attempt follows after `GRACE`.
         let _ = cluster.spawn(move |cluster| {
-            match cluster.finish(id, &operation) {
+            match cluster.finish(id, &operation, PATIENCE) {
                 Ok(None) => {}
-                Ok(Some(error)) => tracing::warn!(%error, ?operation, "a split was refused"),
+                Ok(Some(error)) => tracing::warn!(%error, ?operation, "an operation on slots was cancelled"),
                 Err(error) => tracing::warn!(%error, ?operation, "cannot finish an operation on slots yet"),
             }
-            drop(running);
+            drop(reservation);
         });
     }
 }

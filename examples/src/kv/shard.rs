@@ -85,6 +85,11 @@ impl Ownership {
         self.operation >= operation
     }
 
+    /// The last operation of the slot map that the group has completed, or 0.
+    pub fn operation(&self) -> u64 {
+        self.operation
+    }
+
     /// Whether the group has exactly these slots, given that some slot map says so.
     pub fn matches(&self, slots: &Range<u16>) -> bool {
         *self == UNASSIGNED || self.slots == *slots
@@ -142,6 +147,16 @@ impl Shard {
     /// The present ownership.
     pub fn ownership(&self) -> &Ownership {
         self.history.last().unwrap_or(&UNASSIGNED)
+    }
+
+    /// The slots that a split or merge has assigned, which are none if the group is frozen.
+    pub fn assigned(&self) -> Option<Range<u16>> {
+        self.history.last().map(|ownership| ownership.slots.clone())
+    }
+
+    /// Like [`Shard::assigned`], but for a frozen group the slots that it had before.
+    pub fn assigned_before_freeze(&self) -> Option<Range<u16>> {
+        self.history.iter().map(|ownership| ownership.slots.clone()).rfind(|slots| !slots.is_empty())
     }
 
     /// The ownership under which the entry at `index` was applied, unless it is forgotten.

@@ -2,12 +2,16 @@
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod chaos;
+mod clients;
 mod cluster;
 mod disk_kv;
 #[path = "../../../nodehost/tests/hosts/journal.rs"]
 mod journal;
+mod layout;
 mod power;
+mod processes;
 mod resharding;
+mod restore;
 mod scale;
 mod sharded_kv;
 mod small;

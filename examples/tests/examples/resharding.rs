@@ -1,151 +1,11 @@
 //! `sharded_kv` processes that join, split, merge and stream changes, in memory and on disk.
 
-use crate::cluster::{PATIENCE, free_addresses, until};
-use longboat_examples::client::{Client, Reply};
+use crate::cluster::until;
+use crate::processes::{Cluster, Keys, is_error, items, pipeline, send, word, words};
+use longboat_examples::client::Reply;
 use longboat_examples::slots::slot;
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
-use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use tempfile::TempDir;
-
-type Keys = BTreeMap<String, String>;
-
-/// Hosts with two initial groups. The hosts after the first `members` join by a seed.
-struct Cluster {
-    dir: TempDir,
-    raft: BTreeMap<u64, SocketAddr>,
-    members: u64,
-    flags: &'static str,
-    hosts: BTreeMap<u64, (Child, SocketAddr)>,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.kill_all();
-    }
-}
-
-impl Cluster {
-    fn start_members(members: u64, flags: &'static str) -> Self {
-        let (dir, raft) = (TempDir::new().unwrap(), free_addresses(members + 1));
-        let mut cluster = Self { dir, raft, members, flags, hosts: BTreeMap::new() };
-        (1..=members).for_each(|id| cluster.start(id));
-        cluster
-    }
-
-    /// Also waits for finalization, which increments need as splits do.
-    fn new(members: u64, flags: &'static str) -> Self {
-        let cluster = Self::start_members(members, flags);
-        for id in 1..=members {
-            until("finalization", || cluster.ask(id, "INCRBY probe 0"), |reply| *reply == Reply::Integer(0));
-        }
-        cluster.done(1, "DEL probe");
-        cluster
-    }
-
-    fn command(&self, id: u64, flags: &str) -> Command {
-        let peers: Vec<_> = self.raft.range(..=self.members).map(|(id, address)| format!("{id}={address}")).collect();
-        let role = match id <= self.members {
-            true => format!("--peers {} --gossip --groups 2 {flags}", peers.join(",")),
-            false => format!("--listen {} --join {}", self.raft[&id], self.raft[&1]),
-        };
-        let args = format!(
-            "--host-id {id} --data {id} --resp 127.0.0.1:0 --insecure --snapshot-entries 200 --compaction-overhead 20 \
-             --election-timeout 1000 --die-with-parent {role}"
-        );
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sharded_kv"));
-        command.current_dir(self.dir.path()).args(args.split_whitespace());
-        command
-    }
-
-    fn start(&mut self, id: u64) {
-        let mut child = self.command(id, self.flags).stdout(Stdio::piped()).spawn().unwrap();
-        let line = BufReader::new(child.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
-        assert!(line.contains("serves 2 groups"), "{line}");
-        self.hosts.insert(id, (child, line.rsplit(' ').next().unwrap().parse().unwrap()));
-    }
-
-    fn kill(&mut self, id: u64) {
-        let (mut child, _) = self.hosts.remove(&id).unwrap();
-        child.kill().and_then(|()| child.wait()).unwrap();
-    }
-
-    fn kill_all(&mut self) {
-        while let Some(id) = self.hosts.keys().next().copied() {
-            self.kill(id);
-        }
-    }
-
-    fn connect(&self, id: u64) -> Client {
-        Client::connect(self.hosts[&id].1, 2 * PATIENCE).unwrap()
-    }
-
-    fn ask(&self, id: u64, command: &str) -> Reply {
-        pipeline(&mut self.connect(id), &[command.to_owned()]).remove(0)
-    }
-
-    /// Repeats an idempotent command until it has a result or a permanent error.
-    fn done(&self, id: u64, command: &str) -> Reply {
-        let what = &command[..command.len().min(60)];
-        until(what, || self.ask(id, command), |reply| !is_error(reply, "TRYAGAIN") && !is_error(reply, "UNKNOWN"))
-    }
-
-    /// The slot map as "first last group state" lines.
-    fn slots(&self, id: u64) -> Vec<String> {
-        items(self.done(id, "LONGBOAT SLOTS")).into_iter().map(|range| words(range).join(" ")).collect()
-    }
-
-    /// Writes 200 keys with values of at least this size.
-    fn fill(&self, id: u64, bytes: usize) -> Keys {
-        let keys: Keys = (0..200).map(|n| (format!("key{n}"), format!("{n:0bytes$}"))).collect();
-        let pairs: String = keys.iter().map(|(key, value)| format!(" {key} {value}")).collect();
-        assert_eq!(self.done(id, &format!("MSET{pairs}")), Reply::Simple("OK".into()));
-        keys
-    }
-
-    fn assert_has(&self, id: u64, keys: &Keys) {
-        let names: Vec<_> = keys.keys().map(String::as_str).collect();
-        let values = words(self.done(id, &format!("MGET {}", names.join(" "))));
-        assert!(values.iter().eq(keys.values()), "host {id} has other values");
-        assert_eq!(self.done(id, "DBSIZE"), Reply::Integer(keys.len() as i64), "host {id}");
-    }
-}
-
-fn send(client: &mut Client, commands: &[String]) {
-    let mut bytes = Vec::new();
-    for command in commands {
-        Client::write_command(&mut bytes, &command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-    }
-    client.send(&bytes).unwrap();
-}
-
-fn pipeline(client: &mut Client, commands: &[String]) -> Vec<Reply> {
-    send(client, commands);
-    commands.iter().map(|_| client.reply().unwrap()).collect()
-}
-
-fn is_error(reply: &Reply, kind: &str) -> bool {
-    matches!(reply, Reply::Error(error) if error.starts_with(kind))
-}
-
-fn items(reply: Reply) -> Vec<Reply> {
-    let Reply::Array(items) = reply else { panic!("{reply:?} is not an array") };
-    items
-}
-
-fn word(reply: Reply) -> String {
-    match reply {
-        Reply::Integer(number) => number.to_string(),
-        Reply::Bulk(bytes) => String::from_utf8(bytes.unwrap_or_default()).unwrap(),
-        other => panic!("{other:?} is not a number or a string"),
-    }
-}
-
-fn words(reply: Reply) -> Vec<String> {
-    items(reply).into_iter().map(word).collect()
-}
 
 /// Rebuilds the keys of some groups and their descendants from the cursor `copy`.
 struct Consumer {
@@ -404,4 +264,31 @@ fn groups_start_on_some_members_and_a_directory_keeps_its_layout() {
     }
     cluster.start(1);
     cluster.assert_has(1, &keys);
+}
+
+#[test]
+fn a_merge_is_refused_while_the_hosts_of_the_slot_map_are_down() {
+    let mut cluster = Cluster::new(1, "");
+    cluster.start(2);
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 4096");
+    for group in [1, 2, 1_000_001] {
+        let moved = format!("LONGBOAT MOVE {group} 1 2");
+        until(&moved, || cluster.ask(1, &moved), |reply| matches!(reply, Reply::Integer(_)));
+    }
+    cluster.assert_has(2, &keys);
+    cluster.kill(1);
+    // First with a cached map, then without one.
+    for _ in 0..2 {
+        for command in ["LONGBOAT MERGE 8192", "LONGBOAT SPLIT 12288"] {
+            let reply = cluster.ask(2, command);
+            assert!(is_error(&reply, "TRYAGAIN"), "{command}: {reply:?}");
+        }
+        cluster.kill(2);
+        cluster.start(2);
+    }
+    cluster.start(1);
+    assert_eq!(cluster.slots(2), ["0 4095 1 stable", "4096 8191 1000001 stable", "8192 16383 2 stable"]);
+    assert_eq!(cluster.done(2, "LONGBOAT MERGE 8192"), Reply::Integer(1_000_001));
+    cluster.assert_has(2, &keys);
 }

@@ -141,3 +141,10 @@ fn the_tls_example_ends_without_plaintext() {
         "{said}"
     );
 }
+
+#[test]
+fn the_version_includes_the_feature_level() {
+    let output = Command::new(env!("CARGO_BIN_EXE_sharded_kv")).arg("--version").output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(said.starts_with(concat!("sharded_kv ", env!("CARGO_PKG_VERSION"), " (feature level ")), "{said}");
+}

@@ -1,0 +1,298 @@
+//! What a host establishes before it serves keys: that its [`Layout`] is the cluster's, and that restored groups agree
+//! with the slot map. A directory records both, so an ordinary restart waits for nothing.
+//!
+//! Invariant: a host bootstraps no group and sends no client's key to one under a layout that it has only been given.
+
+use super::agreement::{Peers, Support};
+use super::cluster::{Cluster, READ_TIMEOUT, Survey};
+use super::layout::{self, Layout, Record};
+use super::machines::Machines;
+use crate::kv::{Answer, Query};
+use crate::slot_map::{MAP_GROUP, SlotMap};
+use crate::slots::slot;
+use longboat::{Address, ClientErrorKind, ConfigFile, GroupId, HostId, KnownHost, ReplicaId, ReplicaStart, StartError};
+use parking_lot::Mutex;
+use std::error::Error;
+use std::net::ToSocketAddrs;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// How long new members wait for silent hosts, which may have a cluster already, before they begin one. Also how long
+/// opening waits for the answer of a cluster that should be running.
+const GRACE: Duration = Duration::from_secs(2);
+/// The shortest and the longest time between two attempts.
+const DELAY_MIN: Duration = Duration::from_millis(10);
+const DELAY_MAX: Duration = Duration::from_millis(250);
+/// How often a host reports that it is waiting.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of groups whose keys are compared with the layout.
+const SAMPLED_GROUPS: usize = 8;
+
+/// Why a host does not serve keys.
+#[derive(Debug)]
+pub(super) enum Doubt {
+    Wait(String),
+    Refuse(String),
+}
+
+/// Whether the host serves keys.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    outcome: OnceLock<Result<(), String>>,
+    waiting_for: Mutex<String>,
+}
+
+impl Gate {
+    pub(super) fn check(&self) -> Result<(), Doubt> {
+        match self.outcome.get() {
+            Some(outcome) => outcome.clone().map_err(Doubt::Refuse),
+            None => Err(Doubt::Wait(format!("this host is starting: {}", self.waiting_for.lock()))),
+        }
+    }
+
+    pub(super) fn wait(&self) -> Result<(), String> {
+        self.outcome.wait().clone()
+    }
+}
+
+pub(super) struct Startup {
+    cluster: Arc<Cluster>,
+    machines: Arc<Machines>,
+    layout: Layout,
+    file: ConfigFile,
+    record: Record,
+    begun: Instant,
+    /// `None` until the other hosts have supported the layout, or the directory has.
+    support: Option<Support>,
+    /// Whether the directory had replicas.
+    has_data: bool,
+    /// The number of restores and imports that its replicas have gone through.
+    restores: u64,
+}
+
+impl Startup {
+    /// Checks the layout against the directory, whose replicas must have been resumed.
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        machines: &Arc<Machines>,
+        layout: &Layout,
+        file: &ConfigFile,
+        record: Record,
+    ) -> Result<Self, Box<dyn Error>> {
+        let host = cluster.host();
+        let restores = layout::restores(host, file)?;
+        let has_data = !host.replicas().is_empty();
+        let is_proven = match record.has_layout {
+            true => has_data,
+            false => layout.check_groups(file, host, machines)? || restores > 0,
+        };
+        let (cluster, machines, layout, file) = (cluster.clone(), machines.clone(), layout.clone(), file.clone());
+        let support = is_proven.then_some(Support::Stated);
+        Ok(Self { cluster, machines, layout, file, record, begun: Instant::now(), support, has_data, restores })
+    }
+
+    /// Continues on a thread if the outcome depends on hosts that have not answered.
+    pub(super) fn run(mut self) -> Result<Arc<Gate>, Box<dyn Error>> {
+        let (gate, own) = (Arc::new(Gate::default()), self.file.host.host_id.0);
+        let expects_cluster = !self.layout.members.contains(&own) || !self.file.options.discovery.seeds.is_empty();
+        let patience = if expects_cluster && self.support.is_none() { GRACE } else { Duration::ZERO };
+        if self.support.is_some() {
+            self.bootstrap()?;
+        }
+        // Reading groups takes a quorum, which may be waiting for this host to open.
+        if self.support.is_none() || !self.must_read_groups() {
+            self.attempt_for(Some(patience), &gate);
+        }
+        match gate.check() {
+            Ok(()) => {}
+            Err(Doubt::Refuse(error)) => return Err(error.into()),
+            Err(Doubt::Wait(_)) => {
+                let gate = Arc::clone(&gate);
+                std::thread::Builder::new().name("startup".into()).spawn(move || self.attempt_for(None, &gate))?;
+            }
+        }
+        Ok(gate)
+    }
+
+    fn attempt_for(&mut self, patience: Option<Duration>, gate: &Gate) {
+        let (mut delay, mut warned) = (DELAY_MIN, Instant::now());
+        let outcome = loop {
+            match self.attempt() {
+                _ if self.cluster.is_stopped() => return,
+                Ok(()) => break Ok(()),
+                Err(Doubt::Refuse(error)) => break Err(error),
+                Err(Doubt::Wait(reason)) => {
+                    if warned.elapsed() > WARNING_INTERVAL {
+                        tracing::warn!(reason, "this host serves no keys yet");
+                        warned = Instant::now();
+                    }
+                    *gate.waiting_for.lock() = reason;
+                }
+            }
+            if patience.is_some_and(|patience| self.begun.elapsed() >= patience) {
+                return;
+            }
+            std::thread::sleep(delay);
+            delay = DELAY_MAX.min(delay + DELAY_MIN);
+        };
+        gate.outcome.get_or_init(|| outcome);
+    }
+
+    fn attempt(&mut self) -> Result<(), Doubt> {
+        if self.support.is_none() {
+            self.support = Some(self.ask_peers()?);
+            // A directory with all the groups would pass as proof of the layout, so it is recorded first if possible.
+            if !self.must_read_groups() {
+                self.save()?;
+            }
+            self.bootstrap().map_err(|error| Doubt::Refuse(error.to_string()))?;
+        }
+        if self.must_read_groups() {
+            self.check_groups()?;
+            self.save()?;
+        }
+        self.layout.publish(&self.file, self.cluster.host());
+        Ok(())
+    }
+
+    fn must_read_groups(&self) -> bool {
+        self.support != Some(Support::Stated) || self.is_newly_restored() || self.has_data && !self.record.has_layout
+    }
+
+    fn is_newly_restored(&self) -> bool {
+        self.restores > 0 && self.restores != self.record.restores
+    }
+
+    fn save(&self) -> Result<(), Doubt> {
+        let record = Record { has_layout: true, restores: self.restores, joined: self.bootstraps_nothing() };
+        self.layout.record(&self.file.host.data_dir, record).map_err(Doubt::Refuse)
+    }
+
+    fn ask_peers(&mut self) -> Result<Support, Doubt> {
+        let own = self.file.host.host_id;
+        let mut survey = self.cluster.survey(READ_TIMEOUT);
+        survey.remove(&own);
+        let (known, seeds) = (self.cluster.host().hosts(), &self.file.options.discovery.seeds);
+        let has_all_answers = seeds.is_empty() && survey.values().all(Result::is_ok);
+        let has_contact = || seeds.is_empty() || survey.values().any(Result::is_ok) || self.is_seed(&known);
+        let may_found = has_all_answers || self.begun.elapsed() >= GRACE && has_contact();
+        let peers = Peers { layout: &self.layout, own, known: &known, survey: &survey };
+        let support = peers.support(may_found)?;
+        if !self.has_data && self.layout.members.contains(&own.0) && peers.exist_without_this_host()? {
+            tracing::warn!("the cluster began without this host, so it joins without replicas");
+            self.record.joined = true;
+        }
+        Ok(support)
+    }
+
+    /// Whether this host is one of its own seeds, as the first hosts of a cluster are.
+    fn is_seed(&self, known: &[KnownHost]) -> bool {
+        let resolve = |address: &Address| address.to_string().to_socket_addrs().into_iter().flatten();
+        let advertised = known.iter().filter(|known| known.host == self.file.host.host_id).flat_map(|k| &k.address);
+        let own: Vec<_> = advertised.flat_map(resolve).chain([self.cluster.host().local_address()]).collect();
+        self.file.options.discovery.seeds.iter().flat_map(resolve).any(|seed| own.contains(&seed))
+    }
+
+    /// Compares the layout with the slot map or the stored keys, and repairs restored groups.
+    fn check_groups(&self) -> Result<(), Doubt> {
+        loop {
+            let survey = self.cluster.survey(READ_TIMEOUT);
+            let map = match has_replica(&survey, MAP_GROUP) {
+                true => self.cluster.fetch_slot_map(READ_TIMEOUT).map_err(|error| Doubt::Wait(error.to_string()))?,
+                false => self.cluster.slot_map(),
+            };
+            if map.version() > 0 { self.check_slot_map(&map) } else { self.check_keys(&survey) }?;
+            let repair = || self.cluster.repair_restored(&map, &survey).map_err(|error| Doubt::Wait(error.to_string()));
+            if !self.is_newly_restored() || self.cluster.is_stopped() || !repair()? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// No split or merge changes the first slot of a group.
+    fn check_slot_map(&self, map: &SlotMap) -> Result<(), Doubt> {
+        let initial = self.cluster.initial_map();
+        let is_misplaced =
+            |first, group| group < MAP_GROUP && !(initial.starts_range(first) && initial.owner(first) == group);
+        match map.ranges().find(|(slots, group)| is_misplaced(slots.start, *group)) {
+            Some((slots, group)) => Err(self.wrong_count(&format!("group {group} starts at slot {}", slots.start))),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads some keys of the highest local groups, whose slots depend most on the number of groups.
+    fn check_keys(&self, survey: &Survey) -> Result<(), Doubt> {
+        let (host, last) = (self.cluster.host(), GroupId(self.layout.groups.into()));
+        let local = host.replicas().into_iter().rev().filter(|replica| replica.running && replica.group <= last);
+        let ask = |group| (group, self.cluster.read(group, &[Query::Page(None)], READ_TIMEOUT));
+        let asked: Vec<_> = local.take(SAMPLED_GROUPS).map(|replica| ask(replica.group)).collect();
+        let (mut answers, mut keys, mut misplaced, mut failure) = (0, 0, 0, None);
+        for (group, pending) in asked {
+            match pending.wait().pop() {
+                Some(Ok(Answer::Page(pairs))) => {
+                    let slots = self.cluster.initial_map().slots_of(group);
+                    let is_merged = || self.cluster.describe(group).is_ok_and(|group| !group.shard.is_unassigned());
+                    let outside = pairs.iter().filter(|(key, _)| !slots.contains(&slot(key))).count();
+                    misplaced += if outside > 0 && is_merged() { 0 } else { outside };
+                    (answers, keys) = (answers + 1, keys + pairs.len());
+                }
+                Some(Err(error)) if error.kind == ClientErrorKind::WrongMachine => {
+                    return Err(Doubt::Refuse(format!("{error}; --on-disk must be the same on all hosts")));
+                }
+                Some(Err(error)) => failure = Some(error.to_string()),
+                _ => {}
+            }
+        }
+        // A host with a wrong count may have misplaced a few.
+        if 2 * misplaced > keys {
+            return Err(self.wrong_count("the stored keys are in other groups"));
+        }
+        let has_last = match host.replica(last).ok().filter(|replica| !replica.membership().hosts.is_empty()) {
+            Some(replica) => self.restores > 0 || replica.info().last_index.0 > 0,
+            None => keys > 0 || self.support == Some(Support::Stated) || has_replica(survey, last),
+        };
+        match failure {
+            Some(error) if answers == 0 => Err(Doubt::Wait(error)),
+            _ if !has_last => Err(Doubt::Wait(format!("group {last} has never had a leader; check --groups"))),
+            _ => Ok(()),
+        }
+    }
+
+    fn wrong_count(&self, evidence: &str) -> Doubt {
+        Doubt::Refuse(format!("--groups is {}, but {evidence}; restart with the original number", self.layout.groups))
+    }
+
+    /// Restored and resharded clusters have had all their initial groups, and a missing one must not start again, empty.
+    fn bootstraps_nothing(&self) -> bool {
+        self.record.joined || self.restores > 0 || layout::was_resharded(self.cluster.host())
+    }
+
+    /// Starts this host's replicas of the initial groups, unless it has or had them.
+    fn bootstrap(&self) -> Result<(), StartError> {
+        if self.bootstraps_nothing() {
+            return Ok(());
+        }
+        let (host, own) = (self.cluster.host(), self.file.host.host_id.0);
+        for group in (1..=self.layout.groups.into()).map(GroupId).filter(|group| !host.has_replica(*group)) {
+            let hosts = self.layout.initial_hosts(group);
+            if !hosts.contains(&own) {
+                continue;
+            }
+            let start = ReplicaStart::bootstrap(hosts.iter().map(|id| (ReplicaId(*id), HostId(*id))));
+            match self.machines.start(host, start, group, ReplicaId(own)) {
+                // It has moved away, or an invitation came first.
+                Ok(())
+                | Err(StartError::Removed { .. } | StartError::BeingRemoved(_) | StartError::AlreadyStarted(_)) => {}
+                Err(error @ (StartError::Rotten { .. } | StartError::RottenUnknown { .. })) => {
+                    tracing::error!(%error, "skipping a corrupt replica; replace it under a new ID");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_replica(survey: &Survey, group: GroupId) -> bool {
+    survey.values().flatten().flat_map(|page| &page.replicas).any(|replica| replica.group == group)
+}

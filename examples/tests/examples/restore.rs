@@ -1,0 +1,102 @@
+//! `sharded_kv` on restored groups that are incomplete, or were exported at different stages of a split or merge.
+
+use crate::cluster::until;
+use crate::processes::{Cluster, Keys, is_error, pipeline};
+use longboat::{HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
+use longboat_examples::client::Reply;
+use longboat_examples::slot_map::MAP_GROUP;
+use longboat_examples::slots::slot;
+use std::path::PathBuf;
+
+const MAP: u64 = MAP_GROUP.0;
+const CHILD: u64 = MAP + 1;
+
+/// Exports groups of host 1.
+fn export<const N: usize>(cluster: &Cluster, stage: &str, groups: [u64; N]) -> [PathBuf; N] {
+    std::fs::create_dir(cluster.dir.path().join(stage)).unwrap();
+    groups.map(|group| match cluster.done(1, &format!("LONGBOAT EXPORT {group} {stage}")) {
+        Reply::Simple(line) => cluster.dir.path().join(line.split_once(" to ").unwrap().1),
+        reply => panic!("{reply:?}"),
+    })
+}
+
+/// Starts a single host from exports.
+fn restore(exports: &[&PathBuf], flags: &'static str) -> Cluster {
+    let mut cluster = Cluster::stopped(1, flags);
+    let config = NodeHostConfig { data_dir: cluster.dir.path().join("1"), host_id: HostId(1), ..Default::default() };
+    let members = InitialMembers::voters([(ReplicaId(1), HostId(1))]);
+    let imports = exports.iter().map(|export| Import::new(export, ReplicaId(1), members.clone()));
+    longboat::import_snapshots(&config, imports).unwrap();
+    cluster.start(1);
+    cluster
+}
+
+/// Checks that the keys that `is_restored` selects have their values, and that the others give errors.
+fn assert_serves_only(cluster: &Cluster, host: u64, keys: &Keys, is_restored: impl Fn(&str) -> bool) {
+    let (restored, missing): (Vec<_>, Vec<_>) = keys.iter().partition(|(key, _)| is_restored(key));
+    assert!(!restored.is_empty() && !missing.is_empty());
+    for (key, value) in restored {
+        assert_eq!(cluster.done(host, &format!("GET {key}")), Reply::Bulk(Some(value.clone().into())), "{key}");
+    }
+    for name in ["GET", "INCR"] {
+        let commands: Vec<_> =
+            missing.iter().map(|(key, _)| format!("{name} {key}")).chain(["DBSIZE".into()]).collect();
+        let replies = pipeline(&mut cluster.connect(host), &commands);
+        assert!(replies.iter().all(|reply| is_error(reply, "")), "{name}: {replies:?}");
+    }
+}
+
+fn restore_across_a_merge(flags: &'static str) {
+    let cluster = Cluster::new(1, flags);
+    let keys = cluster.fill(1, 1);
+    // This only creates the slot map.
+    cluster.done(1, "LONGBOAT SPLIT 8192");
+    let [target, source, map] = &export(&cluster, "before", [1, 2, MAP]);
+    assert_eq!(cluster.done(1, "LONGBOAT MERGE 8192"), Reply::Integer(1));
+    let [merged, merged_map] = &export(&cluster, "after", [1, MAP]);
+
+    for exports in [[target, source, merged_map], [merged, source, merged_map], [merged, source, map]] {
+        let mut restored = restore(&exports, flags);
+        assert_eq!(restored.done(1, "DEL key0 key1 key2 key3 key4 key5"), Reply::Integer(6));
+        let mut keys = keys.clone();
+        (0..6).for_each(|n| drop(keys.remove(&format!("key{n}"))));
+        restored.assert_has(1, &keys);
+        assert_eq!(restored.done(1, "LONGBOAT MERGE 8192"), Reply::Integer(1));
+        restored.kill(1);
+        restored.start(1);
+        restored.assert_has(1, &keys);
+    }
+    let restored = restore(&[target, merged_map], flags);
+    until("the slot map", || restored.slots(1), |slots| slots.len() == 1);
+    assert_serves_only(&restored, 1, &keys, |key| slot(key.as_bytes()) < 8192);
+}
+
+#[test]
+fn a_backup_that_overlaps_a_merge_loses_no_key_in_memory() {
+    restore_across_a_merge("");
+}
+
+#[test]
+fn a_backup_that_overlaps_a_merge_loses_no_key_on_disk() {
+    restore_across_a_merge("--on-disk");
+}
+
+#[test]
+fn a_backup_that_overlaps_a_split_loses_no_key() {
+    let cluster = Cluster::new(1, "");
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 8192");
+    let [other, parent, map] = &export(&cluster, "before", [1, 2, MAP]);
+    cluster.done(1, "LONGBOAT SPLIT 12288");
+    let [split, child, split_map] = &export(&cluster, "after", [2, CHILD, MAP]);
+    for exports in [
+        &[other, parent, split_map][..],
+        &[other, parent, child, split_map],
+        &[other, split, child, map],
+        &[other, split, child],
+    ] {
+        let restored = restore(exports, "");
+        restored.assert_has(1, &keys);
+        assert_eq!(restored.slots(1), cluster.slots(1));
+    }
+}
