@@ -2,6 +2,7 @@
 //!
 //! Files are written and validated in a temporary directory, and then moved into place.
 
+use crate::live::{self, Running};
 use crate::text::Out;
 use clap::{Args, Subcommand};
 use longboat::{HostId, TlsOptions, certificate_name};
@@ -41,6 +42,10 @@ pub(crate) enum Cert {
         #[arg(long)]
         renew: bool,
     },
+    /// Make a running host read its TLS files now; fail if they are invalid, which changes nothing.
+    ///
+    /// A host also loads changed files by itself, unless its tls.reload_interval_ms is 0.
+    Reload(Running),
 }
 
 #[derive(Debug, Args)]
@@ -65,6 +70,7 @@ pub(crate) fn run(cert: Cert) -> Result<(), Box<dyn Error>> {
     let (mut request, is_new, renew) = match cert {
         Cert::Init(request) => (request, true, false),
         Cert::Issue { request, renew } => (request, false, renew),
+        Cert::Reload(host) => return live::reload_tls(&host),
     };
     if request.deployment_id.is_empty() {
         // A default could replace working certificates with those of another deployment.

@@ -132,6 +132,14 @@ pub(crate) fn run(command: Live) -> Outcome<bool> {
     Ok(true)
 }
 
+pub(crate) fn reload_tls(host: &Running) -> Outcome<()> {
+    let print = |out: &mut Out, done: &Value| {
+        out.line(format!("host {}: TLS files loaded", cell(&done["host"])))?;
+        report::tls(out, &done["tls"])
+    };
+    host.show(&json!({ "command": "reload_tls" }), print).map(drop)
+}
+
 /// Prints only after the last page has arrived, because the host disconnects a reader that a pager blocks.
 fn groups(host: &Running, unhealthy: bool) -> Outcome<()> {
     let (mut lines, mut rows) = (Vec::new(), Vec::new());

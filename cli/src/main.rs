@@ -72,7 +72,7 @@ enum Tool {
     /// Check configuration files.
     #[command(subcommand)]
     Config(config::Config),
-    /// Create certificates for mutual TLS.
+    /// Create certificates for mutual TLS, or make a running host reload its own.
     #[command(subcommand)]
     Cert(cert::Cert),
 }

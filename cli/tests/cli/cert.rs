@@ -1,7 +1,8 @@
 //! `longboat cert`, and `longboat config check` with its files.
 
+use crate::cluster::{config, json_lines, refusal, text, until};
 use crate::run;
-use longboat::{HostId, TlsOptions};
+use longboat::{HostId, HostOptions, NodeHost, TlsOptions};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -82,4 +83,33 @@ fn config_check_validates_the_tls_files_and_warns_of_plaintext() {
         assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{said}");
         assert_eq!(output.status.code(), Some(code));
     }
+}
+
+#[test]
+fn reload_loads_a_renewed_certificate_and_refuses_a_bad_one() {
+    let (files, data) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    cert(files.path(), "init --hosts 1").unwrap();
+    let (mut options, mut tls) = (HostOptions::default(), TlsOptions::in_dir(files.path(), HostId(1)));
+    options.admin.enabled = true;
+    let host = NodeHost::builder(config(data.path(), 1)).options(options).open().unwrap();
+    assert!(refusal(data.path(), "cert reload").contains("TLS is off"));
+
+    tls.reload_interval_ms = 0;
+    host.set_tls(Some(tls.clone())).unwrap();
+    cert(files.path(), "issue --hosts 1 --deployment-id 0 --days 10 --renew").unwrap();
+    let expires = tls.check(HostId(1), 0).unwrap();
+    let shown = humantime::format_rfc3339_seconds(expires).to_string();
+    assert!(!text(data.path(), "status").contains(&shown));
+    assert!(text(data.path(), "cert reload").contains(&shown));
+    assert_eq!(json_lines(data.path(), "cert reload")[0]["tls"]["expires"], shown);
+
+    tls.reload_interval_ms = 10;
+    host.set_tls(Some(tls.clone())).unwrap();
+    let key = fs::read(&tls.key_file).unwrap();
+    fs::write(&tls.key_file, "").unwrap();
+    assert!(refusal(data.path(), "cert reload").contains("host-1.key: found no private key"));
+    until("the error", || text(data.path(), "status").contains("not reloaded: cannot use"));
+    assert_eq!(host.tls_status().unwrap().expires, expires);
+    fs::write(&tls.key_file, key).unwrap();
+    until("no error", || host.tls_reload_error().is_none());
 }

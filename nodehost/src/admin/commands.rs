@@ -35,6 +35,11 @@ pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> O
             host.undrain();
             Ok(json!({ "draining": host.is_draining() }))
         }
+        Request::ReloadTls {} => {
+            tracing::info!(host = %host.id(), "admin request: reload the TLS files");
+            host.reload_tls()?;
+            Ok(json!({ "host": host.id().0, "tls": status::tls(host) }))
+        }
         Request::Transfer { group, to, timeout_ms } => transfer(host, GroupId(group), to, timeout_ms.millis()),
         Request::Backup { dir, timeout_ms, export_timeout_ms, allow_stale } => {
             let (barrier_timeout, export_timeout) = (timeout_ms.millis(), export_timeout_ms.millis());

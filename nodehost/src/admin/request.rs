@@ -41,6 +41,7 @@ pub(crate) enum Request {
         timeout_ms: Timeout,
     },
     FinalizeUpgrade {},
+    ReloadTls {},
     Backup {
         dir: String,
         timeout_ms: Timeout,
