@@ -90,6 +90,10 @@ impl Swarm {
         self.fault_nanos = rng.between(6, 14) * SECOND;
         self.fault_every_nanos = rng.magnitude(200, 1_500) * MILLI;
         self.fault_lasts_nanos = rng.magnitude(200, 2_000) * MILLI;
+        if deletes {
+            // The deletions bring their own partitions, and several moves must succeed in a row.
+            (self.fault_nanos, self.fault_every_nanos) = (2 * self.fault_nanos, 3 * self.fault_every_nanos);
+        }
         self.faults.retain(|kind| !EXCLUDED_FAULTS.contains(kind));
         self.faults.push(*rng.pick(&[
             FaultKind::Midway,

@@ -15,8 +15,8 @@ use std::sync::Arc;
 const DELETE_NANOS: u64 = 1_000 * MILLI;
 /// The mean time that a partition lasts after a deletion.
 const HOLD_NANOS: u64 = 500 * MILLI;
-/// The attempts to move one member.
-const MOVE_ATTEMPTS: usize = 3;
+/// The attempts to move a group's members away.
+const MOVE_ATTEMPTS: usize = 8;
 
 /// The task that deletes groups.
 pub(super) struct Deleter {
@@ -42,6 +42,7 @@ impl Deleter {
             if !repeats && self.context.rng().chance(600) {
                 callers = self.mislead(group).await.unwrap_or(callers);
             }
+            callers.retain(|host| self.context.host(*host).is_some());
             if let Some(caller) = self.context.pick(&Vec::from_iter(callers)) {
                 self.context.delete(group, caller).await;
             }
@@ -56,20 +57,24 @@ impl Deleter {
         let members = Arc::clone(&context.any_replica(group)?.membership.lock());
         let old: BTreeSet<_> = members.hosts.values().map(|member| member.host).collect();
         let stale = context.pick(&Vec::from_iter(old.clone()))?;
-        let mut leaving: Vec<_> = members.hosts.iter().map(|(id, member)| (member.host != stale, *id)).collect();
-        leaving.sort_unstable();
+        context.oracle.deletes(group, Deletion::Requested);
         self.partition(&[stale].into());
-        for ((_, replica), to) in leaving.into_iter().zip(&self.all_hosts() - &old) {
-            for _ in 0..MOVE_ATTEMPTS {
-                let Some(host) = context.host(to).filter(|_| context.now() < self.healing) else { continue };
-                let request = host.placement.move_replica(group, replica, to, None, context.timeout());
-                let moved = context.on(&host.shared, request).await;
+        for _ in 0..MOVE_ATTEMPTS {
+            let views = context.replicas(group).into_iter().map(|replica| Arc::clone(&replica.membership.lock()));
+            let members = views.max_by_key(|members| members.change_id)?;
+            let leaving = members.hosts.iter().filter(|(_, member)| old.contains(&member.host));
+            let Some((replica, _)) = leaving.max_by_key(|(_, member)| member.host == stale) else { break };
+            // An interrupted move is resumed.
+            let joining = members.promotions.keys().find_map(|new| members.host_of(*new));
+            let is_free = |host: &HostId| members.hosts.values().all(|member| member.host != *host);
+            let free = joining.or((&self.all_hosts() - &old).into_iter().find(is_free));
+            let Some(to) = free.filter(|_| context.now() < self.healing) else { break };
+            if let Some(host) = context.host(to) {
+                let request = host.placement.move_replica(group, *replica, to, None, context.timeout());
+                let moved = context.on(&host.shared, request).await.map(|moved| moved.map(|change| change.replica));
                 context.say(format!("group {group}: the move of replica {replica} to host {to} gave {moved:?}"));
-                if matches!(moved, Some(Ok(_))) {
-                    break;
-                }
-                context.pause(HOLD_NANOS / 5).await;
             }
+            context.pause(HOLD_NANOS / 5).await;
         }
         self.partition(&old);
         Some(old)

@@ -45,6 +45,10 @@ impl Context {
         let group = if is_stale { self.pick(&self.oracle.groups())? } else { self.oracle.owner(key) };
         let replica = self.any_replica(group)?;
         let choice = self.rng().below(10);
+        // Most requests for a group that is being deleted would only get in the way of its moves.
+        if self.oracle.deletion(group).is_some() && !is_stale {
+            return None;
+        }
         match choice {
             0..5 => self.split(&replica, GroupId(self.fresh_number()), key).await.map(drop).ok(),
             5..8 => self.change_members(&replica).await,
