@@ -1,13 +1,14 @@
 //! `longboat backup`: backs up a running host through its admin socket, and checks backups.
 
+mod abandon;
 mod bar;
 pub(crate) mod restore;
 
-use crate::text::{self, Out, printable};
+use crate::text::{self, Out};
 use crate::{Outcome, time_within};
 use bar::Bar;
 use clap::{Args, Subcommand};
-use longboat::{AdminClient, BackupGroup, BackupManifest, BackupVerification, SkipCause};
+use longboat::{AdminClient, BackupGroup, BackupManifest, BackupVerification, HostId, SkippedGroup};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -19,7 +20,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(3600);
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Backup {
     #[command(subcommand)]
-    check: Option<Check>,
+    command: Option<Command>,
     /// The running host's data directory.
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Option<PathBuf>,
@@ -35,8 +36,8 @@ pub(crate) struct Backup {
     /// Export groups whose read barrier times out, such as those without a quorum. They may lack acknowledged writes.
     #[arg(long)]
     allow_stale: bool,
-    /// Succeed even if groups are skipped because this host has only their witness.
-    #[arg(long)]
+    /// Succeed even if groups are skipped because this host has only their witness, or no member.
+    #[arg(long, visible_alias = "allow-partial")]
     allow_witnesses: bool,
     /// Print one line of JSON.
     #[arg(long)]
@@ -44,11 +45,13 @@ pub(crate) struct Backup {
 }
 
 #[derive(Debug, Subcommand)]
-enum Check {
+enum Command {
     /// Check every byte of a backup; fail if it is unfinished or corrupt.
     Verify(Target),
     /// List the groups of a backup from its manifest.
     Inspect(Target),
+    /// Let a stopped host bootstrap groups that a restore left out. They will be empty.
+    Abandon(abandon::Abandon),
 }
 
 #[derive(Debug, Args)]
@@ -62,10 +65,11 @@ struct Target {
 
 /// Runs the command and returns whether it fully succeeded.
 pub(crate) fn run(backup: &Backup) -> Outcome<bool> {
-    match &backup.check {
+    match &backup.command {
         None => create(backup),
-        Some(Check::Verify(target)) => verify(target),
-        Some(Check::Inspect(target)) => inspect(target),
+        Some(Command::Verify(target)) => verify(target),
+        Some(Command::Inspect(target)) => inspect(target),
+        Some(Command::Abandon(abandon)) => abandon::run(abandon).map(|()| true),
     }
 }
 
@@ -91,10 +95,18 @@ fn create(backup: &Backup) -> Outcome<bool> {
     drop(bar);
     let manifest: BackupManifest = serde_json::from_value(result["manifest"].take())?;
     let reused = result["groups_reused"].as_u64().unwrap_or(0);
-    let is_fixable = manifest.skipped.iter().any(|group| group.cause != SkipCause::Witness)
-        || (!backup.allow_stale && manifest.groups.iter().any(|group| group.stale));
+    // An older host does not report them.
+    let silent: Vec<HostId> = serde_json::from_value(result["unreachable"].take()).unwrap_or_default();
+    let may_lack_writes = manifest.groups.iter().any(|group| group.stale) || !manifest.unreachable.is_empty();
+    let is_fixable = manifest.skipped.iter().any(|group| !group.cause.needs_other_host())
+        || (may_lack_writes && !backup.allow_stale);
     let ok = !is_fixable && (backup.allow_witnesses || manifest.skipped.is_empty());
     warn_of_gaps(&manifest);
+    for host in silent.iter().filter(|host| !manifest.unreachable.contains(host)) {
+        text::note(format_args!(
+            "warning: host {host} did not list its groups; a group that only it has would be missed"
+        ));
+    }
     Out::with(|out| {
         if backup.json {
             let mut fields = fields(&dir, &manifest, ok);
@@ -108,9 +120,11 @@ fn create(backup: &Backup) -> Outcome<bool> {
         Ok(())
     })?;
     if is_fixable {
-        eprintln!("longboat: the backup is incomplete; fix the groups above and repeat the command to add them");
+        text::note(format_args!("longboat: the backup is incomplete; fix the problems above and repeat the command"));
     } else if !ok {
-        eprintln!("longboat: back up the skipped groups on other hosts; --allow-witnesses accepts such a backup");
+        text::note(format_args!(
+            "longboat: back up the skipped groups on other hosts; --allow-partial accepts such a backup"
+        ));
     }
     Ok(ok)
 }
@@ -118,7 +132,7 @@ fn create(backup: &Backup) -> Outcome<bool> {
 fn verify(Target { dir, json }: &Target) -> Outcome<bool> {
     let BackupVerification { manifest, corrupt, .. } = longboat::verify_backup(dir, Bar::callback())?;
     warn_of_gaps(&manifest);
-    corrupt.iter().for_each(|(_, error)| eprintln!("longboat: {}", printable(&error.to_string())));
+    corrupt.iter().for_each(|(_, error)| text::note(format_args!("longboat: {error}")));
     Out::with(|out| {
         if *json {
             let mut fields = fields(dir, &manifest, corrupt.is_empty());
@@ -143,21 +157,33 @@ fn inspect(Target { dir, json }: &Target) -> Outcome<bool> {
             let stale = if *stale { ", stale" } else { "" };
             out.line(format_args!("  group {group}: index {index}, epoch {epoch}, {bytes} bytes{stale}"))?;
         }
+        for host in &manifest.unreachable {
+            out.line(format_args!("  host {host}: did not list its groups"))?;
+        }
         manifest.skipped.iter().try_for_each(|g| out.line(format_args!("  group {}: skipped: {}", g.group, g.reason)))
     })?;
     Ok(true)
 }
 
-/// Names each group that the backup lacks, or holds without a read barrier.
+fn warn_of_skipped(groups: &[SkippedGroup]) {
+    for skipped in groups {
+        text::note(format_args!("warning: group {} is not in the backup: {}", skipped.group, skipped.reason));
+    }
+}
+
+/// Names each group that the backup lacks or holds without a read barrier, and each host that may have more.
 fn warn_of_gaps(manifest: &BackupManifest) {
-    for skipped in &manifest.skipped {
-        eprintln!("warning: group {} is not in the backup: {}", skipped.group, printable(&skipped.reason));
+    warn_of_skipped(&manifest.skipped);
+    for host in &manifest.unreachable {
+        text::note(format_args!(
+            "warning: host {host} did not list its groups, and may have some that the backup lacks"
+        ));
     }
     for export in manifest.groups.iter().filter(|export| export.stale) {
-        eprintln!(
+        text::note(format_args!(
             "warning: group {} was exported without a read barrier and may lack acknowledged writes",
             export.group
-        );
+        ));
     }
 }
 
@@ -172,7 +198,8 @@ fn summary(dir: &Path, manifest: &BackupManifest) -> String {
         return format!("{title}: unfinished");
     }
     let (groups, skipped) = (manifest.groups.len(), manifest.skipped.len());
-    format!("{title}: {groups} groups, {}, {skipped} skipped", text::size(manifest.bytes() as f64))
+    let incomplete = if manifest.is_complete() { "" } else { "; incomplete" };
+    format!("{title}: {groups} groups, {}, {skipped} skipped{incomplete}", text::size(manifest.bytes() as f64))
 }
 
 /// The JSON fields that all commands share.
@@ -188,6 +215,7 @@ fn fields(dir: &Path, manifest: &BackupManifest, ok: bool) -> Value {
         "groups": manifest.groups.len(),
         "bytes": manifest.bytes(),
         "skipped": manifest.skipped,
+        "unreachable": manifest.unreachable,
         "stale": stale.collect::<Vec<_>>(),
     })
 }

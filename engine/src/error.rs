@@ -26,6 +26,13 @@ pub enum StartError {
     /// The data directory has no replica of the group to restart.
     #[error("group {0} has no replica in this data directory")]
     NotFound(GroupId),
+    /// The group exists, but a restore gave this host no replica of it. Bootstrapping it would create an empty group with
+    /// the same ID.
+    #[error(
+        "group {0} was not restored on this host, and bootstrapping it would hide its data; restore it from a backup \
+         that has it, join it, or give up its data with `longboat backup abandon`"
+    )]
+    NotRestored(GroupId),
     /// The directory holds another replica of the group.
     #[error("replica ID mismatch: group {group} is replica {found} in this data directory, not {asked}")]
     OtherReplica {

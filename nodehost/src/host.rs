@@ -1,6 +1,7 @@
 //! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
 
 mod admin;
+mod backup;
 mod builder;
 mod catch_up;
 mod client;
@@ -20,6 +21,7 @@ mod stream;
 mod tls;
 mod upgrade;
 
+pub use backup::backup_on;
 pub use builder::NodeHostBuilder;
 pub use discovery::{HostConflict, KnownHost};
 pub use drain::DrainReport;
@@ -263,6 +265,7 @@ impl NodeHost {
         let file = PeerFile::new(disk.clone(), &config.data_dir);
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = openings.incarnation();
+        let unrestored = crate::backup::read_unrestored(&file).map_err(longboat_logdb::OpenError::from)?;
         let catalog = placement::open_catalog(&factories, &file)?;
         let gossiped = discovery.load(&file)?;
         let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
@@ -300,6 +303,7 @@ impl NodeHost {
         let host = Host::new(parts, &notifiers);
         let (shared, starter, writer) =
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
+        starter.set_unrestored(unrestored);
         let placement = Arc::clone(&host.placement);
         if let Some(catalog) = catalog {
             shared.factories.install(factories, catalog);
@@ -562,16 +566,6 @@ impl NodeHost {
     /// lost store ID and is permanently fenced.
     pub fn peer_store(&self, host: HostId) -> Option<StoreId> {
         self.inner.shared.stores.standing(host).map(|standing| standing.store)
-    }
-
-    /// Returns the file system that exports are written to.
-    pub(crate) fn snapshot_disk(&self) -> SharedDisk {
-        Arc::clone(self.inner.snapshots.export_disk())
-    }
-
-    /// Returns whether the host is closing, closed or has failed.
-    pub(crate) fn is_shutting_down(&self) -> bool {
-        self.inner.shared.health.is_closing() || self.inner.shared.health.has_failed()
     }
 
     /// Returns the maximum number of concurrent snapshot saves.

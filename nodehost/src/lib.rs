@@ -123,8 +123,8 @@ pub mod testing;
 pub use admin::{AdminClient, AdminError};
 pub use backup::{
     BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport,
-    BackupVerification, RestoreOptions, RestorePlacement, RestoreReport, SkipCause, SkippedGroup, inspect_backup,
-    restore_backup, verify_backup,
+    BackupVerification, RestoreOptions, RestorePlacement, RestoreReport, SkipCause, SkippedGroup, abandon_groups,
+    inspect_backup, restore_backup, verify_backup,
 };
 /// The `bytes` crate, whose buffer types [`Codec`] uses.
 pub use bytes;
@@ -147,7 +147,8 @@ pub use import::{
 /// Internals for the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
-    pub use crate::backup::{backup_on, restore_on};
+    pub use crate::backup::{BackupSource, restore_into, restore_on};
+    pub use crate::host::backup_on;
     pub use crate::import::import_into;
     pub use crate::planner::plan::Goal;
     pub use crate::rebalance::{Executor, PlannerService, Surveyor};

@@ -23,6 +23,7 @@ impl Bar {
     pub(super) fn show(&mut self, progress: BackupProgress) {
         self.0.take_if(|(phase, _)| *phase != progress.phase);
         let (_, bar) = self.0.get_or_insert_with(|| (progress.phase, new_bar(progress)));
+        bar.set_length(progress.groups_total as u64);
         bar.set_position(progress.groups_done as u64);
         bar.set_message(match progress.bytes_done {
             0 => String::new(),

@@ -4,7 +4,9 @@ use super::bar::Bar;
 use crate::text::Out;
 use crate::{Host, Outcome, members};
 use clap::Args;
-use longboat::{BackupError, GroupEpoch, GroupId, HostId, InitialMembers, RestoreOptions, RestorePlacement};
+use longboat::{
+    BackupError, GroupEpoch, GroupId, HostId, ImportError, InitialMembers, RestoreOptions, RestorePlacement,
+};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -29,28 +31,32 @@ pub(crate) struct Restore {
     /// Restore only these groups.
     #[arg(long, value_name = "ID,..", value_delimiter = ',')]
     groups: Option<Vec<u64>>,
-    /// Restore a backup that lacks some groups of its host.
+    /// Restore a backup that lacks some groups. The host will refuse to bootstrap them.
     #[arg(long)]
     allow_partial: bool,
+    /// Keep groups that the backup does not know, even if they may have been split off a restored group.
+    #[arg(long)]
+    allow_unknown_groups: bool,
     /// Print one line of JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub(crate) fn run(restore: Restore) -> Outcome<()> {
-    let Restore { host, from, hosts, members, epoch, groups, allow_partial, json } = restore;
+    let Restore { host, from, hosts, members, epoch, groups, allow_partial, allow_unknown_groups, json } = restore;
     let mut options = RestoreOptions::default();
     options.placement =
         hosts.map(RestorePlacement::Hosts).or(members.map(RestorePlacement::Members)).unwrap_or_default();
     options.epoch = epoch.map(GroupEpoch);
     options.groups = groups.map(|groups| groups.into_iter().map(GroupId).collect());
     options.allow_partial = allow_partial;
-    let report =
-        longboat::restore_backup(&host.config(), &from, options, Bar::callback()).map_err(|error| match error {
-            BackupError::Partial(_) => format!("{error} (--allow-partial)"),
-            BackupError::NothingToRestore(_) | BackupError::HostMap(_) => format!("{error} (--hosts OLD=NEW,..)"),
-            _ => error.to_string(),
-        })?;
+    options.allow_unknown_groups = allow_unknown_groups;
+    let report = longboat::restore_backup(&host.config(), &from, options, Bar::callback()).map_err(|error| {
+        if let BackupError::Partial(skipped) = &error {
+            super::warn_of_skipped(skipped);
+        }
+        remedy(&error).map_or_else(|| error.to_string(), |flag| format!("{error} ({flag})"))
+    })?;
     super::warn_of_gaps(&report.manifest);
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());
     Out::with(|out| {
@@ -58,6 +64,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
             let mut fields = super::fields(&from, &report.manifest, true);
             fields["restored"] = report.restored.iter().map(crate::show::imported_fields).collect();
             fields["elsewhere"] = report.elsewhere.iter().map(|group| group.0).collect();
+            fields["unrestored"] = report.unrestored.iter().map(|group| group.0).collect();
             return out.json(&fields);
         }
         out.line(super::summary(&from, &report.manifest))?;
@@ -68,7 +75,24 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         if !report.elsewhere.is_empty() {
             out.line(format_args!("{} other groups have no member on this host", report.elsewhere.len()))?;
         }
+        if !report.unrestored.is_empty() {
+            out.line(super::abandon::unrestored_line(&report.unrestored))?;
+        }
         Ok(())
+    })
+}
+
+/// The flag that an error's message alludes to.
+fn remedy(error: &BackupError) -> Option<String> {
+    Some(match error {
+        BackupError::Partial(_) | BackupError::Unreachable(_) => "--allow-partial".to_owned(),
+        BackupError::UnknownGroups(_) => "--allow-unknown-groups".to_owned(),
+        BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
+        BackupError::Import { source, .. } => match **source {
+            ImportError::EpochTaken { found, .. } => format!("--epoch {}", found.0 + 1),
+            _ => return None,
+        },
+        _ => return None,
     })
 }
 

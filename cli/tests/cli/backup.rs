@@ -77,6 +77,55 @@ fn skipped_groups_fail_the_backup_and_the_restore_unless_they_are_allowed() {
 }
 
 #[test]
+fn restoring_a_backup_again_after_its_groups_have_run_names_the_epoch_flag() {
+    let dir = TempDir::new().unwrap();
+    let _source = serving(&dir);
+    expect(&run_in(&dir, "backup --data-dir data --to copy"), true, "1 groups");
+    let restore = "restore --from copy --data-dir new --host-id 1";
+    let add_one = || {
+        let host = host(&dir.path().join("new"), 1);
+        let sum = start(&host, ReplicaStart::Restart, 1).propose(1, PATIENCE).unwrap().wait();
+        host.close(PATIENCE).unwrap();
+        sum
+    };
+    expect(&run_in(&dir, restore), true, "restored 1 groups");
+    assert_eq!(add_one(), Ok(43));
+    expect(&run_in(&dir, restore), false, "--epoch 3");
+    expect(&run_in(&dir, &format!("{restore} --epoch 3")), true, "restored 1 groups");
+    assert_eq!(add_one(), Ok(43));
+}
+
+#[test]
+fn every_command_names_the_groups_of_other_hosts() {
+    let dir = TempDir::new().unwrap();
+    let (source, other) = (serving(&dir), host(&dir.path().join("other"), 2));
+    let config = GroupConfig { group: GroupId(7), replica: ReplicaId(2), ..Default::default() };
+    other.start_replica(ReplicaStart::bootstrap([(ReplicaId(2), HostId(2))]), config, || Sum(0)).unwrap();
+    source.set_peer_address(HostId(2), other.local_address());
+    other.set_peer_address(HostId(1), source.local_address());
+    let lacks = "group 7 is not in the backup: it is on hosts 2";
+    let output = run_in(&dir, "backup --data-dir data --to a --json");
+    expect(&output, false, lacks);
+    let created = json_of(&output);
+    assert_eq!((&created["complete"], &created["skipped"][0]["cause"]), (&json!(false), &json!("elsewhere")));
+    expect(&run_in(&dir, "backup --data-dir data --to b --allow-partial"), true, "1 skipped; incomplete");
+    expect(&run_in(&dir, "backup verify a"), true, lacks);
+    let restore = "restore --from a --data-dir new --host-id 1";
+    expect(&run_in(&dir, restore), false, lacks);
+    let output = run_in(&dir, &format!("{restore} --allow-partial --json"));
+    expect(&output, true, lacks);
+    assert_eq!(json_of(&output)["unrestored"], json!([7]));
+    let abandon = "backup abandon --data-dir new --host-id 1 --json --groups";
+    expect(&run_in(&dir, &format!("{abandon} 7,8")), false, "group 8 is not recorded");
+    assert_eq!(json_of(&run_in(&dir, &format!("{abandon} 7")))["unrestored"], json!([]));
+
+    other.close(PATIENCE).unwrap();
+    let output = run_in(&dir, "backup --data-dir data --to c --allow-partial --timeout 1s --json");
+    expect(&output, false, "host 2 did not list its groups");
+    assert_eq!(json_of(&output)["unreachable"], json!([2]));
+}
+
+#[test]
 fn offline_export_warns_when_the_log_extends_past_the_snapshot() {
     let (data, to) = (made(), TempDir::new().unwrap());
     let (data_dir, to) = (data.path().to_str().unwrap(), to.path().to_str().unwrap());

@@ -25,8 +25,9 @@ use longboat_raft::{
 use longboat_rsm::{DynMachine, Pending, RequestError, WitnessMachine};
 use parking_lot::Mutex;
 use std::any::TypeId;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// The election timeouts that a write may take before a leader considers its disk stalled. One would suffice for a
 /// single slow disk, but if all are slow a new leader would be no better.
@@ -79,6 +80,8 @@ pub struct Starter {
     starting: Mutex<()>,
     /// Groups whose state machine is being opened, to exclude concurrent opens.
     opening: Mutex<AHashSet<GroupId>>,
+    /// The groups that exist, but that a restore has left out of this data directory.
+    unrestored: OnceLock<BTreeSet<GroupId>>,
     /// The number of replica starts since the host started.
     incarnations: AtomicU64,
     /// The arrival channel of each step worker.
@@ -119,10 +122,21 @@ impl Starter {
             reader,
             starting: Mutex::default(),
             opening: Mutex::default(),
+            unrestored: OnceLock::new(),
             incarnations: AtomicU64::default(),
             loaders,
             snapshots,
         })
+    }
+
+    /// Refuses to bootstrap a new replica of these groups. Only the first call has an effect.
+    pub fn set_unrestored(&self, groups: BTreeSet<GroupId>) {
+        self.unrestored.get_or_init(|| groups);
+    }
+
+    /// The groups of [`Self::set_unrestored`], sorted.
+    pub fn unrestored(&self) -> Vec<GroupId> {
+        self.unrestored.get().into_iter().flatten().copied().collect()
     }
 
     /// The groups that the store holds and that are not running, sorted.
@@ -261,6 +275,9 @@ impl Starter {
             // A crash during a start from a snapshot may have left only the first record.
             Some(state) if !(state.removed || matches!(start, Start::Snapshot(..)) && is_blank(&state)) => {
                 (state, false)
+            }
+            _ if given.is_some() && self.unrestored.get().is_some_and(|groups| groups.contains(&group)) => {
+                return Err(StartError::NotRestored(group));
             }
             former => {
                 let mut first = initial_state(start, group, id, self.host.config.host)?;

@@ -26,5 +26,5 @@ pub(super) fn run(host: &NodeHost, dir: &Path, options: BackupOptions, reply: &m
         }
         ControlFlow::Continue(())
     })?;
-    Ok(json!({ "manifest": report.manifest, "groups_reused": report.groups_reused }))
+    Ok(json!({ "manifest": report.manifest, "groups_reused": report.groups_reused, "unreachable": report.unreachable }))
 }

@@ -3,11 +3,12 @@
 //! Invariant: an export gets its final name only when it is whole, and its parent says whether it had a barrier. So the
 //! directory listing is the progress record of an interrupted backup.
 
-use super::manifest::check_size;
+use super::envelope::check_size;
 use super::{BackupError, BackupGroup, BackupManifest};
 use longboat_io::{DiskLock, NamedDisk, SharedDisk};
 use longboat_raft::{GroupId, Index};
-use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_path, open_export};
+use longboat_rsm::lineage::Lineage;
+use longboat_rsm::snapshot::{Content, SnapshotError, SnapshotReader, export_lineage, export_path, open_export};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -146,9 +147,9 @@ impl BackupDir {
         self.disk.remove_dir_all(&self.export(name))
     }
 
-    /// Removes partial exports, and those that `manifest` does not list.
-    pub(super) fn remove_unlisted(&self, manifest: &BackupManifest) -> io::Result<()> {
-        let listed: BTreeSet<_> = manifest.groups.iter().map(|group| self.export(group.name())).collect();
+    /// Removes partial exports, and those that are not `listed`.
+    pub(super) fn remove_unlisted(&self, listed: impl Iterator<Item = BackupGroup>) -> io::Result<()> {
+        let listed: BTreeSet<_> = listed.map(|group| self.export(group.name())).collect();
         for dir in [self.exports(false), self.exports(true)] {
             for name in self.disk.list(&dir)? {
                 if name.to_string_lossy().starts_with("snapshot-") && !listed.contains(&dir.join(&name)) {
@@ -164,6 +165,11 @@ impl BackupDir {
         let (mut reader, entry) = self.open_named(name)?;
         reader.drain()?;
         Ok(entry)
+    }
+
+    /// The parent and the children that an export names.
+    pub(super) fn lineage(&self, name: ExportName) -> Result<Lineage, SnapshotError> {
+        export_lineage(&self.disk, &self.export(name))
     }
 
     /// Opens an export, and checks by its header and footer that it is the one in the manifest.

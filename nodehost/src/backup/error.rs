@@ -1,10 +1,13 @@
 //! The errors of backup, verification and restore.
 
 use super::SkippedGroup;
-use crate::ImportError;
+use crate::{ImportError, NodeHostConfig};
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::snapshot::SnapshotError;
 use std::path::PathBuf;
+
+/// The most groups or hosts that a message names.
+const LISTED_MAX: usize = 100;
 
 /// An error of a whole backup, verification or restore. A group that cannot be backed up is
 /// [skipped](super::BackupManifest::skipped) instead.
@@ -55,12 +58,37 @@ pub enum BackupError {
         /// The underlying error.
         source: SnapshotError,
     },
-    /// The backup lacks some groups of its host, and [`allow_partial`](super::RestoreOptions::allow_partial) is not set.
+    /// The backup lacks some groups, and [`allow_partial`](super::RestoreOptions::allow_partial) is not set.
     #[error(
-        "the backup lacks {} of its host's groups{}; allow a partial restore to continue without them",
-        .0.len(), first(.0)
+        "the backup lacks these groups: {}{}; allow a partial restore to continue without them",
+        list(.0.iter().map(|skipped| skipped.group)), first(.0)
     )]
     Partial(Vec<SkippedGroup>),
+    /// The backup [may lack](super::BackupManifest::unreachable) groups of these hosts, and
+    /// [`allow_partial`](super::RestoreOptions::allow_partial) is not set.
+    #[error(
+        "the backup may lack groups of these hosts, which did not answer: {}; allow a partial restore to continue",
+        list(.0.iter())
+    )]
+    Unreachable(Vec<HostId>),
+    /// These parents would be as they were before a split, beside its child. Each pair is a parent and its child.
+    #[error(
+        "{} after the parent's backup, so both would own the same keys; restore one backup into empty data \
+         directories on all hosts, or delete the child first",
+        list(.0.iter().map(|(parent, child)| format!("group {child} was split off group {parent}")))
+    )]
+    SplitSinceBackup(Vec<(GroupId, GroupId)>),
+    /// The data directory has groups that may have been split off a group after its export, and
+    /// [`allow_unknown_groups`](super::RestoreOptions::allow_unknown_groups) is not set.
+    #[error(
+        "these groups are not in the backup and may have been split off one that is: {}; restore into empty data \
+         directories on all hosts or, if none of them was, allow unknown groups",
+        list(.0.iter())
+    )]
+    UnknownGroups(Vec<GroupId>),
+    /// A group to [abandon](super::abandon_groups) is not among the data directory's unrestored groups.
+    #[error("group {0} is not recorded as unrestored in this data directory; check the group and the directory")]
+    NotUnrestored(GroupId),
     /// A group that was selected for the restore is not in the backup.
     #[error("group {0} is not in the backup")]
     NoSuchGroup(GroupId),
@@ -92,6 +120,19 @@ pub enum BackupError {
     Cancelled,
 }
 
+impl BackupError {
+    pub(super) fn import(config: &NodeHostConfig, error: impl Into<ImportError>) -> Self {
+        Self::Import { data_dir: config.data_dir.clone(), source: Box::new(error.into()) }
+    }
+}
+
 fn first(skipped: &[SkippedGroup]) -> String {
-    skipped.first().map_or_else(String::new, |g| format!(", such as group {} ({})", g.group, g.reason))
+    skipped.first().map_or_else(String::new, |g| format!(" (group {}: {})", g.group, g.reason))
+}
+
+/// Joins the first items with commas, and counts the others.
+pub(super) fn list(items: impl ExactSizeIterator<Item: ToString>) -> String {
+    let more = items.len().saturating_sub(LISTED_MAX);
+    let text = items.take(LISTED_MAX).map(|item| item.to_string()).collect::<Vec<_>>().join(", ");
+    if more == 0 { text } else { format!("{text} and {more} more") }
 }

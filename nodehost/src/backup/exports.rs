@@ -1,23 +1,27 @@
 //! Exports replicas into a backup directory, a few at a time, and reads each export back.
 
-use super::barrier::RETRY_DELAY;
+use super::contents::Export;
 use super::directory::{BackupDir, ExportName};
-use super::progress::{Reporter, TICK};
-use super::{BackupError, BackupGroup, BackupPhase, SkipCause, SkippedGroup};
-use crate::{Replica, SnapshotOptions, SnapshotOutcome, after};
-use longboat_raft::Index;
+use super::wait::{RETRY_DELAY, Waiter};
+use super::{BackupError, BackupPhase, SkipCause, SkippedGroup};
+use crate::{SnapshotOptions, SnapshotOutcome};
+use longboat_engine::GroupShared;
+use longboat_raft::{GroupId, Index};
 use longboat_rsm::RequestError;
-use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// The maximum number of concurrent exports. Each takes a thread and up to three descriptors.
-const THREADS_MAX: usize = 16;
+/// The maximum number of concurrent exports. Each takes up to three descriptors.
+const EXPORTS_MAX: usize = 16;
+/// The ticks that aborted exports have to remove their files. One whose state machine is stalled never does.
+const ABORT_TICKS: usize = 10;
 
 /// A replica to export.
+#[derive(Clone)]
 pub(super) struct Task {
-    pub(super) replica: Replica,
+    pub(super) replica: Arc<GroupShared>,
     /// The read index that the replica has applied, or `None` for a stale export.
     pub(super) barrier: Option<Index>,
 }
@@ -34,46 +38,72 @@ impl<'a> Exporter<'a> {
         Self { dir, timeout, cancelled: AtomicBool::new(false) }
     }
 
-    /// Returns one result per task, in any order. `threads` must not exceed the host's concurrent saves, because an
+    /// Returns one result per task, in any order. `at_once` must not exceed the host's concurrent saves, because an
     /// exclusive state machine applies nothing while its export is queued.
-    pub(super) fn run(
+    pub(super) async fn run(
         &self,
         tasks: Vec<Task>,
-        threads: usize,
-        reporter: &mut Reporter<'_>,
-    ) -> Result<Vec<Result<BackupGroup, SkippedGroup>>, BackupError> {
-        reporter.begin(BackupPhase::Export, tasks.len())?;
-        let threads = threads.min(THREADS_MAX).min(tasks.len());
-        let tasks = Mutex::new(tasks.into_iter());
-        let next = || tasks.lock().next().filter(|_| !self.cancelled.load(Ordering::Relaxed));
-        std::thread::scope(|scope| {
-            // Without a buffer, so that no thread runs ahead of a cancellation.
-            let (sender, receiver) = mpsc::sync_channel(0);
-            let collect = move || -> Result<_, BackupError> {
-                for sender in std::iter::repeat_n(sender, threads) {
-                    let work = move || std::iter::from_fn(next).all(|task| sender.send(self.export(&task)).is_ok());
-                    std::thread::Builder::new().name("lb-backup".to_owned()).spawn_scoped(scope, work)?;
+        at_once: usize,
+        waiter: &mut Waiter<'_>,
+    ) -> Result<Vec<Result<Export, SkippedGroup>>, BackupError> {
+        waiter.reporter.begin(BackupPhase::Export, tasks.len())?;
+        let (mut waiting, mut in_flight, mut results) = (tasks.into_iter(), Vec::new(), Vec::new());
+        let mut running = BTreeMap::<GroupId, Task>::new();
+        let outcome = async {
+            loop {
+                for task in waiting.by_ref().take(at_once.clamp(1, EXPORTS_MAX) - in_flight.len()) {
+                    running.insert(task.replica.group, task.clone());
+                    in_flight.push(Box::pin(async move { (self.request(&task).await, task) }));
                 }
-                let mut results = Vec::new();
-                loop {
-                    match receiver.recv_timeout(TICK) {
-                        Ok(result) => {
-                            reporter.group_done(result.as_ref().map_or(0, |group| group.bytes))?;
-                            results.push(result);
-                        }
-                        Err(RecvTimeoutError::Timeout) => reporter.tick()?,
-                        Err(RecvTimeoutError::Disconnected) => return Ok(results),
-                    }
+                if in_flight.is_empty() {
+                    return Ok(results);
                 }
-            };
-            collect().inspect_err(|_| self.cancelled.store(true, Ordering::Relaxed))
-        })
+                let ended = waiter.any(&mut in_flight).await?;
+                running.retain(|group, _| ended.iter().all(|(_, task)| task.replica.group != *group));
+                for (outcome, task) in ended {
+                    let result = self.read_back(&task, outcome);
+                    waiter.reporter.group_done(result.as_ref().map_or(0, |export| export.entry.bytes))?;
+                    results.push(result);
+                }
+            }
+        }
+        .await;
+        self.cancelled.store(true, Ordering::Relaxed);
+        for task in running.values() {
+            task.replica.abort_snapshots();
+        }
+        for _ in 0..ABORT_TICKS + in_flight.len() {
+            if !in_flight.is_empty() {
+                waiter.until_tick(&mut in_flight).await;
+            }
+        }
+        outcome
     }
 
-    fn export(&self, task: &Task) -> Result<BackupGroup, SkippedGroup> {
-        let (group, stale) = (task.replica.id(), task.barrier.is_none());
+    async fn request(&self, Task { replica, barrier }: &Task) -> Result<SnapshotOutcome, RequestError> {
+        let (stale, deadline) = (barrier.is_none(), replica.deadline_after(self.timeout));
+        while !self.cancelled.load(Ordering::Relaxed) {
+            let options = SnapshotOptions::export_to(self.dir.exports(stale)).allow_stale(stale);
+            match async { replica.enqueue_snapshot(options, deadline)?.await }.await {
+                // Another snapshot request of this replica is queued.
+                Err(RequestError::Busy) if replica.host.clock.now() < deadline => {
+                    replica.host.calls.sleep(RETRY_DELAY).await?;
+                }
+                Err(error @ RequestError::Timeout { .. }) => {
+                    // A timeout alone would leave the export running.
+                    replica.abort_snapshots();
+                    return Err(error);
+                }
+                outcome => return outcome,
+            }
+        }
+        Err(RequestError::SnapshotAborted)
+    }
+
+    fn read_back(&self, task: &Task, outcome: Result<SnapshotOutcome, RequestError>) -> Result<Export, SkippedGroup> {
+        let (group, stale) = (task.replica.group, task.barrier.is_none());
         let failed = |reason: String| SkippedGroup::new(group, SkipCause::ExportFailed, reason);
-        let index = match self.request(&task.replica, stale) {
+        let index = match outcome {
             Ok(SnapshotOutcome::Exported { index, .. }) => index,
             Ok(other) => unreachable!("the export of group {group} resolved to {other:?}"),
             Err(error) => {
@@ -86,38 +116,10 @@ impl<'a> Exporter<'a> {
             let removal = self.dir.remove_export(name).map_or_else(|error| format!("; {error}"), |()| String::new());
             return Err(failed(format!("the export ends at index {index}, before the barrier at {barrier}{removal}")));
         }
-        let described = self.dir.describe(name);
-        described.map_err(|error| failed(format!("cannot read back {}: {error}", self.dir.export(name).display())))
-    }
-
-    fn request(&self, replica: &Replica, stale: bool) -> Result<SnapshotOutcome, RequestError> {
-        let deadline = after(self.timeout);
-        loop {
-            let options = SnapshotOptions::export_to(self.dir.exports(stale));
-            let requested = replica.request_snapshot(options, deadline.saturating_duration_since(Instant::now()));
-            let outcome = requested.and_then(|mut pending| {
-                while !self.cancelled.load(Ordering::Relaxed) {
-                    match pending.wait_timeout(TICK) {
-                        Ok(outcome) => return outcome,
-                        Err(unresolved) => pending = unresolved,
-                    }
-                }
-                replica.abort_snapshots();
-                // Let the job remove its files, unless its state machine is stalled.
-                pending.wait_timeout(10 * TICK).unwrap_or(Err(RequestError::SnapshotAborted))
-            });
-            match outcome {
-                // Another snapshot request of this replica is queued.
-                Err(RequestError::Busy) if Instant::now() < deadline && !self.cancelled.load(Ordering::Relaxed) => {
-                    std::thread::sleep(RETRY_DELAY);
-                }
-                Err(RequestError::Timeout { .. }) => {
-                    // A timeout alone would leave the export running.
-                    replica.abort_snapshots();
-                    return outcome;
-                }
-                _ => return outcome,
-            }
-        }
+        let mut export = Export::read(self.dir, name)
+            .map_err(|error| failed(format!("cannot read back {}: {error}", self.dir.export(name).display())))?;
+        // Below feature level 2 the file names no children, but the replica remembers some.
+        export.children.extend(task.replica.lineage().children().iter().filter(|split| split.index <= index));
+        Ok(export)
     }
 }

@@ -1,18 +1,14 @@
-//! The manifest and its encoding: a line with the version and checksum, then JSON. See `docs/backup.md`.
+//! The manifest and its encoding. See `docs/backup.md`.
 //!
-//! The fuzz target includes this file, so it depends on no other module of the crate.
+//! The fuzz target includes this file, so it depends on no other module of the crate but `envelope`.
 
-use longboat_raft::crc::crc32c;
+use super::envelope::{self, printable};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 const MAGIC: &str = "longboat-backup";
-const VERSION: u32 = 1;
-/// The maximum size of the file: about two million groups.
-pub(crate) const MANIFEST_BYTES_MAX: u64 = 256 << 20;
-/// The maximum length of the reason for a skipped group, and of a quoted parser message.
-const REASON_CHARS_MAX: usize = 1024;
+const VERSION: u32 = 2;
 /// The end of the year 9999, the last time that RFC 3339 can express.
 const UNIX_S_MAX: u64 = 253_402_300_799;
 
@@ -37,8 +33,14 @@ pub struct BackupManifest {
     pub finished_unix_s: Option<u64>,
     /// The groups in the backup, sorted by ID.
     pub groups: Vec<BackupGroup>,
-    /// The host's other groups, sorted by ID.
+    /// The other groups of the host and of its cluster, sorted by ID.
     pub skipped: Vec<SkippedGroup>,
+    /// The hosts that did not list their groups, if they could have some that no other host knows. Sorted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<HostId>,
+    /// Whether the backup began at feature level 2, so that snapshots name the child of every later split.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lineage: bool,
 }
 
 /// A group in a backup.
@@ -63,7 +65,7 @@ pub struct BackupGroup {
     pub checksum: u32,
 }
 
-/// A group that is on the host but not in the backup.
+/// A group that exists but is not in the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -94,6 +96,19 @@ pub enum SkipCause {
     Failed,
     /// The export could not be written or read back.
     ExportFailed,
+    /// The group has no member on this host.
+    Elsewhere,
+    /// The group has a member on this host that has no replica yet, or it was found on no host.
+    Missing,
+    /// The group appeared during the backup, and may have been split off a group after that one's export.
+    Added,
+}
+
+impl SkipCause {
+    /// Returns whether only a backup of another host can hold the group.
+    pub fn needs_other_host(self) -> bool {
+        matches!(self, Self::Witness | Self::Elsewhere)
+    }
 }
 
 impl SkippedGroup {
@@ -103,7 +118,7 @@ impl SkippedGroup {
 }
 
 impl BackupManifest {
-    /// Returns whether the backup is finished and holds every group of the host, each with a read barrier.
+    /// Returns whether the backup is finished and holds every group of the cluster, each with a read barrier.
     pub fn is_complete(&self) -> bool {
         self.is_final() && self.skipped.is_empty()
     }
@@ -117,35 +132,33 @@ impl BackupManifest {
     pub(crate) fn is_final(&self) -> bool {
         self.finished_unix_s.is_some()
             && self.groups.iter().all(|group| !group.stale)
-            && self.skipped.iter().all(|group| group.cause == SkipCause::Witness)
+            && self.skipped.iter().all(|group| group.cause.needs_other_host())
+            && self.unreachable.is_empty()
+    }
+
+    /// The groups that the exports account for: no export holds what was split off into one of them.
+    pub(crate) fn known_groups(&self) -> BTreeSet<GroupId> {
+        let skipped = self.skipped.iter().filter(|skipped| skipped.cause != SkipCause::Added);
+        self.groups.iter().map(|export| export.group).chain(skipped.map(|skipped| skipped.group)).collect()
+    }
+
+    /// The oldest version that can express this manifest, so that a cluster that is rolled back can restore it.
+    fn version(&self) -> u32 {
+        let is_new = |cause| matches!(cause, SkipCause::Elsewhere | SkipCause::Missing | SkipCause::Added);
+        let needs_2 = self.lineage || !self.unreachable.is_empty() || self.skipped.iter().any(|g| is_new(g.cause));
+        if needs_2 { 2 } else { 1 }
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
         self.validate()?;
-        let body = serde_json::to_string(self).expect("plain data with string keys") + "\n";
-        let bytes = format!("{MAGIC} {VERSION} {:08x}\n{body}", crc32c(0, body.as_bytes())).into_bytes();
-        check_size(bytes.len() as u64)?;
-        Ok(bytes)
+        envelope::encode(MAGIC, self.version(), self)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        check_size(bytes.len() as u64)?;
-        let foreign = || "not a Longboat backup manifest".to_owned();
-        let end = bytes.iter().take(64).position(|byte| *byte == b'\n').ok_or_else(foreign)?;
-        let (line, body) = (str::from_utf8(&bytes[..end]).map_err(|_| foreign())?, &bytes[end + 1..]);
-        let mut words = line.splitn(3, ' ');
-        let (Some(MAGIC), Some(Ok(version))) = (words.next(), words.next().map(str::parse::<u32>)) else {
-            return Err(foreign());
-        };
-        if version != VERSION {
-            return Err(format!(
-                "unsupported version {version} (this build reads {VERSION}); use a compatible release"
-            ));
+        let (version, manifest): (_, Self) = envelope::decode(MAGIC, VERSION, bytes)?;
+        if version != manifest.version() {
+            return Err(format!("it has version {version}, but the contents of version {}", manifest.version()));
         }
-        if words.next() != Some(format!("{:08x}", crc32c(0, body)).as_str()) {
-            return Err("checksum mismatch; the file is corrupt or truncated".to_owned());
-        }
-        let manifest: Self = serde_json::from_slice(body).map_err(|error| printable(&error.to_string()))?;
         manifest.validate()?;
         Ok(manifest)
     }
@@ -157,6 +170,9 @@ impl BackupManifest {
         if !self.groups.is_sorted_by_key(|g| g.group) || !self.skipped.is_sorted_by_key(|g| g.group) {
             return Err("the groups are not sorted".to_owned());
         }
+        if !self.unreachable.is_sorted_by(|a, b| a < b) {
+            return Err("the hosts are not sorted".to_owned());
+        }
         let mut seen = BTreeSet::new();
         let mut all = self.groups.iter().map(|g| g.group).chain(self.skipped.iter().map(|g| g.group));
         if let Some(group) = all.find(|group| !seen.insert(*group)) {
@@ -167,17 +183,6 @@ impl BackupManifest {
             None => Ok(()),
         }
     }
-}
-
-pub(crate) fn check_size(bytes: u64) -> Result<(), String> {
-    if bytes > MANIFEST_BYTES_MAX {
-        return Err(format!("its size of {bytes} bytes exceeds the limit of {MANIFEST_BYTES_MAX}"));
-    }
-    Ok(())
-}
-
-fn printable(text: &str) -> String {
-    text.chars().take(REASON_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// Defines a `#[serde(with)]` module that stores a `$type` as a `$stored`.

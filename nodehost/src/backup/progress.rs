@@ -3,10 +3,6 @@
 use super::BackupError;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
-use std::time::Duration;
-
-/// The longest wait for a replica between two reports, and so the delay of a cancellation.
-pub(super) const TICK: Duration = Duration::from_millis(100);
 
 /// A phase of a backup, verification or restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +23,7 @@ pub enum BackupPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BackupProgress {
-    /// The phase. A phase without groups is not reported.
+    /// The phase. A phase without groups is not reported, and a backup repeats phases for groups that it finds late.
     pub phase: BackupPhase,
     /// The number of groups that have passed through this phase, successfully or not.
     pub groups_done: usize,
@@ -50,8 +46,15 @@ impl<'a> Reporter<'a> {
     }
 
     pub(super) fn begin(&mut self, phase: BackupPhase, groups_total: usize) -> Result<(), BackupError> {
-        self.progress = BackupProgress { phase, groups_done: 0, groups_total, bytes_done: 0 };
+        self.expect(phase, groups_total);
         if groups_total == 0 { Ok(()) } else { self.tick() }
+    }
+
+    /// Makes later ticks report this phase, if it has groups.
+    pub(super) fn expect(&mut self, phase: BackupPhase, groups_total: usize) {
+        if groups_total > 0 {
+            self.progress = BackupProgress { phase, groups_done: 0, groups_total, bytes_done: 0 };
+        }
     }
 
     pub(super) fn group_done(&mut self, bytes: u64) -> Result<(), BackupError> {

@@ -4,12 +4,16 @@
 //! named after a hash of the whole restore. It keeps hosts and other restores out.
 
 use super::directory::BackupDir;
+use super::overlap::Overlap;
 use super::progress::Reporter;
-use super::{BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement};
+use super::{
+    BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
+};
 use crate::import::{self, Planned};
 use crate::{Import, ImportError, Imported, NodeHostConfig};
+use longboat_engine::PeerFile;
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
-use longboat_logdb::{LogDb, Opened, SharedLog};
+use longboat_logdb::{LogDb, Opened, SharedLog, SharedLogConfig};
 use longboat_raft::{GroupEpoch, GroupId, HostId, stable_hash};
 use longboat_rsm::snapshot::SnapshotStore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,9 +37,12 @@ pub struct RestoreOptions {
     pub epoch: Option<GroupEpoch>,
     /// The groups to restore. Default: all.
     pub groups: Option<BTreeSet<GroupId>>,
-    /// Whether to restore a backup that [skipped](BackupManifest::skipped) some groups. Implied by `groups`. Default:
-    /// `false`, because an application may create the missing groups again, empty.
+    /// Whether to restore a backup that [skipped](BackupManifest::skipped) some groups, or
+    /// [may lack](BackupManifest::unreachable) some. Implied by `groups`. Default: `false`.
     pub allow_partial: bool,
+    /// Whether to keep groups that the backup does not know, even if the data directory cannot show that they were not
+    /// split off a restored group. A known child is refused regardless. Default: `false`.
+    pub allow_unknown_groups: bool,
 }
 
 /// The result of [`restore_backup`].
@@ -48,6 +55,9 @@ pub struct RestoreReport {
     pub restored: Vec<Imported>,
     /// The selected groups that have no member on this host.
     pub elsewhere: Vec<GroupId>,
+    /// The groups that this or an earlier backup knows and that have no replica here, sorted. The host
+    /// [refuses to bootstrap them](crate::NodeHost::unrestored_groups).
+    pub unrestored: Vec<GroupId>,
 }
 
 /// Restores the backup in `dir` into the data directory of a new or stopped host. Blocks until that is done.
@@ -56,6 +66,9 @@ pub struct RestoreReport {
 /// [`resume_all`](crate::NodeHost::resume_all). The groups continue in a later epoch, and **writes acknowledged after
 /// the backup are lost**. Replicas restored from another backup are rejected as an
 /// [origin mismatch](crate::ReplicaEvent::OriginMismatch). Other groups in the data directory are left alone.
+///
+/// The restore is refused if a group has been [split since](BackupError::SplitSinceBackup), or has run since an earlier
+/// restore in the same [epoch](RestoreOptions::epoch).
 ///
 /// `progress` is called after each group, and cancels the restore by returning `Break`.
 ///
@@ -82,14 +95,30 @@ pub fn restore_on(
     options: &RestoreOptions,
     progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
 ) -> Result<RestoreReport, BackupError> {
+    restore_into(disk, config, config.log(), path, options, progress)
+}
+
+/// Restores into the log store that `log` describes. The simulator passes its own.
+///
+/// # Errors
+/// See [`restore_backup`].
+pub fn restore_into(
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    log: SharedLogConfig,
+    path: &Path,
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
+) -> Result<RestoreReport, BackupError> {
     let (disk, dir, reporter) = (NamedDisk::wrap(disk), BackupDir::new(disk, path), Reporter::new(progress));
-    let mut restore = Restore { disk, config, dir, reporter };
+    let mut restore = Restore { disk, config, options, dir, reporter };
     config.validate().map_err(|error| restore.failed(error))?;
     let manifest = restore.dir.read_finished_manifest()?;
-    let Selection { exports, imports, elsewhere } = select(&restore.dir, &manifest, options, config.host_id)?;
-    let restored = restore.run(&exports, imports)?;
+    let selection = select(&restore.dir, &manifest, options, config.host_id)?;
+    let (restored, unrestored) = restore.run(log, &manifest, &selection)?;
     tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
-    Ok(RestoreReport { manifest, restored, elsewhere })
+    let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored })
 }
 
 /// Returns the marker of an interrupted restore in `data_dir`, if there is one.
@@ -103,7 +132,7 @@ pub(crate) fn find_restore_marker(disk: &SharedDisk, data_dir: &Path) -> io::Res
 struct Selection {
     exports: Vec<BackupGroup>,
     imports: Vec<Import>,
-    elsewhere: Vec<GroupId>,
+    elsewhere: Vec<BackupGroup>,
 }
 
 fn select(
@@ -116,15 +145,20 @@ fn select(
     if let Some(&group) = options.groups.iter().flatten().find(is_absent) {
         return Err(BackupError::NoSuchGroup(group));
     }
-    if !manifest.skipped.is_empty() && !options.allow_partial && options.groups.is_none() {
+    let allows_partial = options.allow_partial || options.groups.is_some();
+    if !allows_partial && !manifest.skipped.is_empty() {
         return Err(BackupError::Partial(manifest.skipped.clone()));
+    }
+    // Whoever asked for stale exports has accepted that hosts are lost.
+    if !allows_partial && !manifest.unreachable.is_empty() && manifest.groups.iter().all(|export| !export.stale) {
+        return Err(BackupError::Unreachable(manifest.unreachable.clone()));
     }
     let is_selected = |export: &&BackupGroup| options.groups.as_ref().is_none_or(|only| only.contains(&export.group));
     let mut selection = Selection::default();
     for export in manifest.groups.iter().filter(is_selected) {
         let members = options.placement.members(&dir.open(export)?.header().meta.membership)?;
         let Some((&replica, _)) = members.membership.hosts.iter().find(|(_, member)| member.host == host) else {
-            selection.elsewhere.push(export.group);
+            selection.elsewhere.push(*export);
             continue;
         };
         let origin = stable_hash([manifest.id, export.group.0, export.index.0, export.bytes, export.checksum.into()]);
@@ -132,18 +166,30 @@ fn select(
         selection.imports.push(options.epoch.into_iter().fold(import, Import::in_epoch));
         selection.exports.push(*export);
     }
-    if selection.imports.is_empty() { Err(BackupError::NothingToRestore(host)) } else { Ok(selection) }
+    // A host that had only groups which the backup lacks still needs the record of them.
+    let has_other_hosts = manifest.skipped.iter().any(|skipped| skipped.cause == SkipCause::Elsewhere);
+    if selection.imports.is_empty() && !(options.allow_partial && has_other_hosts) {
+        return Err(BackupError::NothingToRestore(host));
+    }
+    Ok(selection)
 }
 
 struct Restore<'a> {
     disk: SharedDisk,
     config: &'a NodeHostConfig,
+    options: &'a RestoreOptions,
     dir: BackupDir,
     reporter: Reporter<'a>,
 }
 
 impl Restore<'_> {
-    fn run(&mut self, exports: &[BackupGroup], imports: Vec<Import>) -> Result<Vec<Imported>, BackupError> {
+    /// Returns the restored replicas and the unrestored groups.
+    fn run(
+        &mut self,
+        log: SharedLogConfig,
+        manifest: &BackupManifest,
+        Selection { exports, imports, elsewhere }: &Selection,
+    ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
         let (host, data_dir) = (self.config.host_id, &self.config.data_dir);
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
         if is_new {
@@ -152,15 +198,30 @@ impl Restore<'_> {
                 .map_err(|error| self.failed(error))?;
             self.verify(exports.iter().collect())?;
         }
-        let opened = import::open_store(self.config, &self.disk).map_err(|error| self.failed(error))?;
-        let Opened { mut log, groups, .. } = opened;
+        let opened = SharedLog::open(Arc::clone(&self.disk), log).map_err(|error| self.failed(error))?;
+        let Opened { mut log, groups, store, .. } = opened;
         let marker = data_dir.join(format!("{MARKER_PREFIX}{:016x}", stable_hash(imports.iter().map(Import::digest))));
         let found_marker = find_restore_marker(&self.disk, data_dir)?;
         if let Some(other) = found_marker.as_ref().filter(|found| **found != marker) {
             return Err(BackupError::OtherRestore(other.clone()));
         }
         let found = groups.into_iter().map(|state| (state.group, state)).collect();
+        let file = PeerFile::new(Arc::clone(&self.disk), data_dir);
+        if found_marker.is_none() {
+            let (store, reader) = (&self.snapshots(), &*log.reader());
+            let exports = exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect();
+            let level = longboat_logdb::finalized_level(&self.disk, data_dir, host).map_err(|e| self.failed(e))?;
+            let overlap =
+                Overlap { dir: &self.dir, manifest, exports, found: &found, store, reader, file: &file, level };
+            overlap.check(self.options.allow_unknown_groups)?;
+        }
+        let level = import::storable_level(&self.disk, self.config, store).map_err(|error| self.failed(error))?;
+        let imports = imports.iter().map(|import| import.clone().at_level(level));
         let planned = import::plan_all(&self.disk, host, &found, imports).map_err(|error| self.failed(error))?;
+        let mut unrestored = unrestored::read(&file)?;
+        unrestored.extend(manifest.known_groups());
+        unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
+        unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
         let restored: Vec<Imported> = planned.iter().map(Planned::done).collect();
         let remaining: Vec<_> = exports.iter().zip(planned).filter(|(_, plan)| !plan.done().was_done).collect();
         if !is_new {
@@ -170,11 +231,16 @@ impl Restore<'_> {
             self.disk.create(&marker)?.sync_data()?;
         }
         self.disk.sync_dir(data_dir)?;
+        unrestored::write(&file, &unrestored)?;
         self.import(&mut log, remaining)?;
         self.disk.remove_file(&marker)?;
         self.disk.sync_dir(data_dir)?;
         log.close().map_err(|error| self.failed(error))?;
-        Ok(restored)
+        Ok((restored, Vec::from_iter(unrestored)))
+    }
+
+    fn snapshots(&self) -> SnapshotStore {
+        SnapshotStore::new(Arc::clone(&self.disk), self.config.data_dir.join("snapshots"))
     }
 
     fn verify(&mut self, exports: Vec<&BackupGroup>) -> Result<(), BackupError> {
@@ -188,7 +254,7 @@ impl Restore<'_> {
 
     fn import(&mut self, log: &mut SharedLog, remaining: Vec<(&BackupGroup, Planned)>) -> Result<(), BackupError> {
         self.reporter.begin(BackupPhase::Import, remaining.len())?;
-        let store = SnapshotStore::new(Arc::clone(&self.disk), self.config.data_dir.join("snapshots"));
+        let store = self.snapshots();
         let (mut batch, mut batch_bytes) = (Vec::new(), 0);
         for (export, mut plan) in remaining {
             import::stage(&store, &self.disk, &mut plan).map_err(|error| self.failed(error))?;
@@ -204,6 +270,6 @@ impl Restore<'_> {
     }
 
     fn failed(&self, error: impl Into<ImportError>) -> BackupError {
-        BackupError::Import { data_dir: self.config.data_dir.clone(), source: Box::new(error.into()) }
+        BackupError::import(self.config, error)
     }
 }

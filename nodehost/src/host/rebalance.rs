@@ -109,7 +109,7 @@ impl NodeHost {
 }
 
 /// Runs a future on the caller's thread, so that planning and the progress callback never delay the poller.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(Thread);
 
     impl Wake for Unpark {

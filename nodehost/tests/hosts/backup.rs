@@ -2,6 +2,8 @@
 
 mod crashes;
 mod manifest;
+mod partial;
+mod splits;
 
 use crate::cluster::{Cluster, PATIENCE, config, until};
 use crate::descriptors::with_descriptors;
@@ -380,6 +382,24 @@ fn a_restore_over_existing_groups_needs_a_later_epoch_each_time() {
     assert!(restore(&second, None).unwrap_err().to_string().contains("already reached epoch 2"));
     assert!(!restore(&second, Some(3)).unwrap());
     assert_eq!(Node::resume(dir, 1).read(1), [1]);
+}
+
+#[test]
+fn a_second_restore_of_the_same_backup_fails_once_the_group_has_run() {
+    let node = Node::with_groups(1);
+    let (backup, own) = (back_up(&node.host), config(&node.dir, 1));
+    let (mut dir, mut options) = (node.close(), RestoreOptions::default());
+    for epoch in 2..=3 {
+        restore_backup(&own, &backup, options.clone(), proceed).unwrap();
+        let node = Node::resume(dir, 1);
+        assert_eq!(node.read(1), [1]);
+        node.put(1, 2);
+        dir = node.close();
+        let error = restore_backup(&own, &backup, options.clone(), proceed).unwrap_err().to_string();
+        assert!(error.contains(&format!("already reached epoch {epoch}")), "{error}");
+        options.epoch = Some(GroupEpoch(epoch + 1));
+    }
+    assert_eq!(Node::resume(dir, 1).read(1), [1, 2]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use longboat::*;
 use tempfile::TempDir;
 
 const FIXTURE: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-1");
+const FIXTURE_2: &[u8] = include_bytes!("../../../../fuzz/corpus/backup_manifest/version-2");
 
 fn decode(bytes: &[u8]) -> Result<BackupManifest, String> {
     let dir = TempDir::new().unwrap();
@@ -21,6 +22,13 @@ fn the_version_1_manifest_is_read() {
 }
 
 #[test]
+fn the_version_2_manifest_is_read() {
+    let manifest = decode(FIXTURE_2).expect("valid");
+    assert_eq!(super::causes(&manifest), [(2, SkipCause::Elsewhere), (3, SkipCause::Missing), (4, SkipCause::Added)]);
+    assert_eq!((manifest.bytes(), manifest.unreachable), (4096, vec![HostId(4), HostId(5)]));
+}
+
+#[test]
 fn a_changed_or_truncated_manifest_is_rejected() {
     for at in 0..FIXTURE.len() {
         let mut flipped = FIXTURE.to_vec();
@@ -33,7 +41,8 @@ fn a_changed_or_truncated_manifest_is_rejected() {
 fn an_invalid_manifest_with_a_valid_checksum_is_rejected() {
     let (_, body) = str::from_utf8(FIXTURE).expect("UTF-8").split_once('\n').expect("two lines");
     for (version, from, to, expected) in [
-        (2, "", "", "unsupported version 2"),
+        (3, "", "", "unsupported version 3"),
+        (1, "\"witness\"", "\"elsewhere\"", "the contents of version 2"),
         (1, "\"group\":3", "\"group\":2", "group 2 is listed twice"),
         (1, "\"group\":1", "\"group\":9", "not sorted"),
         (1, "a witness", "\\u001b[2J", "control characters"),
