@@ -74,7 +74,7 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    fn len(&self, key: u64) -> Length {
+    pub(crate) fn len(&self, key: u64) -> Length {
         Length(self.lists.get(&(key as u8)).map(|list| list.len() as u64))
     }
 
@@ -115,7 +115,7 @@ impl Shard {
         Ok(out.write_all(&vec![0; ballast])?)
     }
 
-    fn read(input: &mut dyn io::Read) -> io::Result<Self> {
+    pub(crate) fn read(input: &mut dyn io::Read) -> io::Result<Self> {
         let mut word = || {
             let mut bytes = [0; 8];
             input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))

@@ -52,8 +52,14 @@ impl Store {
         (swarm.hosts, swarm.groups[0].1, swarm.ballast) = (BYSTANDER.0, vec![BYSTANDER], 0);
         (swarm.step_workers, swarm.apply_workers, swarm.snapshot_entries) = (1, 1, 0);
         let machines = ShardSettings { kind, ballast: 0, syncs: true };
-        swarm.splits =
-            Some(SplitPlan { deletes: false, rng: rng.fork(), machines, operate_every_nanos: None, wipe: None });
+        swarm.splits = Some(SplitPlan {
+            deletes: false,
+            backs_up: false,
+            rng: rng.fork(),
+            machines,
+            operate_every_nanos: None,
+            wipe: None,
+        });
         let mut world = World::with(rng, swarm, Trace::default());
         world.busy = false;
         let context = world.splits.as_ref().expect("it was planned").context.clone();

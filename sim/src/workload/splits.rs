@@ -5,6 +5,7 @@
 //! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that the worlds of
 //! regression seeds stay as they are.
 
+mod backup;
 mod client;
 mod context;
 mod convergence;
@@ -36,6 +37,9 @@ pub const SEED_STRIDE: u64 = 4;
 /// From this seed on, those that leave this remainder also delete groups and use the engine's client.
 pub const FIRST_DELETION_SEED: u64 = 3_000_000;
 const DELETION_REMAINDER: u64 = 2;
+/// From this seed on, those that leave this remainder also back up and restore.
+pub const FIRST_BACKUP_SEED: u64 = 3_000_000;
+const BACKUP_REMAINDER: u64 = 1;
 
 const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLI;
@@ -46,6 +50,8 @@ const TASK_NANOS_MAX: u64 = 90 * SECOND;
 const CLIENTS: usize = 4;
 /// Several, so that their requests race, and so that one lost request does not idle the run.
 const OPERATORS: usize = 4;
+/// Several, because a backup of a host without a quorum waits for its timeouts.
+const BACKUP_OPERATORS: usize = 2;
 
 /// Faults that destroy data or need the ordinary operator. [`SplitPlan::wipe`] takes their place.
 const EXCLUDED_FAULTS: [FaultKind; 6] = [
@@ -68,13 +74,16 @@ pub struct SplitPlan {
     pub(crate) wipe: Option<(HostId, usize)>,
     /// Whether groups are deleted, and requests also go through the engine's client.
     pub(crate) deletes: bool,
+    /// Whether hosts are backed up, and the backups restored.
+    pub(crate) backs_up: bool,
 }
 
 impl Swarm {
     /// Adds a sharded store to some of the high seeds. One ordinary group remains, without an operator.
     pub(crate) fn draw_splits(&mut self, seed: u64) {
         let deletes = seed >= FIRST_DELETION_SEED && seed % SEED_STRIDE == DELETION_REMAINDER;
-        if !deletes && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
+        let backs_up = seed >= FIRST_BACKUP_SEED && seed % SEED_STRIDE == BACKUP_REMAINDER;
+        if !deletes && !backs_up && (seed < FIRST_SEED || !seed.is_multiple_of(SEED_STRIDE)) {
             return;
         }
         let mut rng = Rng::new(seed.rotate_left(20) ^ 0x5B11_7ED5);
@@ -109,7 +118,7 @@ impl Swarm {
         if let Some((wiped, _)) = wipe {
             self.groups[0].1 = (1..=self.hosts).map(HostId).filter(|host| *host != wiped).collect();
         }
-        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe, deletes });
+        self.splits = Some(SplitPlan { rng, machines, operate_every_nanos, wipe, deletes, backs_up });
     }
 }
 
@@ -142,6 +151,10 @@ impl Splits {
         }
         if let Some(every_nanos) = plan.operate_every_nanos {
             (0..OPERATORS).for_each(|_| splits.spawn(context.clone().operate(every_nanos)));
+        }
+        if plan.backs_up {
+            (0..BACKUP_OPERATORS)
+                .for_each(|_| splits.spawn(context.clone().back_up_and_restore(Arc::clone(&around.swarm))));
         }
         if plan.deletes {
             splits.tasks.extend(remote::tasks(&context));

@@ -144,6 +144,13 @@ fn replica_without_state_reports_a_later_term_to_its_leader() {
 }
 
 #[test]
+fn backups_beside_splits_restore_every_key_once_and_are_deterministic() {
+    let [first, second] = [3_000_001; 2].map(|seed| expect_pass(run(seed, Trace::default()), ""));
+    assert!(first.counts.outcomes.splits > 0 && first.counts.outcomes.exports > 0, "{:?}", first.counts);
+    assert_eq!(first, second);
+}
+
+#[test]
 fn runs_are_deterministic_and_release_their_hosts() {
     let (mut hashes, mut incarnations) = (Vec::new(), 0);
     for seed in 0..8 {

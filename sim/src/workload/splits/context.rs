@@ -10,6 +10,7 @@ use longboat_engine::{GroupShared, Placement};
 
 use longboat_engine::shared::host::HostShared;
 use longboat_io::Clock;
+use longboat_io::sim::SimDisk;
 use longboat_raft::{GroupId, HostId, Rng, Time};
 use longboat_rsm::{MachineKind, Pending, RequestError};
 use std::cell::{Cell, RefCell, RefMut};
@@ -38,6 +39,8 @@ pub(crate) struct Shared {
     timeout_nanos: u64,
     rng: RefCell<Rng>,
     hosts: RefCell<Vec<RunningHost>>,
+    /// Each host's disk and the seed of its store, whether it runs or not.
+    disks: RefCell<Vec<(SimDisk, u64)>>,
     last_number: Cell<u64>,
     is_stopped: Cell<bool>,
 }
@@ -70,6 +73,7 @@ impl Context {
             timeout_nanos: around.swarm.timeout_nanos,
             rng: RefCell::new(plan.rng.clone()),
             hosts: RefCell::default(),
+            disks: RefCell::default(),
             last_number: Cell::new(ROOT.0),
             is_stopped: Cell::new(false),
         }))
@@ -81,6 +85,7 @@ impl Context {
         let handles = running
             .map(|life| RunningHost { shared: Arc::clone(&life.host.shared), placement: life.host.placement.clone() });
         self.hosts.replace(handles.collect());
+        self.disks.replace(hosts.iter().map(|host| (host.disk.clone(), host.store_seed())).collect());
     }
 
     /// Makes the clients and the operator stop after their current requests.
@@ -98,6 +103,7 @@ impl Context {
         total.reads += own.reads;
         total.changes += own.changes;
         total.splits += own.splits;
+        total.exports += own.exports;
     }
 
     pub(super) fn say(&self, line: String) {
@@ -132,6 +138,10 @@ impl Context {
 
     pub(crate) fn host(&self, id: HostId) -> Option<RunningHost> {
         self.hosts().into_iter().find(|host| host.shared.config.host == id)
+    }
+
+    pub(super) fn disk(&self, host: HostId) -> (SimDisk, u64) {
+        self.disks.borrow()[host.0 as usize - 1].clone()
     }
 
     /// The running replicas of a group, witnesses included.
