@@ -4,8 +4,8 @@ use longboat_engine::replica::Replica;
 use longboat_raft::{GroupId, Index, LogPos, ReplicaId, Role, Term};
 use std::sync::atomic::Ordering;
 
-/// All of a replica that is checked after a round. What the checkers compare it with only ever grows: what held once holds
-/// until one of these is another.
+/// The replica fields that are checked after a round. The history that they are compared with only grows, so a check
+/// that passed stays valid until one of them changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaSummary {
     group: GroupId,
@@ -36,7 +36,7 @@ impl ReplicaSummary {
     }
 }
 
-/// The replicas of a worker that are not what they were when this was last called, in their order.
+/// Calls `show` for each of a worker's replicas whose summary has changed since the last call.
 pub(crate) fn changed<'a>(
     looks: &mut Vec<ReplicaSummary>,
     replicas: impl Iterator<Item = &'a Replica>,

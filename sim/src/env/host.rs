@@ -39,13 +39,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-/// When a process that could not open its store is started again, in nanoseconds.
+/// The delay before restarting a process that could not open its store, in nanoseconds.
 const REOPEN_NANOS: u64 = 50_000_000;
 
 /// What all incarnations of all hosts share.
 #[derive(Clone, Debug)]
 pub struct Surroundings {
-    /// The world's settings.
+    /// The run's configuration.
     pub swarm: Arc<Swarm>,
     /// The clock.
     pub clock: Arc<SimClock>,
@@ -61,46 +61,46 @@ pub struct Life {
     notifiers: Notifiers,
     spawner: Arc<SimSpawner>,
     transport: Arc<dyn Transport>,
-    /// The same, in worlds with connections.
+    /// The same transport as its concrete type, in runs with simulated connections.
     shipped: Option<Arc<ShippedTransport>>,
-    /// When that has something to do, though nothing happens.
+    /// The production transport's next timer deadline.
     shipped_due: Time,
     disk: SimDisk,
     clock: Arc<HostClock>,
-    /// How often the clock had been set when `due` of the workers was worked out.
+    /// The clock's jump count when the workers' deadlines were last converted to global time.
     clock_sets: u64,
     /// Poller, step workers, apply workers, log writer.
     wakes: Vec<Wake>,
-    /// The workers that had something to do when they were last looked at.
+    /// The workers that were runnable at the last scan.
     ready: Vec<Role>,
-    /// When another one has, if nobody tells it anything.
+    /// When the next worker becomes runnable without a notification.
     next: Time,
-    /// Somebody may have told one of them something since.
+    /// A worker may have been notified since the last scan.
     stirred: bool,
-    /// What the checkers have seen of each step worker's replicas.
+    /// The last checked summaries of each step worker's replicas.
     looks: Vec<Vec<ReplicaSummary>>,
     pub(crate) jobs: Vec<RunningJob>,
     /// Rounds of its workers so far.
     pub(crate) rounds: u64,
-    /// It is being closed.
+    /// The clean shutdown in progress, if any.
     pub(crate) closing: Option<Closing>,
-    /// Its disk hangs until then.
+    /// The disk is stalled until this time.
     stalled_until: Time,
-    /// How long the steps of jobs take.
+    /// Draws the durations of job steps.
     pace: Rng,
-    /// The replicas here.
+    /// The replicas started in this incarnation.
     pub groups: BTreeMap<GroupId, Arc<GroupShared>>,
 }
 
 /// A simulated host.
 pub struct SimHost {
-    /// Its id.
+    /// The host's ID.
     pub id: HostId,
     /// The host whose registered address it listens at: itself, unless the operator made a mistake.
     pub(crate) address: HostId,
     /// Its disk.
     pub disk: SimDisk,
-    /// Its clock, which goes on while its process does not run.
+    /// Its clock, which keeps running while its process is down.
     pub clock: Arc<HostClock>,
     pub(crate) around: Surroundings,
     /// Its replicas, whether its process runs or not.
@@ -111,43 +111,44 @@ pub struct SimHost {
     pub(crate) serves_planner: bool,
     lives: u64,
     seed: u64,
-    /// What on-disk state machines have stored.
+    /// The storage of its on-disk state machines.
     pub(crate) cabinets: Mutex<BTreeMap<(GroupId, ReplicaId), on_disk::Shared>>,
-    /// Calls of its disks that have failed because they were to.
+    /// The disk operations that failed because of injected faults.
     pub(crate) strikes: FaultCounter,
-    /// A call of its disk fails, or has failed in this incarnation.
+    /// A disk error is armed, or has occurred in this incarnation.
     pub(crate) disk_fails: bool,
-    /// Something on its disk can't be read any more, or could not be in this incarnation.
+    /// A permanent read error is armed, or has occurred in this incarnation.
     pub(crate) is_worn: bool,
-    /// Its disk has a bound at present, which may be reached.
+    /// Its disk has a space limit, and may fill up.
     pub(crate) tight: bool,
-    /// Its process can open hardly any files, or change none: from when on it has given something up for that.
+    /// Set under a descriptor limit or a read-only disk: the time from which the process may have abandoned an
+    /// operation.
     pub(crate) limited: Option<Time>,
-    /// Its process ends in the middle of a change of its disk.
+    /// The planned crash of the running process during a disk mutation.
     pub(crate) dies: Option<Midway>,
-    /// So does the next one, while it starts.
+    /// The planned crash of the next process during startup.
     pub(crate) dies_starting: Option<Midway>,
     /// Its store failed, and its process will be stopped.
     pub is_failing: bool,
-    /// A copy of its disk, and how far its store had come then.
+    /// A copy of its disk, and the store's position at that time.
     pub(crate) copy: Option<(SimDisk, StorePosition)>,
-    /// The id of its store, when that was last open.
+    /// The ID of its store when that was last opened.
     pub(crate) store: StoreId,
-    /// Its directory was put back to an earlier copy.
+    /// Its directory was rolled back to an earlier copy.
     pub(crate) is_put_back: bool,
-    /// Whether a byte of its journal has changed.
+    /// The corruption state of its journal.
     pub(crate) rot: Rot,
     /// Groups whose entries were found damaged when their replicas started.
     pub(crate) unreadable: BTreeSet<GroupId>,
-    /// Its store does not open any more.
+    /// Its store refuses to open.
     pub(crate) is_refused: bool,
-    /// It was wiped, and runs with the ids that its replicas had.
+    /// It was wiped, and runs with its former replica IDs.
     as_before: bool,
     /// Its process, while it runs.
     pub life: Option<Box<Life>>,
     /// The state of past incarnations, released when the run ends: groups and jobs form reference cycles within a host.
     lived: Vec<(Arc<HostShared>, Arc<SimSpawner>)>,
-    /// When its process starts again, while it does not run.
+    /// When its stopped process restarts.
     pub restart_at: Option<Time>,
 }
 
@@ -209,7 +210,7 @@ impl SimHost {
         };
         sometimes!(self.rot == Rot::Unseen, "rotten-host-opened");
         self.store = opened.store;
-        // Whose tombstone became durable is gone, whether anybody heard of it or not.
+        // A replica with a durable tombstone is gone, even if its removal was never acknowledged.
         for state in &opened.groups {
             let gone = |placed: &Placed| state.bootstrap.gone.contains(&placed.replica);
             if self.replicas.get(&state.group).is_some_and(gone) {
@@ -219,7 +220,7 @@ impl SimHost {
         let found = self.note_rot(&opened.groups);
         let around = &self.around;
         around.oracle.recovered_store(self.id, &found);
-        // Its operator may not know either what it was told: then it is told again.
+        // The operator may forget a removal notice too. The replica must then be notified again.
         if self.lives.is_multiple_of(2) {
             self.replicas.values_mut().filter(|p| p.told).for_each(|p| p.told = false);
         }
@@ -265,17 +266,17 @@ impl SimHost {
         let groups = loop {
             match host.starter.start(self.specs()) {
                 Ok(started) => break started.into_iter().map(|s| (s.group, s)).collect(),
-                // It has just ended.
+                // A planned crash has just ended the process.
                 Err(_) if self.disk.is_stopped() => return,
-                // What it reads of its log, or beside its storage, could not be read.
+                // An injected error hit a read of the log or of a state machine's files.
                 Err(StartError::Log { .. } | StartError::Machine { .. }) if self.may_not_read() => {
                     return self.try_again();
                 }
-                // The others start without it.
+                // Start the other replicas without this one.
                 Err(StartError::Log { group, .. }) if self.may_be_unreadable(group) => {
                     self.unreadable.insert(group);
                 }
-                // Of before another one took its place here: whoever starts it sees what the directory is.
+                // The rolled-back directory holds a replica that has since been replaced, which reveals the rollback.
                 Err(StartError::OtherReplica { .. }) if self.is_put_back => {
                     return self.refuse("host-refused-as-an-older-copy");
                 }
@@ -334,11 +335,12 @@ impl SimHost {
 
     fn not_opened(&mut self, error: OpenError) {
         match error {
-            // It has just ended.
+            // A planned crash has just ended the process.
             _ if self.disk.is_stopped() => {}
-            // The call that was to fail was one of these: nothing was promised, the process is started again.
+            // An injected fault hit the open. Nothing was acknowledged, so restart the process.
             OpenError::Io(_) | OpenError::KeyValue(_) if self.may_not_read() || self.tight => self.try_again(),
-            // Where a record begins or a segment does, a read that is lost refuses the host. It is right the next time here.
+            // A permanent read error on a record or segment header makes the open fail. The simulated error does not
+            // recur after a restart.
             OpenError::Corrupt(_) if self.is_worn => self.try_again(),
             OpenError::RolledBack(_) => self.refuse("host-refused-as-an-older-copy"),
             OpenError::Corrupt(_) | OpenError::Format(_) if self.rot == Rot::Unseen => {
@@ -348,7 +350,7 @@ impl SimHost {
         }
     }
 
-    /// The process does not come up any more: somebody must do something about its directory.
+    /// Keeps the process down until an operator replaces its directory.
     fn refuse(&mut self, point: &str) {
         sometimes!(point == "host-refused-as-rotten", "host-refused-as-rotten");
         sometimes!(point == "host-refused-as-an-older-copy", "host-refused-as-an-older-copy");
@@ -357,7 +359,8 @@ impl SimHost {
         self.is_refused = true;
     }
 
-    /// Its directory is lost. It comes up with an empty one, without replicas, or as it was.
+    /// Replaces the host's directory with an empty one. It restarts without replicas, or with its former replica IDs if
+    /// `as_before`.
     pub(crate) fn wipe(&mut self, seed: u64, as_before: bool) {
         self.replace_disk(SimDisk::new(seed, self.around.swarm.disk()));
         self.disk.set_now(self.around.clock.now());
@@ -366,7 +369,7 @@ impl SimHost {
         if !as_before {
             self.replicas.clear();
         }
-        // What runs as before runs on another store, with nothing of what was damaged.
+        // Replicas that keep their IDs run on a new store, which is not corrupt.
         self.replicas.values_mut().for_each(|placed| placed.rotten = false);
         self.copy = None;
         self.unreadable.clear();
@@ -376,13 +379,13 @@ impl SimHost {
         }
     }
 
-    /// The process did not come up, through no fault of its own: it is started again.
+    /// Schedules another start after an injected fault made this one fail.
     fn try_again(&mut self) {
         let restart_at = self.around.clock.now().plus_nanos(REOPEN_NANOS);
         self.stop(false, restart_at);
     }
 
-    /// What its store draws its ids from.
+    /// The seed from which its store draws IDs.
     pub(crate) fn store_seed(&self) -> u64 {
         self.seed
     }
@@ -427,7 +430,7 @@ impl SimHost {
         }
     }
 
-    /// Ends the process. Its memory is gone; with `power` also what the disk has not synced.
+    /// Ends the process, which loses its memory. With `power`, the disk also loses unsynced data.
     pub fn stop(&mut self, power: bool, restart_at: Time) {
         self.disk.set_now(self.around.clock.now());
         if power {
@@ -451,7 +454,7 @@ impl SimHost {
         self.disk.discard();
         self.life = None;
         let end = |(shared, spawner): (Arc<HostShared>, Arc<SimSpawner>)| {
-            // As in a host that closes: first the jobs, which leave their words to the workers as they end.
+            // As in a clean shutdown, drop the jobs first, because they send messages to the workers as they end.
             while !spawner.take_new().is_empty() {}
             shared.close_mailboxes();
             shared.release_replicas();
@@ -460,25 +463,25 @@ impl SimHost {
         self.lived.drain(..).map(end).collect()
     }
 
-    /// Whether its store is not what it was, and nobody has noticed yet.
+    /// Whether the host has lost data without the operator noticing.
     pub(crate) fn lacks_something(&self) -> bool {
         self.as_before || self.is_put_back
     }
 }
 
 impl Life {
-    /// The groups that are here and never run again as what they were.
+    /// The host's quarantined replicas.
     pub(crate) fn quarantined(&self) -> Vec<QuarantinedReplica> {
         self.host.starter.quarantined()
     }
 
-    /// How far this host's store has come.
+    /// The current position of this host's store.
     pub(crate) fn own_standing(&self) -> StorePosition {
         let openings = &self.host.shared.openings;
         StorePosition { incarnation: openings.incarnation(), place: openings.place(), ..StorePosition::default() }
     }
 
-    /// What this host knows of another one's store.
+    /// The position that this host knows of another host's store.
     pub(crate) fn standing_of(&self, host: HostId) -> Option<StorePosition> {
         self.host.shared.stores.standing(host)
     }
@@ -494,18 +497,18 @@ impl Life {
         self.host.steps.iter().flat_map(|s| s.replicas()).map(|r| &r.core)
     }
 
-    /// Whether this host takes another one to be dead.
+    /// Whether this host suspects another of having failed.
     pub fn suspects(&self, other: HostId) -> bool {
         self.host.shared.peers.is_suspected(other)
     }
 
-    /// A group whose replica here is awake.
+    /// Finds a group whose replica on this host is not quiesced.
     pub fn awake(&self) -> Option<GroupId> {
         let mut replicas = self.host.steps.iter().flat_map(|s| s.replicas());
         replicas.find(|r| !r.core.is_quiesced()).map(|r| r.config.group)
     }
 
-    /// What the replica of a group here is like.
+    /// Describes the group's replica on this host.
     pub fn describe(&self, group: GroupId) -> Option<String> {
         let replica = self.host.steps.iter().flat_map(|s| s.replicas()).find(|r| r.config.group == group)?;
         let core = &replica.core;
@@ -525,7 +528,7 @@ impl Life {
         ))
     }
 
-    /// Closes its store, and ends.
+    /// Closes the store and the transport.
     pub(crate) fn seal(self, now: Time) -> Result<(), LogError> {
         let sealed = self.host.writer.close(now);
         self.transport.close();

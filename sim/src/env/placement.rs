@@ -8,39 +8,39 @@ use longboat_rsm::{Pending, RequestError};
 /// A replica that a host has, or is to have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// Which.
+    /// The replica's ID.
     pub replica: ReplicaId,
-    /// It was added later: it does not know the first members.
+    /// It joins an existing group, and does not know the initial members.
     pub joins: bool,
     /// It is a witness.
     pub witness: bool,
-    /// It is to run.
+    /// It should be running.
     pub wanted: bool,
-    /// It was told that it was removed.
+    /// It was notified of its removal.
     pub told: bool,
-    /// It never will be a member.
+    /// It will never be a member.
     pub useless: bool,
-    /// It was imported: it knows its members from there.
+    /// It was imported, and has its membership from the import.
     pub imported: bool,
-    /// It is quarantined: a part of what it had is damaged. It never runs again.
+    /// It is quarantined because of corruption, and never runs again.
     pub rotten: bool,
 }
 
 impl Placed {
-    /// One of the first members.
+    /// An initial member.
     pub fn first(replica: ReplicaId) -> Self {
         let (told, useless, imported, rotten) = (false, false, false, false);
         Self { replica, joins: false, witness: false, wanted: true, told, useless, imported, rotten }
     }
 
-    /// One that comes later.
+    /// A replica that joins later.
     pub fn joining(replica: ReplicaId, witness: bool) -> Self {
         Self { joins: true, witness, ..Self::first(replica) }
     }
 }
 
 impl SimHost {
-    /// What a state machine has in its storage stays there, for that of another replica of the group.
+    /// Passes a replica's state machine storage on to another replica of the group.
     pub(crate) fn hand_storage_on(&self, group: GroupId, from: ReplicaId, to: ReplicaId) {
         let mut cabinets = self.cabinets.lock();
         if let Some(cabinet) = cabinets.remove(&(group, from)) {
@@ -48,14 +48,14 @@ impl SimHost {
         }
     }
 
-    /// Stops one replica; the process goes on.
+    /// Stops one replica while the process keeps running.
     pub fn stop_replica(&self, group: GroupId) {
         if let Some(life) = &self.life {
             life.host.starter.stop(group);
         }
     }
 
-    /// Starts a replica that is to run and does not, unless it is still on its way down.
+    /// Starts a replica that should run, unless it is running or still stopping.
     pub fn start_wanted(&mut self, group: GroupId) {
         let down =
             |l: &Life| l.closing.is_none() && l.host.shared.group(group).is_none() && !self.unreadable.contains(&group);
@@ -64,7 +64,7 @@ impl SimHost {
         }
     }
 
-    /// Whether the replica of this group has now been told that it was removed; it is remembered.
+    /// Records a removal notice for the group's replica. Returns whether one is new.
     pub fn note_told(&mut self, group: GroupId) -> bool {
         let shared = self.life.as_ref().and_then(|l| l.groups.get(&group));
         let told = shared.is_some_and(|s| s.refusal() == Some(RequestError::Removed));
@@ -74,13 +74,13 @@ impl SimHost {
         its
     }
 
-    /// Whether the replica of this group runs and takes none of these members for a voter.
+    /// Whether the group's replica runs, and none of the voters that it knows is among `members`.
     pub fn knows_none_of(&self, group: GroupId, members: &Membership) -> bool {
         let core = self.life.as_ref().and_then(|l| l.core(group));
         core.is_some_and(|c| !c.membership().voters.iter().any(|v| members.contains(*v)))
     }
 
-    /// Removes the data of a replica, which is stopped first if it runs. Nothing while the process does not run.
+    /// Stops a replica and removes its data. Returns `None` while the process is down.
     pub fn remove_data(&mut self, group: GroupId) -> Option<Result<Pending<()>, RequestError>> {
         let starter = &self.life.as_ref()?.host.starter;
         starter.stop(group);
@@ -91,7 +91,7 @@ impl SimHost {
     pub fn start_replica(&mut self, group: GroupId) {
         let Some(placed) = self.replicas.get(&group).copied() else { return };
         let specs = vec![self.spec(group, placed)];
-        // A host whose store has just failed starts nothing; it is about to be started again itself.
+        // A host whose store has just failed starts nothing, and is about to be restarted.
         if self.has_failed() {
             return;
         }
@@ -99,9 +99,9 @@ impl SimHost {
         self.around.oracle.started(self.id, group);
         match life.host.starter.start(specs) {
             Ok(started) => life.groups.extend(started.into_iter().map(|s| (s.group, s))),
-            // It was quarantined for what it lacks, and stays so until somebody replaces it.
+            // The replica was quarantined for its lost data, and stays so until it is replaced.
             Err(StartError::Quarantined(_)) if self.lacks_something() => {}
-            // It is asked for again.
+            // The operator retries later.
             Err(StartError::Log { .. } | StartError::Machine { .. }) if self.may_not_read() => {}
             Err(StartError::Log { group, .. }) if self.may_be_unreadable(group) => drop(self.unreadable.insert(group)),
             Err(_) if self.disk.is_stopped() => {}

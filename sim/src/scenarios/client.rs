@@ -63,7 +63,7 @@ impl Scene {
         });
         cluster.pass(SECOND);
         let client = (1..=OUTSIDE.0).map(|host| serve(&cluster, HostId(host))).collect::<Vec<_>>().remove(3);
-        // Apart from the serial numbers of the world's own clients.
+        // Start far above the serial numbers of the simulator's own clients.
         let mut scene = Self { cluster, client, serial: 1 << 40 };
         // The first reply names the leader, which the second request then uses.
         (0..2).for_each(|_| assert_eq!(scene.write(true), Ok(())));
@@ -83,7 +83,7 @@ impl Scene {
         Open::Read { group, floor, pending: self.client.read(group, &(), timeout) }
     }
 
-    /// Shows a finished request to the oracle.
+    /// Polls a request, and reports it to the oracle once it has finished.
     fn check(&self, open: &mut Open) -> Poll<Result<(), ClientError>> {
         let oracle = &self.cluster.world.around.oracle;
         match open {
@@ -200,8 +200,8 @@ pub fn a_remote_request_costs_one_more_round_trip() {
     scene.finish(&[("write in ms", write, local + 29), ("read in ms", read, 45)]);
 }
 
-/// A replica that an import has left behind serves no client that knows better, and a session ID counts only in the
-/// history that issued it.
+/// A replica that an import left out refuses clients of the newer epoch, and a session ID is valid only in the history
+/// that issued it.
 pub fn a_replica_refuses_a_newer_epoch_and_a_session_of_another_history() {
     let mut scene = Scene::start(1, 1, true);
     let (before, history) = (scene.length(), scene.cluster.replica(LEADER, GROUP).history());

@@ -144,7 +144,8 @@ pub fn replicas_that_missed_a_deletion_are_deleted_when_they_return() {
     }
 }
 
-/// Any host loses power at any point of each operation, on a lossy network. The operation is repeated until it succeeds.
+/// Any host loses power at any point of each operation, on a lossy network. The operation is repeated until it
+/// succeeds.
 pub fn every_operation_resumes_after_a_power_loss() {
     for seed in 0..20 {
         let mut scene = Scene::new(seed);

@@ -229,8 +229,8 @@ pub fn a_split_sends_no_state_to_replicas_that_are_up_to_date() {
     }
 }
 
-/// The power fails in the middle of each disk operation between the commit of the split and the child's first commit: on
-/// the leader's host, on a follower's, or on all hosts.
+/// The power fails in the middle of each disk operation between the commit of the split and the child's first commit:
+/// on the leader's host, on a follower's, or on all hosts.
 pub fn a_split_survives_a_power_loss_at_each_step() {
     for changes in 0.. {
         let mut store = Store::start(changes, KINDS[changes as usize % KINDS.len()]);

@@ -2,8 +2,8 @@
 //!
 //! A consumer runs on any host, and dies with it. Its successor starts on another one from the replicated cursor.
 //!
-//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that the worlds of
-//! regression seeds stay as they are.
+//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
+//! seeds keep their behaviour.
 
 use crate::check::oracle::Oracle;
 use crate::machines::in_memory::{Add, serial_of};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// The first seed whose world may have consumers.
+/// The first seed that may have consumers.
 pub const FIRST_SEED: u64 = 2_000_000;
 /// The name of every consumer's cursor.
 const NAME: &str = "feed";
@@ -25,20 +25,20 @@ const NAME: &str = "feed";
 const TURN_NANOS: u64 = 20_000_000;
 /// The timeout of a consumer's calls. None is in flight twice this long after the consumer has stopped.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The most groups of a world that have a consumer.
+/// The maximum number of groups with a consumer in one run.
 const GROUPS_MAX: usize = 3;
 /// A lag bound that a consumer exceeds during a fault, and one that it never does.
 const BOUNDS: [u64; 2] = [16 << 10, 128 << 20];
 
 impl Swarm {
-    /// Gives a third of the high seeds consumers.
+    /// Adds consumers to a third of the short runs from [`FIRST_SEED`] on.
     pub(crate) fn draw_consumers(&mut self, seed: u64) {
         let mut rng = Rng::new(seed.rotate_left(20) ^ 0xC0_45E4);
         self.consumers = (seed >= FIRST_SEED && rng.chance(333) && !self.is_long).then(|| rng.next());
     }
 }
 
-/// The consumers of a world.
+/// The consumers of a run.
 pub(crate) struct Consumers {
     rng: Rng,
     /// When they next take a turn.
@@ -54,7 +54,7 @@ impl Consumers {
         Self { rng, next: if all.is_empty() { Time(u64::MAX) } else { now }, all }
     }
 
-    /// Ends their processes. What they know stays, for the final check.
+    /// Stops the consumers' processes, keeping their positions for the final check.
     pub(crate) fn stop(&mut self) {
         self.next = Time(u64::MAX);
         self.all.iter_mut().for_each(Consumer::crash);
@@ -216,7 +216,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Checks that every replica of a group at rest could serve all commands that were not received.
+    /// Checks that every replica of an idle group could serve all commands that were not received.
     pub(crate) fn check_replicas(&self, world: &World) -> Result<(), String> {
         let (oracle, mut lists) = (&world.around.oracle, Vec::new());
         let replicas = world.hosts_of(self.group).into_iter().filter_map(|host| world.replica(host, self.group));
@@ -301,7 +301,7 @@ impl World {
         }
     }
 
-    /// Checks the cursors of a world at rest.
+    /// Checks the cursors after the cluster has converged.
     pub(crate) fn check_cursors(&self) {
         for consumer in &self.consumers.all {
             if let Err(what) = consumer.check_replicas(self) {

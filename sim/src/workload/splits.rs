@@ -1,9 +1,9 @@
 //! A sharded store beside the ordinary groups of a run: clients, and an operator who splits groups and moves replicas.
 //!
-//! Both are async tasks, which the world polls at a fixed interval of simulated time. They outlive crashes of hosts.
+//! Both are async tasks, which the driver polls at a fixed interval of simulated time. They outlive crashes of hosts.
 //!
-//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that the worlds of
-//! regression seeds stay as they are.
+//! Invariant: this draws only from its own generator, and only for seeds from [`FIRST_SEED`] on, so that regression
+//! seeds keep their behaviour.
 
 mod backup;
 mod client;
@@ -32,7 +32,7 @@ use std::task::{self, Waker};
 
 /// The first seed that may split groups.
 pub const FIRST_SEED: u64 = 2_000_000;
-/// One seed in so many does.
+/// One in this many seeds splits groups.
 pub const SEED_STRIDE: u64 = 4;
 /// From this seed on, those that leave this remainder also delete groups and use the engine's client.
 pub const FIRST_DELETION_SEED: u64 = 3_000_000;
@@ -45,7 +45,7 @@ const MILLI: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLI;
 /// The time between two polls of the tasks.
 const POLL_NANOS: u64 = 2 * MILLI;
-/// The limit for a task that the world waits for. It exceeds two abandoned snapshot transfers of 30 s each.
+/// The time limit for a task that the driver waits for. It exceeds two abandoned snapshot transfers of 30 s each.
 const TASK_NANOS_MAX: u64 = 90 * SECOND;
 const CLIENTS: usize = 4;
 /// Several, so that their requests race, and so that one lost request does not idle the run.

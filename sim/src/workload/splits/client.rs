@@ -1,5 +1,5 @@
-//! A client of the sharded store. Its routes go stale with each split, and it refreshes one only when a group refuses the
-//! key. It retries a write at the same group until that group answers, and only then follows the key.
+//! A client of the sharded store. Its routes go stale with each split, and it refreshes one only when a group refuses
+//! the key. It retries a write at the same group until that group answers, and only then follows the key.
 
 use super::{Context, MILLI};
 use crate::machines::shard::{Append, KEYS, Length, NOT_OWNER, ROOT, ShardMachine};
