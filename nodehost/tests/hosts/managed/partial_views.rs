@@ -5,7 +5,7 @@ use PlacementError::*;
 use bytes::Bytes;
 use std::sync::RwLock;
 
-/// An in-memory network. A partition drops frames and reports nothing, as a failed switch does.
+/// An in-memory network that can be partitioned.
 #[derive(Clone, Default)]
 pub(super) struct Network(Arc<RwLock<Links>>);
 
@@ -14,6 +14,8 @@ struct Links {
     inboxes: BTreeMap<HostId, TransportInbox>,
     /// One side of the partition.
     side: Vec<u64>,
+    /// The partition drops frames and reports nothing, as a failed switch does.
+    is_silent: bool,
 }
 
 struct Port(HostId, Network);
@@ -34,9 +36,9 @@ impl CustomTransport for Port {
         let links = self.1.0.read().unwrap();
         let inbox = links.inboxes.get(&to).ok_or(SendError::Unreachable)?;
         if links.side.contains(&self.0.0) == links.side.contains(&to.0) {
-            inbox.deliver(self.0, frame).map_err(|_| SendError::Full)?;
+            return inbox.deliver(self.0, frame).map_err(|_| SendError::Full);
         }
-        Ok(())
+        if links.is_silent { Ok(()) } else { Err(SendError::Unreachable) }
     }
 
     fn knows(&self, _: HostId) -> bool {
@@ -111,12 +113,17 @@ fn a_deleted_group_stops_although_it_is_idle_when_the_partition_heals() {
     let fleet = Fleet::partitionable(3);
     fleet.create(GROUP, "list", &[1, 2, 3]).unwrap();
     fleet.put::<List>(1, GROUP, 7);
+    let await_quiescence =
+        |hosts: u64| until("quiescence", || (1..=hosts).all(|id| fleet.at(id).info().silent == 1).then_some(()));
+    await_quiescence(3);
+    fleet.network.as_ref().unwrap().0.write().unwrap().is_silent = true;
     fleet.partition(&[3]);
-    let deleted = fleet.at(3).delete_group(GROUP, Duration::from_secs(4)).wait();
+    // The hosts that hang must not use up the time before host 3 is told.
+    let attempt = || Some(fleet.at(3).delete_group(GROUP, Duration::from_secs(4)).wait());
+    let deleted = until("a recorded deletion", || attempt().filter(|outcome| !matches!(outcome, Err(Timeout(_)))));
     assert!(matches!(&deleted, Err(Incomplete(hosts)) if hosts.starts_with(&[HostId(1), HostId(2)])), "{deleted:?}");
     fleet.await_holders(&[1, 2]);
-    fleet.put::<List>(1, GROUP, 8);
-    until("quiescence", || [1, 2].iter().all(|id| fleet.at(*id).info().silent == 1).then_some(()));
+    await_quiescence(2);
     fleet.partition(&[]);
     fleet.await_holders(&[]);
 }
