@@ -89,10 +89,10 @@ impl Remains {
         Self { progress, bytes }
     }
 
-    /// Keeps the newer of the two, and returns whether that is `other`.
+    /// Keeps the newer of the two, or else the longer, and returns whether that is `other`.
     pub(crate) fn merge(&mut self, other: Self) -> bool {
         let is_newer = (1..=REMAINS_BYTES_MAX).contains(&other.bytes.len())
-            && (self.bytes.is_empty() || other.progress > self.progress);
+            && (self.bytes.is_empty() || (other.progress, other.bytes.len()) > (self.progress, self.bytes.len()));
         if is_newer {
             *self = other;
         }
