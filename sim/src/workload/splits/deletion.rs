@@ -12,11 +12,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The mean time between two deletions.
-const DELETE_NANOS: u64 = 1_000 * MILLI;
+const DELETE_NANOS: u64 = 500 * MILLI;
 /// The mean time that a partition lasts after a deletion.
 const HOLD_NANOS: u64 = 500 * MILLI;
 /// The attempts to move a group's members away.
 const MOVE_ATTEMPTS: usize = 8;
+/// The calls that may end without a result before the partition heals.
+const DELETE_ATTEMPTS: usize = 3;
 
 /// The task that deletes groups.
 pub(super) struct Deleter {
@@ -37,14 +39,25 @@ impl Deleter {
             if repeats {
                 groups = oracle.groups().into_iter().filter(|group| !groups.contains(group)).collect();
             }
+            // Only a group on at most half of the hosts can leave them all.
+            let is_small = |group: &GroupId| 2 * self.context.replicas(*group).len() as u64 <= self.context.host_count;
+            let misleads = !repeats && self.context.rng().chance(700);
+            if misleads && groups.iter().any(is_small) {
+                groups.retain(is_small);
+            }
             let Some(group) = self.context.pick(&groups) else { continue };
             let mut callers = self.all_hosts();
-            if !repeats && self.context.rng().chance(600) {
+            if misleads {
                 callers = self.mislead(group).await.unwrap_or(callers);
             }
-            callers.retain(|host| self.context.host(*host).is_some());
-            if let Some(caller) = self.context.pick(&Vec::from_iter(callers)) {
+            for _ in 0..DELETE_ATTEMPTS {
+                let running = callers.iter().copied().filter(|host| self.context.host(*host).is_some());
+                let Some(caller) = self.context.pick(&running.collect::<Vec<_>>()) else { break };
                 self.context.delete(group, caller).await;
+                // An incomplete deletion is left to finish by itself.
+                if oracle.deletion(group) > Some(Deletion::Requested) {
+                    break;
+                }
             }
             self.context.pause(HOLD_NANOS).await;
             self.partition(&BTreeSet::new());
