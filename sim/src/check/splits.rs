@@ -4,6 +4,7 @@
 //! - Replicas agree on every split's outcome, and have equal state at equal indexes, the child's first state included.
 //! - No acknowledged write is lost, no write is applied twice, and each key's history is linearizable.
 //! - Only accepted splits create groups, and the requester learns the true outcome.
+//! - In the end, every replica's lineage names its group's accepted splits and no others.
 //! - A write that was reported as not applied never is, and neither is one that begins after its group was deleted.
 //!
 //! The [`Oracle`] checks the Raft invariants of these groups, and keeps the first violation.
@@ -12,6 +13,7 @@ use crate::check::oracle::Oracle;
 use crate::machines::shard::{Append, KEYS, ROOT};
 use longboat_raft::{GroupId, HostId, Index};
 use longboat_rsm::Split;
+use longboat_rsm::lineage::Lineage;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -235,6 +237,17 @@ impl SplitOracle {
         std::iter::once(ROOT).chain(self.state.lock().children.keys().copied()).collect()
     }
 
+    /// Checks that a replica that has applied its group's whole log names exactly the group's parent and children.
+    pub(crate) fn check_lineage(&self, group: GroupId, lineage: &Lineage) -> Result<(), String> {
+        let state = self.state.lock();
+        let parent = state.parents.get(&group).map(|parent| (*parent, state.children[&group]));
+        let children = state.children.iter().filter(|(child, _)| state.parents[child] == group);
+        let children: BTreeSet<_> = children.map(|(child, index)| (*child, *index)).collect();
+        let is_true = lineage.parent().map(|link| (link.parent, link.index)) == parent
+            && lineage.children().iter().map(|link| (link.child, link.index)).collect::<BTreeSet<_>>() == children;
+        if is_true { Ok(()) } else { Err(format!("{lineage:?} is not parent {parent:?} with children {children:?}")) }
+    }
+
     pub(crate) fn children(&self) -> usize {
         self.state.lock().children.len()
     }
@@ -293,6 +306,10 @@ mod tests {
         assert!(violation(|o| o.state(HostId(2), CHILD, Index(5), 8)).contains("another state"));
         assert!(violation(|o| o.decided(ROOT, &Split::new(Index(5), CHILD, vec![8]), None)).contains("moves both"));
         assert!(violation(|o| o.split_ended(CHILD, None)).contains("was reported"));
+        assert!(
+            violation(|o| o.violate(o.check_lineage(ROOT, &Lineage::default()).expect_err("a child")))
+                .contains("children")
+        );
         assert!(violation(|o| o.built(HostId(1), GroupId(CHILD.0 + 1))).contains("no accepted split"));
     }
 }

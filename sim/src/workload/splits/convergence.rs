@@ -75,6 +75,7 @@ impl Context {
         if states.iter().any(|state| *state != states[0]) {
             return Err(format!("the replicas differ: {states:?}"));
         }
+        full().try_for_each(|replica| self.oracle.check_lineage(group, &replica.lineage()))?;
         for replica in full() {
             let saved = self.snapshot(replica).await;
             saved.map_err(|error| format!("replica {} saves no snapshot: {error}", replica.replica))?;
