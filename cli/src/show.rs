@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use crate::text::{Out, note};
-use longboat::{Exported, Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo};
+use longboat::{Exported, Imported, MachineKind, ReplicaKind, SnapshotError, SnapshotInfo, SplitChild};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -20,6 +20,10 @@ const fn machine_of(kind: MachineKind) -> &'static str {
         MachineKind::Concurrent => "concurrent",
         MachineKind::OnDisk => "on-disk",
     }
+}
+
+fn child_ids(splits: &[SplitChild]) -> Value {
+    splits.iter().map(|split| split.child.0).collect()
 }
 
 fn fields(dir: &Path, info: &SnapshotInfo) -> Value {
@@ -42,6 +46,8 @@ fn fields(dir: &Path, info: &SnapshotInfo) -> Value {
         "file_bytes": info.file_bytes,
         "state_bytes": info.state_bytes,
         "sessions": info.sessions,
+        "parent": info.parent.map(|link| link.parent.0),
+        "children": child_ids(&info.children),
         "files": files.collect::<Vec<_>>(),
     })
 }
@@ -59,6 +65,12 @@ pub(crate) fn inspected(out: &mut Out, dir: &Path, info: &SnapshotInfo, json: bo
     for member in info.members() {
         out.line(format!("    replica {} on host {}, {}", member.replica, member.host, kind_of(member.kind)))?;
     }
+    let parent = info.parent.map(|link| ("parent", link.parent, link.index));
+    for (name, group, index) in
+        parent.into_iter().chain(info.children.iter().map(|link| ("child", link.child, link.index)))
+    {
+        out.field(name, format!("group {group}, split at index {index}"))?;
+    }
     out.field("state machine", machine_of(info.kind))?;
     out.field("sessions", info.sessions)?;
     out.field("size", format!("{} bytes, {} on disk ({})", info.state_bytes, info.file_bytes, info.compression))?;
@@ -67,16 +79,23 @@ pub(crate) fn inspected(out: &mut Out, dir: &Path, info: &SnapshotInfo, json: bo
 
 /// Prints a new export's metadata, and warns if it lacks entries of the log.
 pub(crate) fn exported(out: &mut Out, exported: &Exported, info: &SnapshotInfo, json: bool) -> Outcome<()> {
-    let Exported { dir, index, last_index, .. } = exported;
+    let Exported { dir, index, last_index, later_splits, .. } = exported;
     if last_index > index {
         note(format_args!(
             "warning: the export ends at index {index}, but the log goes to {last_index}, so acknowledged writes may be \
              missing; to include them, start the host and run `longboat backup`"
         ));
     }
+    for SplitChild { child, index, .. } in later_splits {
+        note(format_args!(
+            "warning: group {child} split off at index {index}, and the export still has its part, so do not import both; \
+             to export both halves, start the host and run `longboat backup --allow-stale`"
+        ));
+    }
     if json {
         let mut fields = fields(dir, info);
         fields["last_index"] = last_index.0.into();
+        fields["later_splits"] = child_ids(later_splits);
         return out.json(&fields);
     }
     inspected(out, dir, info, false)
@@ -102,12 +121,28 @@ pub(crate) fn damaged(out: &mut Out, dir: &Path, error: &SnapshotError, json: bo
 
 pub(crate) fn imported_fields(imported: &Imported) -> Value {
     let Imported { group, replica, index, epoch, was_done, .. } = imported;
-    json!({ "group": group.0, "replica": replica.0, "index": index.0, "epoch": epoch.0, "was_done": was_done })
+    json!({
+        "group": group.0,
+        "replica": replica.0,
+        "index": index.0,
+        "epoch": epoch.0,
+        "was_done": was_done,
+        "lineage_dropped": imported.lineage_dropped,
+        "prevents_rollback": imported.prevents_rollback,
+    })
 }
 
 /// Reports an imported replica.
 pub(crate) fn imported(out: &mut Out, imported: &Imported, json: bool) -> Outcome<()> {
     let Imported { group, replica, index, epoch, was_done, .. } = imported;
+    if imported.lineage_dropped {
+        note(format_args!("warning: the upgrade is not finalized, so group {group} forgets its parent and children"));
+    }
+    if imported.prevents_rollback {
+        note(format_args!(
+            "warning: group {group} has cursors, which release 0.1.0 cannot read; do not roll this host back"
+        ));
+    }
     if json {
         return out.json(&imported_fields(imported));
     }

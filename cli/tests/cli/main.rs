@@ -10,6 +10,7 @@ mod live;
 mod paths;
 mod rebalance;
 mod socket;
+mod splits;
 mod store;
 mod terminal;
 mod top;
