@@ -95,7 +95,7 @@ pub struct Imported {
     pub index: Index,
     /// The group's new epoch.
     pub epoch: GroupEpoch,
-    /// Whether an earlier call had already imported this replica, whose log has not grown since.
+    /// Whether an earlier call had already imported this replica, whose group has taken no request since.
     pub was_done: bool,
     /// Whether the export's parent and children were left out, because the host has not finalized feature level 2 and may
     /// be rolled back. The group's state and cursors are complete.
@@ -390,7 +390,8 @@ fn plan(
             && s.bootstrap.epoch == epoch
             && fingerprint.is_none_or(|fingerprint| fingerprint == s.bootstrap.fingerprint)
             && s.snapshot.as_ref().map(|s| &s.meta) == Some(&meta)
-            && s.last.index == meta.pos.index
+            // Each leader begins its term with an empty entry. Any other entry may have changed the state.
+            && s.last.index.0 - meta.pos.index.0 == s.terms.iter().filter(|first| first.index > meta.pos.index).count() as u64
     });
     if let Some(state) = found.filter(|s| !s.removed && !was_done) {
         // An empty replica in this epoch is left over from an interrupted import.

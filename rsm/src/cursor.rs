@@ -213,9 +213,9 @@ impl Cursors {
         self.0.lock().children()
     }
 
-    /// The last unacknowledged change of each cursor that has not expired, or zero if it has none.
-    pub(crate) fn ends(&self) -> Vec<(String, StreamPosition)> {
-        self.0.lock().ends()
+    /// The names of the cursors that have acknowledged every change.
+    pub(crate) fn at_end(&self) -> Vec<String> {
+        self.0.lock().at_end()
     }
 
     /// Up to `changes_max` changes after `after`, or after the cursor's position.

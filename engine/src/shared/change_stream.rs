@@ -9,6 +9,7 @@ use longboat_raft::{ControlKind, GroupId, Index, Time};
 use longboat_rsm::RequestError;
 use longboat_rsm::cursor::wire::{self, Read, Request, Response};
 use longboat_rsm::cursor::{CursorInfo, Page, Refusal, StreamPosition, Update, Updated};
+use longboat_rsm::lineage::Remains;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -42,7 +43,7 @@ fn absence(host: &HostShared, group: GroupId) -> Response {
     if host.group(group).is_some() || host.registry.stored(group).is_some_and(|stored| !stored.removed) {
         return Response::Inactive;
     }
-    Response::NotHere
+    host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes)).map_or(Response::NotHere, Response::Deleted)
 }
 
 async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Result<Response, RequestError> {

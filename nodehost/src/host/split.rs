@@ -10,7 +10,7 @@ impl NodeHost {
     /// that has one.
     ///
     /// # Errors
-    /// As [`Replica::split`](crate::Replica::split). Resolves to [`RequestError::NotHere`] if no reachable host runs a
+    /// As [`Replica::split`](crate::Replica::split). Resolves to [`RequestError::NotHere`] if all hosts answer and none runs a
     /// replica of `parent`.
     pub fn split_group(
         &self,

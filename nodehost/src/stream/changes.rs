@@ -71,6 +71,8 @@ struct Feed {
     last_split: StreamPosition,
     /// The position that the cursor is known to have reached. Shared with acknowledgements in flight.
     acked: Arc<Mutex<StreamPosition>>,
+    /// A child of which this stream has seen neither the split nor a replica.
+    is_resumed: bool,
 }
 
 #[derive(Debug)]
@@ -91,7 +93,14 @@ enum Event {
 
 impl Feed {
     fn new(cursor: Cursor) -> Self {
-        Self { cursor, state: State::Idle, yielded: None, last_split: StreamPosition::default(), acked: Arc::default() }
+        Self {
+            cursor,
+            state: State::Idle,
+            yielded: None,
+            last_split: StreamPosition::default(),
+            acked: Arc::default(),
+            is_resumed: false,
+        }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<Result<Event, StreamError>> {
@@ -101,7 +110,7 @@ impl Feed {
                 (State::Idle, Some(after)) => State::Reading(self.cursor.poll_page(after, POLL_WAIT, timeout)),
                 (State::Opening(call), _) => {
                     let info = ready!(Pin::new(call).poll(cx))?;
-                    (self.state, self.yielded) = (State::Idle, Some(info.position));
+                    (self.state, self.yielded, self.is_resumed) = (State::Idle, Some(info.position), false);
                     *self.acked.lock() = info.position;
                     return Poll::Ready(Ok(Event::Opened(info.children)));
                 }
@@ -147,8 +156,8 @@ impl<C: Codec> ChangeStream<C> {
     /// A child's changes come after its [`ChangeKind::Split`]; otherwise groups interleave in no particular order. The
     /// cursor remembers its children, so a new stream on the first group resumes all of them.
     ///
-    /// The descendants of a deleted child are followed too. If the stream may have missed changes of that child or any
-    /// of its descendants, it yields [`StreamError::UnknownGroup`] for the child.
+    /// The descendants of a deleted child are followed too. The stream yields [`StreamError::UnknownGroup`] for that
+    /// child, unless the cursor had acknowledged all its changes and it was deleted before the stream got to it.
     #[must_use]
     pub fn follow_splits(mut self) -> Self {
         self.follows_splits = true;
@@ -234,7 +243,7 @@ impl<C: Codec> ChangeStream<C> {
                     continue;
                 }
                 Poll::Ready(Ok(Event::Opened(children))) => {
-                    children.into_iter().for_each(|child| self.follow(at, child));
+                    children.into_iter().for_each(|child| self.follow(at, child, true));
                     pending = 0;
                     continue;
                 }
@@ -260,27 +269,27 @@ impl<C: Codec> ChangeStream<C> {
         self.feeds[at].yielded = Some(position);
         if let ChangeKind::Split { child, .. } = change.kind {
             self.feeds[at].last_split = position;
-            self.follow(at, child);
+            self.follow(at, child, false);
         }
         Ok(change)
     }
 
-    /// Follows the children of a feed's group, if that was deleted. Ends the feed and returns true if it is a child that
-    /// has yielded all its changes.
+    /// Follows the children of a feed's group, if that was deleted. Ends the feed and returns true if the cursor had
+    /// consumed the group before this stream got to it.
     fn pass_deleted(&mut self, at: usize) -> bool {
-        let Some(remains) = self.feeds[at].cursor.remains() else { return false };
-        remains.children().for_each(|child| self.follow(at, child));
-        let feed = &mut self.feeds[at];
-        let is_consumed = at > 0 && remains.is_consumed(feed.cursor.name(), feed.yielded.unwrap_or_default());
-        if is_consumed {
-            (feed.state, feed.yielded) = (State::Ended, None);
+        let feed = &self.feeds[at];
+        let Some(remains) = feed.cursor.remains() else { return false };
+        let is_passed = feed.is_resumed && remains.is_consumed(feed.cursor.name());
+        remains.children().for_each(|child| self.follow(at, child, true));
+        if is_passed {
+            self.feeds[at].state = State::Ended;
         }
-        is_consumed
+        is_passed
     }
 
-    fn follow(&mut self, parent: usize, child: GroupId) {
+    fn follow(&mut self, parent: usize, child: GroupId, is_resumed: bool) {
         if self.follows_splits && self.feeds.iter().all(|feed| feed.cursor.group() != child) {
-            self.feeds.push(Feed::new(self.feeds[parent].cursor.of_child(child)));
+            self.feeds.push(Feed { is_resumed, ..Feed::new(self.feeds[parent].cursor.of_child(child)) });
         }
     }
 }

@@ -178,10 +178,13 @@ fn one_corrupt_export_rejects_the_whole_import() {
 }
 
 #[test]
-fn an_import_is_not_reported_as_done_once_its_group_has_run() {
+fn an_import_is_not_reported_as_done_once_its_group_has_taken_a_write() {
     let left = Left::new();
     import_snapshots(&config(left.dir.path()), [left.import(1, Left::members())]).expect("imported");
-    left.goes_on();
+    let host = NodeHost::open(config(left.dir.path())).expect("opens");
+    let list = host.start_replica(ReplicaStart::Restart, group_config(1), List::default).expect("starts");
+    list.propose(10, PATIENCE).unwrap().wait().expect("applied");
+    host.close(PATIENCE).expect("closes");
     let error = left.refused(vec![left.import(1, Left::members())]);
     assert!(matches!(error, ImportError::EpochTaken { found: GroupEpoch(2), .. }), "{error}");
 }

@@ -33,6 +33,7 @@ mod members;
 mod membership_reads;
 mod metrics;
 mod neighbours;
+mod older_store;
 mod origins;
 mod own_network;
 mod own_storage;

@@ -14,6 +14,7 @@ use shards::{CHILD, PARENT, Shards, TYPE, config};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use survivors::a_stale_backup_has_both_halves;
 
 macro_rules! for_each_kind {
     ($($test:ident),* $(,)?) => {$(
@@ -45,6 +46,7 @@ for_each_kind!(
     a_lagging_replica_catches_up_through_the_log_or_a_snapshot,
     a_refused_split_changes_nothing_also_on_replay,
     a_member_that_needs_a_snapshot_completes_the_quorum_in_mid_split,
+    a_stale_backup_has_both_halves,
     replicas_know_their_children_after_replays_and_snapshots,
 );
 
@@ -289,6 +291,15 @@ fn a_host_without_a_replica_splits_through_another() {
     assert_eq!(shards.split(outside, PARENT, CHILD, 0), Err(RequestError::SplitRefused(refusal)));
     assert_eq!(shards.split(outside, PARENT, CHILD, 50).unwrap().child, CHILD);
     (0..3).for_each(|i| expect_halves(&shards, i, 2));
+}
+
+#[test]
+fn a_parent_whose_hosts_are_down_is_not_reported_as_absent() {
+    let mut shards = with_counts::<Counters>();
+    let outside = shards.add_host();
+    (0..3).for_each(|i| shards.cluster.abort(i));
+    let split = shards.host(outside).split_group(PARENT, CHILD, TYPE, &[50], Duration::from_secs(2)).unwrap().wait();
+    assert!(matches!(split, Err(RequestError::SplitRefused(SplitError::Unreachable(_)))), "{split:?}");
 }
 
 #[test]

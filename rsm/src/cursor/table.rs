@@ -102,10 +102,10 @@ impl Table {
         acknowledged.chain(self.backlog.iter().filter_map(Record::child)).collect()
     }
 
-    pub(super) fn ends(&self) -> Vec<(String, StreamPosition)> {
+    pub(super) fn at_end(&self) -> Vec<String> {
         let last = self.backlog.iter().rfind(|record| !record.is_refused).map(|record| record.position);
-        let end = |cursor: &Cursor| last.filter(|last| *last > cursor.position).unwrap_or_default();
-        self.cursors().filter(|(_, cursor)| !cursor.expired).map(|(name, cursor)| (name.clone(), end(cursor))).collect()
+        let is_at_end = |cursor: &Cursor| !cursor.expired && last <= Some(cursor.position);
+        self.cursors().filter(|(_, cursor)| is_at_end(cursor)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Whether any cursor needs new changes.

@@ -347,14 +347,13 @@ fn remains_vouch_only_for_the_live_cursors_of_a_final_state() {
     // Without the lineage, as after a restart below feature level 2.
     let cursors = replica.machine.cursors();
     let remains = |is_final| Remains::new(&Lineage::default(), cursors.as_ref(), replica.last, is_final);
-    let consumed = |is_final, index| ["expired", "done", "behind"].map(|n| remains(is_final).is_consumed(n, at(index)));
-    assert_eq!((consumed(true, 5), consumed(true, 6)), ([false, true, false], [false, true, true]));
-    assert_eq!(consumed(false, 6), [false; 3]);
+    let consumed = |is_final| ["expired", "done", "behind"].map(|name| remains(is_final).is_consumed(name));
+    assert_eq!((consumed(true), consumed(false)), ([false, true, false], [false; 3]));
     assert_eq!(Vec::from_iter(remains(false).children()), [GroupId(5)]);
 
     let mut merged = remains(false);
     merged.merge_from(remains(true));
     assert_eq!(merged, remains(true));
     merged.merge_from(Remains::new(&Lineage::default(), cursors.as_ref(), replica.last.next(), false));
-    assert!(!merged.is_consumed("done", at(6)), "a longer log may have more changes");
+    assert!(!merged.is_consumed("done"), "a longer log may have more changes");
 }

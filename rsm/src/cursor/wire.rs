@@ -289,7 +289,7 @@ impl pb::Change {
 }
 
 /// The messages. `docs/snapshot-format.md` and `docs/log-format.md` describe the stored ones.
-pub(crate) mod pb {
+pub(super) mod pb {
     use crate::lineage::Remains;
     use bytes::Bytes;
 

@@ -1,26 +1,24 @@
 //! What the hosts remember of a deleted group, so that change streams and backups can find its descendants.
 
 use super::Lineage;
-use crate::cursor::wire::pb::Position;
-use crate::cursor::{Cursors, StreamPosition};
+use crate::cursor::Cursors;
 use bytes::Bytes;
 use longboat_raft::{GroupId, Index};
 use prost::Message;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The most children that are remembered. With the cursors, they take less than 64 KiB.
 const CHILDREN_MAX: usize = 4096;
 
-/// The children of a deleted group, and how far its cursors were from the end. `docs/change-streams.md` has the format.
+/// The children of a deleted group, and the cursors that had consumed it. `docs/change-streams.md` has the format.
 #[derive(Clone, PartialEq, Message)]
 pub struct Remains {
     #[prost(uint64, repeated, tag = "1")]
     children: Vec<u64>,
-    /// The last change that each cursor had not acknowledged; zero for none. A cursor is listed only if that is certain,
-    /// and all children are listed.
-    #[prost(btree_map = "string, message", tag = "2")]
-    ends: BTreeMap<String, Position>,
+    /// The cursors that had certainly acknowledged every change. Empty unless all children are listed.
+    #[prost(string, repeated, tag = "2")]
+    consumed: Vec<String>,
     /// The last index in the replica's log.
     #[prost(uint64, tag = "3")]
     last_index: u64,
@@ -32,12 +30,11 @@ impl Remains {
         // The cursors also know of splits that preceded feature level 2.
         let mut children: BTreeSet<GroupId> = cursors.map(Cursors::children).unwrap_or_default();
         children.extend(lineage.children().iter().map(|link| link.child));
-        let ends =
-            cursors.filter(|_| is_final && children.len() <= CHILDREN_MAX).map(Cursors::ends).unwrap_or_default();
+        let cursors_at_end = cursors.filter(|_| is_final && children.len() <= CHILDREN_MAX).map(Cursors::at_end);
         Self {
             last_index: if children.is_empty() && cursors.is_none() { 0 } else { last.0 },
             children: children.into_iter().take(CHILDREN_MAX).map(|child| child.0).collect(),
-            ends: ends.into_iter().map(|(name, end)| (name, end.into())).collect(),
+            consumed: cursors_at_end.unwrap_or_default(),
         }
     }
 
@@ -56,9 +53,9 @@ impl Remains {
         self.children.iter().copied().map(GroupId)
     }
 
-    /// Whether a consumer of `cursor` that has received the changes through `position` has certainly missed nothing.
-    pub fn is_consumed(&self, cursor: &str, position: StreamPosition) -> bool {
-        self.ends.get(cursor).is_some_and(|end| position >= (*end).into())
+    /// Whether `cursor` had certainly acknowledged every change of the group.
+    pub fn is_consumed(&self, cursor: &str) -> bool {
+        self.consumed.iter().any(|name| name == cursor)
     }
 
     /// Adds what another host remembers. Only the longer log knows where the changes end.
@@ -68,8 +65,8 @@ impl Remains {
         self.children.dedup();
         match other.last_index.cmp(&self.last_index) {
             Ordering::Less => {}
-            Ordering::Equal => self.ends.extend(other.ends),
-            Ordering::Greater => (self.ends, self.last_index) = (other.ends, other.last_index),
+            Ordering::Equal if other.consumed.is_empty() => {}
+            _ => (self.consumed, self.last_index) = (other.consumed, other.last_index),
         }
     }
 }

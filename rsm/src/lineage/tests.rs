@@ -1,12 +1,11 @@
 //! The encodings of a lineage and of a deleted group's remains.
 
 use super::*;
-use crate::cursor::{StreamPosition, check_tables};
-use longboat_raft::GroupEpoch;
+use crate::cursor::check_tables;
 
 /// The child of group 7, with two children of its own and an empty session table. Never regenerate it.
 const FIXTURE: &[u8] = include_bytes!("../../corpus/cursors/version-3");
-/// Children 8 and 300; cursor `a` was at the end, and `b` lacked the change at 1/9. Never regenerate it.
+/// Children 8 and 300; cursor `a` was at the end of a log of 10 entries. Never regenerate it.
 const REMAINS: &[u8] = include_bytes!("../../corpus/cursors/remains");
 const NO_SESSIONS: &[u8] = b"\x01\0\0\0\0\0\0\0";
 
@@ -39,9 +38,8 @@ fn a_refused_split_leaves_no_trace() {
 
 #[test]
 fn the_remains_fixture_is_read_and_written_unchanged() {
-    let (remains, at) = (Remains::decode(REMAINS).expect("valid"), |i| StreamPosition::new(GroupEpoch(1), Index(i)));
+    let remains = Remains::decode(REMAINS).expect("valid");
     assert_eq!(Vec::from_iter(remains.children()), [GroupId(8), GroupId(300)]);
-    assert!(remains.is_consumed("a", StreamPosition::default()) && remains.is_consumed("b", at(9)));
-    assert!(!remains.is_consumed("b", at(8)) && !remains.is_consumed("c", at(9)));
+    assert!(remains.is_consumed("a") && !remains.is_consumed("b"));
     assert_eq!(remains.to_bytes(), REMAINS);
 }

@@ -247,6 +247,6 @@ impl Placement {
 }
 
 /// What must outlive a deleted group's replica, which has stopped.
-fn remains_of(_shared: &GroupShared, _is_final: bool) -> Vec<u8> {
-    Vec::new()
+fn remains_of(shared: &GroupShared, is_final: bool) -> Vec<u8> {
+    shared.remains(is_final).into()
 }

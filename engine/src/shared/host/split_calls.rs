@@ -84,7 +84,7 @@ impl HostShared {
     /// Splits `child` off `parent` through a replica on this host or one of `hosts`.
     ///
     /// # Errors
-    /// As [`GroupShared::split`]. Resolves to [`RequestError::NotHere`] if no host that answers has such a replica.
+    /// As [`GroupShared::split`]. Resolves to [`RequestError::NotHere`] if every host denies having such a replica.
     pub fn split_group(
         self: &Arc<Self>,
         (parent, child): (GroupId, GroupId),
@@ -118,16 +118,19 @@ impl HostShared {
         let end = self.clock.now().plus_nanos(timeout.as_nanos() as u64);
         loop {
             let ask = |&to| (to, self.call_split(to, &Call::Find { parent }, timeout));
-            let mut is_complete = true;
+            // A host that does not answer may have the parent.
+            let (mut silent, mut may_answer) = (hosts.iter().copied().find(|to| self.peers.is_suspected(*to)), false);
             for (to, call) in hosts.iter().filter(|to| !self.peers.is_suspected(**to)).map(ask).collect::<Vec<_>>() {
                 match call.await {
                     Ok(Ok(_)) => return Ok(to),
                     Ok(Err(_)) => {}
-                    Err(error) => is_complete &= !error.is_transient(),
+                    Err(error) if error.is_transient() => (silent, may_answer) = (Some(to), true),
+                    Err(_) => {}
                 }
             }
-            if is_complete || self.clock.now() >= end {
-                return Err(RequestError::NotHere(parent));
+            if !may_answer || self.clock.now() >= end {
+                let unreachable = |host| RequestError::SplitRefused(SplitError::Unreachable(host));
+                return Err(silent.map_or(RequestError::NotHere(parent), unreachable));
             }
             self.calls.sleep(SEARCH_PAUSE).await?;
         }

@@ -4,11 +4,13 @@ use super::machines::Plain;
 use super::{GROUP, created, expect, kinds, next, put, single};
 use crate::cluster::{PATIENCE, config, members, until};
 use crate::machine::List;
+use crate::older_store::older_store;
 use longboat::bytes::Bytes;
 use longboat::*;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tempfile::TempDir;
 
 const NAME: &str = "stalled-feed";
@@ -62,8 +64,13 @@ struct Stalling {
 
 impl Stalling {
     fn start() -> Self {
+        Self::start_on(|_| {})
+    }
+
+    fn start_on(prepare_store: fn(&NodeHostConfig)) -> Self {
         let (links, dirs) = (Arc::<Mutex<Links>>::default(), [(); 4].map(|()| TempDir::new().unwrap()));
         let open = |(dir, id)| {
+            prepare_store(&config(dir, id));
             let port = Arc::new(Port(HostId(id), Arc::clone(&links)));
             NodeHost::builder(config(dir, id)).transport(port).open().unwrap()
         };
@@ -111,6 +118,21 @@ fn a_late_delete_spares_the_new_cursor() {
     put(&cluster.group(), 2);
     let page = cursor.read(None, 10, PATIENCE).wait();
     assert_eq!(page.map(kinds), Ok(vec![ChangeKind::Command(1), ChangeKind::Command(2)]));
+}
+
+#[test]
+fn without_generations_a_delete_that_may_still_arrive_reports_no_success() {
+    let cluster = Stalling::start_on(|config| older_store(config, 1));
+    let cursor = cluster.cursor();
+    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    cluster.links.lock().is_armed = true;
+    until("a stalled request", || {
+        let deleted = cursor.delete(Duration::from_secs(3)).wait();
+        assert!(matches!(deleted, Err(StreamError::Timeout { .. })), "{deleted:?}");
+        cluster.links.lock().stalled.is_some().then_some(())
+    });
+    cluster.release();
+    assert_eq!(cluster.hosts[0].cursors(GROUP, PATIENCE).wait(), Ok(Vec::new()));
 }
 
 #[test]

@@ -106,3 +106,70 @@ fn deleted_child_is_reported() {
     assert!(matches!(next(), Ok(Change { kind: ChangeKind::Split { child: GroupId(2), .. }, .. })));
     assert!(matches!(next(), Err(StreamError::UnknownGroup(GroupId(2)))));
 }
+
+/// Splits group 1 into the chain 1, 2, 3, 4, and returns a cursor that has acknowledged everything.
+fn consumed_chain(shards: &Shards<Counters>) -> Cursor {
+    let cursor = shards.host(0).cursor(PARENT, "mirror").unwrap();
+    cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    for (parent, at) in [(1, 40), (2, 60), (3, 80)] {
+        until("a split", || shards.split(0, GroupId(parent), GroupId(parent + 1), at).ok());
+    }
+    let mut stream = cursor.changes(PATIENCE).follow_splits();
+    (0..3).for_each(|_| assert!(matches!(super::next(&mut stream).unwrap().kind, ChangeKind::Split { .. })));
+    stream.ack().wait().unwrap();
+    cursor
+}
+
+/// The next item other than a timeout.
+fn next_item(stream: &mut ChangeStream<u64>) -> Result<(u64, ChangeKind<u64>), StreamError> {
+    let is_timeout = |item: &Result<_, _>| matches!(item, Err(StreamError::Timeout { .. }));
+    let item = until("an item", || stream.next_timeout(PATIENCE).filter(|item| !is_timeout(item)));
+    item.map(|change| (change.group.0, change.kind))
+}
+
+#[test]
+fn descendants_of_deleted_children_are_followed() {
+    let mut shards = Shards::<Counters>::start();
+    consumed_chain(&shards);
+    (0..3).for_each(|i| (1..=4).for_each(|group| shards.compact(i, GroupId(group))));
+    shards.crash_all();
+    for group in [2, 3].map(GroupId) {
+        (0..3).for_each(|i| drop(shards.read(i, group)));
+        shards.host(0).delete_group(group, PATIENCE).wait().unwrap();
+    }
+    shards.increment(0, GroupId(4), 90);
+    shards.crash_all();
+    // Also from a host that has never heard of the deleted groups, and with another host down.
+    let outside = shards.add_host();
+    shards.cluster.abort(1);
+    let mut stream = shards.host(outside).cursor(PARENT, "mirror").unwrap().changes(PATIENCE / 10).follow_splits();
+    assert_eq!(next_item(&mut stream), Ok((4, ChangeKind::Command(90))));
+    stream.ack().wait().unwrap();
+}
+
+#[test]
+fn a_child_that_is_deleted_with_unconsumed_changes_is_reported_and_its_descendants_are_followed() {
+    let shards = Shards::<Counters>::start();
+    let cursor = consumed_chain(&shards);
+    until("a split", || shards.split(0, GroupId(2), GroupId(5), 50).ok());
+    shards.increment(0, GroupId(5), 55);
+    shards.host(0).delete_group(GroupId(2), PATIENCE).wait().unwrap();
+    let mut stream = cursor.changes(PATIENCE / 10).follow_splits();
+    assert_eq!(next_item(&mut stream), Err(StreamError::UnknownGroup(GroupId(2))));
+    assert_eq!(next_item(&mut stream), Ok((5, ChangeKind::Command(55))));
+    shards.increment(0, GroupId(4), 90);
+    assert_eq!(next_item(&mut stream), Ok((4, ChangeKind::Command(90))));
+}
+
+#[test]
+fn a_child_that_is_deleted_under_a_stream_is_reported_once() {
+    let shards = Shards::<Counters>::start();
+    let mut stream = consumed_chain(&shards).changes(PATIENCE / 10).follow_splits();
+    shards.increment(0, GroupId(2), 45);
+    assert_eq!(next_item(&mut stream), Ok((2, ChangeKind::Command(45))));
+    stream.ack().wait().unwrap();
+    shards.host(0).delete_group(GroupId(2), PATIENCE).wait().unwrap();
+    assert_eq!(next_item(&mut stream), Err(StreamError::UnknownGroup(GroupId(2))));
+    shards.increment(0, GroupId(4), 90);
+    assert_eq!(next_item(&mut stream), Ok((4, ChangeKind::Command(90))));
+}

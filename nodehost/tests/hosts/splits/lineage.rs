@@ -1,10 +1,11 @@
 //! Replicas, snapshots and exports name a group's parent and children.
 
-use super::machines::{Counters, Kind};
-use super::shards::{CHILD, PARENT, Shards, config};
+use super::machines::{Counters, Kind, Shard};
+use super::shards::{CHILD, PARENT, Shards, TYPE, config};
 use super::survivors::lose_two_hosts;
 use super::with_counts;
 use crate::cluster::{PATIENCE, until};
+use crate::older_store::older_store;
 use longboat::*;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -100,4 +101,81 @@ fn a_survivors_exports_name_the_unfinished_split() {
     shards.cluster.abort(survivor);
     let offline = export_latest_snapshot(&shards.cluster.host_config(survivor), PARENT, dir.path()).unwrap();
     assert_eq!((offline.later_splits, inspect_snapshot(&offline.dir).unwrap().children), (named, vec![]));
+}
+
+/// Counters with room for one more child.
+struct Crowded(Counters);
+
+impl Machine for Crowded {
+    type Command = u64;
+    type Output = u64;
+    type Query = ();
+    type Answer = Shard;
+    const KIND: MachineKind = MachineKind::Exclusive;
+
+    fn session_results() -> Option<OutputCodec<u64>> {
+        None
+    }
+
+    fn into_dyn(self) -> Box<dyn longboat_rsm::DynMachine> {
+        let links = [0, 0].into_iter().chain((1000..1000 + 65_535).flat_map(|id| [id, id]));
+        let mut section = [3, 65_535].map(u32::to_le_bytes).concat();
+        section.extend(links.flat_map(u64::to_le_bytes));
+        let mut machine = self.0.into_dyn();
+        machine.restore_sessions(&section).unwrap();
+        machine
+    }
+}
+
+#[test]
+fn a_group_with_the_most_children_refuses_to_split() {
+    let shards = Shards::<Counters>::without_groups(500);
+    let start = ReplicaStart::bootstrap([(ReplicaId(1), HostId(1))]);
+    let parent = shards.host(0).start_replica(start, config(PARENT, 0), || Crowded(Counters::new(&shards.envs[0])));
+    let parent = parent.unwrap();
+    let split = |child, at| parent.split(GroupId(child), TYPE, &[at], PATIENCE).unwrap().wait();
+    split(2, 50).unwrap();
+    let error = split(3, 20).unwrap_err();
+    assert!(matches!(&error, RequestError::SplitRefused(SplitError::Invalid(why)) if why.contains("65536")), "{error}");
+    assert_eq!((parent.children().len(), shards.host(0).has_replica(GroupId(3))), (65_536, false));
+}
+
+#[test]
+fn a_store_that_may_be_rolled_back_gets_no_lineage() {
+    let (shards, dir) = (with_counts::<Counters>(), TempDir::new().unwrap());
+    shards.host(0).cursor(PARENT, "feed").unwrap().create(CursorOptions::default(), PATIENCE).wait().unwrap();
+    shards.split(0, PARENT, CHILD, 50).unwrap();
+    shards.read(0, PARENT);
+    let exported = export(&shards.group(0, PARENT), SnapshotOptions::export_to(dir.path()));
+    for level in [0, 1] {
+        let data = TempDir::new().unwrap();
+        let own = crate::cluster::config(&data, 1);
+        older_store(&own, level);
+        let import = Import::new(&exported, ReplicaId(1), InitialMembers::voters([(ReplicaId(1), HostId(1))]));
+        let imported = import_snapshots(&own, [import]).unwrap()[0];
+        assert_eq!((imported.lineage_dropped, imported.prevents_rollback), (true, level == 0));
+        assert_eq!(stored(data.path()), []);
+
+        let env = std::sync::Arc::clone(&shards.envs[0]);
+        let factory = Factory::new(TYPE, move |_, _| Ok(Counters::new(&env))).adopts(|_| true);
+        let host = NodeHost::builder(own).factory(factory).open().unwrap();
+        let cursor = host.cursor(PARENT, "feed").unwrap();
+        assert_eq!(until("the cursor", || cursor.info(PATIENCE).wait().ok()).lag_changes, 2, "a split and an epoch");
+        if level == 0 {
+            continue;
+        }
+        // Level 1 has cursors without generations, and a lineage only in memory.
+        cursor.delete(PATIENCE).wait().unwrap();
+        let created = cursor.create(CursorOptions::default(), PATIENCE).wait().unwrap();
+        assert_eq!(created.generation, StreamPosition::default());
+        let parent = host.replica(PARENT).unwrap();
+        let split = parent.split(GroupId(3), TYPE, &[20], PATIENCE).unwrap().wait().unwrap();
+        let inspect = |replica: &Replica| {
+            let to = TempDir::new().unwrap();
+            inspect_snapshot(&export(replica, SnapshotOptions::export_to(to.path()))).unwrap()
+        };
+        assert_eq!((inspect(&parent).children, inspect(&host.replica(split.child).unwrap()).parent), (vec![], None));
+        host.finalize_upgrade().unwrap();
+        assert_eq!(links(inspect(&parent).children), [(split.child, split.index)]);
+    }
 }

@@ -1,0 +1,22 @@
+//! Stores that do not finalize this build's feature level by themselves.
+
+use longboat::NodeHostConfig;
+use longboat_io::{RealDisk, SharedDisk};
+use longboat_logdb::{LogDb, SharedLog, SharedLogConfig};
+use std::sync::Arc;
+
+/// Creates a store as a build of feature level 0 would, and finalizes `level` in it.
+pub(crate) fn older_store(config: &NodeHostConfig, level: u32) {
+    let (disk, host): (SharedDisk, _) = (Arc::new(RealDisk), config.host_id);
+    // A seeded store ID has no tag of a feature level.
+    let log = SharedLogConfig {
+        seed: Some(host.0),
+        segment_bytes: config.journal_segment_bytes,
+        journal_bytes_max: config.journal_bytes_max,
+        ..SharedLogConfig::new(&config.data_dir, host)
+    };
+    let mut opened = SharedLog::open(Arc::clone(&disk), log).unwrap();
+    assert_eq!(longboat_logdb::created_level(opened.store), 0);
+    longboat_logdb::finalize(&disk, &config.data_dir, host, opened.store, level).unwrap();
+    opened.log.close().unwrap();
+}
