@@ -1,11 +1,11 @@
 //! `longboat restore`: restores a backup into the data directory of a new or stopped host.
 
 use super::bar::Bar;
-use crate::text::Out;
+use crate::text::{self, Out};
 use crate::{Host, Outcome, members};
 use clap::Args;
 use longboat::{
-    BackupError, GroupEpoch, GroupId, HostId, ImportError, InitialMembers, RestoreOptions, RestorePlacement,
+    BackupError, GroupEpoch, GroupId, HostId, ImportError, Imported, InitialMembers, RestoreOptions, RestorePlacement,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -58,6 +58,9 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
         remedy(&error).map_or_else(|| error.to_string(), |flag| format!("{error} ({flag})"))
     })?;
     super::warn_of_gaps(&report.manifest);
+    for Imported { group, .. } in report.restored.iter().filter(|imported| imported.prevents_rollback) {
+        text::note(format_args!("warning: group {group} has cursors; do not roll this host back to release 0.1.0"));
+    }
     let (restored, earlier) = (report.restored.len(), report.restored.iter().filter(|group| group.was_done).count());
     Out::with(|out| {
         if json {

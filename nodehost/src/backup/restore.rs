@@ -67,7 +67,7 @@ pub struct RestoreReport {
 /// the backup are lost**. Replicas restored from another backup are rejected as an
 /// [origin mismatch](crate::ReplicaEvent::OriginMismatch). Other groups in the data directory are left alone.
 ///
-/// The restore is refused if a group has been [split since](BackupError::SplitSinceBackup), or has run since an earlier
+/// The restore is refused if a group has been [split since](BackupError::SplitSinceBackup), or has changed since an earlier
 /// restore in the same [epoch](RestoreOptions::epoch).
 ///
 /// `progress` is called after each group, and cancels the restore by returning `Break`.
