@@ -248,10 +248,13 @@ impl KvHost {
 }
 
 /// Sorts the errors of the library's client by what the server may do about them.
-fn classify<T>(results: Vec<Result<T, ClientError>>) -> Vec<Result<T, Failure>> {
+fn classify<T>(cluster: &Cluster, results: Vec<Result<T, ClientError>>) -> Vec<Result<T, Failure>> {
     use ClientErrorKind::{Interrupted, Timeout, UnknownGroup};
     let failure = |error: ClientError| match error.kind {
         _ if error.may_have_applied => Failure::Final(format!("UNKNOWN {error}")),
+        UnknownGroup if cluster.is_unrestored(error.group) => {
+            Failure::Final(format!("ERR group {} was not in the restored backup; restore it from another", error.group))
+        }
         Interrupted | Timeout | UnknownGroup => Failure::Transient(error.to_string()),
         _ => Failure::Final(format!("TRYAGAIN {error}")),
     };
@@ -271,8 +274,8 @@ impl Shards for KvHost {
         if let Some(refusal) = self.refusal(commands.len()) {
             return refusal;
         }
-        let pending = self.cluster.propose(group, commands, timeout);
-        Box::pin(async { classify(pending.await) })
+        let (pending, cluster) = (self.cluster.propose(group, commands, timeout), Arc::clone(&self.cluster));
+        Box::pin(async move { classify(&cluster, pending.await) })
     }
 
     fn read(&self, group: GroupId, queries: &[Query], timeout: Duration) -> Results<Answer> {
@@ -290,7 +293,7 @@ impl Shards for KvHost {
                     results.extend(cluster.read(group, queries, timeout).await);
                 }
             }
-            classify(results)
+            classify(&cluster, results)
         })
     }
 

@@ -114,6 +114,13 @@ impl SlotMap {
         self.owners.iter().find(|(_, owner)| **owner == group.0).map_or(0..0, |(first, _)| self.range_of(*first))
     }
 
+    /// Routes slots to a group, in a local copy.
+    pub fn assign(&mut self, slots: Range<u16>, group: GroupId) {
+        let next = (slots.end < SLOTS).then(|| (slots.end, self.owner(slots.end).0));
+        self.owners.retain(|first, _| !slots.contains(first));
+        self.owners.extend(next.into_iter().chain([(slots.start, group.0)]));
+    }
+
     /// The child of the next split.
     pub fn next_child(&self) -> GroupId {
         GroupId(MAP_GROUP.0 + self.children + 1)

@@ -84,6 +84,10 @@ struct Options {
     /// list itself, or its replicas would start empty under IDs that have already voted [default: all peers]
     #[arg(long, value_name = "ID,..", value_delimiter = ',', value_parser = host_id)]
     members: Vec<u64>,
+    /// After a restore, start these initial groups again without keys. First run `longboat backup abandon` for them, and
+    /// give all --members the same list.
+    #[arg(long, value_name = "GROUP,..", value_delimiter = ',', conflicts_with = "join")]
+    recreate: Vec<u64>,
     /// Address to listen on for clients.
     #[arg(long, value_name = "ADDRESS")]
     resp: SocketAddr,
@@ -158,7 +162,14 @@ impl Options {
         let has_seeds = !file.options.discovery.seeds.is_empty();
         let join = !self.join.is_empty() || is_outsider && has_seeds && self.groups.is_none();
         let (groups, replicas) = (self.groups.unwrap_or(GROUPS_DEFAULT), self.replicas.filter(|_| !join));
-        Layout { groups, members, replicas, on_disk: self.on_disk, join }
+        Layout {
+            groups,
+            members,
+            replicas,
+            on_disk: self.on_disk,
+            join,
+            recreate: self.recreate.iter().copied().collect(),
+        }
     }
 
     fn config_from_flags(&self) -> Result<ConfigFile, Box<dyn Error>> {

@@ -193,6 +193,14 @@ impl Cluster {
         Arc::clone(&self.latest.read())
     }
 
+    /// Routes by a map that this host has derived, until it sees a real one.
+    pub(super) fn route_by(&self, derived: SlotMap) {
+        let mut latest = self.latest.write();
+        if latest.version() == 0 {
+            *latest = Arc::new(derived);
+        }
+    }
+
     /// Returns the newer of `map` and this host's map, and keeps it.
     fn observe(&self, Postcard(map): Postcard<SlotMap>) -> Arc<SlotMap> {
         let mut latest = self.latest.write();

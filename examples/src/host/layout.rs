@@ -44,6 +44,8 @@ pub struct Layout {
     pub on_disk: bool,
     /// Whether this host bootstraps nothing, and takes `groups` and `on_disk` from the cluster.
     pub join: bool,
+    /// Initial groups that a restore lacks, and that start again without keys.
+    pub recreate: BTreeSet<u64>,
 }
 
 /// The settings that every host must share.
@@ -114,6 +116,9 @@ impl Layout {
         }
         if let Some(replicas) = self.replicas.filter(|replicas| !(1..=self.members.len()).contains(replicas)) {
             return Err(format!("replicas is {replicas}: must be from 1 to {}, the members", self.members.len()).into());
+        }
+        if let Some(group) = self.recreate.iter().find(|group| !(1..=self.groups.into()).contains(*group)) {
+            return Err(format!("recreate has group {group}: must be from 1 to {}", self.groups).into());
         }
         let dir = &file.host.data_dir;
         let Some(groups) = read(dir, GROUPS)? else { return Ok(Record::default()) };
@@ -236,14 +241,15 @@ pub(super) fn restores(host: &NodeHost, file: &ConfigFile) -> Result<u64, Box<dy
     }
 }
 
-/// Whether this host has a replica of the slot map, or of the child of a split.
+/// Whether this host has a replica of the slot map or of the child of a split, or its backup knew one.
 pub(super) fn was_resharded(host: &NodeHost) -> bool {
-    host.replicas().last().is_some_and(|replica| replica.group >= MAP_GROUP)
+    host.replicas().into_iter().map(|replica| replica.group).chain(host.unrestored_groups()).any(|id| id >= MAP_GROUP)
 }
 
-/// The initial groups that have had a replica here.
+/// The initial groups that have had a replica here, or that a restored backup knew.
 fn initial_groups(file: &ConfigFile, host: &NodeHost, machines: &Machines) -> BTreeSet<u64> {
     let groups = host.replicas().into_iter().map(|replica| replica.group).chain(host.stopped_groups());
+    let groups = groups.chain(host.unrestored_groups());
     let mut had: BTreeSet<_> = groups.filter(|group| *group < MAP_GROUP).map(|group| group.0).collect();
     // These groups have no replica, so nothing starts.
     let was_deleted = |group: &u64| {

@@ -5,11 +5,13 @@
 //! would give wrong results: it repeats the operations that it lacks, with IDs that the map has passed. A group that is
 //! *ahead* refuses keys, until the map has repeated its operations. In a consistent cluster nothing changes.
 
-use super::cluster::{Cluster, Described, Result, Survey, TIMEOUT};
+use super::cluster::{Cluster, Described, READ_TIMEOUT, Result, Survey, TIMEOUT};
+use super::layout::was_resharded;
 use crate::kv::{Command, Pair, Reshard};
 use crate::slot_map::{Boundary, MAP_GROUP, MapCommand, Operation, SlotMap};
 use longboat::{GroupId, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Instant;
 
 /// The most deletions in a batch.
@@ -20,9 +22,7 @@ type Groups = BTreeMap<GroupId, Result<Described>>;
 impl Cluster {
     /// Makes one repair, and returns whether there was one. `map` must have been read after the survey.
     pub(super) fn repair_restored(&self, map: &SlotMap, survey: &Survey) -> Result<bool> {
-        let replicas = survey.values().flatten().flat_map(|page| &page.replicas);
-        let ids: BTreeSet<_> = replicas.map(|r| r.group).filter(|id| *id != MAP_GROUP).collect();
-        let groups = self.describe_all(ids, TIMEOUT);
+        let groups = self.describe_all(data_groups(survey), TIMEOUT);
         for (&group, described) in groups.range(..map.next_child()) {
             match described {
                 Ok(described) if self.repair_behind(map, survey, &groups, group, described)? => return Ok(true),
@@ -32,10 +32,39 @@ impl Cluster {
                 _ => {}
             }
         }
+        // The map is in another backup, and must not get a twin.
+        if map.version() == 0 && self.host().unrestored_groups().contains(&MAP_GROUP) {
+            return Ok(false);
+        }
         Ok(self.repair_ahead(map, survey, &groups).unwrap_or_else(|error| {
             tracing::warn!(%error, "the slot map lacks a split or merge, whose keys are unavailable; restart to retry");
             false
         }))
+    }
+
+    /// Whether a restore lacks this group, and no newer slot map can lead elsewhere.
+    pub(super) fn is_unrestored(&self, group: GroupId) -> bool {
+        let host = self.host();
+        host.unrestored_groups().contains(&group) && (self.slot_map().version() > 0 || !was_resharded(host))
+    }
+
+    /// Routes by what the groups own, for a restore that lacks the slot map.
+    pub(super) fn derive_slot_map(&self) {
+        let groups = self.describe_all(data_groups(&self.survey(READ_TIMEOUT)), READ_TIMEOUT);
+        let (initial, mut map) = (self.initial_map(), SlotMap::clone(&self.slot_map()));
+        let owns_any =
+            |group: &Described, slots: &Range<u16>| group.slots.start < slots.end && slots.start < group.slots.end;
+        for (id, group) in groups.iter().filter_map(|(id, group)| Some((*id, group.as_ref().ok()?))) {
+            // Hosts that route by the initial map must not find another owner.
+            let is_rival = |other: GroupId, state: &Result<Described>| match state {
+                Ok(state) => owns_any(state, &group.slots),
+                Err(_) => owns_any(group, &initial.slots_of(other)),
+            };
+            if !group.is_frozen() && !groups.iter().any(|(other, state)| *other != id && is_rival(*other, state)) {
+                map.assign(group.slots.clone(), id);
+            }
+        }
+        self.route_by(map);
     }
 
     fn repair_behind(
@@ -125,6 +154,11 @@ impl Cluster {
         while is_behind && self.change_slot_map(MapCommand::Cancel(0))?.version() < last {}
         Ok(is_behind)
     }
+}
+
+fn data_groups(survey: &Survey) -> BTreeSet<GroupId> {
+    let replicas = survey.values().flatten().flat_map(|page| &page.replicas);
+    replicas.map(|replica| replica.group).filter(|group| *group != MAP_GROUP).collect()
 }
 
 fn require_all(survey: &Survey) -> Result<()> {

@@ -84,7 +84,7 @@ impl Startup {
         let has_data = !host.replicas().is_empty();
         let is_proven = match record.has_layout {
             true => has_data,
-            false => layout.check_groups(file, host, machines)? || restores > 0,
+            false => layout.check_groups(file, host, machines)? && has_data || restores > 0,
         };
         let (cluster, machines, layout, file) = (cluster.clone(), machines.clone(), layout.clone(), file.clone());
         let support = is_proven.then_some(Support::Stated);
@@ -264,16 +264,18 @@ impl Startup {
 
     /// Restored and resharded clusters have had all their initial groups, and a missing one must not start again, empty.
     fn bootstraps_nothing(&self) -> bool {
-        self.record.joined || self.restores > 0 || layout::was_resharded(self.cluster.host())
+        let host = self.cluster.host();
+        self.record.joined || self.restores > 0 || !host.unrestored_groups().is_empty() || layout::was_resharded(host)
     }
 
     /// Starts this host's replicas of the initial groups, unless it has or had them.
     fn bootstrap(&self) -> Result<(), StartError> {
-        if self.bootstraps_nothing() {
-            return Ok(());
-        }
+        let groups = match self.bootstraps_nothing() {
+            true => self.layout.recreate.clone(),
+            false => (1..=self.layout.groups.into()).collect(),
+        };
         let (host, own) = (self.cluster.host(), self.file.host.host_id.0);
-        for group in (1..=self.layout.groups.into()).map(GroupId).filter(|group| !host.has_replica(*group)) {
+        for group in groups.into_iter().map(GroupId).filter(|group| !host.has_replica(*group)) {
             let hosts = self.layout.initial_hosts(group);
             if !hosts.contains(&own) {
                 continue;

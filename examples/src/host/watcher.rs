@@ -38,12 +38,19 @@ impl Watcher {
 }
 
 fn watch(cluster: &Arc<Cluster>, gate: &Gate, woken: &Receiver<()>, mut finalizes: bool) {
-    let (host, mut attempts) = (cluster.host(), BTreeMap::new());
+    let (host, mut attempts, mut derived) = (cluster.host(), BTreeMap::new(), None);
     loop {
         finalizes = finalizes && (gate.check().is_err() || host.require_finalized().is_err());
         let has_map = || cluster.slot_map().version() > 0 || host.has_replica(MAP_GROUP);
         let is_due = match woken.recv_timeout(INTERVAL_MAX) {
-            Ok(()) => has_map() || host.info().upgrade_finalized,
+            Ok(()) => {
+                let may_derive = derived.is_none_or(|at: Instant| at.elapsed() > INTERVAL_MAX) && gate.check().is_ok();
+                if may_derive && !has_map() && host.unrestored_groups().contains(&MAP_GROUP) {
+                    cluster.derive_slot_map();
+                    derived = Some(Instant::now());
+                }
+                has_map() || host.info().upgrade_finalized
+            }
             Err(RecvTimeoutError::Timeout) => has_map(),
             Err(RecvTimeoutError::Disconnected) => return,
         };

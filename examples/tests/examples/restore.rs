@@ -4,9 +4,10 @@ use crate::cluster::until;
 use crate::processes::{Cluster, Keys, is_error, pipeline};
 use longboat::{HostId, Import, InitialMembers, NodeHostConfig, ReplicaId};
 use longboat_examples::client::Reply;
-use longboat_examples::slot_map::MAP_GROUP;
+use longboat_examples::slot_map::{MAP_GROUP, SlotMap};
 use longboat_examples::slots::slot;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const MAP: u64 = MAP_GROUP.0;
 const CHILD: u64 = MAP + 1;
@@ -99,4 +100,71 @@ fn a_backup_that_overlaps_a_split_loses_no_key() {
         restored.assert_has(1, &keys);
         assert_eq!(restored.slots(1), cluster.slots(1));
     }
+}
+
+fn longboat(dir: &Path, arguments: &str) {
+    let program = Path::new(env!("CARGO_BIN_EXE_sharded_kv")).with_file_name("longboat");
+    let output = Command::new(program).args(arguments.split(' ')).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn a_backup_of_one_of_five_hosts_serves_its_groups_and_no_others() {
+    let mut cluster = Cluster::stopped(5, "");
+    let flags = |cluster: &Cluster, id, groups| format!("{} --groups {groups}", cluster.flags(id, 5));
+    for id in 1..=5 {
+        cluster.start_with(id, &format!("{} --replicas 3", flags(&cluster, id, 8)));
+    }
+    let keys = cluster.fill(1, 1);
+    let has = |group| matches!(cluster.ask(1, &format!("LONGBOAT INFO {group}")), Reply::Bulk(_));
+    let groups: Vec<u64> = (1..=8).filter(|group| has(*group)).collect();
+    assert_eq!(groups, [1, 2, 4, 6, 7]);
+    longboat(cluster.dir.path(), "backup --data-dir 1 --to backup --allow-partial");
+    cluster.kill_all();
+
+    let (backup, map) = (cluster.dir.path().join("backup"), SlotMap::initial(8));
+    for replicas in ["--replicas 3", ""] {
+        let mut restored = Cluster::stopped(5, "");
+        for id in 1..=5 {
+            let command = format!("restore --from {} --data-dir {id} --host-id {id} --allow-partial", backup.display());
+            longboat(restored.dir.path(), &command);
+        }
+        for wrong in [7, 16] {
+            restored.assert_refused(&flags(&restored, 1, wrong), "has 8 groups");
+        }
+        for id in 1..=5 {
+            restored.start_with(id, &format!("{} {replicas}", flags(&restored, id, 8)));
+        }
+        for id in [1, 5] {
+            assert_serves_only(&restored, id, &keys, |key| groups.contains(&map.owner_of(key.as_bytes()).0));
+        }
+
+        restored.kill_all();
+        restored.assert_refused(&format!("{} {replicas} --recreate 8", flags(&restored, 2, 8)), "group 8");
+        for id in 1..=5 {
+            longboat(restored.dir.path(), &format!("backup abandon --data-dir {id} --host-id {id} --groups 3,5,8"));
+            restored.start_with(id, &format!("{} {replicas} --recreate 3,5,8", flags(&restored, id, 8)));
+        }
+        restored.assert_has(1, &restored.fill(5, 2));
+    }
+}
+
+#[test]
+fn a_backup_without_the_slot_map_serves_the_children_of_splits() {
+    let mut cluster = Cluster::new(2, "--replicas 1");
+    let keys = cluster.fill(1, 1);
+    cluster.done(1, "LONGBOAT SPLIT 12288");
+    longboat(cluster.dir.path(), "backup --data-dir 2 --to backup --allow-partial");
+    cluster.kill_all();
+
+    let (backup, mut restored) = (cluster.dir.path().join("backup"), Cluster::stopped(2, "--replicas 1"));
+    for id in [1, 2] {
+        let command = format!("restore --from {} --data-dir {id} --host-id {id} --allow-partial", backup.display());
+        longboat(restored.dir.path(), &command);
+        restored.start(id);
+    }
+    for id in [1, 2] {
+        assert_serves_only(&restored, id, &keys, |key| slot(key.as_bytes()) >= 8192);
+    }
+    assert!(is_error(&restored.ask(2, "LONGBOAT MERGE 8192"), "TRYAGAIN"));
 }

@@ -5,7 +5,6 @@ import os
 import socket
 import subprocess
 import tempfile
-import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -117,8 +116,7 @@ class WithoutQuorum(unittest.TestCase):
             connection.read_response(timeout=1)
         connection.disconnect()
         patient = self.enterContext(redis.Redis("127.0.0.1", port, socket_timeout=120))
-        while patient.info("clients")["connected_clients"] > 1:
-            time.sleep(0.05)
+        patient.ping()
         self.start_host(2)
         for _ in range(30):
             with contextlib.suppress(TryAgainError):
