@@ -16,6 +16,11 @@ use std::time::{Duration, Instant};
 
 /// Commands of one connection that wait for their replies; further ones wait in its input.
 const PIPELINE_MAX: usize = 256;
+/// The size of those commands at which no further one is taken. A command's timeout starts when it is taken, so it must
+/// not queue behind many batches.
+const WORK_BYTES_MAX: usize = 4 << 20;
+/// What a task counts towards that size, besides its keys and values.
+const TASK_BYTES: usize = 512;
 /// Replies that wait for the client to read them; no further command is taken beyond.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// How long a client may neither read nor be able to write, before the rest of its pipeline is refused.
@@ -41,6 +46,8 @@ pub(crate) struct Conn {
     sent: usize,
     /// Commands without a reply yet, oldest first.
     queue: VecDeque<Entry>,
+    /// The sum of their sizes.
+    work_bytes: usize,
     /// The number of the oldest.
     first: u64,
     /// A command that waits for others about its keys.
@@ -72,6 +79,8 @@ struct Entry {
     protocol: Protocol,
     /// Tasks that are not done.
     open: usize,
+    /// The size of its tasks.
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -123,6 +132,7 @@ impl Conn {
             output: Vec::new(),
             sent: 0,
             queue: VecDeque::new(),
+            work_bytes: 0,
             first: 0,
             held: None,
             ending: false,
@@ -168,7 +178,7 @@ impl Conn {
     }
 
     fn can_take(&self) -> bool {
-        let has_room = self.queue.len() < PIPELINE_MAX && !self.is_output_full();
+        let has_room = self.queue.len() < PIPELINE_MAX && self.work_bytes < WORK_BYTES_MAX && !self.is_output_full();
         !self.ending && self.held.is_none() && (has_room || self.overflowed && self.input.room() == 0)
     }
 
@@ -302,12 +312,12 @@ impl Conn {
         self.transaction = is_open.then(Transaction::aborted);
         match self.queue.back_mut() {
             Some(Entry { reply: Reply::Overflow(count), .. }) => *count += 1,
-            _ => self.queue.push_back(Entry { reply: Reply::Overflow(1), protocol: self.protocol, open: 0 }),
+            _ => self.queue.push_back(Entry { reply: Reply::Overflow(1), protocol: self.protocol, open: 0, bytes: 0 }),
         }
     }
 
     fn reply(&mut self, reply: Vec<u8>) {
-        self.queue.push_back(Entry { reply: Reply::Ready(reply), protocol: self.protocol, open: 0 });
+        self.queue.push_back(Entry { reply: Reply::Ready(reply), protocol: self.protocol, open: 0, bytes: 0 });
     }
 
     fn work(&mut self, shape: Shape, tasks: SmallVec<[Work; 1]>, sink: &mut impl Sink) {
@@ -317,12 +327,19 @@ impl Conn {
             return;
         }
         let command = self.first + self.queue.len() as u64;
+        let bytes = tasks.iter().map(|task| TASK_BYTES + task.bytes()).sum();
+        self.work_bytes += bytes;
         let mut parts = SmallVec::with_capacity(tasks.len());
         for (n, task) in tasks.into_iter().enumerate() {
             parts.push(Part { key: task.key_hash(), write: task.is_write(), round, state: State::UnderWay });
             sink.task(Place { command, task: n as u32 }, task);
         }
-        self.queue.push_back(Entry { open: parts.len(), protocol: self.protocol, reply: Reply::Made(shape, parts) });
+        self.queue.push_back(Entry {
+            open: parts.len(),
+            bytes,
+            protocol: self.protocol,
+            reply: Reply::Made(shape, parts),
+        });
     }
 
     /// Whether an earlier command about the same key has to be over first.
@@ -385,6 +402,7 @@ impl Conn {
                 if let Reply::Overflow(count @ 2..) = &mut entry.reply {
                     *count -= 1;
                 } else {
+                    self.work_bytes -= entry.bytes;
                     self.queue.pop_front();
                     self.first += 1;
                 }

@@ -137,6 +137,25 @@ fn a_client_that_half_closes_gets_every_reply() {
     assert_eq!(replies, ":1\r\n$1\r\n1\r\n:2\r\n");
 }
 
+#[test]
+fn a_long_pipeline_of_writes_does_not_time_out_behind_itself() {
+    let (server, attempts) = serve_by_hand();
+    let mut client = connect(&server);
+    let set = format!("SET key {}", "x".repeat(1 << 20));
+    // The first command holds the others back until all are in the server.
+    send(&mut client, &["INCR key".to_owned(), "GET key".to_owned()]);
+    send(&mut client, &vec![set; 40]);
+    // Together, the batches take longer than one command may.
+    std::thread::spawn(move || {
+        for (_, decide) in attempts {
+            std::thread::sleep(Duration::from_millis(100));
+            let _ = decide.send(true);
+        }
+    });
+    let replies: Vec<_> = (0..42).map(|_| client.reply().unwrap()).collect();
+    assert!(replies[2..].iter().all(|reply| *reply == Reply::Simple("OK".into())), "{replies:?}");
+}
+
 /// Writes pairs of `SET` and `GET`, and reads nothing.
 fn send_pairs(client: &mut Client, pairs: usize, value: &[u8]) {
     let mut pair = Vec::new();
