@@ -345,12 +345,11 @@ impl Conn {
     /// Whether an earlier command about the same key has to be over first.
     fn must_wait(&self, task: &Work, round: u64) -> bool {
         let (key, write) = (task.key_hash(), task.is_write());
-        let in_the_way = |part: &Part| {
-            let same_batch = part.write && write && part.round == round;
-            let both_read = !part.write && !write;
-            part.concerns(key) && !same_batch && !both_read && !matches!(part.state, State::Done(_))
-        };
-        self.queue.iter().filter(|entry| entry.open > 0).flat_map(Entry::parts).any(in_the_way)
+        // The tasks of a command have one kind and one round.
+        let keeps_order = |part: &Part| part.write == write && (!write || part.round == round);
+        let others =
+            self.queue.iter().filter(|entry| entry.open > 0 && !entry.parts().first().is_some_and(keeps_order));
+        others.flat_map(Entry::parts).any(|part| part.concerns(key) && !matches!(part.state, State::Done(_)))
     }
 
     /// The outcome of a task. A task of a command that is not waiting any more is ignored.

@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import tempfile
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -120,6 +121,9 @@ class WithoutQuorum(unittest.TestCase):
         self.start_host(2)
         for _ in range(30):
             with contextlib.suppress(TryAgainError):
+                patient.get("n")
+                # A retry would land by now.
+                time.sleep(1)
                 self.assertIsNone(patient.get("n"))
                 return
         self.fail("the hosts have formed no quorum")
