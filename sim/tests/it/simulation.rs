@@ -57,6 +57,14 @@ fn replica_that_stops_before_a_requested_rewrite_pins_no_segment() {
     expect_pass(run(1401, Trace::default()), "");
 }
 
+/// In these runs the deleting host reaches only a replica whose members have all moved away.
+#[test]
+fn no_write_succeeds_after_a_deletion_that_met_a_stale_replica() {
+    for seed in [3_000_006, 3_000_010, 3_000_062] {
+        expect_pass(run(seed, Trace::default()), "");
+    }
+}
+
 #[test]
 fn snapshot_resolves_proposals_of_earlier_terms() {
     expect_pass(run(3739, Trace::default()), "");
