@@ -38,9 +38,9 @@ use tree::Tree;
 pub struct SimDiskConfig {
     /// The unit of atomicity on power loss: 512 or 4,096 bytes.
     pub sector_bytes: usize,
-    /// How long a submitted write takes at least, in nanoseconds.
+    /// The minimum latency of a submitted write, in nanoseconds.
     pub latency_nanos: u64,
-    /// How much longer it may take, drawn for each write, in nanoseconds.
+    /// The maximum random latency added to each write, in nanoseconds.
     pub jitter_nanos: u64,
     /// The total capacity, in bytes.
     pub capacity_bytes: u64,
@@ -57,15 +57,15 @@ impl Default for SimDiskConfig {
 pub enum SimOp {
     /// Reading from a file.
     Read,
-    /// Writing to a file, submitted or not. A failed write leaves the file as it was.
+    /// Writing to a file, blocking or submitted. A failed write leaves the file unchanged.
     Write,
-    /// Syncing a file, submitted or not: what was to be synced becomes clean and is not on the disk.
+    /// Syncing a file, blocking or submitted. A failed sync marks the dirty sectors clean without writing them.
     Sync,
-    /// Making, reserving, renaming or removing files and directories, or syncing a directory.
+    /// Creating, allocating, renaming or removing files and directories, or syncing a directory.
     Metadata,
 }
 
-/// A host's disk, as its simulator holds it. Clones are the same disk.
+/// The simulator's handle to a host's disk. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -80,19 +80,19 @@ struct State {
     tree: Tree,
     files: BTreeMap<u64, Content>,
     next_file: u64,
-    /// Which process is alive; handles of earlier ones are dead.
+    /// The current process. Handles of earlier processes are invalid.
     process: u64,
     locked: Vec<PathBuf>,
     /// A name or a last handle was removed, so some files may be unreachable.
     is_loose: bool,
     faults: Vec<Fault>,
-    /// Faults that struck, and calls that a limit refused.
-    struck: u64,
-    /// Calls that changed something, so far.
+    /// The number of injected faults that fired, plus calls refused by a limit.
+    faults_fired: u64,
+    /// The number of mutating calls so far.
     changes: u64,
-    /// After this many the machine stops in the middle of the next.
+    /// After this many mutating calls, the machine stops partway through the next.
     stop_after: Option<u64>,
-    /// Files that the process may have open at once.
+    /// The limit on open files.
     handles_max: usize,
     is_read_only: bool,
     /// The files torn by the last power loss.
@@ -143,7 +143,7 @@ impl SimDisk {
             locked: Vec::new(),
             is_loose: false,
             faults: Vec::new(),
-            struck: 0,
+            faults_fired: 0,
             changes: 0,
             stop_after: None,
             handles_max: usize::MAX,
@@ -153,8 +153,8 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The disk as the process that runs now sees it. After a kill or a power loss it is dead, and the next process gets
-    /// its own.
+    /// Returns the current process's view of the disk. A kill or power loss invalidates it, and the next process needs
+    /// a new one.
     pub fn process(&self) -> SharedDisk {
         let process = self.state.lock().process;
         Arc::new(SimProcess { state: Arc::clone(&self.state), process })
@@ -172,7 +172,7 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Draws later decisions from another seed, so that forks of one disk differ.
+    /// Reseeds the random choices, so that forks of one disk diverge.
     pub fn reseed(&self, seed: u64) {
         self.state.lock().rng = Rng::new(seed);
     }
@@ -189,17 +189,17 @@ impl SimDisk {
         state.now = now;
     }
 
-    /// When the next submitted write completes, if one is in flight and was not polled since it did.
+    /// The earliest completion time of the submitted writes whose results have not been polled.
     pub fn next_completion(&self) -> Option<Time> {
         self.state.lock().files.values().filter_map(Content::completes_at).min()
     }
 
-    /// When the next submitted write completes that has not by now.
+    /// The earliest completion time of a submitted write that is later than `now`.
     pub fn next_completion_after(&self, now: Time) -> Option<Time> {
         self.state.lock().files.values().filter_map(Content::completes_at).filter(|at| *at > now).min()
     }
 
-    /// No submitted write completes before this moment, those in flight included.
+    /// Delays all submitted writes, including those in flight, until this time.
     pub fn stall_until(&self, until: Time) {
         let mut state = self.state.lock();
         state.stalled_until = state.stalled_until.max(until);
@@ -208,19 +208,19 @@ impl SimDisk {
         }
     }
 
-    /// Fails one call of this kind with `kind`, after `skip` others went well.
+    /// Fails one `op` call with `kind`, after `skip` successful ones.
     pub fn inject(&self, op: SimOp, skip: u64, kind: io::ErrorKind) {
         self.state.lock().faults.push(Fault { op, skip, error: Injected::Kind(kind) });
     }
 
-    /// As [`SimDisk::inject`], with an error of the operating system: 5 is EIO, 24 is EMFILE.
+    /// Like [`SimDisk::inject`], with an operating system error code: 5 is EIO, 24 is EMFILE.
     pub fn inject_code(&self, op: SimOp, skip: u64, code: i32) {
         self.state.lock().faults.push(Fault { op, skip, error: Injected::Code(code) });
     }
 
-    /// Whether a fault that was injected has struck, or a call was refused for a limit of the disk.
+    /// Whether an injected fault has fired, or a limit has refused a call.
     pub fn has_faulted(&self) -> bool {
-        self.state.lock().struck > 0
+        self.state.lock().faults_fired > 0
     }
 
     /// Cancels pending faults and a pending stop.
@@ -240,7 +240,7 @@ impl SimDisk {
         state.tree = Tree::default();
     }
 
-    /// How long submitted writes take from here on, in nanoseconds.
+    /// Sets the latency and jitter of later submitted writes, in nanoseconds.
     pub fn set_delays(&self, latency_nanos: u64, jitter_nanos: u64) {
         let mut state = self.state.lock();
         (state.config.latency_nanos, state.config.jitter_nanos) = (latency_nanos, jitter_nanos);
@@ -257,13 +257,13 @@ impl SimDisk {
         state.config.capacity_bytes = state.used_bytes() + left;
     }
 
-    /// The process may have so many files open from here on. At that many, what needs one more fails with EMFILE: opening and making
-    /// files, locking, listing and syncing directories.
+    /// Limits the number of open files. At the limit, opening or creating a file, and locking, listing or syncing a
+    /// directory, fail with EMFILE.
     pub fn set_handles_max(&self, handles: usize) {
         self.state.lock().handles_max = handles;
     }
 
-    /// From here on nothing can be changed, or opened for that: such calls fail with EROFS. What was submitted before completes.
+    /// While set, changes and opens for writing fail with EROFS. Writes already submitted still complete.
     pub fn set_read_only(&self, is_read_only: bool) {
         self.state.lock().is_read_only = is_read_only;
     }
@@ -274,13 +274,13 @@ impl SimDisk {
         (state.config.capacity_bytes, state.handles_max, state.is_read_only) = (u64::MAX, usize::MAX, false);
     }
 
-    /// Calls that changed something, so far.
+    /// The number of mutating calls so far.
     pub fn changes(&self) -> u64 {
         self.state.lock().changes
     }
 
-    /// Lets `changes` more calls change something; the next one comes half-way and everything after it fails, until
-    /// the process is killed or the power is lost.
+    /// Allows `changes` more mutating calls. The next one fails partway, and all later calls fail until a kill or power
+    /// loss.
     pub fn stop_after(&self, changes: u64) {
         let mut state = self.state.lock();
         state.stop_after = Some(state.changes + changes);
@@ -291,7 +291,7 @@ impl SimDisk {
         self.state.lock().is_stopped()
     }
 
-    /// Kills the process: its handles die and its locks are released; the page cache stays.
+    /// Kills the process: invalidates its handles and releases its locks. The page cache survives.
     pub fn kill(&self) {
         let mut state = self.state.lock();
         let State { files, rng, .. } = &mut *state;
@@ -301,11 +301,11 @@ impl SimDisk {
         state.end_process();
     }
 
-    /// Cuts the power: what was not synced survives in part.
+    /// Cuts the power. A random part of the unsynced data survives.
     pub fn power_loss(&self) {
         let mut state = self.state.lock();
         let State { files, rng, tree, torn, .. } = &mut *state;
-        // Some losses take nearly all that was not synced, others nearly nothing.
+        // Vary the survival rate between power losses, from none of the unsynced data to all of it.
         let survives = 64 * (rng.next() % 5);
         let mut in_part = Vec::new();
         for (id, file) in files {
@@ -323,17 +323,17 @@ impl SimDisk {
         state.drop_unreachable();
     }
 
-    /// The files of which a write was in flight at the last power loss and survived in part.
+    /// The files in which an in-flight write partly survived the last power loss.
     pub fn torn_files(&self) -> Vec<PathBuf> {
         self.state.lock().torn.clone()
     }
 
-    /// The files there are, sorted by name.
+    /// All files, sorted by name.
     pub fn files(&self) -> Vec<PathBuf> {
         self.state.lock().tree.file_names()
     }
 
-    /// Files that the process has open, each as often as it is.
+    /// The number of open file handles.
     pub fn handles(&self) -> usize {
         self.state.lock().handles()
     }
@@ -347,7 +347,7 @@ impl SimDisk {
         Ok(state.files[&state.tree.file(path)?].seen().to_vec())
     }
 
-    /// The bytes that a file would have if the power went now and nothing in flight were written.
+    /// A file's contents after a power loss that drops all unsynced data.
     ///
     /// # Errors
     /// `NotFound` when there is no such file.
@@ -384,7 +384,7 @@ impl SimDisk {
         let state = self.state.lock();
         let mut hash = 0xcbf2_9ce4_8422_2325;
         for path in state.tree.file_names() {
-            let id = state.tree.file(&path).expect("it was just listed");
+            let id = state.tree.file(&path).expect("the file was just listed");
             for bytes in [path.as_os_str().as_encoded_bytes(), &state.files[&id].seen().to_vec()] {
                 hash = bytes.iter().fold(hash, |h: u64, b| (h ^ u64::from(*b)).wrapping_mul(0x100_0000_01b3));
             }
@@ -411,7 +411,7 @@ impl State {
         }
     }
 
-    /// Frees the files that no name, durable or not, and no handle leads to.
+    /// Frees the files that have no open handle and no name, current or durable.
     fn drop_unreachable(&mut self) {
         if !std::mem::take(&mut self.is_loose) {
             return;
@@ -424,14 +424,14 @@ impl State {
         self.stop_after.is_some_and(|n| self.changes > n)
     }
 
-    /// The injected fault that strikes this call, if one does.
+    /// Returns the injected fault that fires on this call, if any.
     fn strikes(&mut self, op: SimOp) -> Option<Injected> {
         let at = self.faults.iter().position(|f| f.op == op)?;
         if self.faults[at].skip > 0 {
             self.faults[at].skip -= 1;
             return None;
         }
-        self.struck += 1;
+        self.faults_fired += 1;
         Some(self.faults.remove(at).error)
     }
 
@@ -439,7 +439,7 @@ impl State {
         self.strikes(op).map_or(Ok(()), |injected| Err(injected.error()))
     }
 
-    /// Counts a call that changes something. An error means that the machine stops in the middle of it.
+    /// Counts a mutating call. An error means that the machine stops partway through it.
     fn change(&mut self) -> io::Result<()> {
         self.changes += 1;
         if self.is_stopped() { Err(stopped()) } else { Ok(()) }
@@ -449,13 +449,13 @@ impl State {
         self.files.values().map(|f| f.handles).sum()
     }
 
-    /// Refuses to open one more file than the process may have.
+    /// Fails with EMFILE if the process cannot open another file.
     fn handle(&mut self) -> io::Result<()> {
         let is_free = self.handles_max == usize::MAX || self.handles() < self.handles_max;
         if is_free { Ok(()) } else { Err(self.refuse(io::Error::from_raw_os_error(Errno::MFILE.raw_os_error()))) }
     }
 
-    /// Refuses to change anything on a file system that is read-only.
+    /// Fails with EROFS if the file system is read-only.
     fn writable(&mut self) -> io::Result<()> {
         if !self.is_read_only {
             return Ok(());
@@ -464,7 +464,7 @@ impl State {
     }
 
     fn refuse(&mut self, error: io::Error) -> io::Error {
-        self.struck += 1;
+        self.faults_fired += 1;
         error
     }
 
@@ -472,7 +472,7 @@ impl State {
         self.files.values().map(|f| f.seen().len() as u64).sum()
     }
 
-    /// Refuses a file that would grow beyond what the disk holds.
+    /// Fails if growing the file to `len` would exceed the capacity.
     fn room(&mut self, id: u64, len: u64) -> io::Result<()> {
         let more = len.saturating_sub(self.files[&id].seen().len() as u64);
         if more > 0 && self.used_bytes() + more > self.config.capacity_bytes {
@@ -481,7 +481,7 @@ impl State {
         Ok(())
     }
 
-    /// Refuses to read what the disk can't.
+    /// Fails with EIO if the range includes a bad sector.
     fn readable(&mut self, id: u64, bytes: Range<usize>) -> io::Result<()> {
         if self.files[&id].is_readable(bytes) {
             return Ok(());
@@ -489,7 +489,7 @@ impl State {
         Err(self.refuse(io::Error::from_raw_os_error(Errno::IO.raw_os_error())))
     }
 
-    /// When a write that is submitted now completes.
+    /// Draws the completion time of a write submitted now.
     fn completion(&mut self) -> Time {
         let jitter = if self.config.jitter_nanos == 0 { 0 } else { self.rng.next() % self.config.jitter_nanos };
         self.now.plus_nanos(self.config.latency_nanos + jitter).max(self.stalled_until)

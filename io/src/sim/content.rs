@@ -16,18 +16,18 @@ pub(super) struct Content {
     disk: Pages,
     /// Sectors that the page cache must still write.
     dirty: Sectors,
-    /// Sectors that look clean and are not on the disk: a sync of them failed.
+    /// Sectors that look clean but are not on the disk, because their sync failed.
     lost: Sectors,
-    /// Sectors that the disk can't read any more.
-    worn: Sectors,
-    under_way: Option<UnderWay>,
-    /// Handles of the living process.
+    /// Bad sectors, which cannot be read from the disk.
+    bad: Sectors,
+    in_flight: Option<InFlight>,
+    /// The number of handles that the current process has open.
     pub(super) handles: usize,
 }
 
 /// A submitted write.
 #[derive(Clone, Debug)]
-struct UnderWay {
+struct InFlight {
     offset: usize,
     /// The previous contents of its pages.
     before: Pages,
@@ -45,8 +45,8 @@ impl Content {
             disk: Pages::default(),
             dirty: Sectors::default(),
             lost: Sectors::default(),
-            worn: Sectors::default(),
-            under_way: None,
+            bad: Sectors::default(),
+            in_flight: None,
             handles: 0,
         }
     }
@@ -55,14 +55,14 @@ impl Content {
         &self.seen
     }
 
-    /// Whether these bytes can be read: they are on good sectors, or the page cache has what was written there since.
+    /// Whether every sector of the range is either good, or was rewritten and is still in the page cache.
     pub(super) fn is_readable(&self, bytes: Range<usize>) -> bool {
-        let is_lost = |sector| self.worn.has(sector) && !self.dirty.has(sector) && !self.lost.has(sector);
-        self.worn.is_empty() || !self.sectors(bytes).any(is_lost)
+        let is_lost = |sector| self.bad.has(sector) && !self.dirty.has(sector) && !self.lost.has(sector);
+        self.bad.is_empty() || !self.sectors(bytes).any(is_lost)
     }
 
     pub(super) fn wear_out(&mut self, bytes: Range<usize>) {
-        self.worn.insert(self.sectors(bytes));
+        self.bad.insert(self.sectors(bytes));
     }
 
     fn sectors(&self, bytes: Range<usize>) -> Range<usize> {
@@ -101,7 +101,7 @@ impl Content {
             }
             self.persist(first..end);
         }
-        if let Some(w) = &mut self.under_way {
+        if let Some(w) = &mut self.in_flight {
             w.completes_at = Time::ZERO;
         }
     }
@@ -114,11 +114,11 @@ impl Content {
 
     fn persist(&mut self, sectors: Range<usize>) {
         self.disk.take_over(&self.seen, sectors.start * self.sector_bytes..sectors.end * self.sector_bytes);
-        // A disk puts another sector in the place of a bad one when it is written.
-        self.worn.remove(sectors);
+        // A disk remaps a bad sector when it is written.
+        self.bad.remove(sectors);
     }
 
-    /// Takes a write that completes later.
+    /// Starts a write that completes at `completes_at`.
     pub(super) fn submit(&mut self, offset: usize, parts: &[&[u8]], completes_at: Time, fails: Option<Injected>) {
         let length: usize = parts.iter().map(|p| p.len()).sum();
         let before = self.seen.share(offset..offset + length);
@@ -127,27 +127,27 @@ impl Content {
             self.write(at, part);
             at += part.len();
         }
-        self.under_way = Some(UnderWay { offset, before, length, completes_at, fails });
+        self.in_flight = Some(InFlight { offset, before, length, completes_at, fails });
     }
 
     /// Abandons a submitted write that can no longer be polled. Its data stays in the page cache.
     pub(super) fn forget_submitted(&mut self) {
-        self.under_way = None;
+        self.in_flight = None;
     }
 
     pub(super) fn completes_at(&self) -> Option<Time> {
-        self.under_way.as_ref().map(|w| w.completes_at)
+        self.in_flight.as_ref().map(|w| w.completes_at)
     }
 
     pub(super) fn delay_until(&mut self, until: Time) {
-        if let Some(w) = &mut self.under_way {
+        if let Some(w) = &mut self.in_flight {
             w.completes_at = w.completes_at.max(until);
         }
     }
 
     /// The result of the submitted write, once it is due.
     pub(super) fn poll(&mut self, now: Time) -> Option<io::Result<()>> {
-        let done = self.under_way.take_if(|w| w.completes_at <= now)?;
+        let done = self.in_flight.take_if(|w| w.completes_at <= now)?;
         match done.fails {
             Some(injected) => {
                 self.fail_sync();
@@ -160,13 +160,13 @@ impl Content {
         }
     }
 
-    /// The process dies: of a write that is in flight, a part may be in the page cache.
+    /// Simulates a process kill: only a prefix of an in-flight write may have reached the page cache.
     pub(super) fn interrupt(&mut self, rng: &mut Rng) {
-        let Some(w) = self.under_way.take() else { return };
+        let Some(w) = self.in_flight.take() else { return };
         if chance(rng, 128) {
             return;
         }
-        // A write that is cut off ends after a number of whole pages.
+        // An interrupted write ends after a whole number of pages.
         let pages = w.length.div_ceil(PAGE_BYTES);
         let kept = (rng.next() % pages.max(1) as u64) as usize * PAGE_BYTES;
         if kept < w.length {
@@ -175,16 +175,16 @@ impl Content {
         }
     }
 
-    /// The process is gone, however it ended.
+    /// Drops the process's handles and its in-flight write.
     pub(super) fn end_process(&mut self) {
-        self.under_way = None;
+        self.in_flight = None;
         self.handles = 0;
     }
 
-    /// The power is cut: every sector that was not synced survives `survives` times out of 256. Returns whether a write was in flight
-    /// and has survived in part.
+    /// Simulates a power loss: each unsynced sector survives with a probability of `survives` in 256. Returns whether
+    /// an in-flight write was torn.
     pub(super) fn power_loss(&mut self, rng: &mut Rng, survives: u64) -> bool {
-        let written = self.under_way.take().map(|w| w.offset..w.offset + w.length);
+        let written = self.in_flight.take().map(|w| w.offset..w.offset + w.length);
         let before = written.as_ref().map(|range| self.disk.range(range.clone()));
         let grew = self.seen.len() > self.disk.len() && chance(rng, survives);
         let durable = self.disk.len();

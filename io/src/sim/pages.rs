@@ -3,20 +3,20 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Bytes of a page, as many as a kernel copies at a time.
+/// The page size, which is the unit in which the kernel copies a write.
 pub(super) const PAGE_BYTES: usize = 4096;
 
 type Page = [u8; PAGE_BYTES];
 
-/// The bytes of a file. Invariant: those of the last page beyond its end are zero.
+/// The bytes of a file. Invariant: the last page is zero beyond `len`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages {
     len: usize,
-    /// None where all is zero.
+    /// `None` for a page of zeros.
     pages: Vec<Option<Arc<Page>>>,
 }
 
-/// Each page that these bytes touch, with the part of it that they are, and how many come before.
+/// Splits a byte range by page. Yields the page number, the range within the page, and the offset within `bytes`.
 fn parts(bytes: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>, usize)> {
     let end = if bytes.is_empty() { 0 } else { bytes.end.div_ceil(PAGE_BYTES) };
     (bytes.start / PAGE_BYTES..end).map(move |page| {
@@ -31,7 +31,7 @@ impl Pages {
         self.len
     }
 
-    /// Makes it as long as this, if it is shorter.
+    /// Extends the array with zeros to at least `len`.
     pub(super) fn grow(&mut self, len: usize) {
         if len > self.len {
             self.len = len;
@@ -39,7 +39,7 @@ impl Pages {
         }
     }
 
-    /// Writes over what is there, and beyond its end.
+    /// Writes at `offset`, extending the array if needed.
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -50,7 +50,7 @@ impl Pages {
             let is_zero = || new.iter().all(|byte| *byte == 0);
             match (&mut self.pages[page], <&Page>::try_from(new)) {
                 (None, _) if is_zero() => {}
-                // Nothing is left of what it was, which others may share.
+                // The whole page is overwritten, so a shared page need not be copied first.
                 (page, Ok(whole)) => match page.as_mut().and_then(Arc::get_mut) {
                     Some(own) => own.copy_from_slice(whole),
                     None => *page = Some(Arc::new(*whole)),
@@ -63,7 +63,7 @@ impl Pages {
         }
     }
 
-    /// Fills `into` with what is there from `offset` on. Returns whether there is so much.
+    /// Fills `into` from `offset`. Returns false if the range extends past the end.
     pub(super) fn read(&self, offset: usize, into: &mut [u8]) -> bool {
         let Some(end) = offset.checked_add(into.len()).filter(|end| *end <= self.len) else { return false };
         for (page, part, before) in parts(offset..end) {
@@ -121,12 +121,11 @@ impl Pages {
         Self { len: PAGE_BYTES * pages.len(), pages }
     }
 
-    /// All of it.
     pub(super) fn to_vec(&self) -> Vec<u8> {
         self.range(0..self.len)
     }
 
-    /// These bytes; beyond its end, zeros.
+    /// Copies a range, padded with zeros past the end.
     pub(super) fn range(&self, bytes: Range<usize>) -> Vec<u8> {
         let mut taken = vec![0; bytes.len()];
         let there = bytes.end.min(self.len).saturating_sub(bytes.start);
@@ -141,7 +140,6 @@ impl Pages {
 mod tests {
     use super::*;
 
-    /// Writes, reads, clears and takes over, as bytes in a row do.
     #[test]
     fn pages_behave_like_a_byte_vector() {
         let mut rng = longboat_raft::Rng::new(7);
@@ -185,7 +183,7 @@ mod tests {
             there.resize(range.len(), 0);
             assert!(pages[one].range(range) == there);
         }
-        assert!(!pages[0].read(pages[0].len() - 1, &mut [0; 2]), "it ends before");
+        assert!(!pages[0].read(pages[0].len() - 1, &mut [0; 2]), "a read past the end must fail");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The disk of one process. Dead when the process is.
+/// One process's view of the disk. All calls fail once the process has ended.
 pub(super) struct SimProcess {
     pub(super) state: Arc<Mutex<State>>,
     pub(super) process: u64,
@@ -21,7 +21,7 @@ impl fmt::Debug for SimProcess {
     }
 }
 
-/// The state, if the process is alive and the machine runs.
+/// Locks the state, or fails if the process has ended or the machine has stopped.
 fn alive(state: &Mutex<State>, process: u64) -> io::Result<MutexGuard<'_, State>> {
     let state = state.lock();
     if state.process != process {
@@ -38,7 +38,7 @@ impl SimProcess {
         alive(&self.state, self.process)
     }
 
-    /// Starts a change of names.
+    /// Starts a metadata change, applying limits and injected faults.
     fn metadata(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.state()?;
         state.writable()?;
@@ -67,7 +67,7 @@ impl Disk for SimProcess {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state()?;
         let id = state.tree.file(path)?;
-        // It is opened for writing, too.
+        // The file is opened for writing too.
         state.writable()?;
         state.handle()?;
         Ok(self.file(&mut state, id))
@@ -151,7 +151,7 @@ impl fmt::Debug for SimLock {
 impl Drop for SimLock {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        // A later process may have the directory by now.
+        // A later process may hold the lock by now.
         if state.process == self.process {
             state.locked.retain(|p| *p != self.path);
         }
@@ -163,7 +163,7 @@ struct SimFile {
     state: Arc<Mutex<State>>,
     process: u64,
     id: u64,
-    /// A submitted write that was not taken at all.
+    /// The error of a submitted write that was rejected immediately.
     refused: Option<io::Error>,
 }
 
@@ -179,7 +179,7 @@ impl SimFile {
         f(&mut state, self.id)
     }
 
-    /// A write that ends at `end`.
+    /// Performs a write that ends at `end`, applying limits and injected faults.
     fn write_with(&self, end: u64, write: impl FnOnce(&mut Content)) -> io::Result<()> {
         self.with(|state, id| {
             state.writable()?;
@@ -206,9 +206,9 @@ impl Drop for SimFile {
     }
 }
 
-/// The content of a file that a living process has open, or that has a name.
+/// The content of a file that is open or has a name.
 fn content(state: &mut State, id: u64) -> &mut Content {
-    state.files.get_mut(&id).expect("files stay while a handle or a name leads to them")
+    state.files.get_mut(&id).expect("a file exists while it has a handle or a name")
 }
 
 impl DiskFile for SimFile {

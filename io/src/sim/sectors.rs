@@ -6,7 +6,7 @@ use std::ops::Range;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sectors {
     words: Vec<u64>,
-    /// How many are in it.
+    /// The number of sectors in the set.
     count: usize,
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A disk that takes so many changes and then no more.
+/// A disk that fails all changes after a set number.
 #[derive(Clone, Debug)]
 pub struct StoppingDisk {
     inner: SharedDisk,
@@ -36,13 +36,13 @@ impl StoppingDisk {
         Self { inner, changes: Arc::new(changes) }
     }
 
-    /// It takes this many more changes.
+    /// Allows this many more changes.
     pub fn stop_after(&self, changes: u64) {
         let made = self.changes.made.load(Ordering::SeqCst);
         self.changes.max.store(made + changes, Ordering::SeqCst);
     }
 
-    /// Whether it refused one.
+    /// Whether a change has been refused.
     pub fn is_stopped(&self) -> bool {
         self.changes.made.load(Ordering::SeqCst) > self.changes.max.load(Ordering::SeqCst)
     }

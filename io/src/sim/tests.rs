@@ -22,10 +22,10 @@ fn file(disk: &SimDisk, len: u64) -> Box<dyn DiskFile> {
 }
 
 fn contents(disk: &SimDisk) -> Vec<u8> {
-    disk.contents(Path::new(PATH)).expect("there")
+    disk.contents(Path::new(PATH)).expect("the file exists")
 }
 
-/// How many of 64 seeds leave the file in a state for which `what` holds after a power loss.
+/// Counts the seeds, out of 64, for which the file satisfies `what` after a power loss.
 fn seeds_with(prepare: impl Fn(&SimDisk, &mut dyn DiskFile), what: impl Fn(&[u8]) -> bool) -> usize {
     let after = |seed| {
         let disk = disk(seed);
@@ -57,7 +57,7 @@ fn write_to_a_closed_file_blocks_no_other() {
     let mut left = file(&disk, 4096);
     left.submit_write_sync(0, &[b"left"]);
     drop(left);
-    assert_eq!(disk.next_completion(), None, "nobody can poll it, so it would be the next forever");
+    assert_eq!(disk.next_completion(), None, "a write that cannot be polled must not stay pending");
     disk.power_loss();
 }
 
@@ -77,24 +77,24 @@ fn a_stalled_disk_completes_nothing_before_its_end() {
 #[test]
 fn a_power_loss_keeps_any_subset_of_the_sectors_that_were_not_synced() {
     let write = |_: &SimDisk, f: &mut dyn DiskFile| f.write_all_at(&[9; 4096], 0).expect("written");
-    assert!(seeds_with(write, |b| b[..4096] == [0; 4096]) > 0, "all lost");
-    assert!(seeds_with(write, |b| b[..4096] == [9; 4096]) > 0, "all kept");
-    assert!(seeds_with(write, |b| b[0] == 0 && b[4095] == 9) > 0, "only the end kept");
-    assert_eq!(seeds_with(write, |b| b.chunks(512).any(|s| s.iter().any(|x| *x != s[0]))), 0, "sectors are whole");
+    assert!(seeds_with(write, |b| b[..4096] == [0; 4096]) > 0, "no seed lost every sector");
+    assert!(seeds_with(write, |b| b[..4096] == [9; 4096]) > 0, "no seed kept every sector");
+    assert!(seeds_with(write, |b| b[0] == 0 && b[4095] == 9) > 0, "no seed kept the last sector without the first");
+    assert_eq!(seeds_with(write, |b| b.chunks(512).any(|s| s.iter().any(|x| *x != s[0]))), 0, "a sector was torn");
     let synced = |d: &SimDisk, f: &mut dyn DiskFile| {
         write(d, f);
         f.sync_data().expect("synced");
     };
-    assert_eq!(seeds_with(synced, |b| b[..4096] == [9; 4096]), 64, "synced sectors stay");
+    assert_eq!(seeds_with(synced, |b| b[..4096] == [9; 4096]), 64, "synced sectors were lost");
 }
 
 #[test]
-fn a_file_is_torn_where_the_write_under_way_survives_in_part() {
+fn file_is_torn_if_its_in_flight_write_partly_survives() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..64 {
         let disk = disk(seed);
         let mut file = file(&disk, 8192);
-        // What was written before is no part of it.
+        // An earlier unsynced write does not count as torn.
         file.write_all_at(&[1; 4096], 4096).expect("written");
         file.submit_write_sync(0, &[&[9; 2048]]);
         disk.power_loss();
@@ -108,36 +108,36 @@ fn a_file_is_torn_where_the_write_under_way_survives_in_part() {
     let whole = disk(1);
     drop(file(&whole, 8192));
     whole.power_loss();
-    assert!(whole.torn_files().is_empty(), "nothing was in flight");
+    assert!(whole.torn_files().is_empty(), "reported a torn file without a write in flight");
 }
 
 #[test]
-fn an_injected_error_of_the_system_is_that_error_wherever_it_strikes() {
+fn injected_os_error_is_returned_by_every_operation() {
     let disk = disk(1);
     let mut file = file(&disk, 8192);
     for op in [SimOp::Read, SimOp::Write, SimOp::Sync] {
         disk.inject_code(op, 0, Errno::IO.raw_os_error());
     }
-    let code = |result: io::Result<()>| result.expect_err("it fails").raw_os_error();
+    let code = |result: io::Result<()>| result.expect_err("the fault fires").raw_os_error();
     assert_eq!(code(file.read_exact_at(&mut [0; 8], 0)), Some(5));
     assert_eq!(code(file.write_all_at(&[1], 0)), Some(5));
     file.submit_write_sync(0, &[&[9; 10]]);
     disk.set_now(disk.next_completion().expect("in flight"));
-    assert_eq!(file.poll_write_sync().map(code), Some(Some(5)), "a submitted write's, too");
+    assert_eq!(file.poll_write_sync().map(code), Some(Some(5)), "a submitted write must report the same error");
 }
 
 #[test]
-fn a_kill_leaves_the_page_cache_and_perhaps_a_part_of_the_write_under_way() {
+fn kill_keeps_the_page_cache_and_a_prefix_of_the_in_flight_write() {
     let after = |seed| {
         let disk = disk(seed);
         let mut file = file(&disk, 64 << 10);
         file.write_all_at(&[1; 100], 60_000).expect("written");
         file.submit_write_sync(0, &[&[7; 3 * 4096]]);
         disk.kill();
-        assert!(matches!(file.poll_write_sync(), Some(Err(_))), "the handle is dead");
+        assert!(matches!(file.poll_write_sync(), Some(Err(_))), "the handle must be invalid after a kill");
         assert!(file.len().is_err());
         let now = contents(&disk);
-        assert_eq!(now[60_000], 1, "what was written stays");
+        assert_eq!(now[60_000], 1, "a completed write must stay in the page cache");
         now[..3 * 4096].iter().filter(|b| **b == 7).count() / 4096
     };
     let lengths: std::collections::BTreeSet<_> = (0..64).map(after).collect();
@@ -151,16 +151,16 @@ fn a_failed_sync_is_reported_once_and_its_pages_are_lost_at_a_power_loss() {
         f.submit_write_sync(0, &[&[9; 4096]]);
         d.set_now(d.next_completion().expect("in flight"));
         assert!(matches!(f.poll_write_sync(), Some(Err(_))));
-        assert_eq!(contents(d)[0], 9, "still readable");
+        assert_eq!(contents(d)[0], 9, "the pages must stay readable");
         f.sync_data().expect("the error was reported already");
     };
-    assert_eq!(seeds_with(fail, |b| b[..4096] == [0; 4096]), 64, "lost");
+    assert_eq!(seeds_with(fail, |b| b[..4096] == [0; 4096]), 64, "the pages must be lost");
     let rewritten = |d: &SimDisk, f: &mut dyn DiskFile| {
         fail(d, f);
         f.write_all_at(&[9; 4096], 0).expect("written");
         f.sync_data().expect("synced");
     };
-    assert_eq!(seeds_with(rewritten, |b| b[..4096] == [9; 4096]), 64, "writing again helps");
+    assert_eq!(seeds_with(rewritten, |b| b[..4096] == [9; 4096]), 64, "rewritten pages must be durable");
 }
 
 #[test]
@@ -170,20 +170,20 @@ fn bad_sector_is_unreadable_until_rewritten() {
     for seed in 0..64 {
         let disk = disk(seed);
         let mut file = file(&disk, 8192);
-        disk.wear_out(Path::new(PATH), 700..701).expect("there");
+        disk.wear_out(Path::new(PATH), 700..701).expect("the file exists");
         for _ in 0..3 {
             assert_eq!([0, 511, 512, 1023, 1024].map(|at| read(&*file, at).is_ok()), [true, false, false, false, true]);
         }
         assert_eq!(read(&*file, 512), Err(Some(5)));
         file.write_all_at(&[7; 512], 512).expect("written");
-        assert_eq!(read(&*file, 512), Ok(()), "the page cache has it");
+        assert_eq!(read(&*file, 512), Ok(()), "the sector must be readable from the page cache");
         disk.power_loss();
-        let file = disk.process().open(Path::new(PATH)).expect("there");
+        let file = disk.process().open(Path::new(PATH)).expect("the file exists");
         let survived = contents(&disk)[512] == 7;
         assert_eq!(read(&*file, 512).is_ok(), survived, "seed {seed}");
         seen.insert(survived);
     }
-    assert_eq!(seen.len(), 2, "the write came to the disk, or not");
+    assert_eq!(seen.len(), 2, "the write must survive with some seeds but not all");
 }
 
 #[test]
@@ -210,17 +210,17 @@ fn names_are_durable_once_their_directory_is_synced() {
 }
 
 #[test]
-fn a_lock_dies_with_its_process_and_is_not_taken_from_the_next() {
+fn lock_ends_with_its_process_and_does_not_affect_the_next() {
     let disk = disk(1);
     let process = disk.process();
     let lock = process.lock_dir(Path::new("/")).expect("free");
     assert_eq!(process.lock_dir(Path::new("/")).expect_err("held").kind(), io::ErrorKind::WouldBlock);
     disk.kill();
-    assert!(process.lock_dir(Path::new("/")).is_err(), "the process is dead");
+    assert!(process.lock_dir(Path::new("/")).is_err(), "a killed process took a lock");
     let next = disk.process();
     let _held = next.lock_dir(Path::new("/")).expect("free again");
     drop(lock);
-    assert!(next.lock_dir(Path::new("/")).is_err(), "still held by the next process");
+    assert!(next.lock_dir(Path::new("/")).is_err(), "dropping a stale lock released the next process's lock");
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn a_full_disk_refuses_to_grow_files_but_not_to_overwrite_them() {
 }
 
 #[test]
-fn a_machine_that_stops_comes_half_way_through_one_change() {
+fn machine_stops_partway_through_a_change() {
     let disk = disk(1);
     let mut file = file(&disk, 8192);
     disk.stop_after(1);
@@ -243,7 +243,7 @@ fn a_machine_that_stops_comes_half_way_through_one_change() {
     assert!(file.write_all_at(&[2; 512], 512).is_err());
     assert!(disk.is_stopped() && file.sync_data().is_err() && disk.process().list(Path::new("/d")).is_err());
     disk.kill();
-    assert_eq!((contents(&disk)[0], contents(&disk)[512]), (1, 2), "the page cache took it");
+    assert_eq!((contents(&disk)[0], contents(&disk)[512]), (1, 2), "the interrupted write must reach the page cache");
 }
 
 #[test]
@@ -274,12 +274,12 @@ fn opening_past_the_descriptor_limit_fails_without_changes() {
         process.lock_dir(Path::new("/d")).map(drop),
     ];
     for failure in failures {
-        assert_eq!(failure.expect_err("one is open").raw_os_error(), Some(24));
+        assert_eq!(failure.expect_err("the handle limit is reached").raw_os_error(), Some(24));
     }
     assert!(!process.exists(other).expect("running"));
-    open.write_all_at(b"goes on", 0).expect("it is open");
+    open.write_all_at(b"goes on", 0).expect("an open file stays writable");
     drop(open);
-    process.create(other).expect("there is one handle");
+    process.create(other).expect("a handle is free");
 }
 
 #[test]
@@ -302,12 +302,12 @@ fn a_read_only_file_system_is_read_and_not_changed() {
         process.sync_dir(Path::new("/d")),
     ];
     for failure in failures {
-        assert_eq!(failure.expect_err("nothing changes").raw_os_error(), Some(30));
+        assert_eq!(failure.expect_err("the file system is read-only").raw_os_error(), Some(30));
     }
     let mut bytes = [1; 3];
-    open.read_exact_at(&mut bytes, 0).expect("it can be read");
-    process.open_read(path).expect("for that alone").read_exact_at(&mut bytes, 0).expect("it can be read");
+    open.read_exact_at(&mut bytes, 0).expect("reads succeed");
+    process.open_read(path).expect("for that alone").read_exact_at(&mut bytes, 0).expect("reads succeed");
     assert_eq!((bytes, process.list(Path::new("/d")).expect("listed").len()), ([0; 3], 1));
     disk.lift_limits();
-    process.open(path).expect("as before");
+    process.open(path).expect("the file system is writable again");
 }

@@ -11,7 +11,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 /// The separator in a [`Name`]. It occurs in no file name and sorts first, so paths sort by component.
-const BETWEEN: char = '\0';
+const SEPARATOR: char = '\0';
 
 /// A path, in a form that is quick to compare.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +22,7 @@ impl Name {
         let mut name = String::with_capacity(path.as_os_str().len() + 1);
         for part in path.components() {
             if !name.is_empty() {
-                name.push(BETWEEN);
+                name.push(SEPARATOR);
             }
             name.push_str(&part.as_os_str().to_string_lossy());
         }
@@ -30,29 +30,29 @@ impl Name {
     }
 
     fn path(&self) -> PathBuf {
-        self.0.split(BETWEEN).collect()
+        self.0.split(SEPARATOR).collect()
     }
 
     fn last(&self) -> &str {
-        self.0.rsplit(BETWEEN).next().expect("there is always one")
+        self.0.rsplit(SEPARATOR).next().expect("rsplit yields at least one item")
     }
 
     fn parent(&self) -> Option<&str> {
-        match self.0.rsplit_once(BETWEEN) {
+        match self.0.rsplit_once(SEPARATOR) {
             Some((parent, _)) => Some(parent),
             None => (!is_root(&self.0)).then_some(""),
         }
     }
 
-    /// Whether this is `above`, or below that.
+    /// Whether this is `above` or one of its descendants.
     fn is_in(&self, above: &str) -> bool {
         self.rest_after(above).is_some()
     }
 
-    /// What comes after `above`, with what is between them.
+    /// The rest of the name after `above`, including the separator.
     fn rest_after(&self, above: &str) -> Option<&str> {
         let rest = self.0.strip_prefix(above)?;
-        (rest.is_empty() || above.is_empty() || rest.starts_with(BETWEEN)).then_some(rest)
+        (rest.is_empty() || above.is_empty() || rest.starts_with(SEPARATOR)).then_some(rest)
     }
 }
 
@@ -86,11 +86,11 @@ enum Change {
 pub(super) struct Tree {
     names: Names,
     durable: Names,
-    /// Changes of `names` that are not in `durable`, in order.
+    /// The changes to `names` that are not durable yet, in order.
     pending: Vec<Change>,
 }
 
-/// This name and those below it, which stand together.
+/// `above` and its descendants, which are adjacent in sort order.
 fn below<'n>(names: &'n Names, above: &'n str) -> impl Iterator<Item = &'n Name> {
     let from = (Bound::Included(above), Bound::Unbounded);
     names.range::<str, _>(from).map(|(name, _)| name).take_while(move |name| name.is_in(above))
@@ -112,15 +112,15 @@ impl Change {
                 names.insert(to.clone(), *node);
                 for name in below {
                     let node = names.remove(&name).expect("just listed");
-                    let rest = name.rest_after(&from.0).expect("it starts with it");
+                    let rest = name.rest_after(&from.0).expect("the name is a descendant");
                     names.insert(Name(format!("{}{rest}", to.0)), node);
                 }
             }
         }
     }
 
-    /// Whether the change removed what had this name, or a directory above it. A directory that is there now was made later.
-    fn takes_away(&self, dir: &Name) -> bool {
+    /// Whether the change removed or renamed `dir` or an ancestor. If so, the current `dir` was created later.
+    fn removes(&self, dir: &Name) -> bool {
         match self {
             Self::Make(..) => false,
             Self::Remove(name) | Self::Rename(name, ..) => dir.is_in(&name.0),
@@ -226,7 +226,7 @@ impl Tree {
         Ok(below.map(|name| PathBuf::from(name.last())).collect())
     }
 
-    /// Makes changes of this directory durable. Returns whether any of them took a name away.
+    /// Makes this directory's changes durable. Returns whether any of them removed a name.
     pub(super) fn sync(&mut self, dir: &Path) -> io::Result<bool> {
         let dir = Name::of(dir);
         if !self.is_dir(&dir.0) {
@@ -234,16 +234,16 @@ impl Tree {
         }
         // First apply removals of earlier directories with this name, or they would later remove the entries synced
         // now.
-        let mut took = false;
-        for change in self.pending.extract_if(.., |c| c.takes_away(&dir)) {
+        let mut removed = false;
+        for change in self.pending.extract_if(.., |c| c.removes(&dir)) {
             change.apply(&mut self.durable);
-            took = true;
+            removed = true;
         }
         for change in self.pending.extract_if(.., |c| c.is_of(&dir)) {
             change.apply(&mut self.durable);
-            took |= !matches!(change, Change::Make(..));
+            removed |= !matches!(change, Change::Make(..));
         }
-        Ok(took)
+        Ok(removed)
     }
 
     pub(super) fn power_loss(&mut self, rng: &mut Rng, survives: u64) {
@@ -252,7 +252,7 @@ impl Tree {
                 change.apply(&mut self.durable);
             }
         }
-        // Each comes after those above it.
+        // Parents sort before their children, so one pass drops all orphans.
         let mut reachable = Names::new();
         for (name, node) in std::mem::take(&mut self.durable) {
             let above = name.parent().is_none_or(|above| is_root(above) || reachable.get(above) == Some(&Node::Dir));
@@ -264,7 +264,7 @@ impl Tree {
         self.durable = reachable;
     }
 
-    /// The files that a name leads to, now or after a power loss.
+    /// The files that have a name now, or could have one after a power loss.
     pub(super) fn files(&self) -> BTreeSet<u64> {
         let pending = self.pending.iter().filter_map(|c| match c {
             Change::Make(_, node) | Change::Rename(_, _, node) => Some(node),
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_removal_does_not_take_newer_durable_names_with_it() {
+    fn earlier_removal_does_not_delete_newer_durable_names() {
         let mut tree = Tree::default();
         let (dir, file, done) = (Path::new("a/x.tmp"), Path::new("a/x.tmp/f"), Path::new("a/x"));
         tree.make_dirs(dir).expect("made");
@@ -297,6 +297,6 @@ mod tests {
         tree.rename(dir, done).expect("renamed");
         tree.sync(Path::new("a")).expect("synced");
         tree.power_loss(&mut Rng::new(1), 0);
-        assert_eq!(tree.file(Path::new("a/x/f")).expect("it was synced before it got its name"), 1);
+        assert_eq!(tree.file(Path::new("a/x/f")).expect("the file was synced before the rename"), 1);
     }
 }
