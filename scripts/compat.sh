@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# compat.sh: checks this checkout against the release.
+# compat.sh: checks this checkout against both releases.
 # compat.sh fixture COMMIT: builds the fixture generator against COMMIT and writes compat/fixtures/COMMIT.tar.gz.
 source "$(dirname "$0")/common.sh"
 scripts/setup.sh git python3
 
-release=de78fd6
+# The released commits, by feature level: 0.1.0 and 0.1.1.
+releases=(de78fd6 ab347b5)
 root=$PWD
 target_dir=$(readlink -m "$target_dir")
 scratch=$(mktemp -d)
@@ -47,8 +48,11 @@ write_fixture() {
     say "wrote compat/fixtures/$commit.tar.gz"
 }
 
+# check_release LEVEL: compares the build in $scratch with the release of that feature level.
 check_release() {
-    step "build release $release"
+    local release=${releases[$1]} binaries=(chaos demo disk_kv longboat longboat-bench longboat-sim sharded_kv)
+    [ "$1" = 0 ] || binaries+=(demo_scale)
+    step "$release: build"
     unpack "$release"
     if [ ! -e "$old/out/built" ]; then
         cargo_in "$old" "$old/out" build --bins
@@ -60,29 +64,34 @@ check_release() {
         rustdoc --version >"$old/out/documented"
     fi
 
-    step "public API"
-    write_api . "$scratch"
+    step "$release: public API and command lines"
     python3 compat/check_api.py "$old/out/doc" "$scratch/doc"
+    python3 compat/check_cli.py "$old/out/release" "$scratch/release" "${binaries[@]}"
 
-    step "command lines"
+    step "$release: rolling upgrade"
+    "$scratch/release/rolling_upgrade" "$old/out/release/sharded_kv" "$scratch/release/sharded_kv" "$1"
+
+    step "$release: runbooks"
+    "$scratch/release/chaos" --runbooks "$old/out/release/sharded_kv"
+}
+
+check_releases() {
+    step "build this checkout"
+    write_api . "$scratch"
     cargo_in . "$scratch" build --bins
-    python3 compat/check_cli.py "$old/out/release" "$scratch/release" \
-        chaos demo disk_kv longboat longboat-bench longboat-sim sharded_kv
 
     step "stored data"
     scripts/cargo.sh test --test fixtures
 
-    step "rolling upgrade"
-    "$scratch/release/rolling_upgrade" "$old/out/release/sharded_kv" "$scratch/release/sharded_kv"
-
-    step "runbooks"
-    "$scratch/release/chaos" --runbooks "$old/out/release/sharded_kv"
-
-    step "compatible with $release"
+    local level
+    for level in "${!releases[@]}"; do
+        check_release "$level"
+    done
+    step "compatible with ${releases[*]}"
 }
 
 case "$# ${1:-}" in
-    "0 ") check_release ;;
+    "0 ") check_releases ;;
     "2 fixture") write_fixture "$2" ;;
     *) die "usage: scripts/compat.sh [fixture COMMIT]" ;;
 esac

@@ -1,6 +1,6 @@
 //! Finalization and origin fingerprints in clusters that mix the two binaries.
 
-use super::{HOSTS, Process, Result, ask, counter, free_addresses, retry};
+use super::{FINALIZE, HOSTS, Process, Result, ask, counter, expect_level, free_addresses, retry};
 use longboat_examples::client::Reply;
 use std::fs;
 use std::net::SocketAddr;
@@ -9,21 +9,23 @@ use tempfile::TempDir;
 
 /// Enough to put some in every group.
 const KEYS: usize = 40;
-const FINALIZE: [&str; 2] = ["LONGBOAT", "FINALIZE"];
 
-pub(super) fn run(old: &str, new: &str) -> Result {
-    finalize(old, new)?;
-    // A group that the old binary created has no fingerprint. One that it only ran has kept it.
+pub(super) fn run(old: &str, new: &str, old_level: u32) -> Result {
+    finalize(old, new, old_level)?;
+    // A group that level 0 created has no fingerprint. One that it only ran has kept it.
     [old, new].into_iter().try_for_each(|creator| extend_peers(creator, old, new))
 }
 
-fn finalize(old: &str, new: &str) -> Result {
+fn finalize(old: &str, new: &str, old_level: u32) -> Result {
     let mut cluster = Cluster::new()?;
     [old, new, new].into_iter().enumerate().try_for_each(|(host, binary)| cluster.start(host, binary, HOSTS))?;
     cluster.write_and_read(1, 0)?;
     cluster.expect_error(1, &FINALIZE, "host 1 runs an older build")?;
-    for command in ["LONGBOAT SPLIT 7", "LONGBOAT MERGE 8192", "LONGBOAT CURSOR CREATE 1 name"] {
-        cluster.expect_error(1, &command.split(' ').collect::<Vec<_>>(), "needs a finalized upgrade")?;
+    (0..HOSTS).try_for_each(|host| expect_level(cluster.dir.path(), host, old_level))?;
+    if old_level == 0 {
+        for command in ["LONGBOAT SPLIT 7", "LONGBOAT MERGE 8192", "LONGBOAT CURSOR CREATE 1 name"] {
+            cluster.expect_error(1, &command.split(' ').collect::<Vec<_>>(), "needs a finalized upgrade")?;
+        }
     }
     cluster.processes[0] = None;
     cluster.expect_error(1, &FINALIZE, "host 1 is not connected")?;
@@ -144,10 +146,7 @@ impl Cluster {
     }
 
     fn expect_finalized(&self, host: usize) -> Result {
-        retry("store version 4", || match fs::read(self.data(host).join("store"))?[8] {
-            4 => Ok(()),
-            version => Err(format!("host {} has version {version}", host + 1).into()),
-        })
+        expect_level(self.dir.path(), host, longboat::FEATURE_LEVEL)
     }
 
     /// Checks that the host's handshakes fail, and that it gets none of the entries that the first two hosts commit.

@@ -1,12 +1,15 @@
-//! `rolling_upgrade OLD NEW` upgrades three `sharded_kv` processes from one binary to the other under load.
+//! `rolling_upgrade OLD NEW [LEVEL]` upgrades three `sharded_kv` processes from one binary to the other under load.
+//! `LEVEL` is the old binary's feature level, by default 0.
 //!
 //! Each step kills a host, keeps it down until it needs snapshots, restarts it with the other binary and makes it the
 //! leader of every group. So votes, appends, forwarded requests and snapshots cross versions in both directions. After
-//! each step, every acknowledged write is read through every host.
+//! each step, every acknowledged write is read through every host. From level 1 on, the old cluster is finalized
+//! and has a cursor, and the restarted host splits a group in each step. In the end the upgrade is finalized.
 #![forbid(unsafe_code)]
 
 mod finalization;
 
+use longboat::FEATURE_LEVEL;
 use longboat_examples::client::{Client, Reply};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -22,19 +25,22 @@ const GROUPS: usize = 4;
 const CLIENTS_PER_HOST: usize = 4;
 /// Writes per host and phase: many times the snapshot interval of all groups.
 const WRITES: usize = 1_000;
+const FINALIZE: [&str; 2] = ["LONGBOAT", "FINALIZE"];
 /// Turns a hang into a failure.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
+    let check = |old, new, level| run(old, new, level).and_then(|()| finalization::run(old, new, level));
     let outcome = match &args[1..] {
-        [old, new] => run(old, new).and_then(|()| finalization::run(old, new)),
-        _ => Err("usage: rolling_upgrade OLD_SHARDED_KV NEW_SHARDED_KV".into()),
+        [old, new] => check(old, new, 0),
+        [old, new, level] => level.parse().map_err(Into::into).and_then(|level| check(old, new, level)),
+        _ => Err("usage: rolling_upgrade OLD_SHARDED_KV NEW_SHARDED_KV [OLD_FEATURE_LEVEL]".into()),
     };
     outcome.inspect_err(|error| eprintln!("rolling_upgrade: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-fn run(old: &str, new: &str) -> Result {
+fn run(old: &str, new: &str, old_level: u32) -> Result {
     let read = |path| std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"));
     if read(old)? == read(new)? {
         return Err(format!("{old} and {new} are the same binary").into());
@@ -44,10 +50,20 @@ fn run(old: &str, new: &str) -> Result {
     let (raft, resp) = addresses.split_at(HOSTS);
     let spawn = |host: usize, binary: &str| Process::spawn(binary, dir.path(), host, raft, resp[host]);
     let load = Load::default();
+    let expect_levels = |level| (0..HOSTS).try_for_each(|host| expect_level(dir.path(), host, level));
+    let verify_all = || -> Result<usize> {
+        load.wait_for_writes(None)?;
+        let keys = load.acknowledged.lock().expect("not poisoned").concat();
+        resp.iter().try_for_each(|&address| verify(address, &keys)).map(|()| keys.len())
+    };
     let roll = || -> Result {
         let mut processes = (0..HOSTS).map(|host| spawn(host, old)).collect::<Result<Vec<_>>>()?;
         load.wait_for_writes(None)?;
-        for (host, binary) in [(0, new), (1, new), (0, old), (2, new), (0, new)] {
+        expect_levels(old_level)?;
+        if old_level >= 1 {
+            retry("a cursor", || ask(resp[0], &["LONGBOAT", "CURSOR", "CREATE", "1", "feed"]))?;
+        }
+        for (step, (host, binary)) in [(0, new), (1, new), (0, old), (2, new), (0, new)].into_iter().enumerate() {
             drop(processes.remove(host));
             load.wait_for_writes(Some(host))?;
             processes.insert(host, spawn(host, binary)?);
@@ -60,12 +76,17 @@ fn run(old: &str, new: &str) -> Result {
                 let transfer = ["LONGBOAT", "TRANSFER", &group.to_string(), &id];
                 retry(&format!("host {id} to lead group {group}"), || ask(resp[host], &transfer))?;
             }
-            load.wait_for_writes(None)?;
-            let keys = load.acknowledged.lock().expect("not poisoned").concat();
-            resp.iter().try_for_each(|&address| verify(address, &keys))?;
-            let version = if binary == old { "old" } else { "new" };
-            println!("host {id} runs the {version} binary: all {} acknowledged writes are on every host", keys.len());
+            if old_level >= 1 {
+                let slot = (3_500 - 500 * step).to_string();
+                retry("a split", || ask(resp[host], &["LONGBOAT", "SPLIT", &slot]))?;
+            }
+            let (writes, version) = (verify_all()?, if binary == old { "old" } else { "new" });
+            expect_levels(old_level)?;
+            println!("host {id} runs the {version} binary: all {writes} acknowledged writes are on every host");
         }
+        retry("finalization", || ask(resp[0], &FINALIZE))?;
+        expect_levels(FEATURE_LEVEL)?;
+        println!("the upgrade is finalized: all {} acknowledged writes are on every host", verify_all()?);
         Ok(())
     };
     std::thread::scope(|scope| {
@@ -166,6 +187,15 @@ fn verify(address: SocketAddr, keys: &[String]) -> Result {
         0 => Ok(()),
         count => Err(format!("{address} refused {count} frames from its peers").into()),
     }
+}
+
+/// Waits until a host's store has finalized exactly `level`, which adds to store version 3.
+fn expect_level(dir: &Path, host: usize, level: u32) -> Result {
+    let store = dir.join((host + 1).to_string()).join("store");
+    retry(&format!("host {} to be at level {level}", host + 1), || match u32::from(std::fs::read(&store)?[8]) {
+        version if version == 3 + level => Ok(()),
+        version => Err(format!("its store has version {version}").into()),
+    })
 }
 
 fn counter(address: SocketAddr, name: &str) -> Result<u64> {

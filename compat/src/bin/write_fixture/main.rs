@@ -1,11 +1,13 @@
-//! `write_fixture DIR` writes the stores and exports that `layout.rs` describes.
+//! `write_fixture DIR` writes the stores and exports that `layout.rs` and `cluster.rs` describe.
 //!
 //! `scripts/compat.sh fixture COMMIT` compiles this directory inside a checkout of that commit, so it may use only
-//! `std` and the public API of `longboat`.
+//! `std` and the public API of `longboat` 0.1.1.
 #![forbid(unsafe_code)]
 
+mod cluster;
 mod layout;
 mod machines;
+mod write_cluster;
 
 use layout::*;
 use longboat::{
@@ -28,18 +30,9 @@ fn main() -> Result {
     host.finalize_upgrade()?;
     write_peers(&root, &host)?;
     host.close(TIMEOUT)?;
-    import_exports(&root, 4)
+    import_exports(&root, 4)?;
+    write_cluster::write_cluster(&root)
 }
-
-/// Lets this compile against the release, which has nothing to finalize. The real method takes precedence.
-#[allow(dead_code)]
-trait BeforeFinalization {
-    fn finalize_upgrade(&self) -> Result {
-        Ok(())
-    }
-}
-
-impl BeforeFinalization for NodeHost {}
 
 /// With the smallest journal, every segment is checkpointed as soon as it is full.
 fn write_checkpointed(root: &Path) -> Result {
