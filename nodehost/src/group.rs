@@ -57,7 +57,7 @@ impl<S: Machine> Group<S> {
     /// Proposes a command. A follower forwards it to the leader.
     ///
     /// Resolves to the local state machine's output once the command is durable on a quorum and applied locally. A
-    /// command that times out may still be applied; see [`RetryingClient`](crate::RetryingClient) for safe retries.
+    /// command that times out may still be applied; see [`Client`](crate::Client) for safe retries.
     ///
     /// # Errors
     /// Returns [`RequestError::Busy`] if the group's queue is full. Also fails if the replica is not accepting

@@ -59,7 +59,7 @@
 //! [`Pending::wait`]. A request can therefore fail in two places: the call fails if the request is not accepted, and
 //! the `Pending` resolves to an error if an accepted request does not succeed.
 //!
-//! A proposal that times out may still be applied. Use [`RetryingClient`] to retry without applying a command twice.
+//! A proposal that times out may still be applied. Use a [`Client`], which retries only where that is safe.
 //!
 //! # Where to go next
 //!

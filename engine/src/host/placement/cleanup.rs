@@ -114,8 +114,10 @@ impl Placement {
         }
         self.purge(group, hosted).await?;
         let mut deleting = self.deleting.lock();
-        let last_state =
-            deleting.get(&group).filter(|own| own.history == history.0).and_then(|own| own.last_state.clone());
+        let last_state = deleting
+            .get(&group)
+            .filter(|own| own.history == history.0)
+            .and_then(|own| own.last_state.clone().map(Box::new));
         if catalog.deleted(group).is_none_or(|deleted| deleted.is_final()) {
             deleting.remove(&group);
         }

@@ -189,7 +189,7 @@ impl Deletion {
                 Ok(Receipt::Done { last_state, remains, known }) => {
                     self.done.insert(host);
                     self.known.extend(known);
-                    self.last_states.extend(last_state.map(|state| (state.replica, state)));
+                    self.last_states.extend(last_state.map(|state| (state.replica, *state)));
                     self.notice.remains.merge(remains);
                 }
                 Ok(Receipt::Deferred) => {

@@ -53,7 +53,7 @@ pub(super) enum Receipt {
     /// It has no replica of the deleted group, and will start none.
     Done {
         /// Its replica's, if that was running.
-        last_state: Option<LastState>,
+        last_state: Option<Box<LastState>>,
         remains: Remains,
         /// The hosts that it knows.
         known: BTreeSet<HostId>,
