@@ -8,42 +8,42 @@ mod checks;
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[doc = include_str!("tutorial.md")]
+    #[doc = include_str!("guide/tutorial.md")]
     struct Tutorial;
-    #[doc = include_str!("discovery.md")]
+    #[doc = include_str!("operate/discovery.md")]
     struct Discovery;
-    #[doc = include_str!("metrics.md")]
+    #[doc = include_str!("reference/metrics.md")]
     struct Metrics;
-    #[doc = include_str!("client.md")]
+    #[doc = include_str!("guide/client.md")]
     struct Client;
-    #[doc = include_str!("codecs.md")]
+    #[doc = include_str!("reference/codecs.md")]
     struct Codecs;
-    #[doc = include_str!("own-transport.md")]
+    #[doc = include_str!("reference/own-transport.md")]
     struct OwnTransport;
-    #[doc = include_str!("testing-your-machine.md")]
+    #[doc = include_str!("guide/testing-your-machine.md")]
     struct TestingYourMachine;
-    #[doc = include_str!("sessions.md")]
+    #[doc = include_str!("guide/sessions.md")]
     struct Sessions;
-    #[doc = include_str!("change-streams.md")]
+    #[doc = include_str!("guide/change-streams.md")]
     struct ChangeStreams;
-    #[doc = include_str!("snapshots.md")]
+    #[doc = include_str!("guide/snapshots.md")]
     struct Snapshots;
-    #[doc = include_str!("placement.md")]
+    #[doc = include_str!("guide/placement.md")]
     struct Placement;
-    #[doc = include_str!("rebalancing.md")]
+    #[doc = include_str!("operate/rebalancing.md")]
     struct Rebalancing;
-    #[doc = include_str!("restarts.md")]
+    #[doc = include_str!("operate/restarts.md")]
     struct Restarts;
-    #[doc = include_str!("backup.md")]
+    #[doc = include_str!("operate/backup.md")]
     struct Backup;
-    #[doc = include_str!("security.md")]
+    #[doc = include_str!("operate/security.md")]
     struct Security;
-    #[doc = include_str!("troubleshooting.md")]
+    #[doc = include_str!("operate/troubleshooting.md")]
     struct Troubleshooting;
-    #[doc = include_str!("splits.md")]
+    #[doc = include_str!("guide/splits.md")]
     struct Splits;
-    #[doc = include_str!("state-machines.md")]
+    #[doc = include_str!("guide/state-machines.md")]
     struct StateMachines;
-    #[doc = include_str!("own-storage.md")]
+    #[doc = include_str!("reference/own-storage.md")]
     struct OwnStorage;
 }

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Longboat. docs/operations.md has a runbook under each alert's name.
+# Prometheus alert rules for Longboat. docs/operate/operations.md has a runbook under each alert's name.
 # LongboatHostDown expects the scrape job to be named "longboat".
 groups:
   - name: longboat
@@ -9,14 +9,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}"
-          runbook: docs/operations.md#longboathostdown
+          runbook: docs/operate/operations.md#longboathostdown
 
       - alert: LongboatHostFailed
         expr: longboat_host_failed == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has stopped serving"
-          runbook: docs/operations.md#longboathostfailed
+          runbook: docs/operate/operations.md#longboathostfailed
 
       - alert: LongboatPeerUnreachable
         expr: longboat_peer_up == 0
@@ -24,7 +24,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not hear from host {{ $labels.peer }}"
-          runbook: docs/operations.md#longboatpeerunreachable
+          runbook: docs/operate/operations.md#longboatpeerunreachable
 
       - alert: LongboatLeaderlessGroups
         expr: longboat_leaderless_groups > 0
@@ -32,7 +32,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} groups have no leader on {{ $labels.instance }}"
-          runbook: docs/operations.md#longboatleaderlessgroups
+          runbook: docs/operate/operations.md#longboatleaderlessgroups
 
       - alert: LongboatUnderReplicatedGroups
         expr: longboat_under_replicated_groups > 0
@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} groups led by {{ $labels.instance }} are missing a voter"
-          runbook: docs/operations.md#longboatunderreplicatedgroups
+          runbook: docs/operate/operations.md#longboatunderreplicatedgroups
 
       - alert: LongboatReplicasFailed
         expr: longboat_replica_problems{problem=~"quarantined|machine_failed|origin_mismatch|state_lost"} > 0
@@ -48,7 +48,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} replicas on {{ $labels.instance }} cannot serve: {{ $labels.problem }}"
-          runbook: docs/operations.md#longboatreplicasfailed
+          runbook: docs/operate/operations.md#longboatreplicasfailed
 
       - alert: LongboatStateMachineStalled
         expr: longboat_stalled_state_machines > 0
@@ -56,7 +56,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A state machine call on {{ $labels.instance }} does not return"
-          runbook: docs/operations.md#longboatstatemachinestalled
+          runbook: docs/operate/operations.md#longboatstatemachinestalled
 
       - alert: LongboatFrequentElections
         expr: increase(longboat_elections_total[10m]) > 3 * sum without (role) (longboat_replicas)
@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Leaders keep changing on {{ $labels.instance }}"
-          runbook: docs/operations.md#longboatfrequentelections
+          runbook: docs/operate/operations.md#longboatfrequentelections
 
       - alert: LongboatFollowerLagging
         expr: longboat_follower_lag_max_entries > 100000
@@ -72,7 +72,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A follower is {{ $value }} entries behind {{ $labels.instance }}"
-          runbook: docs/operations.md#longboatfollowerlagging
+          runbook: docs/operate/operations.md#longboatfollowerlagging
 
       - alert: LongboatApplyLagging
         expr: longboat_apply_lag_max_entries > 100000
@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A state machine on {{ $labels.instance }} is {{ $value }} entries behind its log"
-          runbook: docs/operations.md#longboatapplylagging
+          runbook: docs/operate/operations.md#longboatapplylagging
 
       - alert: LongboatRequestsFailing
         expr: >-
@@ -90,7 +90,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than one request fails per 20 that succeed on {{ $labels.instance }}"
-          runbook: docs/operations.md#longboatrequestsfailing
+          runbook: docs/operate/operations.md#longboatrequestsfailing
 
       - alert: LongboatSlowProposals
         expr: histogram_quantile(0.99, rate(longboat_proposal_duration_seconds_bucket[5m])) > 1
@@ -98,7 +98,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The 99th percentile of proposals on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          runbook: docs/operations.md#longboatslowproposals
+          runbook: docs/operate/operations.md#longboatslowproposals
 
       - alert: LongboatSlowDisk
         expr: histogram_quantile(0.99, rate(longboat_fsync_duration_seconds_bucket[5m])) > 0.25
@@ -106,14 +106,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The 99th percentile of log syncs on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          runbook: docs/operations.md#longboatslowdisk
+          runbook: docs/operate/operations.md#longboatslowdisk
 
       - alert: LongboatDiskStalled
         expr: longboat_fsync_pending_seconds > 10
         labels: {severity: critical}
         annotations:
           summary: "A log write on {{ $labels.instance }} has been pending for {{ $value | humanizeDuration }}"
-          runbook: docs/operations.md#longboatdiskstalled
+          runbook: docs/operate/operations.md#longboatdiskstalled
 
       - alert: LongboatDiskFilling
         expr: >-
@@ -123,7 +123,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is near its reserve, or will reach it within four hours"
-          runbook: docs/operations.md#longboatdiskfilling
+          runbook: docs/operate/operations.md#longboatdiskfilling
 
       - alert: LongboatDiskFull
         expr: longboat_disk_free_bytes < longboat_disk_reserve_bytes
@@ -131,7 +131,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses proposals for lack of disk space"
-          runbook: docs/operations.md#longboatdiskfull
+          runbook: docs/operate/operations.md#longboatdiskfull
 
       - alert: LongboatLogNotCompacted
         expr: longboat_replica_problems{problem="log_not_compacted"} > 0
@@ -139,7 +139,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The logs of {{ $value }} replicas on {{ $labels.instance }} keep growing"
-          runbook: docs/operations.md#longboatlognotcompacted
+          runbook: docs/operate/operations.md#longboatlognotcompacted
 
       - alert: LongboatSnapshotsFailing
         expr: increase(longboat_snapshot_failures_total[10m]) > 0
@@ -147,11 +147,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} repeatedly fails to {{ $labels.operation }} snapshots"
-          runbook: docs/operations.md#longboatsnapshotsfailing
+          runbook: docs/operate/operations.md#longboatsnapshotsfailing
 
       - alert: LongboatCertificateExpiring
         expr: longboat_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate or CA of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          runbook: docs/operations.md#longboatcertificateexpiring
+          runbook: docs/operate/operations.md#longboatcertificateexpiring

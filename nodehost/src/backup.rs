@@ -1,4 +1,5 @@
-//! Backup and restore of a whole host: a directory with one export per group and a manifest. See `docs/backup.md`.
+//! Backup and restore of a whole host: a directory with one export per group and a manifest.
+//! See `docs/operate/backup.md`.
 //!
 //! Invariants:
 //! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only

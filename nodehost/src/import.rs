@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 /// The number of groups per journal batch.
 pub(crate) const BATCH_GROUPS: usize = 256;
-/// The last file written when a log store is created (docs/log-format.md). Without it, there is no store.
+/// The last file written when a log store is created (docs/internals/log-format.md). Without it, there is no store.
 const STORE_FILE: &str = "store";
 
 /// A replica to restore with [`import_snapshots`].

@@ -6,7 +6,7 @@
 //! | [`Simulation`] | determinism, snapshots and crash safety, reproducibly from a seed | simulated hosts on the calling thread |
 //! | [`Cluster`] | your application, through partitions, crashes and restarts | real hosts in this process |
 //!
-//! `docs/testing-your-machine.md` has an example of each.
+//! `docs/guide/testing-your-machine.md` has an example of each.
 
 mod batch;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Snapshot files: saving, publishing, recovering and transferring them. See `docs/snapshot-format.md`.
+//! Snapshot files: saving, publishing, recovering and transferring them. See `docs/internals/snapshot-format.md`.
 //!
 //! Invariants: a directory with its final name holds a complete, durable file. Unfinished directories end in `.tmp` and
 //! are removed when their job fails or stops, or when the replica restarts. Checksums are verified before data reaches

@@ -99,7 +99,7 @@ enum Command {
         /// Print one line of JSON at the end.
         #[arg(long)]
         json: bool,
-        /// Print the rows of docs/planted-bugs.md.
+        /// Print the rows of docs/internals/planted-bugs.md.
         #[arg(long, conflicts_with = "json")]
         page: bool,
         /// Check only these bugs (repeatable or comma-separated).

@@ -1,4 +1,5 @@
-//! Finds the addresses of hosts: DNS names, their resolution, and the table that hosts gossip. See `docs/discovery.md`.
+//! Finds the addresses of hosts: DNS names, their resolution, and the table that hosts gossip.
+//! See `docs/operate/discovery.md`.
 //!
 //! This module opens no sockets. [`crate::tcp::gossip`] exchanges the table.
 

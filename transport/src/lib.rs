@@ -1,4 +1,4 @@
-//! Host-to-host transport of frames, over TCP or within one process. See `docs/wire-format.md`.
+//! Host-to-host transport of frames, over TCP or within one process. See `docs/internals/wire-format.md`.
 //!
 //! A frame holds Raft messages for many groups, a host message or a snapshot chunk. This crate encodes ([`wire`]) and
 //! delivers frames without interpreting them. Frames may be lost and are never retried. Within a lane and connection

@@ -1,4 +1,5 @@
-//! The encoding of frame bodies: Raft messages, host messages, calls and snapshot chunks. See `docs/wire-format.md`.
+//! The encoding of frame bodies: Raft messages, host messages, calls and snapshot chunks.
+//! See `docs/internals/wire-format.md`.
 //!
 //! A body has a *head* (fixed little-endian records and small runs) and a *tail* (large runs and chunk data). The frame
 //! checksum covers only the head. The tail's contents have their own checksums and are not hashed twice.

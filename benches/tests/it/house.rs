@@ -167,7 +167,7 @@ fn every_crate_registers_exactly_the_bugs_planted_in_it() {
 
 #[test]
 fn formats_are_written_down() {
-    for page in ["docs/log-format.md", "docs/snapshot-format.md"] {
+    for page in ["docs/internals/log-format.md", "docs/internals/snapshot-format.md"] {
         let text = fs::read_to_string(root().join(page)).expect(page).to_lowercase();
         for word in ["magic", "version", "crc"] {
             assert!(text.contains(word), "{page} does not say a word of its {word}");

@@ -159,7 +159,7 @@ fn the_manual_lists_every_command() {
         let names = lines.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
         names.filter(|name| *name != "help").map(str::to_owned).collect()
     };
-    let (overview, _) = include_str!("../../../docs/cli.md").split_once("\n## ").unwrap();
+    let (overview, _) = include_str!("../../../docs/reference/cli.md").split_once("\n## ").unwrap();
     let commands = subcommands(&[]);
     assert!(commands.iter().any(|command| command == "rebalance"), "{commands:?}");
     for command in commands {

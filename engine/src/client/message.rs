@@ -1,4 +1,4 @@
-//! The requests and replies of the client service. See `docs/wire-format.md`.
+//! The requests and replies of the client service. See `docs/internals/wire-format.md`.
 //!
 //! Decoders check each count and length against the remaining bytes before they allocate.
 

@@ -1,4 +1,4 @@
-//! A client for any group from any host, and the service that answers it. See `docs/client.md`.
+//! A client for any group from any host, and the service that answers it. See `docs/guide/client.md`.
 //!
 //! Each request is a task of the host's [`Calls`](crate::shared::calls::Calls), so it needs no thread or runtime and
 //! runs in the simulator. Below this file, commands and results are bytes.

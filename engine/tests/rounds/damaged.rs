@@ -11,7 +11,7 @@ use std::path::Path;
 /// Enough values for the whole first segment to be checkpointed.
 const VALUES: u64 = 4000;
 
-/// Corrupts the last entry of a record in the first segment. The journal's format is in `docs/log-format.md`.
+/// Corrupts the last entry of a record in the first segment. The journal's format is in `docs/internals/log-format.md`.
 fn damage(dir: &Path) {
     let path = dir.join("journal/00000001.seg");
     let bytes = std::fs::read(&path).unwrap();

@@ -1,4 +1,4 @@
-//! The segment format: header block, record header, directory and footer. See `docs/log-format.md`, and
+//! The segment format: header block, record header, directory and footer. See `docs/internals/log-format.md`, and
 //! [`super::frame`] for frames.
 //!
 //! Checksums are seeded with the segment's use ID, so data left by an earlier use of the file never validates. Record

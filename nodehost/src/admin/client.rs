@@ -15,7 +15,7 @@ const LINE_BYTES_MAX: usize = 64 << 20;
 
 /// Sends requests to the admin socket of a running host. See [`AdminOptions`](crate::AdminOptions).
 ///
-/// Requests and results are JSON objects, which `docs/cli.md` lists.
+/// Requests and results are JSON objects, which `docs/reference/cli.md` lists.
 ///
 /// # Examples
 /// ```

@@ -1,4 +1,4 @@
-//! Clients for groups on any host, and serving them. See `docs/client.md`.
+//! Clients for groups on any host, and serving them. See `docs/guide/client.md`.
 
 use super::NodeHost;
 use super::network::Network;

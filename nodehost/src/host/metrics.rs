@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 impl NodeHost {
-    /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/metrics.md` lists them.
+    /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/reference/metrics.md` lists them.
     ///
     /// The number of series does not depend on the number of groups, and no group is woken. Blocks like
     /// [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.

@@ -1,4 +1,4 @@
-//! Feature levels, and the end of a rolling upgrade. See `docs/upgrades.md`.
+//! Feature levels, and the end of a rolling upgrade. See `docs/operate/upgrades.md`.
 
 use super::NodeHost;
 use crate::{RequestError, UpgradeError};

@@ -1,4 +1,4 @@
-//! The name, help text and value of every metric. A test compares the names with `docs/metrics.md`.
+//! The name, help text and value of every metric. A test compares the names with `docs/reference/metrics.md`.
 
 use super::Activity;
 use super::text::Exposition;

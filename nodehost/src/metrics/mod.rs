@@ -1,4 +1,5 @@
-//! A host's metrics: their collection, their Prometheus text and the HTTP listener. `docs/metrics.md` lists them.
+//! A host's metrics: their collection, their Prometheus text and the HTTP listener.
+//! `docs/reference/metrics.md` lists them.
 //!
 //! Invariants: the number of series depends on the number of peers, never on that of groups. A scrape wakes no group.
 

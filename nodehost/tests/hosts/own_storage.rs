@@ -110,7 +110,7 @@ fn a_custom_back_end_replaces_rocksdb_on_the_real_disk() {
     assert!(host.info().log.settled_entries > 0);
     host.close(PATIENCE).unwrap();
 
-    // The stored keys are those of docs/log-format.md.
+    // The stored keys are those of docs/internals/log-format.md.
     let (rows, mut keys) = (backend(OsFileSystem::default(), dir.path()), Vec::new());
     rows.scan(&[], &mut |key, _| {
         keys.push(key.to_vec());

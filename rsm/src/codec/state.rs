@@ -1,4 +1,4 @@
-//! Saves and recovers serde state as a stream. The format is in `docs/codecs.md`.
+//! Saves and recovers serde state as a stream. The format is in `docs/reference/codecs.md`.
 //!
 //! Invariant: saving and recovering enforce the same size limit, so a saved state is never too large to recover.
 

@@ -1,4 +1,4 @@
-//! The session section of a snapshot, for a group with cursors. See `docs/snapshot-format.md`.
+//! The session section of a snapshot, for a group with cursors. See `docs/internals/snapshot-format.md`.
 //!
 //! Invariants: a group without cursors writes its session table alone, as release 0.1.0 does. Equal tables have equal
 //! encodings, and only valid tables decode.

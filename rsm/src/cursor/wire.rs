@@ -288,7 +288,7 @@ impl pb::Change {
     }
 }
 
-/// The messages. `docs/snapshot-format.md` and `docs/log-format.md` describe the stored ones.
+/// The messages. `docs/internals/snapshot-format.md` and `docs/internals/log-format.md` describe the stored ones.
 pub(super) mod pb {
     use crate::lineage::Remains;
     use bytes::Bytes;

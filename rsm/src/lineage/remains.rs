@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 /// The most children that are remembered. With the cursors, they take less than 64 KiB.
 const CHILDREN_MAX: usize = 4096;
 
-/// The children of a deleted group, and the cursors that had consumed it. `docs/change-streams.md` has the format.
+/// The children of a deleted group, and the cursors that had consumed it.
+/// `docs/guide/change-streams.md` has the format.
 #[derive(Clone, PartialEq, Message)]
 pub struct Remains {
     #[prost(uint64, repeated, tag = "1")]

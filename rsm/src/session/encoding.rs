@@ -1,4 +1,4 @@
-//! The session table's encoding in snapshots. See `docs/snapshot-format.md`.
+//! The session table's encoding in snapshots. See `docs/internals/snapshot-format.md`.
 //!
 //! Invariants: equal tables have equal encodings, and only valid tables decode.
 

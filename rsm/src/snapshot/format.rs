@@ -1,4 +1,4 @@
-//! The layout of a snapshot file. See `docs/snapshot-format.md`.
+//! The layout of a snapshot file. See `docs/internals/snapshot-format.md`.
 //!
 //! Every later checksum includes the header's, and a block's includes its number, so a block is valid only in its own
 //! file and position. The footer covers the header and all block headers, and through their checksums every byte.

@@ -150,7 +150,7 @@ fn by_seeds(row: &mut Row, started: Instant, budget: Duration) {
     }
 }
 
-/// Renders the table rows of `docs/planted-bugs.md`.
+/// Renders the table rows of `docs/internals/planted-bugs.md`.
 pub fn page(rows: &[Row]) -> String {
     let line = |row: &Row| {
         let by = row.by.as_deref().unwrap_or("nothing");

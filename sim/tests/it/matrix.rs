@@ -6,13 +6,13 @@ use longboat_sim::matrix::{strike, table};
 
 #[test]
 fn every_planted_bug_has_a_row_in_its_page() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/planted-bugs.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/planted-bugs.md");
     let page = std::fs::read_to_string(page).expect("the page is there");
     let listed: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let registered: Vec<_> = longboat_sim::plants::all().into_iter().map(|(name, _)| name).collect();
     assert_eq!(
         listed, registered,
-        "docs/planted-bugs.md is out of date: `longboat-sim mutants --page` prints its rows"
+        "docs/internals/planted-bugs.md is out of date: `longboat-sim mutants --page` prints its rows"
     );
 }
 

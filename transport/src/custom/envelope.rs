@@ -1,4 +1,4 @@
-//! The header of a frame on a custom transport, which stands in for the handshake. See `docs/wire-format.md`.
+//! The header of a frame on a custom transport, which stands in for the handshake. See `docs/internals/wire-format.md`.
 
 use super::Identity;
 use crate::{FEATURE_LEVEL, Lane};

@@ -1,4 +1,4 @@
-//! The encoding of gossip messages and of the `hosts` file. See `docs/wire-format.md`.
+//! The encoding of gossip messages and of the `hosts` file. See `docs/internals/wire-format.md`.
 //!
 //! Invariant: a decoded table is within all limits, and names no host twice.
 

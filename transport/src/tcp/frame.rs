@@ -1,4 +1,4 @@
-//! The frame header. See `docs/wire-format.md` for its layout.
+//! The frame header. See `docs/internals/wire-format.md` for its layout.
 //!
 //! The header has its own checksum, so lengths are verified before use and invalid input is detected immediately.
 

@@ -1,4 +1,4 @@
-//! The handshake. See `docs/wire-format.md` and `proto/handshake.proto`.
+//! The handshake. See `docs/internals/wire-format.md` and `proto/handshake.proto`.
 //!
 //! The dialling host identifies itself and names the host that it expects. The peer replies, with a reason if it
 //! rejects the connection. The envelope never changes, so any two versions can report an incompatibility.

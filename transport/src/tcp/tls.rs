@@ -1,4 +1,4 @@
-//! Mutual TLS: which connections the current settings allow. See `docs/security.md`.
+//! Mutual TLS: which connections the current settings allow. See `docs/operate/security.md`.
 //!
 //! Invariants:
 //! - Both sides match the peer's certificate to its handshake before they act on that handshake, because a false store

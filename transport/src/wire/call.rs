@@ -1,4 +1,4 @@
-//! Requests and replies between hosts, any number per frame. See `docs/wire-format.md`.
+//! Requests and replies between hosts, any number per frame. See `docs/internals/wire-format.md`.
 //!
 //! Payloads are opaque here, and lie in the frame's head, so that its checksum covers them.
 

@@ -1,6 +1,6 @@
 //! Host-level messages: heartbeats, reconciliation of quiesced groups, read checks and store rollback checks.
 //!
-//! Each is one frame on the control lane; see `docs/wire-format.md`. The engine decides when to send them.
+//! Each is one frame on the control lane; see `docs/internals/wire-format.md`. The engine decides when to send them.
 
 use super::*;
 use bytes::{BufMut, Bytes, BytesMut};

@@ -1,5 +1,5 @@
 //! The host calls of splits: checking and reserving a child's ID, and requesting a split from another host.
-//! `docs/splits.md` describes their format.
+//! `docs/guide/splits.md` describes their format.
 
 use crate::shared::calls::{CallError, Request, Service};
 use crate::shared::group::split::UnknownOnDrop;

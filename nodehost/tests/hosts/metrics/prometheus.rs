@@ -16,7 +16,7 @@ use tempfile::TempDir;
 const ALERTS: &str = include_str!("../../../../monitoring/alerts.yml");
 const ALERT_TESTS: &str = include_str!("../../../../monitoring/alerts.test.yml");
 const DASHBOARD: &str = include_str!("../../../../monitoring/dashboard.json");
-const MANUAL: &str = include_str!("../../../../docs/metrics.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/metrics.md");
 const MISSING: &str = "Prometheus is missing; run scripts/setup.sh prometheus";
 
 /// The program that `scripts/setup.sh` unpacked, or else the one on the path.

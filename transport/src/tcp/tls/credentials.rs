@@ -22,7 +22,7 @@ use x509_cert::der::Decode;
 const CHAIN_BYTES_MAX: usize = 32 << 10;
 
 /// The algorithms, with the cheapest cipher first.
-#[allow(deprecated, reason = "ring has no post-quantum key exchange; docs/security.md says so")]
+#[allow(deprecated, reason = "ring has no post-quantum key exchange; docs/operate/security.md says so")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let cipher_suites = vec![
         cipher_suite::TLS13_AES_128_GCM_SHA256,
