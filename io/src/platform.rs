@@ -54,6 +54,7 @@ mod tests {
                     start_writeback(file.as_file(), 0, u64::MAX);
                     start_writeback(file.as_file(), 0, 4096);
                     drop(open_direct(file.path()));
+                    drop(overwrite_in_place(file.path()));
                     prefer_huge_pages(&bytes);
                     trim_heap();
                     assert_eq!(std::fs::read(file.path())?, bytes);
