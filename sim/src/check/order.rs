@@ -22,9 +22,14 @@ impl ProposalOrder {
         let later = writes.range(serial + 1..).next().filter(|(_, at)| **at < position);
         earlier.or(later).map_or(Ok(()), |(other, at)| {
             Err(format!(
-                "group {group}: writes of host {host} were applied out of order: {serial} at {position}, {other} at {at}"
+                "group {group}: host {host} applied writes out of order: {serial} at {position}, {other} at {at}"
             ))
         })
+    }
+
+    /// Forgets a group's writes, because an import reuses their positions.
+    pub(crate) fn forget(&mut self, group: GroupId) {
+        self.0.retain(|(_, of), _| *of != group);
     }
 }
 

@@ -163,7 +163,7 @@ pub struct Clients {
     next_request: u64,
     next_serial: u64,
     /// `None` if the network reorders the frames of a lane, which no real transport may do.
-    order: Option<ProposalOrder>,
+    pub(crate) order: Option<ProposalOrder>,
     completed: Arc<Completed>,
     /// Writes from this serial number on show whether their group makes progress.
     probes_from: u64,

@@ -91,6 +91,7 @@ impl World {
         });
         let mut found = BTreeMap::new();
         self.clients.sessions.forget(group);
+        self.clients.order.iter_mut().for_each(|order| order.forget(group));
         // At most one import may stay incomplete, so that a quorum has the group's state.
         let mut may_be_left = plan.members.len() > 2;
         for host in plan.members.keys() {
