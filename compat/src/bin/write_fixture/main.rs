@@ -89,6 +89,10 @@ fn write_peers(root: &Path, host: &NodeHost) -> Result {
     let peer = open(2)?;
     peer.start_witness(ReplicaStart::Restart, group_config(REPLICATED, 2))?;
     write(root, &*group, 1..2)?;
+    // Host 1 stores the new incarnation in the background.
+    let incarnation = fs::read(root.join("host-2/openings"))?[32..40].to_vec();
+    let is_stored = |peers: Vec<u8>| peers.windows(8).any(|bytes| bytes == incarnation);
+    wait_for("the incarnation of host 2", || fs::read(root.join("host-1/peers")).is_ok_and(is_stored));
     Ok(peer.close(TIMEOUT)?)
 }
 
