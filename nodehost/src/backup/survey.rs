@@ -10,6 +10,7 @@ use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
 use longboat_engine::{HostedReplica, PlacementError};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The time for one page of a listing.
@@ -49,6 +50,11 @@ impl Survey {
         let (host, mut survey) = (&source.host, Self::default());
         let [retry_until, grace_until] = [RETRY_TIME, GRACE].map(|time| deadline(host, time.min(timeout)));
         local_replicas(source).iter().for_each(|replica| survey.add(host.config.host, replica));
+        // A replica that has just started may not have recovered its snapshot yet.
+        for (group, location) in &mut survey.groups {
+            let snapshot = host.group(*group).map_or(0, |replica| replica.published.snapshot.load(Ordering::Relaxed));
+            location.applied = location.applied.max(Index(snapshot));
+        }
         let mut answered = BTreeSet::from([host.config.host]);
         loop {
             let hosts: BTreeSet<_> = (source.hosts)().into_iter().chain(survey.members.iter().copied()).collect();
