@@ -253,7 +253,8 @@ impl Cluster {
         }
         // A host that does not answer may have the map, and a second one would reuse the IDs of its operations.
         let survey = self.survey(left(deadline));
-        if let Some(error) = survey.values().find_map(|answer| answer.as_ref().err()) {
+        let errors = survey.values().filter_map(|answer| answer.as_ref().err());
+        if let Some(error) = errors.max_by_key(|error| matches!(error, PlacementError::Unreachable(_))) {
             return Err(format!("it may not exist yet, and creating it needs every host: {error}").into());
         }
         self.confirm_initial_map(deadline)?;
