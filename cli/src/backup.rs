@@ -123,7 +123,7 @@ fn create(backup: &Backup) -> Outcome<bool> {
         text::note(format_args!("longboat: the backup is incomplete; fix the problems above and repeat the command"));
     } else if !ok {
         text::note(format_args!(
-            "longboat: back up the skipped groups on other hosts; --allow-partial accepts such a backup"
+            "longboat: this backup is usable; back up the skipped groups on other hosts. With --allow-partial, the next one exits with 0"
         ));
     }
     Ok(ok)

@@ -85,7 +85,7 @@ pub(crate) fn run(restore: Restore) -> Outcome<()> {
     })
 }
 
-/// The flag that an error's message alludes to.
+/// The flag that an error's message alludes to, or a remedy that only a restore has.
 fn remedy(error: &BackupError) -> Option<String> {
     Some(match error {
         BackupError::Partial(_) | BackupError::Unreachable(_) => "--allow-partial".to_owned(),
@@ -93,6 +93,7 @@ fn remedy(error: &BackupError) -> Option<String> {
         BackupError::NothingToRestore(_) | BackupError::HostMap(_) => "--hosts OLD=NEW,..".to_owned(),
         BackupError::Import { source, .. } => match **source {
             ImportError::EpochTaken { found, .. } => format!("--epoch {}", found.0 + 1),
+            ImportError::Removed { .. } => "or restore into empty data directories on all hosts".to_owned(),
             _ => return None,
         },
         _ => return None,

@@ -78,6 +78,13 @@ pub enum BackupError {
         list(.0.iter().map(|(parent, child)| format!("group {child} was split off group {parent}")))
     )]
     SplitSinceBackup(Vec<(GroupId, GroupId)>),
+    /// Replicas of these groups have moved to this host since the backup, and the restore would not replace them.
+    #[error(
+        "replicas of these groups have moved to this host since the backup, and would keep serving beside the restored \
+         ones: {}; restore into empty data directories on all hosts",
+        list(.0.iter())
+    )]
+    MovedSinceBackup(Vec<GroupId>),
     /// The data directory has groups that may have been split off a group after its export, and
     /// [`allow_unknown_groups`](super::RestoreOptions::allow_unknown_groups) is not set.
     #[error(
@@ -96,7 +103,10 @@ pub enum BackupError {
     #[error("invalid host map: {0}")]
     HostMap(String),
     /// No restored group would have a member on this host.
-    #[error("no group of the backup has a member on host {0}; check the host ID, or map an old host to it")]
+    #[error(
+        "no group of the backup has a member on host {0}, which must not start with its old replicas; check the host \
+         ID, empty its data directory, or map an old host to it"
+    )]
     NothingToRestore(HostId),
     /// The data directory holds an interrupted restore of another backup, or with other options. The path is its marker.
     #[error(

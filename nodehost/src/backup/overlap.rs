@@ -1,4 +1,5 @@
-//! Refuses a restore that would put a parent from before a split beside that split's child.
+//! Refuses a restore that would put a parent from before a split beside that split's child, or leave a replica of a
+//! restored group's old epoch behind.
 //!
 //! A stored parent names its children, wherever they are, and a child names its parent. Where a split may predate
 //! lineage, or a link of the chain is not in this directory, every group that could be such a child is refused.
@@ -83,6 +84,15 @@ impl Overlap<'_> {
             return Err(BackupError::SplitSinceBackup(Vec::from_iter(splits)));
         }
         if unknown.is_empty() || allow_unknown_groups { Ok(()) } else { Err(BackupError::UnknownGroups(unknown)) }
+    }
+
+    /// Refuses replicas that have come here since the export of one of the `foreign` groups. The restored members do not
+    /// know them, and so would never supersede them.
+    pub(super) fn check_moves(&self, foreign: &[BackupGroup]) -> Result<(), BackupError> {
+        let is_here =
+            |export: &&BackupGroup| self.live(export.group).is_some_and(|s| s.bootstrap.epoch <= export.epoch);
+        let moved: Vec<_> = foreign.iter().filter(is_here).map(|export| export.group).collect();
+        if moved.is_empty() { Ok(()) } else { Err(BackupError::MovedSinceBackup(moved)) }
     }
 
     fn live(&self, group: GroupId) -> Option<&GroupState> {

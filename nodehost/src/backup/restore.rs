@@ -133,6 +133,8 @@ struct Selection {
     exports: Vec<BackupGroup>,
     imports: Vec<Import>,
     elsewhere: Vec<BackupGroup>,
+    /// Those of `elsewhere` that had no member on this host at their export either.
+    foreign: Vec<BackupGroup>,
 }
 
 fn select(
@@ -156,9 +158,11 @@ fn select(
     let is_selected = |export: &&BackupGroup| options.groups.as_ref().is_none_or(|only| only.contains(&export.group));
     let mut selection = Selection::default();
     for export in manifest.groups.iter().filter(is_selected) {
-        let members = options.placement.members(&dir.open(export)?.header().meta.membership)?;
+        let exported = dir.open(export)?.header().meta.membership.clone();
+        let members = options.placement.members(&exported)?;
         let Some((&replica, _)) = members.membership.hosts.iter().find(|(_, member)| member.host == host) else {
             selection.elsewhere.push(*export);
+            selection.foreign.extend(exported.hosts.values().all(|member| member.host != host).then_some(*export));
             continue;
         };
         let origin = stable_hash([manifest.id, export.group.0, export.index.0, export.bytes, export.checksum.into()]);
@@ -188,7 +192,7 @@ impl Restore<'_> {
         &mut self,
         log: SharedLogConfig,
         manifest: &BackupManifest,
-        Selection { exports, imports, elsewhere }: &Selection,
+        Selection { exports, imports, elsewhere, foreign }: &Selection,
     ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
         let (host, data_dir) = (self.config.host_id, &self.config.data_dir);
         let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
@@ -214,6 +218,7 @@ impl Restore<'_> {
             let overlap =
                 Overlap { dir: &self.dir, manifest, exports, found: &found, store, reader, file: &file, level };
             overlap.check(self.options.allow_unknown_groups)?;
+            overlap.check_moves(foreign)?;
         }
         let level = import::storable_level(&self.disk, self.config, store).map_err(|error| self.failed(error))?;
         let imports = imports.iter().map(|import| import.clone().at_level(level));

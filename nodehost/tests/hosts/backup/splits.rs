@@ -160,6 +160,19 @@ fn a_restore_in_place_after_a_split_is_refused_wherever_the_parent_or_the_child_
 }
 
 #[test]
+fn a_restore_in_place_is_refused_if_it_would_leave_a_moved_replica_behind() {
+    let mut shards = with_counts();
+    shards.split(0, PARENT, CHILD, 50).unwrap();
+    let fourth = shards.add_host();
+    move_away(&shards, PARENT, 2, fourth);
+    let backup = back_up(shards.host(0));
+    move_away(&shards, CHILD, 2, fourth);
+    shards.cluster.close(fourth);
+    let outcome = restore_in_place(&shards, fourth, &backup);
+    assert!(matches!(&outcome, Err(BackupError::MovedSinceBackup(groups)) if *groups == [CHILD]), "{outcome:?}");
+}
+
+#[test]
 fn a_restore_in_place_succeeds_once_the_child_and_its_descendants_are_deleted() {
     let mut shards = with_counts();
     let backup = back_up(shards.host(0));
