@@ -26,7 +26,9 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| longboat_fuzz::bounded(BYTES_MAX, || {
             Err(error) => assert!(!error.contains(char::is_control), "{error:?}"),
         }
         match unrestored::decode(&file) {
-            Ok(groups) => assert_eq!(unrestored::decode(&unrestored::encode(&groups).expect("it is small")), Ok(groups)),
+            Ok(groups) => {
+                assert_eq!(unrestored::decode(&unrestored::encode(&groups).expect("it is small")), Ok(groups))
+            }
             Err(error) => assert!(!error.contains(char::is_control), "{error:?}"),
         }
     }
