@@ -48,7 +48,7 @@ pub struct Settings {
     /// The raft addresses of all hosts, this one included.
     pub peers: BTreeMap<u64, SocketAddr>,
     /// The hosts that bootstrap every group, or all hosts if empty. Others must be told to join. A host that lost its
-    /// directory must not list itself: see [`ReplicaStart::Bootstrap`].
+    /// directory must not list itself: see [`longboat::ReplicaStart::Bootstrap`].
     pub members: BTreeSet<u64>,
     /// The number of groups. The data directory records it, and refuses another.
     pub groups: u16,
