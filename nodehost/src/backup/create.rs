@@ -35,8 +35,9 @@ pub struct BackupOptions {
     pub barrier_timeout: Duration,
     /// How long each group's export may take. After that, the replica's snapshots are aborted. Default: 1 hour.
     pub export_timeout: Duration,
-    /// Whether a group whose read barrier times out is exported anyway, and marked as [stale](BackupGroup::stale). Use
-    /// this to save what a surviving host has after a loss of quorum. Default: `false`.
+    /// Whether a group whose read barrier times out is exported anyway, and marked as
+    /// [stale](super::BackupGroup::stale). Use this to save what a surviving host has after a loss of quorum.
+    /// Default: `false`.
     pub allow_stale: bool,
 }
 
