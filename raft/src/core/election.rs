@@ -492,7 +492,7 @@ impl Core {
         match body {
             // A stale leader would retry forever if this replica never campaigns in its higher term, because of
             // pre-vote, check-quorum or being ineligible. So send it the term.
-            Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } if self.tells_its_term() => {
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. } if self.tells_its_term(from) => {
                 sometimes!("stale-leader-is-told-the-term");
                 self.send_held(from, Body::AppendAccepted { matched: crate::Index::ZERO });
             }
@@ -504,9 +504,10 @@ impl Core {
         }
     }
 
-    /// Whether this replica must send its term to a stale leader, because no election would spread it.
-    fn tells_its_term(&self) -> bool {
-        self.config.check_quorum || self.config.pre_vote || !self.may_campaign()
+    /// Whether this replica must send its term to a stale leader, because no election would spread it. Its vote
+    /// requests do not reach a leader that joined after the membership that it knows.
+    fn tells_its_term(&self, leader: ReplicaId) -> bool {
+        self.config.check_quorum || self.config.pre_vote || !self.may_campaign() || !self.membership.is_voter(leader)
     }
 
     pub(super) fn on_request_vote(&mut self, from: ReplicaId, term: Term, pre: bool, last: LogPos) {
