@@ -89,6 +89,7 @@ impl Operation {
     /// Sends the remaining items once. An error means that nothing was sent.
     async fn attempt(&mut self) -> Result<Outcomes, Failure> {
         self.request.check_size()?;
+        let mut has_searched = false;
         loop {
             if self.path.host().health.is_closing() {
                 return Err(Failure::closed());
@@ -99,7 +100,15 @@ impl Operation {
             }
             let timeout = self.remaining(now).min(self.attempt_timeout);
             // Whatever has to wait starts over, so `now` stays current.
-            let Some(target) = self.path.target(now, timeout).await? else { continue };
+            let target = match self.path.target(now, timeout).await {
+                // A shared search may have begun before the group existed. The next one begins after this request.
+                Err(failure) if failure.cause == Cause::UnknownGroup && !has_searched => {
+                    has_searched = true;
+                    None
+                }
+                found => found?,
+            };
+            let Some(target) = target else { continue };
             if self.in_session && self.lease.is_none() {
                 self.lease = self.path.lease(target, timeout).await?;
                 if self.lease.is_none() {

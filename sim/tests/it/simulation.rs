@@ -65,6 +65,19 @@ fn no_write_succeeds_after_a_deletion_that_met_a_stale_replica() {
     }
 }
 
+/// Without pre-vote and check-quorum, it campaigns among removed members, in terms that its leader never hears of.
+#[test]
+fn a_candidate_tells_its_term_to_a_leader_that_it_does_not_know() {
+    for seed in [3_002_614, 3_002_898] {
+        expect_pass(run(seed, Trace::default()), "");
+    }
+}
+
+#[test]
+fn a_search_that_began_before_a_group_existed_fails_no_later_request() {
+    expect_pass(run(3_002_134, Trace::default()), "");
+}
+
 #[test]
 fn snapshot_resolves_proposals_of_earlier_terms() {
     expect_pass(run(3739, Trace::default()), "");
