@@ -117,6 +117,8 @@ impl Context {
     async fn delete(&self, group: GroupId, caller: HostId) {
         let Some(host) = self.host(caller) else { return };
         self.oracle.deletes(group, Deletion::Requested);
+        // A split's child may start while the call is under way.
+        let existed = self.oracle.has_written(group);
         let outcome = self.on(&host.shared, host.placement.delete_group(group, 2 * self.timeout())).await;
         self.say(format!("group {group}: its deletion at host {caller} gave {outcome:?}"));
         match outcome {
@@ -125,7 +127,7 @@ impl Context {
             Some(Err(PlacementError::Incomplete(_))) if self.wiped.is_none() => {
                 return self.oracle.deletes(group, Deletion::Recorded);
             }
-            Some(Err(PlacementError::UnknownGroup(_))) if self.oracle.has_written(group) && self.wiped.is_none() => {
+            Some(Err(PlacementError::UnknownGroup(_))) if existed && self.wiped.is_none() => {
                 return self.oracle.violate(format!("group {group} is reported as unknown"));
             }
             _ => return,
