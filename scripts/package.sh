@@ -9,7 +9,7 @@ root=$PWD
 cargo=${CARGO:-cargo}
 profile=${PROFILE:-release}
 version=$(sed -n '/^version = /{s/.*"\(.*\)"/\1/p;q;}' Cargo.toml)
-libraries=(longboat-{raft,tracing,io,rsm,logdb,transport,engine} longboat)
+libraries=(longboat-{raft,tracing,io,rsm,logdb,transport,engine,cluster} longboat)
 packages=("${libraries[@]}" longboat-cli)
 CARGO_TARGET_DIR=$(readlink -m "$target_dir")
 export CARGO_TARGET_DIR

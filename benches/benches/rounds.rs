@@ -3,7 +3,7 @@
 //! `cargo bench -p longboat-bench --bench rounds` runs them all; an argument after `--` filters by name.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use longboat_engine::shared::mailbox::step::WorkerInbox;
+use longboat_engine::mailbox::step::WorkerInbox;
 use longboat_engine::util::notify::Notifier;
 use longboat_engine::util::ready::SlotRef;
 use longboat_engine::util::wheel::TimingWheel;

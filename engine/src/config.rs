@@ -144,7 +144,7 @@ impl From<&ReplicaConfig> for ReplicaSettings {
 }
 
 /// The first epoch of a group's history; imports raise it.
-pub(crate) const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+pub const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 
 /// The last possible epoch: session IDs encode it in 16 bits.
 pub const EPOCH_MAX: GroupEpoch = GroupEpoch(u16::MAX as u64);

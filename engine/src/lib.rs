@@ -9,9 +9,9 @@
 //!
 //! - [`config`], [`error`], [`events`], [`plants`]: settings and plain data types.
 //! - [`util`]: scheduling primitives and small helpers.
-//! - [`shared`]: state shared between threads (host, group handles, mailboxes).
+//! - [`calls`]: requests and replies between hosts.
+//! - [`group`], [`mailbox`], [`state`], [`status`]: what threads share about a replica, a worker and the host.
 //! - [`net`]: outgoing messages, host heartbeats and failure detection.
-//! - [`client`]: the client for groups on any host, and the service that answers it.
 //! - [`log`]: the write pipeline, the log writer and background reads.
 //! - [`snapshot`]: jobs that save, recover, send, receive and delete snapshots.
 //! - [`apply`]: the workers that call state machines.
@@ -21,24 +21,31 @@
 #![forbid(unsafe_code)]
 
 pub mod apply;
-pub mod client;
+pub mod calls;
 pub mod config;
 pub mod error;
 pub mod events;
+pub mod group;
 pub mod host;
 pub mod log;
+pub mod mailbox;
 pub mod net;
 pub mod plants;
 pub mod replica;
-pub mod shared;
 pub mod snapshot;
+pub mod state;
+pub mod status;
 pub mod step;
 pub mod util;
 
 pub use config::{EPOCH_MAX, EngineConfig, ReplicaConfig};
 pub use error::{CloseError, StartError};
 pub use events::{EventQueue, HostEvent, ReplicaEvent};
-pub use host::placement::{GroupLocation, NewGroup, PendingPlacement, Placement, PlacementError, ReplicaChange};
+pub use group::GroupShared;
+pub use group::admin::{AdminRequest, Changed, Replacement, Reply, Transferred};
+pub use group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
+pub use group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
+pub use group::verify::{NotCompared, Verdict};
 pub use host::start::{Start, StartSpec, Starter};
 pub use host::stored::{QuarantinedReplica, StoredReplica};
 pub use host::stored_lineage::stored_lineage;
@@ -46,21 +53,15 @@ pub use host::threads::{ThreadLayout, Threads};
 pub use host::worker_thread::is_worker_thread;
 pub use host::{Host, HostParts, Notifiers};
 pub use plants::PLANTS;
-pub use shared::calls;
-pub use shared::group::GroupShared;
-pub use shared::group::admin::{AdminRequest, Changed, Replacement, Reply, Transferred};
-pub use shared::group::log::{Compacted, EntryLimits, LogEntries, LogEntry, LogHold, LogInfo, LogPin, LogRequest};
-pub use shared::group::snapshot::{SnapshotOptions, SnapshotOutcome, SnapshotRequest};
-pub use shared::group::verify::{NotCompared, Verdict};
-pub use shared::host::HostShared;
-pub use shared::host::catalog::Catalog;
-pub use shared::host::factories::{BuiltReplica, MachineFactory};
-pub use shared::host::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
-pub use shared::host::hosted::{HostedReplica, HostedState, ReplicaPage};
-pub use shared::host::incarnations::{Incarnations, StorePosition};
-pub use shared::host::leadership::{Balancing, DrainProgress, DrainSurvey};
-pub use shared::host::metrics::{Counted, Operation};
-pub use shared::host::stalls::{StallWatch, StalledMachine};
-pub use shared::status::problem::{Diagnosis, Problem};
-pub use shared::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
+pub use state::HostShared;
+pub use state::metrics::{Counted, Operation};
+pub use state::peers::fencing::{PeerFile, PeerStores, STORE_NOT_KNOWN};
+pub use state::peers::incarnations::{Incarnations, StorePosition};
+pub use state::peers::leadership::{Balancing, DrainProgress, DrainSurvey};
+pub use state::registry::factories::{BuiltReplica, MachineFactory};
+pub use state::registry::hosted::{HostedReplica, HostedState, ReplicaPage};
+pub use state::registry::placement_file::PlacementFile;
+pub use state::stalls::{StallWatch, StalledMachine};
+pub use status::problem::{Diagnosis, Problem};
+pub use status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
 pub use util::worker::{Work, Worker};

@@ -87,79 +87,67 @@
 
 #![forbid(unsafe_code)]
 
-mod admin;
-mod backup;
-mod commit_notice;
 mod config;
-mod config_file;
-mod config_hints;
-mod config_mistakes;
-mod discovery_options;
-mod disk_check;
-mod duration;
-mod events;
-mod factory;
 mod group;
 mod host;
-mod ids_serde;
-mod import;
-mod lifecycle;
-mod log;
-mod members;
-mod members_serde;
-mod metrics;
-mod options;
+mod ops;
 pub mod planner;
-mod rebalance;
-mod replica;
-mod retrying;
-mod session;
-mod split;
-mod store_reader;
-mod stream;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-pub use admin::{AdminClient, AdminError};
-pub use backup::{
+/// The `bytes` crate, whose buffer types [`Codec`] uses.
+pub use bytes;
+pub use config::discovery::DiscoveryOptions;
+pub use config::duration::parse_duration;
+pub use config::file::{ConfigFile, ConfigFileError};
+pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
+pub use group::Group;
+pub use group::commit_notice::Proposal;
+pub use host::events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
+pub use host::factory::Factory;
+pub use host::{BUILD_VERSION, DrainReport, FEATURE_LEVEL};
+pub use host::{HostConflict, KnownHost};
+pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
+pub use ops::admin::{AdminClient, AdminError};
+pub use ops::backup::{
     BackupError, BackupGroup, BackupManifest, BackupOptions, BackupPhase, BackupProgress, BackupReport,
     BackupVerification, RestoreOptions, RestorePlacement, RestoreReport, SkipCause, SkippedGroup, abandon_groups,
     inspect_backup, restore_backup, verify_backup,
 };
-/// The `bytes` crate, whose buffer types [`Codec`] uses.
-pub use bytes;
-pub use commit_notice::Proposal;
-pub use config::{ConfigError, GroupConfig, NodeHostConfig, Threads};
-pub use config_file::{ConfigFile, ConfigFileError};
-pub use discovery_options::DiscoveryOptions;
-pub use disk_check::{DiskReport, check_disk};
-pub use duration::parse_duration;
-pub use events::{LeaderChange, Listeners, MembershipChange, RaftEventListener, SystemEventListener};
-pub use factory::Factory;
-pub use group::Group;
-pub use host::{BUILD_VERSION, DrainReport, FEATURE_LEVEL};
-pub use host::{HostConflict, KnownHost};
-pub use host::{HostInfo, NodeHost, NodeHostBuilder, OpenError, ReplicaSpec, StalledMachine, TlsError};
-pub use import::{
+pub use ops::disk_check::{DiskReport, check_disk};
+pub use ops::import::{
     ExportError, Exported, Import, ImportError, Imported, SnapshotInfo, export_latest_snapshot, export_snapshot,
     import_snapshots, inspect_snapshot,
 };
 /// Internals for the simulator and test drivers. Not part of the public API.
 #[doc(hidden)]
 pub mod driven {
-    pub use crate::backup::{BackupSource, restore_into, restore_on};
     pub use crate::host::backup_on;
-    pub use crate::import::import_into;
-    pub use crate::planner::plan::Goal;
-    pub use crate::rebalance::{Executor, PlannerService, Surveyor};
-    pub use crate::stream::cursor_on;
+    pub use crate::ops::backup::{BackupSource, restore_into, restore_on};
+    pub use crate::ops::import::import_into;
     pub use longboat_raft::Rng;
 }
-pub use lifecycle::{ReplicaInfo, Resumed};
-pub use longboat_engine::calls::CallError;
-pub use longboat_engine::client::{
+pub use config::options::{
+    AdminOptions, AdmissionOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions,
+    TransportOptions,
+};
+pub use group::members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
+pub use group::replica::{GroupInfo, Leader, Replica};
+pub use group::retrying::{RetryError, RetryingClient};
+pub use group::session::PendingSession;
+pub use host::lifecycle::{ReplicaInfo, Resumed};
+pub use longboat_cluster::client::{
     Client, ClientError, ClientErrorKind, PendingRequest, PendingRequests, RemoteMachine,
 };
+pub use longboat_cluster::placement::{GroupLocation, NewGroup, PendingPlacement, PlacementError, ReplicaChange};
+pub use longboat_cluster::rebalance::{
+    HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport,
+};
+pub use longboat_cluster::stream::{
+    Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError,
+};
+pub use longboat_cluster::{Cluster, ClusterError, PendingCluster};
+pub use longboat_engine::calls::CallError;
 pub use longboat_engine::events::{Direction, TransferInfo};
 pub use longboat_engine::{
     Changed, CloseError, Compacted, EntryLimits, HostEvent, LogEntries, LogEntry, LogHold, LogInfo, LogPin,
@@ -169,9 +157,7 @@ pub use longboat_engine::{
 pub use longboat_engine::{
     Diagnosis, FollowerState, FollowerStatus, GroupSummary, Problem, ReplicaRole, ReplicaStatus,
 };
-pub use longboat_engine::{
-    GroupLocation, HostedReplica, HostedState, NewGroup, PendingPlacement, PlacementError, ReplicaChange, ReplicaPage,
-};
+pub use longboat_engine::{HostedReplica, HostedState, ReplicaPage};
 pub use longboat_io::file_system::{FileHandle, FileSystem, OsFileSystem};
 pub use longboat_logdb::{LogBackend, LogError, LogStats, OpenError as StoreError, ReadError};
 /// Planted bugs, for testing the checkers. Not part of the public API.
@@ -203,18 +189,8 @@ pub use longboat_transport::registry::{AddressWatcher, Registry};
 pub use longboat_transport::tcp::gossip::DiscoveryError;
 pub use longboat_transport::tcp::tls::{TlsMode, TlsStatus, certificate_name};
 pub use longboat_transport::{BindError, TransportStats, UpgradeError};
-pub use members::{ConfigChange, InitialMembers, MemberInfo, ReplicaStart};
-pub use metrics::{Activity, Latencies};
-pub use options::{
-    AdminOptions, AdmissionOptions, HostOptions, LeadershipOptions, MetricsOptions, RocksDbOptions, TlsOptions,
-    TransportOptions,
-};
-pub use rebalance::{HostReport, HostState, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
-pub use replica::{GroupInfo, Leader, Replica};
-pub use retrying::{RetryError, RetryingClient};
-pub use session::PendingSession;
-pub use store_reader::{StoreInfo, StoreReader, StoreReaderError, StoredEntry, StoredGroup, VerifiedGroup};
-pub use stream::{Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError};
+pub use ops::metrics::{Activity, Latencies};
+pub use ops::store_reader::{StoreInfo, StoreReader, StoreReaderError, StoredEntry, StoredGroup, VerifiedGroup};
 
 // Each of these types has two public names, and both are stable.
 #[doc(no_inline)]

@@ -1,7 +1,8 @@
 //! Dispatches committed control entries by subtype.
 
 use super::{ApplyWorker, fail_waiter};
-use crate::shared::{ApplyItem, GroupShared, Waiter};
+use crate::group::GroupShared;
+use crate::mailbox::{ApplyItem, Waiter};
 use longboat_raft::{ControlKind, Run};
 use longboat_rsm::{DynMachine, RequestError};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A group's tasks run in order. They wait while its state machine recovers or is saved under its lock.
 //! - A stalled call blocks its thread and its group. The worker's other groups continue on a spare thread (see
-//!   `shared::mailbox::apply_queue` and `shared::host::stalls`).
+//!   `mailbox::apply_queue` and `state::stalls`).
 //! - At most one save and one stream of a view run alongside the applies. A recovery waits for both, and aborts the
 //!   stream, whose state is obsolete.
 //! - A state machine is closed after its last task.
@@ -15,12 +15,16 @@
 mod control;
 
 use crate::events::ReplicaEvent;
-use crate::shared::{
-    ApplyItem, ApplyItems, ApplyQueue, Command, GroupShared, HostShared, Next, NotSaved, Operation, Recovery,
-    ReplicaKey, SaveTask, SendTicket, Stalled, Waiter, reason,
-};
+use crate::group::snapshot::{NotSaved, SaveTask};
+use crate::group::{GroupShared, reason};
+use crate::mailbox::apply_queue::{ApplyQueue, Next, ReplicaKey};
+use crate::mailbox::{ApplyItem, ApplyItems, Command, Recovery, Waiter};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::save::content_of;
+use crate::state::HostShared;
+use crate::state::metrics::Operation;
+use crate::state::snapshots::send_permits::SendTicket;
+use crate::state::stalls::Stalled;
 use crate::util::{Work, Worker};
 use longboat_raft::{Index, Run, SnapshotMeta, Time};
 use longboat_rsm::snapshot::{Content, Prepared, SavedSnapshot, SnapshotHeader};

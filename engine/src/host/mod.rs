@@ -2,7 +2,6 @@
 
 pub(crate) mod load_log;
 pub(crate) mod open_machine;
-pub mod placement;
 pub mod poller;
 mod restart_check;
 mod split;
@@ -13,20 +12,29 @@ pub mod threads;
 pub(crate) mod worker_thread;
 
 use crate::apply::ApplyWorker;
+use crate::calls::Calls;
 use crate::config::EngineConfig;
 use crate::events::EventQueue;
-use crate::host::placement::Placement;
 use crate::host::poller::Poller;
 use crate::host::start::Starter;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::LogWriter;
-use crate::shared::calls::Calls;
-use crate::shared::status::problem_log::ProblemLog;
-use crate::shared::{
-    ApplyInbox, Budgets, Health, HostCounters, HostShared, Incarnations, Leadership, Metrics, PeerStores, PeerTable,
-    ReplicaRegistry, SnapshotStalls, Stalls, Transfers, WorkerInbox,
-};
+use crate::mailbox::apply::ApplyInbox;
+use crate::mailbox::step::WorkerInbox;
 use crate::snapshot::SnapshotIo;
+use crate::state::flow::budgets::Budgets;
+use crate::state::health::Health;
+use crate::state::metrics::Metrics;
+use crate::state::peers::PeerTable;
+use crate::state::peers::fencing::PeerStores;
+use crate::state::peers::incarnations::Incarnations;
+use crate::state::peers::leadership::Leadership;
+use crate::state::registry::ReplicaRegistry;
+use crate::state::snapshots::stalls::SnapshotStalls;
+use crate::state::snapshots::transfers::Transfers;
+use crate::state::stalls::Stalls;
+use crate::state::{HostCounters, HostShared};
+use crate::status::problem_log::ProblemLog;
 use crate::step::StepWorker;
 use crate::util::{Interner, Notifier};
 use longboat_io::{Clock, Spawner};
@@ -96,8 +104,6 @@ pub struct Host<L: LogDb> {
     pub shared: Arc<HostShared>,
     /// Starts and stops replicas.
     pub starter: Arc<Starter>,
-    /// Creates, moves and deletes replicas on any host.
-    pub placement: Arc<Placement>,
     /// Snapshots.
     pub snapshots: Arc<SnapshotIo>,
     /// Step workers.
@@ -125,7 +131,7 @@ impl<L: LogDb> Host<L> {
             budgets: Budgets::new(&config),
             registry: ReplicaRegistry::default(),
             factories: Default::default(),
-            placement_events: Default::default(),
+            hooks: Default::default(),
             machine_closes: Default::default(),
             health: Health::default(),
             leadership: Leadership::new(notifiers.step.len()),
@@ -149,7 +155,6 @@ impl<L: LogDb> Host<L> {
             splits: Default::default(),
             shrink: Default::default(),
         });
-        crate::shared::change_stream::serve(&shared);
         let reader = log.log.reader();
         let writer_inbox = WriterInbox::new(Arc::clone(&notifiers.writer));
         let io = SnapshotIo::new(
@@ -163,8 +168,6 @@ impl<L: LogDb> Host<L> {
             notifiers.step.iter().map(|_| crossbeam_channel::unbounded()).unzip();
         let starter = Starter::new(Arc::clone(&writer_inbox), Arc::clone(&io), loaders, log.groups);
         shared.splits.set_runner(Arc::downgrade(&starter) as _);
-        shared.serve_splits();
-        let placement = Placement::new(Arc::clone(&shared), &starter, Arc::clone(&io.spawner));
         let step = |(i, arrivals)| StepWorker::new(i, arrivals, Arc::clone(&writer_inbox), Arc::clone(&io));
         let steps = arrivals.into_iter().enumerate().map(step).collect();
         let applies =
@@ -172,6 +175,6 @@ impl<L: LogDb> Host<L> {
         let (inbox, out) = (Arc::clone(&writer_inbox), Arc::clone(&transport));
         let writer = LogWriter::new(log.log, Arc::clone(&shared), out, inbox, housekeeping);
         let poller = Poller::new(Arc::clone(&shared), transport, Arc::clone(&io));
-        Self { shared, starter, placement, snapshots: io, steps, applies, writer, writer_inbox, poller }
+        Self { shared, starter, snapshots: io, steps, applies, writer, writer_inbox, poller }
     }
 }

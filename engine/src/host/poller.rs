@@ -1,9 +1,10 @@
 //! The transport poller: reads sockets and hands each frame to the workers that it concerns.
 
+use crate::mailbox::InFrame;
 use crate::net::failure_detector::FailureDetector;
 use crate::net::upgrade::finalize_new_cluster;
-use crate::shared::{HostShared, InFrame};
 use crate::snapshot::SnapshotIo;
+use crate::state::HostShared;
 use crate::util::{Work, Worker};
 use bytes::Bytes;
 use longboat_raft::{HostId, StoreId, Time};

@@ -10,11 +10,14 @@
 
 use crate::error::StartError;
 use crate::events::ReplicaEvent;
+use crate::group::GroupShared;
 use crate::host::start::{Start, StartSpec, Starter};
 use crate::host::stored::is_blank;
-use crate::shared::host::factories::BuiltReplica;
-use crate::shared::host::fencing::STORE_NOT_KNOWN;
-use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, SplitOutcome, SplitRunner, SplitTask};
+use crate::mailbox::{Command, MachineJob};
+use crate::state::peers::fencing::STORE_NOT_KNOWN;
+use crate::state::registry::factories::BuiltReplica;
+use crate::state::registry::splits::{SplitOutcome, SplitRunner, SplitTask};
+use crate::state::snapshots::stalls::HeldPermit;
 use crate::util::Backoff;
 use longboat_io::{Job, JobState, Progress};
 use longboat_logdb::SnapshotRecord;
@@ -284,7 +287,7 @@ impl Seeder {
         };
         match started {
             Ok(_) => {
-                if let Some(placement) = starter.host.placement_events.get() {
+                if let Some(placement) = starter.host.hooks.get() {
                     placement.child_started(child);
                 }
                 Ok(self.sync())

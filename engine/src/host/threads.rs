@@ -8,7 +8,7 @@ use crate::error::CloseError;
 use crate::host::worker_thread::{Watchdog, WorkerThread, round, spawn, until};
 use crate::host::{Host, Notifiers};
 use crate::log::writer::LogWriter;
-use crate::shared::HostShared;
+use crate::state::HostShared;
 use crate::util::{Notifier, Worker};
 use longboat_logdb::{LogDb, LogError};
 use longboat_transport::Transport;

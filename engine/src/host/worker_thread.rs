@@ -6,8 +6,9 @@
 //! - A replaced thread only finishes the tasks of its stalled group, then exits.
 
 use crate::apply::ApplyWorker;
-use crate::shared::{HostShared, StallWatch, Stalled};
 use crate::snapshot::SnapshotIo;
+use crate::state::HostShared;
+use crate::state::stalls::{StallWatch, Stalled};
 use crate::util::{Notifier, Work, Worker};
 use crossbeam_channel::bounded;
 use longboat_io::Clock;

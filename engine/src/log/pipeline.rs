@@ -8,10 +8,14 @@
 //! - The log writer wakes the worker only if a replica acts on the batch at once. A follower with nothing to apply does
 //!   not: its acknowledgement has been sent, and the worker sees the batch in its next round.
 
+use crate::group::admin::Reply;
+use crate::group::log::Compacted;
+use crate::group::snapshot::SnapshotRequest;
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
 use crate::net::outbox::Outbox;
-use crate::shared::{Budgets, Compacted, HostShared, Reply, SnapshotRequest};
+use crate::state::HostShared;
+use crate::state::flow::budgets::Budgets;
 use crate::util::SlotRef;
 use longboat_logdb::{GroupState, Update};
 use longboat_raft::{GroupId, History, HostId, Index, LogPos, Message, PersistToken, ReplicaId, SnapshotMeta, Term};

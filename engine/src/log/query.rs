@@ -1,6 +1,8 @@
 //! Reads a range of a group's log for a client, off the step workers.
 
-use crate::shared::{EntryLimits, GroupShared, LogEntries, LogEntry, Reply};
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
+use crate::group::log::{EntryLimits, LogEntries, LogEntry};
 use longboat_io::{Job, JobState};
 use longboat_logdb::{LogReader, ReadError};
 use longboat_raft::{GroupId, Index, Run, SessionCall};

@@ -1,6 +1,8 @@
 //! Completes a compaction request once the log store has reclaimed the space.
 
-use crate::shared::{Compacted, GroupShared, Reply};
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
+use crate::group::log::Compacted;
 use longboat_io::{Job, JobState};
 use longboat_logdb::Reclaim;
 use longboat_rsm::{RequestError, Stage};

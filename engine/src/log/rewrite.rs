@@ -12,7 +12,7 @@
 
 use crate::log::inbox::WriterInbox;
 use crate::log::writer::SealedBatch;
-use crate::shared::HostShared;
+use crate::state::HostShared;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, LogReader, ReadError, Record, Update};
 use longboat_raft::{GroupId, HardState, Index};

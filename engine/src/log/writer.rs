@@ -6,11 +6,12 @@
 //! - Nothing is released after the store's first failure.
 
 use crate::config::{HOUSEKEEPING_NANOS, UNSYNCED_BYTES_MAX};
+use crate::group::reason;
 use crate::log::inbox::WriterInbox;
 use crate::log::rewrite::RewriteJob;
 use crate::log::sync_pace::{SyncPace, Synced};
 use crate::net::outbox::OutFrame;
-use crate::shared::{HostShared, reason};
+use crate::state::HostShared;
 use crate::util::{HeapTrim, Work, Worker};
 use longboat_io::Spawner;
 use longboat_logdb::{LogDb, LogError, Seq, Update};

@@ -8,7 +8,8 @@
 //! fewer, so moves end and a balanced cluster quiesces.
 
 use crate::net::failure_detector::SendToHost;
-use crate::shared::{DiskLevel, HostShared};
+use crate::state::HostShared;
+use crate::state::flow::disk_space::DiskLevel;
 use crate::util::NEVER;
 use longboat_raft::{HostId, Rng, Time};
 use longboat_transport::Transport;

@@ -2,7 +2,7 @@
 //! mismatch is often the reason why they are not running.
 
 use crate::net::failure_detector::SendToHost;
-use crate::shared::HostShared;
+use crate::state::HostShared;
 use longboat_logdb::GroupState;
 use longboat_raft::{Fingerprint, GroupId, History, HostId, Membership};
 use longboat_transport::Transport;

@@ -3,7 +3,7 @@
 //! A new host cannot tell at first whether it is joining an old cluster. It waits until it shares a group with a peer
 //! and is connected to all known hosts.
 
-use crate::shared::HostShared;
+use crate::state::HostShared;
 use longboat_raft::Time;
 use longboat_transport::{Transport, UpgradeError};
 

@@ -2,11 +2,11 @@
 //!
 //! Invariant: empty cold state is freed when the replica quiesces, and then costs one pointer.
 
+use crate::group::snapshot::SnapshotRequest;
 use crate::replica::origin::Mismatch;
 use crate::replica::redirect::HeldForwards;
 use crate::replica::split::OpenSplit;
 use crate::replica::verify::Comparison;
-use crate::shared::SnapshotRequest;
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{HostId, Index, ReplicaId, SnapshotMeta};
 use longboat_transport::wire::Starts;

@@ -4,14 +4,18 @@
 //! entries are queued for apply. So a commit index written then never points past the journal, no entry is written
 //! twice, and a save follows the recovery and the applies that precede it.
 
+use crate::group::GroupShared;
+use crate::group::log::LogRequest;
+use crate::group::queue::Inbox;
+use crate::group::snapshot::{SaveOutcome, SnapshotRequest};
 use crate::log::inbox::WriterInbox;
 use crate::log::pipeline::WritePipeline;
+use crate::mailbox::{ApplyItems, ApplyTask};
 use crate::net::outbound::Outbound;
 use crate::net::read_checks::ReadChecks;
 use crate::replica::Replica;
 use crate::replica::pending::PendingRequests;
 use crate::replica::tracker::Tracker;
-use crate::shared::{ApplyItems, ApplyTask, GroupShared, Inbox, LogRequest, SaveOutcome, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
 use crate::util::SlotRef;
 use longboat_raft::lazy_box::BoxPool;

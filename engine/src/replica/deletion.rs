@@ -1,7 +1,7 @@
 //! A replica's part in the deletion of its group. See `host::placement::delete`.
 
+use crate::mailbox::deletion::{LastState, StoppedForDeletion};
 use crate::replica::Replica;
-use crate::shared::{LastState, StoppedForDeletion};
 
 impl Replica {
     /// Describes the replica for a stop that follows at once. With `may_defer`, returns `None` if it should first finish

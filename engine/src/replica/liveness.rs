@@ -9,7 +9,7 @@
 //! responds or the notice is repeated. This holds if the notice and the heartbeat are reordered or lost.
 
 use crate::replica::Replica;
-use crate::shared::{Peer, PeerTable};
+use crate::state::peers::{Peer, PeerTable};
 use longboat_raft::{GroupEpoch, GroupId, HostId, Progress, ReplicaId, Role, Term, Time};
 use longboat_transport::wire::{QuiescedGroup, Side, Starts};
 use smallvec::{SmallVec, smallvec};

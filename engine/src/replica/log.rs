@@ -1,10 +1,12 @@
 //! A replica's use of its stored log: client requests, reads of uncached entries, and rewrites for the journal.
 
+use crate::group::admin::Reply;
+use crate::group::log::{EntryLimits, LogEntries, LogInfo, LogPin, LogRequest};
 use crate::log::fetch::FetchJob;
 use crate::log::query::QueryJob;
+use crate::mailbox::Command;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::{Command, EntryLimits, LogEntries, LogInfo, LogPin, LogRequest, Reply};
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::{Bootstrap, GroupState, Update};
 use longboat_raft::{Fetch, Index, Role, Run, Time, sometimes};

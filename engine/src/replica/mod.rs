@@ -3,7 +3,7 @@
 //! Invariant: only the owning worker accesses a replica. Other threads see [`GroupShared`], which is updated at the end
 //! of ready handling.
 
-pub(crate) mod admin;
+pub mod admin;
 pub(crate) mod cold;
 pub(crate) mod context;
 mod deletion;
@@ -28,6 +28,8 @@ pub(crate) mod verify;
 pub(crate) mod wait_applied;
 
 use crate::config::{ReplicaConfig, ReplicaSettings};
+use crate::group::{GroupShared, reason};
+use crate::mailbox::ApplyItem;
 use crate::replica::admin::AdminState;
 use crate::replica::cold::ColdState;
 use crate::replica::context::{Spares, StepContext};
@@ -40,7 +42,6 @@ use crate::replica::retention::LogRetention;
 use crate::replica::snapshot::state::SnapshotState;
 use crate::replica::snapshot::transfers::OutgoingSnapshots;
 use crate::replica::tracker::Tracker;
-use crate::shared::{ApplyItem, GroupShared, reason};
 use crate::util::{NEVER, SlotRef};
 use longboat_logdb::Bootstrap;
 use longboat_raft::lazy_box::LazyBox;

@@ -8,7 +8,7 @@ use crate::events::ReplicaEvent;
 use crate::net::origin::{expected_history, has_run, is_empty, notice};
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::hosts_of;
+use crate::state::peers::hosts_of;
 use longboat_raft::{History, HostId, ReplicaId, StoreId, Time};
 use longboat_transport::wire::OriginNotice;
 use std::sync::atomic::Ordering;

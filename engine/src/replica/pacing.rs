@@ -5,7 +5,9 @@
 
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::{AppendId, AppendQueue, Peer, Position};
+use crate::state::flow::append_queue::{AppendQueue, Position};
+use crate::state::flow::append_window::AppendId;
+use crate::state::peers::Peer;
 use longboat_raft::{Demand, Index, Output, Progress, ReplicaId, Time};
 use smallvec::SmallVec;
 use std::sync::Arc;

@@ -2,8 +2,9 @@
 //!
 //! Invariant: each request is in one of these queues, and is resolved when it leaves the last one.
 
+use crate::group::admin::Timeout;
+use crate::group::queue::{Chunk, ReadChunk};
 use crate::replica::wait_applied::AppliedWaiters;
-use crate::shared::{Chunk, ReadChunk, Timeout};
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::{Core, Index, ReplicaId, Term, Time};
 use longboat_rsm::{RequestError, Stage};

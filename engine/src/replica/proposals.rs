@@ -1,9 +1,11 @@
 //! Drains a replica's client queue into its core. Proposals are parked while there is no leader.
 
+use crate::group::queue::{Chunk, Inbox};
+use crate::group::reason;
+use crate::group::snapshot::SnapshotRequest;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::tracker::Ticket;
-use crate::shared::{Chunk, Inbox, SnapshotRequest, reason};
 use crate::util::NEVER;
 use longboat_raft::{Proposed, RefusedReason, RefusedWhy, ReplicaId, Time};
 use longboat_rsm::RequestError;

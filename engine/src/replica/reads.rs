@@ -1,10 +1,11 @@
 //! Linearizable reads: they share a read index request, retry on timeout, and run once that index is applied.
 
+use crate::group::queue::ReadChunk;
+use crate::mailbox::{ApplyItem, ApplyItems};
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
 use crate::replica::liveness::PeerRole;
 use crate::replica::pending::{Asked, Via};
-use crate::shared::{ApplyItem, ApplyItems, ReadChunk};
 use crate::util::NEVER;
 use longboat_raft::{Guard, HostId, Index, Progress, ReplicaId, Run, Time};
 use smallvec::SmallVec;

@@ -4,9 +4,9 @@
 //! leader transfer or consistency check message, which promises nothing.
 
 use crate::events::ReplicaEvent;
+use crate::mailbox::{ApplyItem, ApplyItems};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, ApplyItems};
 use longboat_logdb::Update;
 use longboat_raft::{Body, Event, LogPos, Output, Persist, Time};
 use std::sync::Arc;

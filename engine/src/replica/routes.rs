@@ -2,7 +2,7 @@
 
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::PeerStores;
+use crate::state::peers::fencing::PeerStores;
 use longboat_logdb::{Record, Update};
 use longboat_raft::{Event, History, HostId, Output, ReplicaId};
 use std::sync::Arc;

@@ -9,9 +9,14 @@
 //! - Until `End`, the leader appends no membership change and no other split. Every `Begin` in the log names the members
 //!   that are in effect at its index.
 
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
+use crate::group::client::typed;
+use crate::group::snapshot::SnapshotRequest;
+use crate::mailbox::{ApplyItem, Command};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, Command, GroupShared, Reply, SnapshotRequest, SplitOutcome, SplitTask, typed};
+use crate::state::registry::splits::{SplitOutcome, SplitTask};
 use crate::util::NEVER;
 use longboat_raft::{ChangeError, ControlKind, GroupId, History, HostId, Index, LogPos, Role, Run, Term, Time};
 use longboat_rsm::lineage::CHILDREN_MAX;
@@ -89,9 +94,12 @@ impl OpenSplit {
     /// unrelated group, so the other hosts are asked for theirs.
     fn child_was_removed(&self, parent: &GroupShared) -> bool {
         let (host, is_asking) = (&parent.host, Arc::strong_count(&self.is_removed) > 1);
-        if !is_asking && !self.is_removed.load(Ordering::Acquire) && host.has_tombstone(self.child) {
-            let (answer, is_removed) = (host.is_child_removed(self.child, &self.voters), Arc::clone(&self.is_removed));
-            host.calls.spawn(async move { is_removed.store(answer.await, Ordering::Release) });
+        if !is_asking
+            && !self.is_removed.load(Ordering::Acquire)
+            && host.has_tombstone(self.child)
+            && let Some(hooks) = host.hooks.get()
+        {
+            hooks.confirm_child_removed(self.child, &self.voters, Arc::clone(&self.is_removed));
         }
         self.is_removed.load(Ordering::Acquire)
     }
@@ -126,7 +134,7 @@ impl Drop for OpenSplit {
 /// The log's side.
 impl Replica {
     /// Why this leader must not append a control entry, if it is a split. The reason travels as that of a membership
-    /// change, and `shared::group::split` translates it.
+    /// change, and `group::split` translates it.
     pub(super) fn refuses_split(&self, control: Option<(ControlKind, &[u8])>) -> Option<ChangeError> {
         let (_, body) = control.filter(|(kind, _)| *kind == ControlKind::Split && self.core.role() == Role::Leader)?;
         self.check_split_entry(body).err()

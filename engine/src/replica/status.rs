@@ -4,12 +4,14 @@
 //!
 //! Invariant: every method takes `&self`, so a report cannot wake the replica.
 
+use crate::group::log::LogHold;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::status::links::Link;
-use crate::shared::status::problem::{Diagnosis, Problem};
-use crate::shared::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
-use crate::shared::{LogHold, Peer, StalledMachine};
+use crate::state::peers::Peer;
+use crate::state::stalls::StalledMachine;
+use crate::status::links::Link;
+use crate::status::problem::{Diagnosis, Problem};
+use crate::status::{FollowerState, FollowerStatus, GroupSummary, ReplicaRole, ReplicaStatus};
 use longboat_raft::{Guard, HostId, Index, Progress, ProgressState, ReplicaId, Role, Time, quorum};
 use smallvec::SmallVec;
 use std::sync::Arc;

@@ -9,7 +9,8 @@
 //! - A forwarded chunk is identified by its sequence numbers. An applied entry completes only its own slot; earlier
 //!   slots stay open until they are applied, refused, found lost or timed out.
 
-use crate::shared::{Chunk, Deadlines, Waiter};
+use crate::group::queue::{Chunk, Deadlines};
+use crate::mailbox::Waiter;
 use longboat_raft::lazy_box::Emptied;
 use longboat_raft::prefetch::{prefetch, prefetch_range};
 use longboat_raft::{Index, LogPos, Origin, ProposeOptions, Run, RunBuilder, Term, Time, sometimes};

@@ -7,8 +7,10 @@
 //! Invariants: a recorded hash is of the state exactly at the check. Only a few are kept, until the group quiesces. A
 //! committed check always yields a report, which lists every member that was not compared.
 
+use crate::group::admin::Reply;
+use crate::group::client::typed;
+use crate::group::verify::{CHECKS_MAX, NotCompared, Verdict};
 use crate::replica::Replica;
-use crate::shared::{CHECKS_MAX, NotCompared, Reply, Verdict, typed};
 use crate::util::NEVER;
 use longboat_raft::{Body, CheckAnswer, Index, Membership, Message, ReplicaId, Run, Term, Time, sometimes};
 use longboat_rsm::RequestError;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a request is queued for the apply worker directly after the entries that reach its index.
 
-use crate::shared::ReadChunk;
+use crate::group::queue::ReadChunk;
 use crate::util::NEVER;
 use longboat_raft::{Index, Time};
 use longboat_rsm::{RequestError, Stage};

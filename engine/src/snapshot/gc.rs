@@ -4,8 +4,10 @@
 //! Invariant: orphan removal keeps the recorded snapshot, and older ones that the log still continues from.
 
 use crate::events::{HostEvent, ReplicaEvent};
-use crate::shared::{GroupShared, HostShared, Reply};
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
 use crate::snapshot::SnapshotIo;
+use crate::state::HostShared;
 use crate::util::Backoff;
 use ahash::{AHashMap, AHashSet};
 use longboat_io::{Job, JobState};

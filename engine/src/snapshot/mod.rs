@@ -12,9 +12,14 @@ pub(crate) mod send;
 mod space;
 mod window;
 
-use crate::shared::{GroupShared, HeldPermit, HostShared, MachineUse, SavePermits, SendPermits};
+use crate::group::GroupShared;
+use crate::group::machine_close::MachineUse;
 use crate::snapshot::receive::Receives;
 use crate::snapshot::send::Sends;
+use crate::state::HostShared;
+use crate::state::snapshots::save_permits::SavePermits;
+use crate::state::snapshots::send_permits::SendPermits;
+use crate::state::snapshots::stalls::HeldPermit;
 use ahash::{AHashMap, AHashSet};
 use longboat_io::{Job, Spawner};
 use longboat_logdb::LogReader;
@@ -28,7 +33,8 @@ use std::sync::Arc;
 pub struct SnapshotIo {
     pub(crate) host: Arc<HostShared>,
     store: SnapshotStore,
-    pub(crate) spawner: Arc<dyn Spawner>,
+    /// The snapshot pool.
+    pub spawner: Arc<dyn Spawner>,
     /// Runs short, latency-sensitive jobs: log reads and small durable writes.
     pub(crate) housekeeping: Arc<dyn Spawner>,
     pub(crate) transport: Arc<dyn Transport>,

@@ -11,10 +11,12 @@
 
 use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, ReplicaEvent, TransferInfo};
-use crate::shared::{Command, GroupShared, TransferProgress};
+use crate::group::GroupShared;
+use crate::mailbox::Command;
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::send::STALL_NANOS;
 use crate::snapshot::space::{Shortages, SpaceFloor};
+use crate::state::snapshots::transfers::TransferProgress;
 use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;

@@ -6,9 +6,11 @@
 //! Invariant: a state machine is used only when it is at the index that the replica reports.
 
 use crate::events::ReplicaEvent;
+use crate::group::GroupShared;
 use crate::log::fetch::RetryingReader;
-use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, Recovery};
+use crate::mailbox::{Command, MachineJob, Recovery};
 use crate::snapshot::SnapshotIo;
+use crate::state::snapshots::stalls::HeldPermit;
 use longboat_io::{Job, JobState, Progress};
 use longboat_raft::{Index, Run, SnapshotMeta, sometimes};
 use longboat_rsm::snapshot::{RecoverJob, RecoverTask, SnapshotError};

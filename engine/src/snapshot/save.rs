@@ -1,8 +1,11 @@
 //! Saves or exports a prepared state machine on the snapshot pool, and reports the outcome to the replica's step
 //! worker.
 
-use crate::shared::{Command, GroupShared, HeldPermit, MachineJob, NotSaved, SaveTask};
+use crate::group::GroupShared;
+use crate::group::snapshot::{NotSaved, SaveTask};
+use crate::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
+use crate::state::snapshots::stalls::HeldPermit;
 use longboat_rsm::snapshot::{Content, Prepared, SaveJob, SavedSnapshot, SnapshotError, SnapshotHeader};
 use longboat_rsm::{MachineKind, RequestError, SnapshotRefusal};
 use std::path::Path;

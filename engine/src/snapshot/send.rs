@@ -11,10 +11,13 @@
 
 use crate::config::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_WINDOW_BYTES};
 use crate::events::{Direction, TransferInfo};
-use crate::shared::{Command, Failed, HeldPermit, MachineJob, SendTicket, TransferProgress};
+use crate::mailbox::{Command, MachineJob};
 use crate::snapshot::SnapshotIo;
 use crate::snapshot::space::Shortages;
 use crate::snapshot::window::Window;
+use crate::state::snapshots::send_permits::{Failed, SendTicket};
+use crate::state::snapshots::stalls::HeldPermit;
+use crate::state::snapshots::transfers::TransferProgress;
 use crate::util::RateLimit;
 use ahash::AHashMap;
 use bytes::Bytes;

@@ -5,7 +5,9 @@
 //! round that sees it.
 
 use crate::replica::Replica;
-use crate::shared::{Budgets, DiskLevel, LogMemory};
+use crate::state::flow::budgets::Budgets;
+use crate::state::flow::disk_space::DiskLevel;
+use crate::state::flow::memory::LogMemory;
 use crate::step::table::ReplicaTable;
 use crate::util::SlotRef;
 use longboat_raft::{Role, Time, plant, sometimes};

@@ -1,10 +1,11 @@
 //! Dispatches the commands in a step worker's mailbox. A command for an unloaded replica is dropped, which fails its
 //! request.
 
+use crate::group::GroupShared;
 use crate::log::pipeline::AfterDurable;
+use crate::mailbox::Command;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{Command, GroupShared};
 use crate::step::StepWorker;
 use longboat_raft::{Body, Time};
 use longboat_rsm::RequestError;

@@ -8,7 +8,8 @@
 //! Invariants: a pass wakes only the groups that it tries to move. Without a reason there is no pass and no deadline.
 
 use crate::replica::Replica;
-use crate::shared::{DrainProgress, DrainSurvey, HostShared};
+use crate::state::HostShared;
+use crate::state::peers::leadership::{DrainProgress, DrainSurvey};
 use crate::step::StepWorker;
 use crate::util::SlotRef;
 use longboat_raft::{HostId, ReplicaId, Role, Time};

@@ -4,9 +4,9 @@
 
 use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
+use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
-use crate::shared::ApplyItem;
-use crate::shared::status::stopped::Failure;
+use crate::status::stopped::Failure;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
 use longboat_raft::{Time, sometimes};
@@ -138,7 +138,7 @@ impl StepWorker {
         shared.stopping.store(true, Ordering::SeqCst);
         self.stop(now, slot, &RequestError::Removed, &RequestError::Removed);
         shared.emit(|| ReplicaEvent::Removed { change });
-        if let Some(placement) = self.host.placement_events.get() {
+        if let Some(placement) = self.host.hooks.get() {
             placement.replica_removed(shared.group, shared.replica);
         }
     }

@@ -4,11 +4,12 @@
 //! events are hints that a woken replica verifies itself: they may be late, duplicated or stale, and nothing waits for
 //! them.
 
+use crate::mailbox::PeerEvent;
 use crate::net::failure_detector::gone_of;
 use crate::net::origin::stored_notice;
 use crate::replica::Replica;
 use crate::replica::liveness::{LivenessEntry, PeerRole, UnknownHost};
-use crate::shared::{PeerEvent, hosts_of};
+use crate::state::peers::hosts_of;
 use crate::step::StepWorker;
 use crate::step::liveness_index::LivenessIndex;
 use crate::step::table::PREFETCH_AHEAD;
@@ -316,7 +317,7 @@ impl StepWorker {
 
     /// Handles a message for a group that does not run here.
     pub(super) fn on_unknown_group(&mut self, from: HostId, incoming: &Incoming) {
-        self.host.placement_events.stray_message(from, incoming.group);
+        self.host.hooks.stray_message(from, incoming.group);
         if let Some(notice) = stored_notice(&self.host, incoming.group, incoming.history) {
             self.cx.outbound.push_origin(from, notice);
         }

@@ -4,7 +4,7 @@
 //! [`LivenessEntry`]. It costs four bytes per follower, and per member of a leader.
 
 use crate::replica::liveness::{LivenessEntry, PeerRole};
-use crate::shared::{Peer, PeerTable, bucket_of};
+use crate::state::peers::{Peer, PeerTable, bucket_of};
 use ahash::AHashMap;
 use longboat_raft::{GroupId, HostId};
 use longboat_transport::wire::{DIGEST_BUCKETS, Side};

@@ -4,8 +4,10 @@
 //! group, history, recipient and sending host match. A frame counts against the mailbox bound until it is stepped.
 
 use crate::config::ROUND_NANOS_MAX;
+use crate::group::GroupShared;
+use crate::mailbox::InFrame;
+use crate::mailbox::step::WorkerInbox;
 use crate::replica::admin::leader_transfer::TransferRequester;
-use crate::shared::{GroupShared, InFrame, WorkerInbox};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 

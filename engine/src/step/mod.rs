@@ -24,11 +24,14 @@ mod timers;
 
 use crate::log::inbox::WriterInbox;
 
+use crate::group::reason;
+use crate::mailbox::Command;
+use crate::mailbox::step::WorkerInbox;
 use crate::net::outbox::Unsent;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::{Command, HostShared, WorkerInbox, reason};
 use crate::snapshot::SnapshotIo;
+use crate::state::HostShared;
 use crate::step::admission::Admission;
 use crate::step::backpressure::Backpressure;
 use crate::step::elections::Elections;

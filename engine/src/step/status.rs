@@ -6,11 +6,12 @@
 //!
 //! Invariants: nothing here activates a replica. A round examines a bounded number of replicas per check or request.
 
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
 use crate::replica::status::HostView;
-use crate::shared::status::problem::Problem;
-use crate::shared::status::problem_log::ProblemCounts;
-use crate::shared::status::{GroupSummary, ReplicaStatus};
-use crate::shared::{GroupShared, Reply};
+use crate::status::problem::Problem;
+use crate::status::problem_log::ProblemCounts;
+use crate::status::{GroupSummary, ReplicaStatus};
 use crate::step::StepWorker;
 use crate::step::table::PREFETCH_AHEAD;
 use longboat_raft::Time;

@@ -3,8 +3,8 @@
 //! Invariants: a slot's generation changes whenever a replica enters or leaves it, so a stale [`SlotRef`] finds no
 //! replica. A slot is in the active list at most once.
 
+use crate::group::GroupShared;
 use crate::replica::Replica;
-use crate::shared::GroupShared;
 use crate::step::status::Checked;
 use crate::util::SlotRef;
 use ahash::AHashMap;

@@ -8,10 +8,12 @@
 //!   file.
 
 use crate::events::{HostEvent, ReplicaEvent};
+use crate::group::admin::Reply;
+use crate::group::{GroupShared, reason};
 use crate::log::pipeline::AfterDurable;
 use crate::log::rewrite::RewriteJob;
 use crate::replica::context::StepContext;
-use crate::shared::{GroupShared, HostShared, Reply, reason};
+use crate::state::HostShared;
 use ahash::AHashMap;
 use longboat_io::{Job, JobState};
 use longboat_logdb::{GroupState, Record, Update};

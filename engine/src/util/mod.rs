@@ -27,4 +27,4 @@ pub(crate) use worker::{Work, Worker};
 use longboat_raft::Time;
 
 /// A deadline that is never reached.
-pub(crate) const NEVER: Time = Time(u64::MAX);
+pub const NEVER: Time = Time(u64::MAX);

@@ -2,8 +2,8 @@
 
 use crate::Case;
 use crate::apply::{ApplyInbox, ApplyItem, ApplyTask, MachineJob, Machines, Round, give_back_late, replace, round};
+use crate::group::GroupShared;
 use crate::notify::Notifier;
-use crate::shared::group::GroupShared;
 use crate::wakes::LONG;
 use longboat_raft::{GroupId, ReplicaId};
 use shuttle::thread;

@@ -1,12 +1,12 @@
 //! The apply worker's inbox and queue, with numbered stand-ins for its tasks.
 
-use crate::shared::group::GroupShared;
-pub use longboat_engine::shared::mailbox::MachineJob;
+use crate::group::GroupShared;
+pub use longboat_engine::mailbox::MachineJob;
 use std::sync::Arc;
 
-#[path = "../../src/shared/mailbox/apply_queue.rs"]
+#[path = "../../src/mailbox/apply_queue.rs"]
 pub(crate) mod apply_queue;
-#[path = "../../src/shared/mailbox/apply.rs"]
+#[path = "../../src/mailbox/apply.rs"]
 mod inbox;
 
 pub(crate) use apply_queue::Call;

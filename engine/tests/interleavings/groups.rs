@@ -2,9 +2,9 @@
 
 use crate::Case;
 use crate::client_queue::ClientQueue;
+use crate::mailbox::InFrame;
 use crate::notify::Notifier;
 use crate::ready::{ReadyFlags, SlotRef};
-use crate::shared::mailbox::InFrame;
 use crate::wakes::LONG;
 use crate::worker_inbox::WorkerInbox;
 use bytes::Bytes;

@@ -33,20 +33,18 @@ mod log {
         }
     }
 }
-mod shared {
-    pub mod group {
-        /// The part of a replica that the apply queue uses.
-        #[derive(Debug)]
-        pub struct GroupShared {
-            pub group: longboat_raft::GroupId,
-            pub replica: longboat_raft::ReplicaId,
-        }
+mod group {
+    /// The part of a replica that the apply queue uses.
+    #[derive(Debug)]
+    pub struct GroupShared {
+        pub group: longboat_raft::GroupId,
+        pub replica: longboat_raft::ReplicaId,
     }
-    pub mod mailbox {
-        pub(crate) use crate::apply::{ApplyItem, ApplyItems, ApplyTask, apply_queue};
-        pub use crate::groups::Command;
-        pub use longboat_engine::shared::mailbox::{InFrame, MachineJob};
-    }
+}
+mod mailbox {
+    pub(crate) use crate::apply::{ApplyItem, ApplyItems, ApplyTask, apply_queue};
+    pub use crate::groups::Command;
+    pub use longboat_engine::mailbox::{InFrame, MachineJob};
 }
 mod util {
     pub(crate) use crate::{notify, ready, sync};
@@ -68,7 +66,7 @@ mod notify;
 mod ready;
 #[path = "../../../transport/src/tcp/wake.rs"]
 mod wake;
-#[path = "../../src/shared/mailbox/step.rs"]
+#[path = "../../src/mailbox/step.rs"]
 mod worker_inbox;
 #[path = "../../src/log/inbox.rs"]
 mod writer_inbox;

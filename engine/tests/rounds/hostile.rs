@@ -367,7 +367,7 @@ pub fn peers(data: &[u8]) {
 pub fn placement(data: &[u8]) {
     let magic = if data.first().is_some_and(|mode| mode & 2 != 0) { b"LBPLACE2" } else { b"LBPLACE1" };
     let disk = with_file("placement", magic, data);
-    if let Err(error) = longboat_engine::Catalog::open(PeerFile::new(disk.process(), DIR)) {
+    if let Err(error) = longboat_cluster::placement::PlacementFile::open(PeerFile::new(disk.process(), DIR)) {
         assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
     }
 }

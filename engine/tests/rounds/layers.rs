@@ -5,20 +5,22 @@ use std::path::Path;
 
 /// The top-level modules, lowest first.
 const LAYERS: &[&str] = &[
-    "plants", "config", "error", "events", "util", "shared", "net", "client", "log", "snapshot", "apply", "replica",
-    "step", "host",
+    "plants", "config", "error", "events", "util", "calls", "group", "mailbox", "state", "status", "net", "log",
+    "snapshot", "apply", "replica", "step", "host",
 ];
 
 /// Types whose methods are all defined in one layer.
 const OWNERS: &[(&str, &str)] = &[
-    ("HostShared", "shared"),
-    ("GroupShared", "shared"),
+    ("HostShared", "state"),
+    ("GroupShared", "group"),
     ("SnapshotIo", "snapshot"),
     ("Replica", "replica"),
     ("StepWorker", "step"),
 ];
 
 fn rank(module: &str) -> Option<usize> {
+    // A replica's handle, the mailboxes and the host refer to each other.
+    let module = if ["group", "mailbox", "status"].contains(&module) { "state" } else { module };
     LAYERS.iter().position(|layer| *layer == module)
 }
 
@@ -28,7 +30,8 @@ fn is_violation(layer: &str, depth: usize, line: &str) -> bool {
     let mut targets = line.split("crate::").skip(1).map(|path| path.split("::").next().and_then(rank));
     let points_up = targets.any(|target| target.is_none() || target > rank(layer));
     let leaves_layer = line.contains(&"super::".repeat(depth)) && line != "    use super::*;";
-    let extends_type = OWNERS.iter().any(|(name, owner)| *owner != layer && line == format!("impl {name} {{"));
+    let extends_type =
+        OWNERS.iter().any(|(name, owner)| rank(owner) != rank(layer) && line == format!("impl {name} {{"));
     !line.trim_start().starts_with("//") && (points_up || leaves_layer || extends_type)
 }
 

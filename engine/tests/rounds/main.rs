@@ -43,7 +43,7 @@ mod verify;
 mod wire;
 
 use alone::{Alone, GROUP, MILLI, outcome, voters};
-use longboat_engine::shared::mailbox::Command;
+use longboat_engine::mailbox::Command;
 use longboat_engine::{AdminRequest, Changed};
 use longboat_io::Clock;
 use longboat_raft::{

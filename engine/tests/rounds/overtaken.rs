@@ -2,10 +2,9 @@
 //! needs.
 
 use crate::trio::Trio;
+use longboat_engine::group::queue::Deadlines;
+use longboat_engine::mailbox::{Command, Recovery};
 use longboat_engine::replica::tracker::{Ticket, Tracker};
-use longboat_engine::shared::group::queue::Deadlines;
-use longboat_engine::shared::mailbox::Command;
-use longboat_engine::shared::mailbox::Recovery;
 use longboat_raft::{HostId, Index, LogPos, Term, Time};
 use longboat_rsm::{Completion, Pending, RequestError};
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use crate::list::{List, Open};
 use crate::transfers::led;
 use crate::trio::Trio;
 use longboat_engine::config::UNSYNCED_BYTES_MAX;
-use longboat_engine::shared::mailbox::Command;
+use longboat_engine::mailbox::Command;
 use longboat_engine::{AdminRequest, Changed, EngineConfig, ReplicaConfig, SnapshotOptions, SnapshotOutcome, Start};
 use longboat_io::Clock;
 use longboat_raft::{

@@ -3,7 +3,7 @@
 
 use crate::alone::{Alone, GROUP, MILLI, voters};
 use longboat_engine::apply::ApplyWorker;
-use longboat_engine::shared::host::stalls::StallWatch;
+use longboat_engine::state::stalls::StallWatch;
 use longboat_engine::{GroupShared, HostEvent, ReplicaEvent, SnapshotOptions, SnapshotOutcome, Worker};
 use longboat_io::Clock;
 use longboat_raft::{GroupId, Index, ProposeOptions, Time};

@@ -4,7 +4,7 @@ use crate::alone::GROUP;
 use crate::transfers::{answered, decoded, hold_chunks, led};
 use crate::trio::{Frame, Trio};
 use bytes::Bytes;
-use longboat_engine::shared::mailbox::Command;
+use longboat_engine::mailbox::Command;
 use longboat_engine::{SnapshotOptions, SnapshotOutcome, Worker};
 use longboat_io::Clock;
 use longboat_io::sim::{SimDisk, SimDiskConfig};

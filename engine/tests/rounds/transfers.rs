@@ -6,8 +6,7 @@ use crate::shelf::Storage;
 use crate::trio::{Frame, Trio};
 use bytes::{Bytes, BytesMut};
 use longboat_engine::events::{Direction, TransferInfo};
-use longboat_engine::shared::mailbox::Command;
-use longboat_engine::shared::mailbox::{ApplyItem, ApplyTask};
+use longboat_engine::mailbox::{ApplyItem, ApplyTask, Command};
 use longboat_engine::{
     AdminRequest, Changed, Compacted, HostEvent, LogHold, LogInfo, LogRequest, ReplicaEvent, SnapshotOptions,
 };

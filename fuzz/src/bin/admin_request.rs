@@ -2,7 +2,7 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../nodehost/src/admin/request.rs"]
+#[path = "../../../nodehost/src/ops/admin/request.rs"]
 mod request;
 
 use request::{REQUEST_BYTES_MAX, Request};

@@ -5,11 +5,11 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../nodehost/src/backup/envelope.rs"]
+#[path = "../../../nodehost/src/ops/backup/envelope.rs"]
 mod envelope;
-#[path = "../../../nodehost/src/backup/manifest.rs"]
+#[path = "../../../nodehost/src/ops/backup/manifest.rs"]
 mod manifest;
-#[path = "../../../nodehost/src/backup/unrestored_format.rs"]
+#[path = "../../../nodehost/src/ops/backup/unrestored_format.rs"]
 mod unrestored;
 
 use manifest::BackupManifest;

@@ -2,10 +2,8 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../nodehost/src/config.rs"]
+#[path = "../../../nodehost/src/config/mod.rs"]
 mod config;
-#[path = "../../../nodehost/src/ids_serde.rs"]
-mod ids_serde;
 
 /// Bytes of memory: a few for each byte of input, and the text of an error.
 const BYTES_MAX: usize = 1 << 20;

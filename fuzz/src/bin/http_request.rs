@@ -2,7 +2,7 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../nodehost/src/metrics/http.rs"]
+#[path = "../../../nodehost/src/ops/metrics/http.rs"]
 mod http;
 
 use http::{REQUEST_BYTES_MAX, Request, Response};

@@ -2,7 +2,7 @@
 
 use super::{NodeHost, OpenError};
 use crate::AdminOptions;
-use crate::admin::{SOCKET_NAME, Server};
+use crate::ops::admin::{SOCKET_NAME, Server};
 use longboat_raft::HostId;
 use std::path::Path;
 use std::sync::atomic::Ordering;

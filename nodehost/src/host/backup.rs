@@ -2,7 +2,7 @@
 
 use super::NodeHost;
 use super::rebalance::block_on;
-use crate::backup::BackupSource;
+use crate::ops::backup::BackupSource;
 use crate::{BackupError, BackupOptions, BackupProgress, BackupReport, GroupId};
 use longboat_io::SharedDisk;
 use std::ops::ControlFlow;
@@ -64,7 +64,7 @@ pub fn backup_on(
     let source = BackupSource {
         host: Arc::clone(&host.inner.shared),
         store: host.inner.store,
-        placement: Arc::clone(&host.inner.placement),
+        placement: Arc::clone(&host.inner.node.placement()),
         hosts: Box::new(hosts),
         unrestored: host.unrestored_groups(),
         disk: Arc::clone(disk),

@@ -3,7 +3,7 @@
 use super::network::NetworkParts;
 use super::storage::Storage;
 use super::{NodeHost, OpenError};
-use crate::import::{import_into, storable_level};
+use crate::ops::import::{import_into, storable_level};
 use crate::{
     Factory, FileSystem, HostOptions, Import, ImportError, Imported, Listeners, LogBackend, NodeHostConfig, TlsOptions,
 };

@@ -1,22 +1,8 @@
 //! Clients for groups on any host, and serving them. See `docs/guide/client.md`.
 
 use super::NodeHost;
-use super::network::Network;
 use crate::ConfigError;
-use longboat_engine::HostShared;
-use longboat_engine::client::{Client, Clients, RemoteMachine};
-use longboat_transport::Registry;
-use std::sync::Arc;
-
-/// Starts the client service of a host.
-pub(super) fn start(shared: &Arc<HostShared>, directory: Arc<dyn Registry>, network: &Network) -> Clients {
-    // Weak, because clients outlive a closed host.
-    let custom = if let Network::Custom(adapter, _) = network { Some(Arc::downgrade(adapter)) } else { None };
-    Clients::start(shared, move || {
-        let senders = custom.as_ref().and_then(|adapter| Some(adapter.upgrade()?.senders()));
-        directory.hosts().into_iter().chain(senders.unwrap_or_default().into_keys()).collect()
-    })
-}
+use longboat_cluster::client::{Client, RemoteMachine};
 
 impl NodeHost {
     /// Returns a client for all groups whose state machine is `S`, whether or not this host has a replica of them.
@@ -40,7 +26,7 @@ impl NodeHost {
     /// ```
     pub fn client<S: RemoteMachine>(&self, name: &str) -> Result<Client<S>, ConfigError> {
         let invalid = |limit| ConfigError { field: "state machine type name", value: format!("{name:?}"), limit };
-        self.inner.clients.client::<S, S>(name).map_err(invalid)
+        self.inner.node.clients().client::<S, S>(name).map_err(invalid)
     }
 
     /// Lets the clients of other hosts use this host's replicas of type `S`, including those that start later.

@@ -1,15 +1,16 @@
 //! Connects a host to names and gossip, and lists the hosts that it knows.
 
-use super::network::NetworkParts;
+use super::network::{Network, NetworkParts};
 use super::{NodeHost, OpenError};
 use crate::{DiscoveryOptions, NodeHostConfig, StoreError};
+use longboat_cluster::rpc::HostEntry;
 use longboat_engine::{HostShared, PeerFile};
 use longboat_raft::{HostId, StoreId};
 use longboat_transport::discovery::{
     Address, AddressSource, Directory, ENCODED_BYTES_MAX, Labels, SystemResolver, Table,
 };
 use longboat_transport::tcp::gossip::{DiscoveryError, GossipConfig, GossipStore};
-use longboat_transport::{Registry, TcpTransport};
+use longboat_transport::{Registry, TcpTransport, Transport};
 use serde::{Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +26,7 @@ const FILE: &str = "hosts";
 #[non_exhaustive]
 pub struct KnownHost {
     /// The host's ID.
-    #[serde(with = "crate::ids_serde::host")]
+    #[serde(with = "crate::config::ids_serde::host")]
     pub host: HostId,
     /// The address in use. `None` for a retired host, and for one that only a custom transport knows.
     pub address: Option<Address>,
@@ -74,6 +75,30 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
+    /// Lists the known hosts for the cluster layer, which outlives the transport and must not keep it open.
+    pub(super) fn lister(&self, local: HostId, network: &Network) -> impl Fn() -> Vec<HostEntry> + use<> {
+        let (directory, labels) = (Arc::clone(&self.directory), self.labels.clone());
+        let (tcp, custom) = match network {
+            Network::Tcp(tcp) => (Arc::downgrade(tcp), Weak::new()),
+            Network::Custom(adapter, _) => (Weak::new(), Arc::downgrade(adapter)),
+        };
+        move || {
+            let (table, _) = tcp.upgrade().map(|tcp| tcp.gossiped()).unwrap_or_default();
+            let mut hosts: BTreeSet<_> = directory.hosts().into_iter().chain([local]).collect();
+            hosts.extend(table.retired());
+            // A custom transport may know a host only from its frames.
+            if let Some(custom) = custom.upgrade() {
+                hosts.extend(custom.senders().into_keys().filter(|host| custom.knows(*host)));
+            }
+            let entry = |host| {
+                let labels = table.get(host).map(|record| &record.labels).or((host == local).then_some(&labels));
+                let zone = labels.and_then(Labels::zone).map(str::to_owned);
+                HostEntry { host, zone, retired: table.retired().contains(&host) }
+            };
+            hosts.into_iter().map(entry).collect()
+        }
+    }
+
     /// Registers the static peers.
     pub(super) fn new(
         config: &NodeHostConfig,

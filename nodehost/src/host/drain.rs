@@ -3,7 +3,7 @@
 use super::close::wait_until;
 use super::{Inner, NodeHost};
 use crate::after;
-use crate::options::LeadershipOptions;
+use crate::config::options::LeadershipOptions;
 use longboat_engine::{Balancing, DrainProgress};
 use longboat_raft::GroupId;
 use longboat_rsm::{RequestError, Stage};

@@ -1,7 +1,7 @@
 //! A host's metrics and probes, and the listener that serves them.
 
 use super::{NodeHost, OpenError};
-use crate::metrics::{Bound, Sample, Source};
+use crate::ops::metrics::{Bound, Sample, Source};
 use crate::{Activity, MetricsOptions};
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,38 +1,25 @@
 //! Creates, moves and deletes the replicas of any group, from any host.
 
-use super::network::Network;
 use super::{NodeHost, OpenError};
-use longboat_engine::{
-    Catalog, GroupLocation, MachineFactory, NewGroup, PeerFile, PendingPlacement, ReplicaChange, ReplicaPage,
-    StartError,
-};
+use longboat_cluster::placement::{GroupLocation, NewGroup, PendingPlacement, ReplicaChange};
+use longboat_engine::{MachineFactory, PeerFile, PlacementFile, ReplicaPage, StartError};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
-use longboat_transport::{Registry, Transport};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-/// Reads the catalog of a host that has factories.
-pub(super) fn open_catalog(
+/// Reads the `placement` file of a host that has factories.
+pub(super) fn open_placement_file(
     factories: &[Arc<dyn MachineFactory>],
     file: &PeerFile,
-) -> Result<Option<Catalog>, OpenError> {
-    let catalog = (!factories.is_empty()).then(|| Catalog::open(file.clone())).transpose();
-    Ok(catalog.map_err(longboat_logdb::OpenError::from)?)
+) -> Result<Option<PlacementFile>, OpenError> {
+    let stored = (!factories.is_empty()).then(|| PlacementFile::open(file.clone())).transpose();
+    Ok(stored.map_err(longboat_logdb::OpenError::from)?)
 }
 
 impl NodeHost {
     /// Restarts the managed replicas, and begins to answer placement requests.
     pub(super) fn with_resumed(self) -> Self {
-        let (directory, unlisted) = (Arc::clone(&self.inner.discovery.directory), Arc::downgrade(&self.inner.shared));
-        // A custom transport may know a host only from its frames.
-        let sharing = move || unlisted.upgrade().map(|shared| shared.peers.sharing()).unwrap_or_default();
-        let custom =
-            if let Network::Custom(adapter, _) = &self.inner.transport { Arc::downgrade(adapter) } else { Weak::new() };
-        let senders = move || {
-            let known = custom.upgrade().map(|c| c.senders().into_keys().filter(|host| c.knows(*host)).collect());
-            known.unwrap_or_default()
-        };
-        self.inner.placement.set_hosts(move || [directory.hosts(), sharing(), senders()].concat());
+        self.inner.node.placement().subscribe();
         for (group, error) in self.resume_managed() {
             tracing::error!(%group, %error, "cannot resume a managed replica");
         }
@@ -46,7 +33,7 @@ impl NodeHost {
         let has_factories = !self.inner.shared.factories.names().is_empty();
         let _starting = has_factories.then(|| self.starting());
         self.await_stops(self.shared_groups().iter().map(|shared| shared.group));
-        self.inner.placement.resume()
+        self.inner.node.placement().resume()
     }
 
     /// Creates a group on chosen hosts through their [factories](crate::Factory). Resolves once it has a leader.
@@ -59,12 +46,12 @@ impl NodeHost {
     /// Resolves to [`Unreachable`](crate::PlacementError::Unreachable) if the hosts that do not answer are enough to
     /// hide a group with this ID: see [`NewGroup::unreachable_hosts_max`].
     pub fn create_group(&self, group: NewGroup, timeout: Duration) -> PendingPlacement<GroupLocation> {
-        self.inner.placement.create_group(group, timeout)
+        self.inner.node.placement().create_group(group, timeout)
     }
 
     /// Finds a group's leader on any host, and reads the membership there. The read is linearizable.
     pub fn locate_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<GroupLocation> {
-        self.inner.placement.locate_group(group, timeout)
+        self.inner.node.placement().locate_group(group, timeout)
     }
 
     /// Replaces the member `old` by a new one of the same kind on the host `to`, and deletes the old one's data.
@@ -82,7 +69,7 @@ impl NodeHost {
         after: Option<Index>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.inner.placement.move_replica(group, old, to, after, timeout)
+        self.inner.node.placement().move_replica(group, old, to, after, timeout)
     }
 
     /// Replaces the member that `host` has lost by a new one on the same host.
@@ -90,7 +77,7 @@ impl NodeHost {
     /// Use it once a host runs again on an empty data directory, or after [`remove_data`](Self::remove_data). The new
     /// member is recorded with the store ID that the host itself reports. If the member is intact, nothing changes.
     pub fn repair_replica(&self, group: GroupId, host: HostId, timeout: Duration) -> PendingPlacement<ReplicaChange> {
-        self.inner.placement.repair_replica(group, host, timeout)
+        self.inner.node.placement().repair_replica(group, host, timeout)
     }
 
     /// Adds a member on the host `to`, and resolves once it has caught up. A voter does not vote until then.
@@ -104,7 +91,7 @@ impl NodeHost {
         after: Option<Index>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.inner.placement.add_replica(group, to, kind, after, timeout)
+        self.inner.node.placement().add_replica(group, to, kind, after, timeout)
     }
 
     /// Removes a member and deletes its data, unless the running voters would then not be a quorum.
@@ -118,7 +105,7 @@ impl NodeHost {
         after: Option<Index>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaChange> {
-        self.inner.placement.remove_replica(group, replica, after, timeout)
+        self.inner.node.placement().remove_replica(group, replica, after, timeout)
     }
 
     /// Deletes all replicas of a group, with their state machines' storage. **The data and the group ID are lost for good.**
@@ -127,7 +114,7 @@ impl NodeHost {
     /// [`Incomplete`](crate::PlacementError::Incomplete) if an unreachable host may have a member. Such hosts can serve
     /// requests until they are reachable again, and then delete their replicas. Repeating the call is harmless.
     pub fn delete_group(&self, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
-        self.inner.placement.delete_group(group, timeout)
+        self.inner.node.placement().delete_group(group, timeout)
     }
 
     /// Lists up to 256 replicas of any host with their memberships, starting after the group `after`.
@@ -139,7 +126,7 @@ impl NodeHost {
         after: Option<GroupId>,
         timeout: Duration,
     ) -> PendingPlacement<ReplicaPage> {
-        self.inner.placement.list_replicas(host, after, timeout)
+        self.inner.node.placement().list_replicas(host, after, timeout)
     }
 
     /// Sets whether this host refuses new groups and members, as one that is being decommissioned does.

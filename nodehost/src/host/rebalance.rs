@@ -1,9 +1,9 @@
 //! The blocking calls that rebalance a cluster, and decommission or repair a host.
 
 use super::{NodeHost, OpenError};
-use crate::planner::{Goal, Layout};
-use crate::rebalance::{Executor, PlannerService, Surveyor};
 use crate::{DiscoveryError, HostId, RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport};
+use longboat_cluster::planner::{Goal, Layout};
+use longboat_cluster::rebalance::{Executor, PlannerService, Surveyor};
 use longboat_engine::PeerFile;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -73,7 +73,8 @@ impl NodeHost {
         options: &RebalanceOptions,
         progress: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
     ) -> Result<RebalanceReport, RebalanceError> {
-        let options = RebalanceOptions { plan: Default::default(), ..options.clone() };
+        let mut options = options.clone();
+        options.plan = Default::default();
         block_on(Executor::new(self.surveyor(), Goal::Repair(host), options).run(progress))
     }
 
@@ -87,9 +88,7 @@ impl NodeHost {
     }
 
     fn surveyor(&self) -> Surveyor {
-        let host = self.clone();
-        let known = move || host.hosts().into_iter().map(|known| (known.host, known.zone, known.retired)).collect();
-        Surveyor::new(Arc::clone(&self.inner.shared), Arc::clone(&self.inner.placement), Box::new(known))
+        Surveyor::new(&self.inner.node)
     }
 
     /// Starts answering executors. Call this before the handle is cloned.

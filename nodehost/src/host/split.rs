@@ -20,7 +20,6 @@ impl NodeHost {
         argument: &[u8],
         timeout: Duration,
     ) -> Result<Pending<SplitDone>, RequestError> {
-        let hosts = self.hosts().into_iter().filter(|known| !known.retired).map(|known| known.host).collect();
-        self.inner.shared.split_group((parent, child), (machine_type, argument), hosts, timeout)
+        longboat_cluster::split::split_group(self.inner.node.rpc(), (parent, child), (machine_type, argument), timeout)
     }
 }

@@ -1,7 +1,7 @@
 //! The status of a host's replicas, with diagnoses.
 
 use super::NodeHost;
-use crate::replica::Replica;
+use crate::group::replica::Replica;
 use longboat_engine::{GroupSummary, ReplicaStatus, is_worker_thread};
 use longboat_raft::GroupId;
 use longboat_rsm::{Pending, RequestError};

@@ -6,7 +6,7 @@
 use super::NodeHost;
 use super::close::wait_until;
 use crate::after;
-use crate::replica::Replica;
+use crate::group::replica::Replica;
 use longboat_engine::is_worker_thread;
 use longboat_raft::GroupId;
 use longboat_rsm::RequestError;

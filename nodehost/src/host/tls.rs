@@ -3,7 +3,7 @@
 mod watcher;
 
 use super::NodeHost;
-use crate::config_file::read_limited;
+use crate::config::file::read_limited;
 use crate::{NodeHostConfig, TlsMode, TlsOptions, TlsStatus};
 use longboat_raft::HostId;
 use longboat_transport::TcpTransport;

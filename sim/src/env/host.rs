@@ -19,17 +19,17 @@ use crate::faults::shutdown::{Closing, Midway};
 use crate::machines::in_memory::Watched;
 use crate::machines::on_disk::{self, DiskStorage, WatchedDisk};
 use crate::swarm::Swarm;
-use longboat::driven::PlannerService;
-use longboat_engine::shared::host::HostShared;
+use longboat_cluster::Node;
+use longboat_cluster::rebalance::PlannerService;
+use longboat_engine::state::HostShared;
 use longboat_engine::{
-    Catalog, GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores,
+    GroupShared, Host, HostParts, Incarnations, MachineFactory, Notifiers, PeerFile, PeerStores, PlacementFile,
     QuarantinedReplica, Start, StartError, StartSpec, StorePosition,
 };
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
 use longboat_logdb::{LogError, OpenError, Opened, SharedLog};
-use longboat_raft::Rng;
-use longboat_raft::{Core, GroupId, HostId, ReplicaId, StoreId, Time, sometimes};
+use longboat_raft::{Core, GroupId, HostId, ReplicaId, Rng, StoreId, Time, sometimes};
 use longboat_rsm::snapshot::SnapshotStore;
 use longboat_rsm::{DynMachine, WitnessMachine};
 use longboat_transport::Transport;
@@ -58,6 +58,7 @@ pub struct Surroundings {
 /// An incarnation of a host.
 pub struct Life {
     pub(crate) host: Host<Recorder<SharedLog>>,
+    pub(crate) node: Arc<Node>,
     notifiers: Notifiers,
     spawner: Arc<SimSpawner>,
     transport: Arc<dyn Transport>,
@@ -241,8 +242,8 @@ impl SimHost {
             Some(shipped) => Arc::clone(shipped) as Arc<dyn Transport>,
             None => around.network.join(self.id, log.store, incarnation),
         };
-        let catalog = match (!self.factories.is_empty()).then(|| Catalog::open(file.clone())).transpose() {
-            Ok(catalog) => catalog,
+        let placement_file = match (!self.factories.is_empty()).then(|| PlacementFile::open(file.clone())).transpose() {
+            Ok(placement_file) => placement_file,
             Err(error) => return self.not_opened(error.into()),
         };
         let stores = match PeerStores::open(file.clone()) {
@@ -261,6 +262,8 @@ impl SimHost {
             transport: Arc::clone(&transport),
         };
         let host = Host::new(parts, &notifiers);
+        let hosts = self.around.swarm.hosts;
+        let node = Node::new(&host, move || (1..=hosts).map(|id| HostId(id).into()).collect());
         self.lived.push((Arc::clone(&host.shared), Arc::clone(&spawner)));
         let wakes = vec![Wake::told(); host.steps.len() + host.applies.len() + 2];
         let groups = loop {
@@ -291,11 +294,10 @@ impl SimHost {
         {
             return self.not_opened(error);
         }
-        if let Some(catalog) = catalog {
-            let hosts = self.around.swarm.hosts;
-            host.shared.factories.install(self.factories.clone(), catalog);
-            host.placement.set_hosts(move || (1..=hosts).map(HostId).collect());
-            match host.placement.resume().pop() {
+        if let Some(placement_file) = placement_file {
+            host.shared.factories.install(self.factories.clone(), placement_file);
+            node.placement().subscribe();
+            match node.placement().resume().pop() {
                 None => {}
                 Some(_) if self.disk.is_stopped() => return,
                 Some(_) if self.may_not_read() => return self.try_again(),
@@ -311,6 +313,7 @@ impl SimHost {
         let (clock, clock_sets, pace) = (Arc::clone(&self.clock), self.clock.sets(), Rng::new(life_seed));
         self.life = Some(Box::new(Life {
             host,
+            node,
             notifiers,
             spawner,
             transport,

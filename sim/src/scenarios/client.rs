@@ -8,9 +8,9 @@ use super::cluster::{Cluster, LEADER, MIB, MILLI, SECOND};
 use crate::env::network::NetworkFaults;
 use crate::machines::in_memory::{Add, Ledger, Seen, Watched};
 use bytes::BytesMut;
+use longboat_cluster::client::message::{Action, Cause, Failure, InSession, Reply, Request};
+use longboat_cluster::client::{Client, ClientError, ClientErrorKind, Clients, PendingRequest};
 use longboat_engine::calls::Service;
-use longboat_engine::client::message::{Action, Cause, Failure, InSession, Reply, Request};
-use longboat_engine::client::{Client, ClientError, ClientErrorKind, Clients, PendingRequest};
 use longboat_raft::{GroupEpoch, GroupId, History, HostId, Rng, SessionCall, SessionId};
 use longboat_rsm::{Codec, CodecError, Payload, RequestError};
 use smallvec::smallvec;
@@ -48,8 +48,8 @@ enum Open {
 }
 
 fn serve(cluster: &Cluster, host: HostId) -> Client<Ledger> {
-    let shared = &cluster.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").host.shared;
-    let clients = Clients::start(shared, || (1..=OUTSIDE.0).map(HostId).collect());
+    let node = &cluster.world.hosts[host.0 as usize - 1].life.as_ref().expect("the host runs").node;
+    let clients = Clients::start(node.rpc());
     clients.client::<Ledger, Watched>(NAME).expect("a valid name")
 }
 

@@ -7,10 +7,8 @@ use crate::env::network::NetworkFaults;
 use crate::machines::in_memory::{Add, Ledger};
 use crate::swarm::Swarm;
 use crate::{Trace, World};
-use longboat_engine::{
-    AdminRequest, BuiltReplica, GroupShared, MachineFactory, NewGroup, PendingPlacement, Placement, PlacementError,
-    Replacement,
-};
+use longboat_cluster::placement::{NewGroup, PendingPlacement, Placement, PlacementError};
+use longboat_engine::{AdminRequest, BuiltReplica, GroupShared, MachineFactory, Replacement};
 use longboat_raft::{ConfigChange, GroupId, HostId, Member, Membership, ProposeOptions, ReplicaId, Rng, StoreId, Term};
 use longboat_rsm::{Machine, PendingBatch, RequestError};
 use parking_lot::Mutex;
@@ -281,7 +279,7 @@ impl Scene {
     }
 
     fn at(&self, host: u64) -> Arc<Placement> {
-        Arc::clone(&self.world.hosts[host as usize - 1].life.as_ref().expect("the host runs").host.placement)
+        Arc::clone(self.world.hosts[host as usize - 1].life.as_ref().expect("the host runs").node.placement())
     }
 
     fn run(&mut self, nanos: u64, mut stop: impl FnMut(&World) -> bool) -> bool {

@@ -7,10 +7,13 @@ use crate::env::network::NetworkFaults;
 use crate::machines::in_memory::Ledger;
 use crate::swarm::Swarm;
 use crate::{Trace, World};
-use longboat::driven::{Executor, Goal, Surveyor};
 use longboat::planner::PlanError;
 use longboat::{RebalanceError, RebalanceOptions, RebalanceReport};
-use longboat_engine::{BuiltReplica, HostShared, MachineFactory, NewGroup, Placement};
+use longboat_cluster::Node;
+use longboat_cluster::placement::NewGroup;
+use longboat_cluster::planner::Goal;
+use longboat_cluster::rebalance::{Executor, Surveyor};
+use longboat_engine::{BuiltReplica, MachineFactory};
 use longboat_raft::{GroupId, HostId, Membership, ReplicaId, Rng, Term};
 use longboat_rsm::Machine;
 use parking_lot::Mutex;
@@ -112,7 +115,7 @@ pub fn concurrent_decommissions_never_shrink_a_group() {
 pub fn a_host_is_decommissioned_while_all_hosts_drain() {
     for seed in 0..3 {
         let mut scene = Scene::new(seed);
-        HOSTS.into_iter().for_each(|host| scene.at(host).0.set_draining(true));
+        HOSTS.into_iter().for_each(|host| scene.at(host).host().set_draining(true));
         let run = scene.execute(5, Goal::Decommission(HostId(seed + 1)));
         assert_eq!(scene.outcome(&run).map(|report| report.retired), Ok(true), "seed {seed}");
         scene.settle(&[0, 3, 4, 4, 4]);
@@ -186,21 +189,20 @@ impl Scene {
         scene.pass(SECOND);
         for group in GROUPS {
             let new = NewGroup::new(group, "ledger", [1, 2, 3].map(HostId));
-            let created = scene.spawn(1, scene.at(1).1.create_group(new, Duration::from_secs(60)));
+            let created = scene.spawn(1, scene.at(1).placement().create_group(new, Duration::from_secs(60)));
             scene.outcome(&created).expect("created");
         }
         scene
     }
 
-    fn at(&self, host: u64) -> (Arc<HostShared>, Arc<Placement>) {
-        let host = &self.world.hosts[host as usize - 1].life.as_ref().expect("the host runs").host;
-        (Arc::clone(&host.shared), Arc::clone(&host.placement))
+    fn at(&self, host: u64) -> Arc<Node> {
+        self.world.node(HostId(host)).expect("the host runs")
     }
 
     fn spawn<T: Send + 'static>(&self, host: u64, task: impl Future<Output = T> + Send + 'static) -> Slot<T> {
         let slot = Slot::default();
         let filled = Arc::clone(&slot);
-        self.at(host).0.calls.spawn(async move {
+        self.at(host).spawn(async move {
             let outcome = task.await;
             *filled.lock() = Some(outcome);
         });
@@ -208,8 +210,7 @@ impl Scene {
     }
 
     fn execute(&self, host: u64, goal: Goal) -> Run {
-        let (shared, placement) = self.at(host);
-        let surveyor = Surveyor::new(shared, placement, Box::new(|| HOSTS.map(|id| (HostId(id), None, false)).into()));
+        let surveyor = Surveyor::new(&self.at(host));
         let mut options = RebalanceOptions::default();
         (options.concurrent_moves_per_host, options.stall_timeout) = (2, Duration::from_secs(60));
         self.spawn(host, Executor::new(surveyor, goal, options).run(|_| ControlFlow::Continue(())))
@@ -238,7 +239,7 @@ impl Scene {
     fn settle(&mut self, expected: &[usize]) {
         let counts = |scene: &Self| {
             let stored =
-                |host| GROUPS.iter().filter(|group| scene.at(host).0.hosted_replica(**group).is_some()).count();
+                |host| GROUPS.iter().filter(|group| scene.at(host).host().hosted_replica(**group).is_some()).count();
             let mut counts = HOSTS.map(stored);
             counts.sort_unstable();
             counts

@@ -8,7 +8,8 @@ use crate::machines::shard::{Append, MACHINE, NOT_OWNER, ROOT, ShardSettings};
 use crate::swarm::Swarm;
 use crate::workload::splits::{Client, Context, SplitPlan};
 use crate::{Trace, World};
-use longboat_engine::{GroupShared, NewGroup};
+use longboat_cluster::placement::NewGroup;
+use longboat_engine::GroupShared;
 use longboat_raft::{Core, GroupId, HostId, Index, ReplicaKind, Rng, Role, Time};
 use longboat_rsm::MachineKind::{self, Concurrent, Exclusive, OnDisk};
 use longboat_rsm::{RequestError, SplitDone, SplitError};
@@ -168,7 +169,7 @@ impl Store {
 
     /// Starts the host's stopped replicas.
     fn resume(&mut self, host: HostId) {
-        let failures = self.host(host).life.as_ref().expect("it runs").host.placement.resume();
+        let failures = self.host(host).life.as_ref().expect("it runs").node.placement().resume();
         assert!(failures.is_empty(), "{failures:?}");
     }
 
@@ -267,7 +268,7 @@ pub fn a_replayed_split_neither_resets_nor_recreates_the_child() {
 
         let moved = store.run(async move |context| {
             let spare = context.host(SPARE).expect("it runs");
-            spare.placement.move_replica(CHILD, before.0, SPARE, None, LONG).await
+            spare.node.placement().move_replica(CHILD, before.0, SPARE, None, LONG).await
         });
         moved.expect("the child moves");
         store.wait("the old replica is gone", |world| replica(world, host, CHILD).is_none());
@@ -379,8 +380,9 @@ pub fn a_split_ends_although_the_child_was_deleted_meanwhile() {
         store.wait("the child commits", |world| {
             hosts.iter().all(|host| core(world, *host, CHILD).is_some_and(has_committed))
         });
-        let deleted =
-            store.run(async |context| context.host(SPARE).expect("it runs").placement.delete_group(CHILD, LONG).await);
+        let deleted = store.run(async |context| {
+            context.host(SPARE).expect("it runs").node.placement().delete_group(CHILD, LONG).await
+        });
         deleted.expect("the child is deleted");
         hosts.into_iter().for_each(|host| store.resume(host));
         store.write(0);
@@ -397,7 +399,7 @@ pub fn a_deletion_waits_for_a_split() {
         store.followers.into_iter().for_each(|host| store.pause_applies(host, true));
         store.commit_split();
         store.context.oracle.deletes(ROOT, Deletion::Requested);
-        let deleted = store.context.host(SPARE).expect("it runs").placement.delete_group(ROOT, LONG);
+        let deleted = store.context.host(SPARE).expect("it runs").node.placement().delete_group(ROOT, LONG);
         store.pass(SECOND);
         store.followers.into_iter().for_each(|host| store.pause_applies(host, false));
         assert_eq!(store.run(async |_| deleted.await), Ok(()));
@@ -430,12 +432,18 @@ pub fn later_members_of_the_parent_create_no_child() {
     store.pass(SECOND);
     let repair = |group| {
         async move |context: Context| {
-            context.host(SPARE).expect("it runs").placement.repair_replica(group, wiped, LONG).await
+            context.host(SPARE).expect("it runs").node.placement().repair_replica(group, wiped, LONG).await
         }
     };
     store.run(repair(ROOT)).expect("the parent is repaired");
     let added = store.run(async |context| {
-        context.host(SPARE).expect("it runs").placement.add_replica(ROOT, SPARE, ReplicaKind::Voter, None, LONG).await
+        context
+            .host(SPARE)
+            .expect("it runs")
+            .node
+            .placement()
+            .add_replica(ROOT, SPARE, ReplicaKind::Voter, None, LONG)
+            .await
     });
     added.expect("the member is added");
     store.pass(3 * SECOND);

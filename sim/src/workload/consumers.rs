@@ -106,10 +106,9 @@ impl Consumer {
 
     /// Starts a process on `host`, if that runs. Like an application, it first creates its cursor.
     pub(crate) fn start(&mut self, world: &World, host: HostId) {
-        self.process = world.host_shared(host).map(|shared| {
-            let hosts = world.hosts.iter().map(|host| host.id).collect();
-            let cursor: Cursor =
-                longboat::driven::cursor_on(Arc::clone(&shared), hosts, self.group, NAME).expect("a valid name");
+        self.process = world.node(host).map(|node| {
+            let shared = Arc::clone(node.host());
+            let cursor = Cursor::at(node.rpc(), self.group, NAME).expect("a valid name");
             let creation = cursor.create(CursorOptions::default().with_lag_bytes_max(self.lag_bytes_max), TIMEOUT);
             Process { host: shared, creation: Some(creation), stream: cursor.changes(TIMEOUT), last: None, ack: None }
         });
@@ -276,6 +275,11 @@ impl From<StreamError> for Failure {
 }
 
 impl World {
+    /// The cluster layer of `host`, if that runs.
+    pub(crate) fn node(&self, host: HostId) -> Option<Arc<longboat_cluster::Node>> {
+        self.hosts[host.0 as usize - 1].life.as_ref().map(|life| Arc::clone(&life.node))
+    }
+
     fn host_shared(&self, host: HostId) -> Option<Arc<HostShared>> {
         self.hosts[host.0 as usize - 1].life.as_ref().map(|life| Arc::clone(&life.host.shared))
     }

@@ -18,10 +18,13 @@
 
 pub(crate) mod rollback_check;
 
+use crate::mailbox::{Command, InFrame, PeerEvent};
 use crate::net::failure_detector::rollback_check::RollbackCheck;
 use crate::net::leadership::LeadershipExchange;
 use crate::net::origin::{send_notices, stored_notice};
-use crate::shared::{Command, HostShared, InFrame, Peer, PeerEvent, QuiesceSums, StorePosition};
+use crate::state::HostShared;
+use crate::state::peers::incarnations::StorePosition;
+use crate::state::peers::{Peer, QuiesceSums};
 use crate::util::NEVER;
 use ahash::AHashMap;
 use bytes::Bytes;
@@ -403,7 +406,7 @@ impl FailureDetector {
         let messages = wire::messages_for(frame.clone(), |group| groups.binary_search(&group).is_ok());
         let (mut notices, mut gone) = (Vec::new(), Vec::new());
         for incoming in messages.flatten() {
-            self.host.placement_events.stray_message(from, incoming.group);
+            self.host.hooks.stray_message(from, incoming.group);
             notices.extend(stored_notice(&self.host, incoming.group, incoming.history));
             gone.extend(gone_of(&self.host, &incoming));
         }

@@ -1,4 +1,4 @@
-//! Fences a restarted peer until it confirms that its store was not rolled back (see `shared::host::incarnations`).
+//! Fences a restarted peer until it confirms that its store was not rolled back (see `state::peers::incarnations`).
 //!
 //! Its frames are held meanwhile instead of dropped. The confirmation is imminent, and unlike a vote or an
 //! acknowledgement, a forwarded proposal is never resent, so its client would time out. Raft tolerates the delay.
@@ -7,8 +7,9 @@
 //! They are bounded per host; the excess is dropped.
 
 use crate::events::HostEvent;
+use crate::mailbox::InFrame;
 use crate::net::failure_detector::{FailureDetector, SendToHost, Watch};
-use crate::shared::{InFrame, StorePosition};
+use crate::state::peers::incarnations::StorePosition;
 use longboat_raft::{HostId, Time, sometimes};
 use longboat_transport::Transport;
 use longboat_transport::wire::HostMessage;

@@ -1,8 +1,8 @@
 //! Leader transfer requests. A follower forwards the request to its leader, which reports the outcome.
 
+use crate::group::admin::{Reply, Transferred};
 use crate::replica::Replica;
 use crate::replica::admin::AdminState;
-use crate::shared::{Reply, Transferred};
 use crate::util::NEVER;
 use longboat_raft::{Body, Message, ReplicaId, Role, Term, Time, TransferAnswer, TransferOutcome, TransferRefused};
 use longboat_rsm::{RequestError, Stage, TransferError};

@@ -2,10 +2,10 @@
 //!
 //! Invariant: a change succeeds when it has taken effect on this replica, and is refused only if it never will.
 
+use crate::group::admin::{Changed, Reply};
 use crate::replica::Replica;
 use crate::replica::admin::replace::Replace;
 use crate::replica::proposals::{Refusal, forward_refusal_of, refusal_of};
-use crate::shared::{Changed, Reply};
 use crate::util::NEVER;
 use longboat_raft::{
     ConfigChange, EntryKind, Index, LogPos, ProposeOptions, Proposed, RefusedForward, Run, Term, Time,

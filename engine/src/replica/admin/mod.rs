@@ -11,14 +11,14 @@ mod drain;
 pub(crate) mod leader_transfer;
 pub(crate) mod membership;
 mod placement;
-pub(crate) mod replace;
+pub mod replace;
 
+use crate::group::admin::AdminRequest;
 use crate::replica::Replica;
 use crate::replica::admin::leader_transfer::{Transfer, TransferRequester};
 use crate::replica::admin::membership::Change;
 use crate::replica::admin::replace::Replace;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::AdminRequest;
 use crate::util::NEVER;
 use longboat_raft::{Message, Time};
 use longboat_rsm::RequestError;

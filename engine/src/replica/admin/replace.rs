@@ -6,10 +6,10 @@
 //!
 //! Invariant: each proposal is conditional on the membership that it was derived from, so it is idempotent.
 
+use crate::group::admin::{Changed, Replacement, Reply};
 use crate::replica::Replica;
 use crate::replica::admin::membership::{ChangeOutcome, ChangeState};
 use crate::replica::proposals::Refusal;
-use crate::shared::{Changed, Replacement, Reply};
 use longboat_raft::{ChangeError, ConfigChange, Index, Membership, Origin, Run, Time};
 use longboat_rsm::{RequestError, Stage};
 use std::sync::Arc;
@@ -90,7 +90,7 @@ fn judge(what: &Replacement, m: &Membership) -> Decision {
 }
 
 /// Whether the new replica is a voter and the old one is removed.
-pub(crate) fn is_done(what: &Replacement, m: &Membership) -> bool {
+pub fn is_done(what: &Replacement, m: &Membership) -> bool {
     judge(what, m) == Decision::Done
 }
 
@@ -146,7 +146,7 @@ impl Replace {
         let left = current.is_joint().then(|| current.after(&ConfigChange::leave_joint(), current.change_id));
         let known = left.filter(|left| is_done(&self.what, left));
         let known = known.map(|left| Changed { change_id: left.change_id, membership: Arc::new(left) });
-        match replica.shared.host.placement_events.get() {
+        match replica.shared.host.hooks.get() {
             Some(placement) => placement.replaced_itself(replica.config.group, self.what, known, self.reply),
             None => self.reply.resolve(Err(error.clone())),
         }

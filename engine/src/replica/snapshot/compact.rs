@@ -4,11 +4,13 @@
 //! past an entry that a pin, a fallback snapshot or a follower's install needs.
 
 use crate::events::ReplicaEvent;
+use crate::group::admin::Reply;
+use crate::group::log::{Compacted, LogHold};
+use crate::group::snapshot::SnapshotOptions;
 use crate::log::pipeline::AfterDurable;
 use crate::log::reclaim::ReclaimJob;
 use crate::replica::Replica;
 use crate::replica::context::StepContext;
-use crate::shared::{Compacted, LogHold, Reply, SnapshotOptions};
 use crate::snapshot::SnapshotIo;
 use longboat_logdb::Update;
 use longboat_raft::{Index, LogPos, Progress};

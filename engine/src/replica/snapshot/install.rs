@@ -4,11 +4,13 @@
 //! crash must not leave the state machine ahead of a log that has no record of the snapshot.
 
 use crate::events::ReplicaEvent;
+use crate::group::snapshot::SnapshotRequest;
 use crate::log::pipeline::AfterDurable;
+use crate::mailbox::{ApplyItem, Recovery};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, Counted, Recovery, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
+use crate::state::metrics::Counted;
 use longboat_logdb::{Record, SnapshotRecord};
 use longboat_raft::{Guard, Index, SnapshotMeta, sometimes};
 use std::sync::atomic::Ordering;

@@ -3,12 +3,13 @@
 //! Invariant: files that a durable record refers to are deleted only after another durable record has replaced it.
 
 use crate::events::ReplicaEvent;
+use crate::group::snapshot::{NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
 use crate::log::pipeline::AfterDurable;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
 use crate::replica::snapshot::state::SnapshotState;
-use crate::shared::{Counted, NotSaved, SaveOutcome, SnapshotOutcome, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
+use crate::state::metrics::Counted;
 use longboat_logdb::{Record, SnapshotRecord, Update};
 use longboat_raft::{Index, LogPos, SnapshotMeta, sometimes};
 use longboat_rsm::RequestError;

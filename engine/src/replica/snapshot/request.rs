@@ -1,8 +1,9 @@
 //! Step 1 of a snapshot: a request is refused, ignored, postponed, or queued as a save behind the preceding applies.
 
+use crate::group::snapshot::{SaveTask, SnapshotOutcome, SnapshotRequest};
+use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, SaveTask, SnapshotOutcome, SnapshotRequest};
 use longboat_raft::{Guard, Index, LogPos, SnapshotMeta};
 use longboat_rsm::{RequestError, SnapshotRefusal};
 

@@ -3,10 +3,13 @@
 //! A follower that cannot be served now asks again with its next heartbeat response.
 
 use crate::events::ReplicaEvent;
+use crate::group::snapshot::SnapshotRequest;
+use crate::mailbox::{ApplyItem, ApplyItems};
 use crate::replica::Replica;
 use crate::replica::context::{Deferred, StepContext};
-use crate::shared::{ApplyItem, ApplyItems, Counted, SendTicket, SnapshotRequest};
 use crate::snapshot::SnapshotIo;
+use crate::state::metrics::Counted;
+use crate::state::snapshots::send_permits::SendTicket;
 use longboat_raft::{Guard, HostId, Index, LogPos, Output, Progress, ReplicaId, SnapshotMeta};
 use longboat_rsm::MachineKind;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use super::observed::{Observed, Process, Record, catching};
 use super::oracle::Oracle;
 use super::{Checkable, Failure, FailureKind, Report, Simulation};
 use crate::GroupConfig;
-use crate::members::member;
+use crate::group::members::member;
 use crate::testing::{Random, Storage};
 use longboat_engine::{GroupShared, SnapshotOptions};
 use longboat_io::Clock;

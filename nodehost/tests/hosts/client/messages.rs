@@ -1,7 +1,7 @@
 //! Arbitrary bytes as a frame of calls, and as the client service's messages. The fuzz target `calls` includes this file.
 
 use bytes::Bytes;
-use longboat_engine::client::message::{Reply, Request};
+use longboat_cluster::client::message::{Reply, Request};
 use longboat_transport::wire::CallRecord;
 
 /// Each decoder rejects `data` and the payloads in it, or returns what survives a round trip. Returns the number of

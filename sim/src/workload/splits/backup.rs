@@ -81,7 +81,7 @@ impl Context {
         let source = BackupSource {
             host: Arc::clone(&host.shared),
             store: host.shared.replica_page(None).store,
-            placement: host.placement,
+            placement: Arc::clone(host.node.placement()),
             hosts: Box::new(move || (1..=host_count).map(HostId).collect()),
             unrestored: Vec::new(),
             disk: disk.process(),

@@ -6,9 +6,10 @@ use crate::env::clock::SimClock;
 use crate::env::host::{SimHost, Surroundings};
 use crate::machines::shard::ROOT;
 use crate::workload::client::Outcomes;
-use longboat_engine::{GroupShared, Placement};
+use longboat_cluster::Node;
+use longboat_engine::GroupShared;
 
-use longboat_engine::shared::host::HostShared;
+use longboat_engine::state::HostShared;
 use longboat_io::Clock;
 use longboat_io::sim::SimDisk;
 use longboat_raft::{GroupId, HostId, Rng, Time};
@@ -49,7 +50,7 @@ pub(crate) struct Shared {
 #[derive(Clone)]
 pub(crate) struct RunningHost {
     pub(crate) shared: Arc<HostShared>,
-    pub(crate) placement: Arc<Placement>,
+    pub(crate) node: Arc<Node>,
 }
 
 impl Deref for Context {
@@ -82,8 +83,8 @@ impl Context {
     /// Notes which hosts run.
     pub(super) fn update(&self, hosts: &[SimHost]) {
         let running = hosts.iter().filter_map(|host| host.life.as_ref()).filter(|life| life.closing.is_none());
-        let handles = running
-            .map(|life| RunningHost { shared: Arc::clone(&life.host.shared), placement: life.host.placement.clone() });
+        let handles =
+            running.map(|life| RunningHost { shared: Arc::clone(&life.host.shared), node: Arc::clone(&life.node) });
         self.hosts.replace(handles.collect());
         self.disks.replace(hosts.iter().map(|host| (host.disk.clone(), host.store_seed())).collect());
     }

@@ -16,7 +16,7 @@ impl Context {
     /// Returns once the store has converged. Until then, `waiting_for` says what is missing.
     pub(super) async fn converge(self, waiting_for: Rc<Cell<String>>) {
         self.pause(RETRY_NANOS).await;
-        self.hosts().iter().for_each(|host| drop(host.placement.resume()));
+        self.hosts().iter().for_each(|host| drop(host.node.placement().resume()));
         while let Err(what) = self.check_store().await {
             waiting_for.set(what);
             self.pause(RETRY_NANOS).await;
@@ -29,7 +29,7 @@ impl Context {
         if let (Some(wiped), Some(host)) = (self.wiped, self.pick(&self.hosts())) {
             for group in self.oracle.live_groups() {
                 // This fails if the host has no member. Any other failure leaves a member that does not run.
-                self.on(&host.shared, host.placement.repair_replica(group, wiped, self.timeout())).await;
+                self.on(&host.shared, host.node.placement().repair_replica(group, wiped, self.timeout())).await;
             }
         }
         let mut client = Client::new(self.clone());
@@ -54,7 +54,7 @@ impl Context {
 
     async fn check_group(&self, group: GroupId) -> Result<(), String> {
         let host = self.pick(&self.hosts()).ok_or("no host runs")?;
-        let located = self.on(&host.shared, host.placement.locate_group(group, self.timeout())).await;
+        let located = self.on(&host.shared, host.node.placement().locate_group(group, self.timeout())).await;
         let members = located.ok_or("a host stopped")?.map_err(|error| error.to_string())?.membership;
         if members.is_joint() || !members.promotions.is_empty() {
             return Err(format!("a membership change is in progress: {members:?}"));
@@ -65,7 +65,7 @@ impl Context {
         }
         // A removed replica that knows none of the current members cannot learn of its removal.
         if let Some(removed) = replicas.iter().find(|replica| !members.contains(replica.replica)) {
-            let request = host.placement.remove_replica(group, removed.replica, None, self.timeout());
+            let request = host.node.placement().remove_replica(group, removed.replica, None, self.timeout());
             let outcome = self.on(&host.shared, request).await;
             return Err(format!("removed replica {} still runs; removing it again gave {outcome:?}", removed.replica));
         }

@@ -6,7 +6,7 @@ use super::{Client, Context, MILLI};
 use crate::check::splits::Deletion;
 use crate::env::network::Network;
 use crate::machines::shard::{Append, KEYS, ROOT};
-use longboat_engine::PlacementError;
+use longboat_cluster::placement::PlacementError;
 use longboat_raft::{GroupId, HostId, Time};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ impl Deleter {
             let free = joining.or((&self.all_hosts() - &old).into_iter().find(is_free));
             let Some(to) = free.filter(|_| context.now() < self.healing) else { break };
             if let Some(host) = context.host(to) {
-                let request = host.placement.move_replica(group, *replica, to, None, context.timeout());
+                let request = host.node.placement().move_replica(group, *replica, to, None, context.timeout());
                 let moved = context.on(&host.shared, request).await.map(|moved| moved.map(|change| change.replica));
                 context.say(format!("group {group}: the move of replica {replica} to host {to} gave {moved:?}"));
             }
@@ -119,7 +119,7 @@ impl Context {
         self.oracle.deletes(group, Deletion::Requested);
         // A split's child may start while the call is under way.
         let existed = self.oracle.has_written(group);
-        let outcome = self.on(&host.shared, host.placement.delete_group(group, 2 * self.timeout())).await;
+        let outcome = self.on(&host.shared, host.node.placement().delete_group(group, 2 * self.timeout())).await;
         self.say(format!("group {group}: its deletion at host {caller} gave {outcome:?}"));
         match outcome {
             Some(Ok(())) => self.oracle.deletes(group, Deletion::Done { last_serial: self.fresh_number() }),

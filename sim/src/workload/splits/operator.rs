@@ -4,7 +4,8 @@
 
 use super::{Context, MILLI};
 use crate::machines::shard::{KEYS, MACHINE, ROOT};
-use longboat_engine::{GroupShared, NewGroup, PlacementError, SnapshotOptions};
+use longboat_cluster::placement::{NewGroup, PlacementError};
+use longboat_engine::{GroupShared, SnapshotOptions};
 use longboat_raft::{GroupId, HostId, ReplicaKind};
 use longboat_rsm::{RequestError, SplitDone};
 use std::sync::Arc;
@@ -28,7 +29,8 @@ impl Context {
     pub(crate) async fn create(&self, group: NewGroup) {
         loop {
             if let Some(host) = self.pick(&self.hosts()) {
-                let outcome = self.on(&host.shared, host.placement.create_group(group.clone(), self.timeout())).await;
+                let outcome =
+                    self.on(&host.shared, host.node.placement().create_group(group.clone(), self.timeout())).await;
                 self.say(format!("group {ROOT}: its creation gave {outcome:?}"));
                 if let Some(Ok(_) | Err(PlacementError::GroupExists { .. } | PlacementError::GroupDeleted(_))) = outcome
                 {
@@ -54,7 +56,7 @@ impl Context {
             5..8 => self.change_members(&replica).await,
             8 => self.snapshot(&replica).await.ok(),
             // A disk fault may have kept replicas from starting.
-            _ => self.pick(&self.hosts()).map(|host| drop(host.placement.resume())),
+            _ => self.pick(&self.hosts()).map(|host| drop(host.node.placement().resume())),
         }
     }
 
@@ -65,7 +67,8 @@ impl Context {
         child: GroupId,
         key: u8,
     ) -> Result<SplitDone, RequestError> {
-        let outcome = self.outcome(parent, parent.split(child, MACHINE, &[key], self.timeout())).await;
+        let outcome =
+            self.outcome(parent, longboat_cluster::split::split(parent, child, MACHINE, &[key], self.timeout())).await;
         self.say(format!("group {}: the split of group {child} at key {key} gave {outcome:?}", parent.group));
         match &outcome {
             Ok(done) => self.oracle.split_ended(child, Some(done.index)),
@@ -96,15 +99,21 @@ impl Context {
                 } else {
                     ReplicaKind::Voter
                 };
-                host.placement.add_replica(group, to, self.pick(&[kind, ReplicaKind::NonVoting])?, after, timeout)
+                host.node.placement().add_replica(
+                    group,
+                    to,
+                    self.pick(&[kind, ReplicaKind::NonVoting])?,
+                    after,
+                    timeout,
+                )
             }
             Some(to) => {
                 let old = self.pick(&members.replicas().collect::<Vec<_>>())?;
-                host.placement.move_replica(group, old, to, after, timeout)
+                host.node.placement().move_replica(group, old, to, after, timeout)
             }
             None => {
                 let spare: Vec<_> = members.learners.iter().chain(&members.witnesses).copied().collect();
-                host.placement.remove_replica(group, self.pick(&spare)?, after, timeout)
+                host.node.placement().remove_replica(group, self.pick(&spare)?, after, timeout)
             }
         };
         let outcome = self.on(&host.shared, request).await?;

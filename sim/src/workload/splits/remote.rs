@@ -4,8 +4,8 @@
 
 use super::{Context, MILLI};
 use crate::machines::shard::{Append, KEYS, Length, MACHINE, NOT_OWNER, ROOT, ShardMachine};
-use longboat_engine::client::{Client, ClientError, ClientErrorKind, Clients, RemoteMachine};
-use longboat_engine::shared::host::HostShared;
+use longboat_cluster::client::{Client, ClientError, ClientErrorKind, RemoteMachine};
+use longboat_engine::state::HostShared;
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::{Concurrent, MachineKind, OnDisk};
 use std::cell::RefCell;
@@ -48,9 +48,9 @@ fn tasks_of<S: Shards>(context: &Context) -> Vec<Task> {
 async fn serve<S: Shards>(context: Context, served: Served<S>) {
     poll_fn(|_| {
         for host in context.hosts() {
-            let (id, count, mut served) = (host.shared.config.host, context.host_count, served.borrow_mut());
+            let (id, mut served) = (host.shared.config.host, served.borrow_mut());
             if !served.get(&id).is_some_and(|(known, _)| Arc::ptr_eq(known, &host.shared)) {
-                let clients = Clients::start(&host.shared, move || (1..=count).map(HostId).collect());
+                let clients = host.node.clients();
                 served.insert(id, (host.shared, clients.client::<S, S>(MACHINE).expect("the name is valid")));
             }
         }

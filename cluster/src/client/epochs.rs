@@ -1,0 +1,81 @@
+//! Keeps clients away from the replicas that an import has left behind.
+//!
+//! Those may share no host with the imported group, and then never hear of it. So a host with imported replicas tells
+//! their epochs to every host that connects, as `Locate` requests. A host that learns of a later epoch than its replica's,
+//! in this way or from a client's search, refuses all clients of that replica until it restarts.
+
+use super::message::{Action, Request};
+use longboat_engine::calls::{CallError, Service};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::state::HostShared;
+use longboat_raft::{GroupEpoch, GroupId, HostId};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// The most announcements in flight to one host.
+const BATCH_GROUPS: usize = 256;
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The first pause before a batch is repeated, and the attempts. Each pause doubles, so they span a minute and a half.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const ATTEMPTS_MAX: u32 = 14;
+
+/// The later epochs of groups whose local replica was left behind.
+#[derive(Default)]
+pub(super) struct LaterEpochs {
+    /// Spares requests the lock.
+    has_any: AtomicBool,
+    epochs: Mutex<BTreeMap<GroupId, GroupEpoch>>,
+}
+
+impl LaterEpochs {
+    /// Returns the latest known epoch of a request's group, whose local replica is in epoch `own`.
+    pub(super) fn latest(&self, request: &Request, own: GroupEpoch) -> GroupEpoch {
+        let (group, seen) = (request.group, request.epoch);
+        if seen > own && request.action == Action::Locate {
+            self.epochs.lock().entry(group).and_modify(|known| *known = seen.max(*known)).or_insert(seen);
+            self.has_any.store(true, Ordering::Release);
+        }
+        let known = self.has_any.load(Ordering::Acquire).then(|| self.epochs.lock().get(&group).copied());
+        known.flatten().unwrap_or(own).max(seen)
+    }
+}
+
+/// Announces the imported replicas to `hosts`, and to each host that connects. Imports happen while a host is closed.
+pub(super) fn announce_imports(host: &Arc<HostShared>, hosts: Vec<HostId>) {
+    let is_imported = |epoch| epoch > FIRST_EPOCH;
+    let mut groups = host.registry.filter_stored(|s| is_imported(s.bootstrap.history().epoch()).then_some(s.group));
+    if groups.is_empty() {
+        return;
+    }
+    groups.sort_unstable();
+    let (groups, shared) = (Arc::<[GroupId]>::from(groups), Arc::clone(host));
+    let start = move |to| shared.calls.spawn(announce(Arc::clone(&shared), to, Arc::clone(&groups)));
+    host.calls.on_connect(start.clone());
+    hosts.into_iter().for_each(start);
+}
+
+async fn announce(host: Arc<HostShared>, to: HostId, groups: Arc<[GroupId]>) {
+    for batch in groups.chunks(BATCH_GROUPS) {
+        for attempt in 0.. {
+            // A replica without members supersedes nothing: its import was interrupted.
+            let replicas = batch.iter().filter_map(|group| host.hosted_replica(*group)).filter(|r| !r.is_blank());
+            let requests =
+                replicas.map(|replica| Request::new(Action::Locate, replica.group, replica.epoch).encode(""));
+            let calls: Vec<_> =
+                requests.map(|request| host.calls.call(to, Service::Client, request, CALL_TIMEOUT)).collect();
+            let mut must_repeat = false;
+            for call in calls {
+                must_repeat |= call.await.is_err_and(|error| error.is_transient() || error == CallError::NoService);
+            }
+            if !must_repeat {
+                break;
+            }
+            if attempt + 1 == ATTEMPTS_MAX || host.calls.sleep(PAUSE_MIN * (1 << attempt)).await.is_err() {
+                return;
+            }
+        }
+    }
+}

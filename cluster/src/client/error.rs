@@ -1,0 +1,195 @@
+//! The error of a client's request, and the failures of single attempts from which it is derived.
+
+use longboat_engine::calls::CallError;
+use longboat_raft::{GroupId, HostId};
+use longboat_rsm::RequestError;
+use std::fmt;
+
+/// The reason why a request of a [`Client`](super::Client) failed, after any retries.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("group {group}: {kind}{}: {detail}", if *may_have_applied { " (the command may have been applied)" } else { "" })]
+#[non_exhaustive]
+pub struct ClientError {
+    /// The group.
+    pub group: GroupId,
+    /// Whether the command may have been applied, or may still be. If `false`, it is safe to submit it again.
+    pub may_have_applied: bool,
+    /// The kind of failure.
+    pub kind: ClientErrorKind,
+    /// A description of the last attempt's failure, for people.
+    pub detail: String,
+}
+
+/// The kind of a [`ClientError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClientErrorKind {
+    /// Every known host has answered that it has no replica of the group.
+    UnknownGroup,
+    /// The group runs another type of state machine than the client's.
+    WrongMachine,
+    /// The deadline passed, and the last host that was asked has a replica but does not serve its type to clients.
+    NotServed,
+    /// The deadline passed.
+    Timeout,
+    /// An attempt without a session failed, and a retry could have applied the command twice or out of order.
+    Interrupted,
+    /// The request or its result exceeds a size limit.
+    TooLarge,
+    /// The session was evicted while the outcome of an attempt was unknown.
+    SessionExpired,
+    /// A command, query or result could not be decoded.
+    Codec,
+    /// The request failed for a reason that a retry would not change, such as an error of the lookup.
+    Failed,
+    /// The client's host is closed.
+    Closed,
+}
+
+impl fmt::Display for ClientErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::UnknownGroup => "unknown group",
+            Self::WrongMachine => "state machine type mismatch",
+            Self::NotServed => "not served to clients",
+            Self::Timeout => "timed out",
+            Self::Interrupted => "interrupted",
+            Self::TooLarge => "too large",
+            Self::SessionExpired => "session expired",
+            Self::Codec => "cannot decode",
+            Self::Failed => "request failed",
+            Self::Closed => "host closed",
+        })
+    }
+}
+
+/// The cause of a failed attempt. The numbers are part of the wire format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The host has no replica, running or not.
+    NoReplica = 1,
+    /// Another host may do better.
+    Unavailable = 2,
+    /// The attempt timed out.
+    Timeout = 3,
+    /// The same host may do better later.
+    Busy = 4,
+    /// The host does not serve the replica's type.
+    NotServed = 5,
+    /// The replica has another type.
+    WrongMachine = 6,
+    /// A size limit was exceeded.
+    TooLarge = 7,
+    /// The session is unknown.
+    SessionExpired = 8,
+    /// A payload could not be decoded.
+    Codec = 9,
+    /// Any other permanent failure.
+    Failed = 10,
+    /// No known host has a replica. Never sent.
+    UnknownGroup,
+    /// The client's host is closed. Never sent.
+    Closed,
+}
+
+impl Cause {
+    /// The causes that a reply may carry.
+    pub(super) const SENT: [Self; 10] = [
+        Self::NoReplica,
+        Self::Unavailable,
+        Self::Timeout,
+        Self::Busy,
+        Self::NotServed,
+        Self::WrongMachine,
+        Self::TooLarge,
+        Self::SessionExpired,
+        Self::Codec,
+        Self::Failed,
+    ];
+
+    /// Whether the next attempt should go to another host.
+    pub(super) fn blames_host(self) -> bool {
+        matches!(self, Self::NoReplica | Self::Unavailable | Self::Timeout | Self::NotServed)
+    }
+
+    /// Whether another attempt may succeed.
+    pub(super) fn is_transient(self) -> bool {
+        self.blames_host() || self == Self::Busy
+    }
+
+    /// The kind of error for a request that ends with this cause.
+    pub(super) fn kind(self, is_overdue: bool) -> ClientErrorKind {
+        match self {
+            Self::NoReplica | Self::Unavailable | Self::Busy if !is_overdue => ClientErrorKind::Interrupted,
+            Self::NoReplica | Self::Unavailable | Self::Busy | Self::Timeout => ClientErrorKind::Timeout,
+            Self::NotServed => ClientErrorKind::NotServed,
+            Self::WrongMachine => ClientErrorKind::WrongMachine,
+            Self::TooLarge => ClientErrorKind::TooLarge,
+            Self::SessionExpired => ClientErrorKind::SessionExpired,
+            Self::Codec => ClientErrorKind::Codec,
+            Self::Failed => ClientErrorKind::Failed,
+            Self::UnknownGroup => ClientErrorKind::UnknownGroup,
+            Self::Closed => ClientErrorKind::Closed,
+        }
+    }
+}
+
+/// The failure of one attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The cause.
+    pub cause: Cause,
+    /// Whether this attempt may have been applied, if it was a proposal.
+    pub may_have_applied: bool,
+    /// A description for people.
+    pub detail: String,
+}
+
+impl Failure {
+    /// The failure of an attempt that had no effect.
+    pub(super) fn new(cause: Cause, detail: impl ToString) -> Self {
+        Self { cause, may_have_applied: false, detail: detail.to_string() }
+    }
+
+    pub(super) fn closed() -> Self {
+        Self::new(Cause::Closed, "the client's host accepts no more requests")
+    }
+
+    /// A request that a replica did not accept.
+    pub(super) fn refused(error: RequestError) -> Self {
+        use RequestError as E;
+        let cause = match error {
+            E::Busy | E::Dropped => Cause::Busy,
+            E::Timeout { .. } => Cause::Timeout,
+            E::DiskFull { .. } | E::NoLeader | E::OutcomeUnknown | E::Stopped | E::NotHere(_) => Cause::Unavailable,
+            E::HostFailed(_) | E::MachineFailed { .. } | E::StateLost => Cause::Unavailable,
+            E::Removed | E::Superseded | E::OriginMismatch => Cause::Unavailable,
+            E::TooMany { .. } | E::PayloadTooLarge { .. } => Cause::TooLarge,
+            E::SessionExpired => Cause::SessionExpired,
+            E::ResultUnreadable(_) => Cause::Codec,
+            _ => Cause::Failed,
+        };
+        Self::new(cause, error)
+    }
+
+    /// A request that a replica accepted, and that then failed.
+    pub(super) fn failed(error: RequestError) -> Self {
+        Self { may_have_applied: error.may_have_applied(), ..Self::refused(error) }
+    }
+
+    pub(super) fn of_call(error: CallError) -> Self {
+        let cause = match error {
+            CallError::Busy => Cause::Busy,
+            CallError::Timeout => Cause::Timeout,
+            CallError::TooLarge { .. } | CallError::ReplyTooLarge => Cause::TooLarge,
+            CallError::Closed => Cause::Closed,
+            _ => Cause::Unavailable,
+        };
+        Self { may_have_applied: error.may_have_run(), ..Self::new(cause, error) }
+    }
+
+    /// Names the host in the description.
+    pub(super) fn at(&mut self, host: HostId) {
+        self.detail = format!("host {host}: {}", self.detail);
+    }
+}

@@ -1,0 +1,200 @@
+//! The requests and replies of the client service. See `docs/internals/wire-format.md`.
+//!
+//! Decoders check each count and length against the remaining bytes before they allocate.
+
+pub use super::error::{Cause, Failure};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use longboat_engine::calls::CALL_BYTES_MAX;
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, SessionCall, SessionId};
+use smallvec::SmallVec;
+
+/// The most commands or queries in a request.
+pub const ITEMS_MAX: usize = 64 << 10;
+/// The longest name of a state machine type.
+pub const NAME_BYTES_MAX: usize = 64;
+/// Longer descriptions of failures are truncated.
+const DETAIL_BYTES_MAX: usize = 1 << 10;
+/// Bytes of a request without its name and items.
+const REQUEST_BYTES: usize = 54;
+
+/// Encoded commands or queries.
+pub type Items = SmallVec<[Bytes; 1]>;
+/// The encoded result or the failure of each item.
+pub type Outcomes = SmallVec<[Result<Bytes, Failure>; 1]>;
+
+/// What a request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Whether the host can serve the group. The one result is empty.
+    Locate = 1,
+    /// A new session. The one result is its ID.
+    Register = 2,
+    /// Proposes the items in order.
+    Propose = 3,
+    /// Looks the items up at one read index.
+    Read = 4,
+}
+
+/// The place of a command in a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InSession {
+    /// Always a [`SessionCall::Propose`].
+    pub call: SessionCall,
+    /// The group's history at the registration. In any other, the ID may belong to another client.
+    pub history: History,
+}
+
+/// A request to a host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// What it asks for.
+    pub action: Action,
+    /// The group.
+    pub group: GroupId,
+    /// The highest epoch that the client has seen. Replicas of lower ones refuse.
+    pub epoch: GroupEpoch,
+    /// Only for a proposal of one command.
+    pub session: Option<InSession>,
+    /// At least one for a proposal or read, and otherwise none.
+    pub items: Items,
+}
+
+/// A host's reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reply {
+    /// The replica's history, or zero if the request reached no replica.
+    pub history: History,
+    /// The leader's host, if the replica knows it and has caught up.
+    pub leader: Option<HostId>,
+    /// One per result, or one failure for the whole request.
+    pub outcomes: Outcomes,
+}
+
+impl Request {
+    /// A request without items.
+    pub(super) fn new(action: Action, group: GroupId, epoch: GroupEpoch) -> Self {
+        Self { action, group, epoch, session: None, items: Items::new() }
+    }
+
+    /// Checks the limits, which hold for local requests too.
+    pub(super) fn check_size(&self) -> Result<(), Failure> {
+        let (count, bytes, limit) =
+            (self.items.len(), self.items_len(), CALL_BYTES_MAX - REQUEST_BYTES - NAME_BYTES_MAX);
+        if count > ITEMS_MAX || bytes > limit {
+            let detail =
+                format!("{count} items of {bytes} bytes exceed the limit of {ITEMS_MAX} or {limit}; split them");
+            return Err(Failure::new(Cause::TooLarge, detail));
+        }
+        Ok(())
+    }
+
+    fn items_len(&self) -> usize {
+        self.items.iter().map(|item| 4 + item.len()).sum()
+    }
+
+    /// Encodes the request for the state machine type `name`.
+    pub fn encode(&self, name: &str) -> Bytes {
+        let mut out = BytesMut::with_capacity(REQUEST_BYTES + name.len() + self.items_len());
+        out.put_slice(&[self.action as u8, name.len() as u8]);
+        out.put_slice(name.as_bytes());
+        let session = match self.session {
+            Some(InSession { call: SessionCall::Propose { session, series, responded_to }, history }) => {
+                [session.0, series, responded_to, history.0]
+            }
+            _ => [0; 4],
+        };
+        [self.group.0, self.epoch.0].into_iter().chain(session).for_each(|field| out.put_u64_le(field));
+        out.put_u32_le(self.items.len() as u32);
+        self.items.iter().for_each(|item| put_bytes(&mut out, item));
+        out.freeze()
+    }
+
+    /// Returns the type's name and the request, or `None` if `input` is malformed.
+    pub fn decode(input: &Bytes) -> Option<(&str, Self)> {
+        let (&[action, name_bytes], rest) = input.split_first_chunk()?;
+        let actions = [Action::Locate, Action::Register, Action::Propose, Action::Read];
+        let action = actions.into_iter().find(|known| *known as u8 == action)?;
+        let (name, mut rest) = rest.split_at_checked(name_bytes.into())?;
+        let name = str::from_utf8(name).ok().filter(|name| name.len() <= NAME_BYTES_MAX)?;
+        let mut word = || rest.try_get_u64_le().ok();
+        let (group, epoch) = (GroupId(word()?), GroupEpoch(word()?));
+        let (session, series, responded_to, history) = (SessionId(word()?), word()?, word()?, History(word()?));
+        let call = SessionCall::Propose { session, series, responded_to };
+        let session = (!session.is_zero()).then_some(InSession { call, history });
+        let items: Items = (0..take_count(&mut rest)?).map(|_| take_bytes(input, &mut rest)).collect::<Option<_>>()?;
+        let is_valid = rest.is_empty()
+            && items.is_empty() == matches!(action, Action::Locate | Action::Register)
+            && (session.is_none() || (action == Action::Propose && items.len() == 1 && responded_to < series));
+        is_valid.then_some((name, Self { action, group, epoch, session, items }))
+    }
+}
+
+impl Reply {
+    pub(super) fn failure(failure: Failure) -> Self {
+        Self { history: History::default(), leader: None, outcomes: Outcomes::from_buf([Err(failure)]) }
+    }
+
+    /// The outcome of a request with one result.
+    pub(super) fn single(mut self) -> Result<Bytes, Failure> {
+        self.outcomes.swap_remove(0)
+    }
+
+    /// Encodes the reply.
+    pub fn encode(&self) -> Bytes {
+        fn body(outcome: &Result<Bytes, Failure>) -> ([u8; 2], &[u8]) {
+            match outcome {
+                Ok(result) => ([0, 0], result),
+                Err(Failure { cause, may_have_applied, detail }) => {
+                    let end = (0..=DETAIL_BYTES_MAX.min(detail.len())).rfind(|at| detail.is_char_boundary(*at));
+                    ([*cause as u8, u8::from(*may_have_applied)], &detail.as_bytes()[..end.unwrap_or(0)])
+                }
+            }
+        }
+        let bodies = self.outcomes.iter().map(body);
+        let mut out = BytesMut::with_capacity(20 + bodies.clone().map(|(_, bytes)| 6 + bytes.len()).sum::<usize>());
+        out.put_u64_le(self.history.0);
+        out.put_u64_le(self.leader.map_or(0, |host| host.0));
+        out.put_u32_le(self.outcomes.len() as u32);
+        for (status, bytes) in bodies {
+            out.put_slice(&status);
+            put_bytes(&mut out, bytes);
+        }
+        out.freeze()
+    }
+
+    /// Returns `None` if `input` is malformed. A reply has at least one outcome.
+    pub fn decode(input: &Bytes) -> Option<Self> {
+        let mut rest = &input[..];
+        let history = History(rest.try_get_u64_le().ok()?);
+        let leader = Some(HostId(rest.try_get_u64_le().ok()?)).filter(|host| !host.is_zero());
+        let mut outcomes = Outcomes::new();
+        for _ in 0..take_count(&mut rest)? {
+            let (cause, may_have_applied) = (rest.try_get_u8().ok()?, rest.try_get_u8().ok()? != 0);
+            let bytes = take_bytes(input, &mut rest)?;
+            outcomes.push(if cause == 0 {
+                Ok(bytes)
+            } else {
+                let cause = Cause::SENT.into_iter().find(|known| *known as u8 == cause)?;
+                let detail = str::from_utf8(&bytes).ok().filter(|detail| detail.len() <= DETAIL_BYTES_MAX)?;
+                Err(Failure { cause, may_have_applied, detail: detail.to_owned() })
+            });
+        }
+        (rest.is_empty() && !outcomes.is_empty()).then_some(Self { history, leader, outcomes })
+    }
+}
+
+fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    out.put_u32_le(bytes.len() as u32);
+    out.put_slice(bytes);
+}
+
+fn take_bytes(input: &Bytes, rest: &mut &[u8]) -> Option<Bytes> {
+    let length = rest.try_get_u32_le().ok()? as usize;
+    rest.split_off(..length).map(|bytes| input.slice_ref(bytes))
+}
+
+fn take_count(rest: &mut &[u8]) -> Option<usize> {
+    let count = rest.try_get_u32_le().ok()? as usize;
+    (count <= ITEMS_MAX && 4 * count <= rest.len()).then_some(count)
+}

@@ -1,0 +1,180 @@
+//! A client for any group from any host, and the service that answers it. See `docs/guide/client.md`.
+//!
+//! Each request is a task of the host's [`Calls`](longboat_engine::calls::Calls), so it needs no thread or runtime and
+//! runs in the simulator. Below this file, commands and results are bytes.
+
+mod epochs;
+mod error;
+pub mod message;
+mod operation;
+mod pending;
+mod route;
+mod router;
+mod server;
+
+pub use error::{ClientError, ClientErrorKind};
+pub use pending::{PendingRequest, PendingRequests};
+
+use crate::rpc::Rpc;
+use bytes::BytesMut;
+use longboat_raft::{GroupEpoch, GroupId};
+use longboat_rsm::{Codec, Machine, Pending};
+use message::{Action, Items, NAME_BYTES_MAX, Request};
+use operation::Operation;
+use parking_lot::Mutex;
+use pending::{Results, Submitted};
+use router::Router;
+use server::{MachineType, Server};
+use smallvec::SmallVec;
+use std::any::TypeId;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A state machine whose outputs, queries and answers can travel between hosts.
+///
+/// It is implemented for every [`Machine`] whose three types implement [`Codec`].
+pub trait RemoteMachine: Machine<Output: Codec, Query: Codec, Answer: Codec> {}
+
+impl<S: Machine<Output: Codec, Query: Codec, Answer: Codec>> RemoteMachine for S {}
+
+/// A client for all groups whose state machine is `S`, on any host of the cluster.
+///
+/// It finds each group, follows leader changes and moves, and retries while that is safe. Clones are cheap, can be used
+/// from any thread, and share their routes and sessions. A client does not keep its host open.
+///
+/// Requests that are in flight together have no order, except within a batch.
+pub struct Client<S> {
+    router: Arc<Router>,
+    uses_sessions: bool,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S: RemoteMachine> Client<S> {
+    /// Proposes a command, and resolves to its output.
+    ///
+    /// If the state machine supports client sessions, the command is retried until `timeout` and applied exactly once
+    /// if it succeeds. Otherwise it is retried only while no attempt can have been applied.
+    pub fn propose(&self, group: GroupId, command: &S::Command, timeout: Duration) -> PendingRequest<S::Output> {
+        PendingRequest::new(self.submit(Action::Propose, group, encode([command]), self.uses_sessions, timeout))
+    }
+
+    /// Proposes commands in order and without a session, so each is applied at most once.
+    ///
+    /// The batch is not atomic: each command succeeds or fails individually. Those that are applied are applied in order.
+    pub fn propose_batch<'a>(
+        &self,
+        group: GroupId,
+        commands: impl IntoIterator<Item = &'a S::Command>,
+        timeout: Duration,
+    ) -> PendingRequests<S::Output> {
+        PendingRequests::new(self.submit(Action::Propose, group, encode(commands), false, timeout))
+    }
+
+    /// Performs a linearizable read. The answer reflects every proposal that completed before this call.
+    pub fn read(&self, group: GroupId, query: &S::Query, timeout: Duration) -> PendingRequest<S::Answer> {
+        PendingRequest::new(self.submit(Action::Read, group, encode([query]), false, timeout))
+    }
+
+    /// Performs several linearizable reads at the same applied index.
+    pub fn read_batch<'a>(
+        &self,
+        group: GroupId,
+        queries: impl IntoIterator<Item = &'a S::Query>,
+        timeout: Duration,
+    ) -> PendingRequests<S::Answer> {
+        PendingRequests::new(self.submit(Action::Read, group, encode(queries), false, timeout))
+    }
+
+    /// Returns a client that registers no sessions, and so applies each command at most once.
+    #[must_use]
+    pub fn without_sessions(&self) -> Self {
+        Self { uses_sessions: false, ..self.clone() }
+    }
+
+    fn submit(
+        &self,
+        action: Action,
+        group: GroupId,
+        items: Items,
+        in_session: bool,
+        timeout: Duration,
+    ) -> (Pending<Results>, Submitted) {
+        let (pending, completion) = Pending::single();
+        let submitted = Submitted { group, items: items.len(), writes: action == Action::Propose };
+        let request = Request { items, ..Request::new(action, group, GroupEpoch::default()) };
+        let operation = Operation::new(self.router.path(group), request, in_session, timeout, completion);
+        self.router.host().calls.spawn(operation.run());
+        (pending, submitted)
+    }
+}
+
+impl<S> Clone for Client<S> {
+    fn clone(&self) -> Self {
+        Self { router: Arc::clone(&self.router), uses_sessions: self.uses_sessions, machine: PhantomData }
+    }
+}
+
+impl<S> fmt::Debug for Client<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("machine", &self.router.name).finish_non_exhaustive()
+    }
+}
+
+/// Encodes values into one buffer.
+fn encode<'a, T: Codec>(values: impl IntoIterator<Item = &'a T>) -> Items {
+    let (mut out, mut ranges) = (BytesMut::new(), SmallVec::<[_; 1]>::new());
+    for value in values {
+        let start = out.len();
+        value.encode(&mut out);
+        ranges.push(start..out.len());
+    }
+    let out = out.freeze();
+    ranges.into_iter().map(|range| out.slice(range)).collect()
+}
+
+/// The client service of one host, and its clients.
+pub struct Clients {
+    server: Arc<Server>,
+    rpc: Rpc,
+    routers: Mutex<Vec<(TypeId, Arc<Router>)>>,
+}
+
+impl Clients {
+    /// Starts the service.
+    pub fn start(rpc: &Rpc) -> Self {
+        epochs::announce_imports(rpc.host(), rpc.hosts().into_iter().collect());
+        Self { server: Server::start(rpc.host()), rpc: rpc.clone(), routers: Mutex::default() }
+    }
+
+    /// Serves the replicas that are started as `Started` under `name`, and returns a client for them. `Started` is `S`,
+    /// or a wrapper with the same commands, queries and results.
+    ///
+    /// # Errors
+    /// Returns the constraint that the name violates.
+    pub fn client<S: RemoteMachine, Started: 'static>(&self, name: &str) -> Result<Client<S>, String> {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+            return Err(format!("must have 1 to {NAME_BYTES_MAX} bytes"));
+        }
+        let (id, mut routers) = (TypeId::of::<Started>(), self.routers.lock());
+        let router = match routers.iter().find(|(known, router)| *known == id || router.name == name) {
+            Some((known, _)) if *known != id => return Err("already names another state machine type".to_owned()),
+            Some((_, router)) if router.name != name => return Err(format!("the type is served as {:?}", router.name)),
+            Some((_, router)) => Arc::clone(router),
+            None => {
+                self.server.add(name, MachineType::of::<S, Started>());
+                let router = Arc::new(Router::new(name, Arc::clone(&self.server), self.rpc.clone()));
+                routers.push((id, Arc::clone(&router)));
+                router
+            }
+        };
+        Ok(Client { router, uses_sessions: S::session_results().is_some(), machine: PhantomData })
+    }
+}
+
+impl fmt::Debug for Clients {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Clients").finish_non_exhaustive()
+    }
+}

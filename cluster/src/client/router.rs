@@ -1,0 +1,235 @@
+//! Chooses the host for each attempt, and searches for groups and registers sessions on behalf of all requests.
+
+use super::message::{Action, Cause, Failure, Reply, Request};
+use super::route::{Lease, Route};
+use super::server::{Server, decode, is_ready};
+use crate::rpc::Rpc;
+use ahash::AHashMap;
+use longboat_engine::calls::Service;
+use longboat_engine::state::HostShared;
+use longboat_raft::{GroupId, History, HostId, SessionId, Time};
+use longboat_rsm::Pending;
+use parking_lot::Mutex;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+/// The most cached routes. When there are more, those without a request in flight are dropped.
+const ROUTES_MAX: usize = 256 << 10;
+/// The bounds of the timeout of a search or registration, whatever that of the request which starts it.
+const SHARED_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const SHARED_TIMEOUT_MAX: Duration = Duration::from_secs(16);
+
+type SharedRoute = Arc<Mutex<Route>>;
+
+/// The routes of a host's clients of one state machine type.
+pub(super) struct Router {
+    pub(super) name: String,
+    server: Arc<Server>,
+    rpc: Rpc,
+    routes: Mutex<AHashMap<GroupId, SharedRoute>>,
+}
+
+/// The way to one group.
+#[derive(Clone)]
+pub(super) struct Path {
+    router: Arc<Router>,
+    pub(super) route: SharedRoute,
+    group: GroupId,
+}
+
+impl Router {
+    pub(super) fn new(name: &str, server: Arc<Server>, rpc: Rpc) -> Self {
+        Self { name: name.to_owned(), server, rpc, routes: Mutex::default() }
+    }
+
+    pub(super) fn host(&self) -> &Arc<HostShared> {
+        &self.server.host
+    }
+
+    pub(super) fn path(self: &Arc<Self>, group: GroupId) -> Path {
+        let mut routes = self.routes.lock();
+        if routes.len() >= ROUTES_MAX && !routes.contains_key(&group) {
+            routes.retain(|_, route| Arc::strong_count(route) > 1);
+        }
+        Path { router: Arc::clone(self), route: Arc::clone(routes.entry(group).or_default()), group }
+    }
+}
+
+impl Path {
+    pub(super) fn host(&self) -> &Arc<HostShared> {
+        self.router.host()
+    }
+
+    pub(super) fn now(&self) -> Time {
+        self.host().clock.now()
+    }
+
+    /// The host for the next attempt: this one if its replica is ready, else the cached one. If there is none, searches
+    /// and returns `None`.
+    pub(super) async fn target(&self, now: Time, timeout: Duration) -> Result<Option<HostId>, Failure> {
+        let own = self.host().config.host;
+        let local_epoch = self.host().group(self.group).filter(|replica| is_ready(replica)).map(|r| r.epoch());
+        let (outcome, is_first) = {
+            let mut route = self.route.lock();
+            if local_epoch.is_some_and(|epoch| epoch >= route.epoch()) && !route.avoids(own, now) {
+                return Ok(Some(own));
+            }
+            if let Some(target) = route.target() {
+                return Ok(Some(target));
+            }
+            route.search.join()
+        };
+        if is_first {
+            let path = self.clone();
+            self.host().calls.spawn(async move {
+                let found = path.search(timeout.clamp(SHARED_TIMEOUT_MIN, SHARED_TIMEOUT_MAX)).await;
+                let flight = std::mem::take(&mut path.route.lock().search);
+                flight.finish(found);
+            });
+        }
+        self.within(outcome, timeout, "searching for the group").await.map(|()| None)
+    }
+
+    /// Leases a sequence number. If none is free, registers a session at `target` and returns `None`.
+    pub(super) async fn lease(&self, target: HostId, timeout: Duration) -> Result<Option<Lease>, Failure> {
+        let (outcome, is_first) = {
+            let mut route = self.route.lock();
+            if let Some(lease) = route.lease() {
+                return Ok(Some(lease));
+            }
+            if !route.may_add_session() {
+                return Err(Failure::new(Cause::Busy, "too many commands to the group are in flight"));
+            }
+            route.registration.join()
+        };
+        if is_first {
+            let path = self.clone();
+            self.host().calls.spawn(async move {
+                let registered = path.register(target, timeout.clamp(SHARED_TIMEOUT_MIN, SHARED_TIMEOUT_MAX)).await;
+                let flight = std::mem::take(&mut path.route.lock().registration);
+                flight.finish(registered);
+            });
+        }
+        self.within(outcome, timeout, "registering a session").await.map(|()| None)
+    }
+
+    async fn register(&self, target: HostId, timeout: Duration) -> Result<(), Failure> {
+        let reply = self.send(target, self.request(Action::Register), timeout).await;
+        let history = reply.history;
+        let id = reply.single().and_then(|id| decode(&id)).map(SessionId);
+        // A lost registration only leaves an unused session.
+        let id = id.map_err(|failure| Failure { may_have_applied: false, ..failure })?;
+        if id.is_zero() {
+            return Err(Failure::new(Cause::Failed, format!("host {target} registered an invalid session")));
+        }
+        self.route.lock().add_session(id, history);
+        Ok(())
+    }
+
+    fn request(&self, action: Action) -> Request {
+        Request::new(action, self.group, self.route.lock().epoch())
+    }
+
+    /// Waits for shared work, which may outlast the request.
+    async fn within(
+        &self,
+        mut outcome: Pending<Result<(), Failure>>,
+        timeout: Duration,
+        doing: &str,
+    ) -> Result<(), Failure> {
+        let mut timer = self.host().calls.sleep(timeout.min(SHARED_TIMEOUT_MAX));
+        let race = poll_fn(|cx| match Pin::new(&mut outcome).poll(cx) {
+            Poll::Ready(outcome) => Poll::Ready(outcome),
+            Poll::Pending => Pin::new(&mut timer).poll(cx).map_ok(|()| Err(Failure::new(Cause::Timeout, doing))),
+        });
+        race.await.unwrap_or_else(|_| Err(Failure::closed()))
+    }
+
+    /// Makes one attempt at `target`, and updates the route.
+    pub(super) async fn send(&self, target: HostId, request: Request, timeout: Duration) -> Reply {
+        let reply = self.ask(target, request, timeout).await;
+        let blames_host = reply.outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|f| f.cause.blames_host()));
+        let (now, mut route) = (self.now(), self.route.lock());
+        if blames_host {
+            route.failed(target, now);
+        } else if reply.history != History::default() {
+            route.succeeded(target, reply.leader, reply.history, now);
+        }
+        reply
+    }
+
+    /// Returns a reply with one outcome per result, or with one failure.
+    async fn ask(&self, target: HostId, request: Request, timeout: Duration) -> Reply {
+        let Router { name, server, .. } = &*self.router;
+        let mut reply = if target == server.host.config.host {
+            server.execute(name, request, timeout).await
+        } else {
+            let results = request.items.len().max(1);
+            let is_complete = |reply: &Reply| reply.outcomes.len() == results || matches!(reply.outcomes[..], [Err(_)]);
+            let malformed = || Failure { may_have_applied: true, ..Failure::new(Cause::Failed, "malformed reply") };
+            match server.host.calls.call(target, Service::Client, request.encode(name), timeout).await {
+                Ok(reply) => Reply::decode(&reply).filter(is_complete).unwrap_or_else(|| Reply::failure(malformed())),
+                Err(error) => Reply::failure(Failure::of_call(error)),
+            }
+        };
+        reply.outcomes.iter_mut().filter_map(|outcome| outcome.as_mut().err()).for_each(|failure| failure.at(target));
+        reply
+    }
+
+    async fn search(&self, timeout: Duration) -> Result<(), Failure> {
+        let mut found = self.ask_all(timeout).await;
+        // Hosts answer at different moments, so one pass can miss a replica that is moving.
+        if found.as_ref().is_err_and(|failure| failure.cause == Cause::UnknownGroup) {
+            found = self.ask_all(timeout).await;
+        }
+        let mut route = self.route.lock();
+        match &found {
+            Ok((host, history)) => route.found(*host, *history),
+            Err(failure) if failure.cause == Cause::UnknownGroup => route.forget(),
+            Err(_) => {}
+        }
+        found.map(drop)
+    }
+
+    /// Asks all known hosts for the group. Takes the leader as soon as it answers, unless it is avoided, and otherwise
+    /// the best of all answers.
+    async fn ask_all(&self, timeout: Duration) -> Result<(HostId, History), Failure> {
+        let hosts = self.router.rpc.hosts();
+        let ask = |host: &HostId| (*host, Box::pin(self.ask(*host, self.request(Action::Locate), timeout)));
+        let mut asked: Vec<_> = hosts.iter().map(ask).collect();
+        let (mut fallback, mut failures) = (None, Vec::new());
+        while !asked.is_empty() {
+            let first_ready = poll_fn(|cx| {
+                let mut polls = asked.iter_mut().map(|(_, reply)| reply.as_mut().poll(cx)).enumerate();
+                let ready =
+                    polls.find_map(|(at, poll)| if let Poll::Ready(reply) = poll { Some((at, reply)) } else { None });
+                ready.map_or(Poll::Pending, Poll::Ready)
+            });
+            let (at, reply) = first_ready.await;
+            let (host, history, leader) = (asked.remove(at).0, reply.history, reply.leader);
+            match reply.single() {
+                Ok(_) => {
+                    let (route, now) = (self.route.lock(), self.now());
+                    let rank = (!route.avoids(host, now), leader.is_some());
+                    if rank.0 && leader.is_some_and(|leader| leader == host || route.avoids(leader, now)) {
+                        return Ok((host, history));
+                    }
+                    fallback = fallback.max(Some((history.epoch(), rank, host, history.0)));
+                }
+                Err(failure) if failure.cause == Cause::NoReplica => {}
+                Err(failure) if failure.cause.is_transient() => failures.push(failure),
+                Err(failure) => return Err(Failure { may_have_applied: false, ..failure }),
+            }
+        }
+        if let Some((_, _, host, history)) = fallback {
+            return Ok((host, History(history)));
+        }
+        Err(match failures.iter().find(|failure| failure.cause == Cause::NotServed).or(failures.first()) {
+            Some(failure) => Failure::new(failure.cause, format!("no replica is available; {}", failure.detail)),
+            None => Failure::new(Cause::UnknownGroup, format!("none of the {} known hosts has a replica", hosts.len())),
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! Executes a client's request at this host's replica, whether the client is local or remote.
+//!
+//! Invariants: a request is never passed to another host's service, so stale hints cannot form a cycle. A remote
+//! command reaches the log only if it decodes here, because one that does not would stop every replica.
+
+use super::RemoteMachine;
+use super::epochs::LaterEpochs;
+use super::message::{Action, Cause, Failure, NAME_BYTES_MAX, Outcomes, Reply, Request};
+use bytes::{Bytes, BytesMut};
+use longboat_engine::calls::{self, Service};
+use longboat_engine::group::GroupShared;
+use longboat_engine::group::client::Parts;
+use longboat_engine::group::machine::MachineHandle;
+use longboat_engine::state::HostShared;
+use longboat_engine::state::metrics::Operation;
+use longboat_raft::HostId;
+use longboat_rsm::{Codec, Payload, Pending, PendingBatch, RequestError, SessionAnswer};
+use parking_lot::RwLock;
+use smallvec::SmallVec;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long a command without a session waits for a replica to become ready before it is refused.
+const READY_WAIT: Duration = Duration::from_secs(1);
+/// The most that a remote request's timeout is shortened, so that its reply arrives in time.
+const REPLY_MARGIN_MAX: Duration = Duration::from_millis(250);
+
+type Execution = Pin<Box<dyn Future<Output = Result<Outcomes, Failure>> + Send>>;
+
+/// The operations of one state machine type, with the type erased.
+#[derive(Clone, Copy)]
+pub(super) struct MachineType {
+    runs: fn(&MachineHandle) -> bool,
+    check_command: fn(&Bytes) -> Result<(), Failure>,
+    execute: fn(Arc<GroupShared>, Request, Duration) -> Execution,
+}
+
+impl MachineType {
+    /// The type `S`, whose replicas are started as `Started`.
+    pub(super) fn of<S: RemoteMachine, Started: 'static>() -> Self {
+        Self {
+            runs: MachineHandle::is::<Started>,
+            check_command: |command| decode::<S::Command>(command).map(drop),
+            execute: |replica, request, timeout| Box::pin(execute::<S>(replica, request, timeout)),
+        }
+    }
+}
+
+/// The state machine types that a host serves.
+pub(super) struct Server {
+    pub(super) host: Arc<HostShared>,
+    types: RwLock<Vec<(String, MachineType)>>,
+    later_epochs: LaterEpochs,
+}
+
+impl Server {
+    /// Starts answering other hosts, at first with no types.
+    pub(super) fn start(host: &Arc<HostShared>) -> Arc<Self> {
+        let server =
+            Arc::new(Self { host: Arc::clone(host), types: RwLock::default(), later_epochs: LaterEpochs::default() });
+        let serving = Arc::clone(&server);
+        host.calls.serve(Service::Client, move |call| serving.answer(call));
+        server
+    }
+
+    pub(super) fn add(&self, name: &str, machine: MachineType) {
+        assert!(name.len() <= NAME_BYTES_MAX, "the name {name:?} is too long");
+        self.types.write().push((name.to_owned(), machine));
+    }
+
+    fn answer(&self, call: calls::Request) {
+        let admit = || {
+            let malformed = || Failure::new(Cause::Failed, "the request is malformed or from a newer build");
+            let (name, request) = Request::decode(call.payload()).ok_or_else(malformed)?;
+            let (replica, machine) = self.admit(name, &request)?;
+            if request.action == Action::Propose {
+                request.items.iter().try_for_each(machine.check_command)?;
+            }
+            Ok((replica, machine, request))
+        };
+        match admit() {
+            Ok((replica, machine, request)) => {
+                let remaining = call.remaining();
+                let timeout = remaining - (remaining / 10).min(REPLY_MARGIN_MAX);
+                self.host
+                    .calls
+                    .spawn(async move { call.reply(run(replica, machine, request, timeout).await.encode()) });
+            }
+            Err(failure) => call.reply(Reply::failure(failure).encode()),
+        }
+    }
+
+    /// Executes a request of this host's own client.
+    pub(super) async fn execute(&self, name: &str, request: Request, timeout: Duration) -> Reply {
+        match self.admit(name, &request) {
+            Ok((replica, machine)) => run(replica, machine, request, timeout).await,
+            Err(failure) => Reply::failure(failure),
+        }
+    }
+
+    /// Finds the replica, and checks its type and history against the request.
+    fn admit(&self, name: &str, request: &Request) -> Result<(Arc<GroupShared>, MachineType), Failure> {
+        let Some(replica) = self.host.group(request.group) else {
+            let stopped = self.host.hosted_replica(request.group);
+            let exists = stopped.is_some() || self.host.registry.is_quarantined(request.group);
+            // It may be about to start.
+            if let Some(stopped) = stopped {
+                self.later_epochs.latest(request, stopped.epoch);
+            }
+            let cause = if exists { Cause::Unavailable } else { Cause::NoReplica };
+            return Err(Failure::new(cause, self.host.not_running(request.group)));
+        };
+        replica.check_open().map_err(Failure::refused)?;
+        if replica.witness {
+            return Err(Failure::new(Cause::Unavailable, "the replica is a witness"));
+        }
+        let history = replica.history();
+        let latest = self.later_epochs.latest(request, history.epoch());
+        if history.epoch() < latest {
+            let detail = format!("the replica is in epoch {}, and the group in {latest}", history.epoch());
+            return Err(Failure::new(Cause::Unavailable, detail));
+        }
+        let machine = self.machine_type(name, &replica)?;
+        if request.session.is_some_and(|s| s.history.epoch() != history.epoch() || s.history.conflicts_with(history)) {
+            return Err(Failure::new(Cause::SessionExpired, "the group was imported or recreated"));
+        }
+        Ok((replica, machine))
+    }
+
+    fn machine_type(&self, name: &str, replica: &GroupShared) -> Result<MachineType, Failure> {
+        let types = self.types.read();
+        let mismatch = |actual| Failure::new(Cause::WrongMachine, format!("the group runs {actual}, not {name:?}"));
+        match types.iter().find(|(_, machine)| (machine.runs)(&replica.machine)) {
+            Some((served, machine)) if served == name => Ok(*machine),
+            Some((served, _)) => Err(mismatch(format!("{served:?}"))),
+            None if types.iter().any(|(served, _)| served == name) => Err(mismatch("another type".to_owned())),
+            None => Err(Failure::new(Cause::NotServed, "call serve_clients there for the group's state machine type")),
+        }
+    }
+}
+
+async fn run(replica: Arc<GroupShared>, machine: MachineType, request: Request, timeout: Duration) -> Reply {
+    match (machine.execute)(Arc::clone(&replica), request, timeout).await {
+        Ok(outcomes) => Reply { history: replica.history(), leader: leader_host(&replica), outcomes },
+        Err(failure) => Reply::failure(failure),
+    }
+}
+
+/// Whether the replica leads, or follows a leader and has caught up since it started.
+pub(super) fn is_ready(replica: &GroupShared) -> bool {
+    let published = &replica.published;
+    let has_caught_up = || {
+        let (target, applied) = (&published.catch_up_to, published.applied.load(Ordering::Relaxed));
+        (1..=applied).contains(&target.load(Ordering::Relaxed)) && !published.needs_snapshot.load(Ordering::Relaxed)
+    };
+    !replica.witness && replica.leader().is_some_and(|(_, leader)| leader == replica.replica || has_caught_up())
+}
+
+/// Only a ready replica names its leader, so that a search prefers it.
+fn leader_host(replica: &GroupShared) -> Option<HostId> {
+    let (_, leader) = replica.leader().filter(|_| is_ready(replica))?;
+    if leader == replica.replica { Some(replica.host.config.host) } else { replica.membership.lock().host_of(leader) }
+}
+
+async fn execute<S: RemoteMachine>(
+    replica: Arc<GroupShared>,
+    request: Request,
+    timeout: Duration,
+) -> Result<Outcomes, Failure> {
+    let one = |result| Outcomes::from_buf([Ok(result)]);
+    match request.action {
+        Action::Locate => Ok(one(Bytes::new())),
+        Action::Register => {
+            let deadline = replica.deadline_after(timeout);
+            let pending = replica.registration().and_then(|call| replica.enqueue_session_call::<S>(call, deadline));
+            match pending.map_err(Failure::refused)?.await.map_err(Failure::refused)? {
+                SessionAnswer::Registered(session) => Ok(one(encode(&session.0))),
+                answer => unreachable!("a registration was answered with {answer:?}"),
+            }
+        }
+        Action::Propose => propose::<S>(&replica, request, timeout).await,
+        Action::Read => {
+            let queries = request.items.iter().map(decode).collect::<Result<SmallVec<[S::Query; 1]>, _>>()?;
+            let enqueue = |times| replica.enqueue_reads::<S>(queries.into_iter(), times);
+            let part = replica.submit(Operation::Read, request.items.len(), timeout, enqueue);
+            Ok(outcomes(SmallVec::from_buf([part.map_err(Failure::refused)?])).await)
+        }
+    }
+}
+
+async fn propose<S: RemoteMachine>(
+    replica: &GroupShared,
+    request: Request,
+    mut timeout: Duration,
+) -> Result<Outcomes, Failure> {
+    if request.session.is_none() && !is_ready(replica) {
+        // A cut-off or lagging replica would hold the command until its deadline. A read can be given up, and still
+        // hastens an election.
+        let begun = replica.host.clock.now();
+        let read = replica.enqueue_read_index(replica.deadline_after(timeout.min(READY_WAIT)));
+        read.map_err(Failure::refused)?.await.map_err(Failure::refused)?;
+        timeout = timeout.saturating_sub(Duration::from_nanos(replica.host.clock.now().nanos_since(begun)));
+    }
+    let call = request.session.map(|session| session.call);
+    let enqueue = |times| replica.enqueue_encoded::<S>(call, &request.items, times);
+    let parts = replica.submit(Operation::Proposal, request.items.len(), timeout, enqueue);
+    Ok(outcomes(parts.map_err(Failure::refused)?).await)
+}
+
+/// Waits for the results in `parts`, and encodes them.
+async fn outcomes<T: Codec>(mut parts: Parts<T>) -> Outcomes {
+    let outcome = |result: Result<T, RequestError>| result.map(|value| encode(&value)).map_err(Failure::failed);
+    if parts.len() == 1 && parts[0].1.len() == 1 {
+        let (completion, slots) = parts.swap_remove(0);
+        return Outcomes::from_buf([outcome(Pending::new(completion, slots.start).await)]);
+    }
+    PendingBatch::new(parts.into_vec()).await.into_iter().map(outcome).collect()
+}
+
+pub(super) fn encode<T: Codec>(value: &T) -> Bytes {
+    let mut out = BytesMut::new();
+    value.encode(&mut out);
+    out.freeze()
+}
+
+pub(super) fn decode<T: Codec>(bytes: &Bytes) -> Result<T, Failure> {
+    T::decode(Payload::new(bytes, 0..bytes.len()))
+        .map_err(|error| Failure::new(Cause::Codec, format!("{}: {}", std::any::type_name::<T>(), error.0)))
+}

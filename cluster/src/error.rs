@@ -1,0 +1,61 @@
+//! The reasons why an operation on the whole cluster fails.
+
+use crate::placement::PlacementError;
+use longboat_engine::calls::CallError;
+use longboat_raft::HostId;
+use serde::{Deserialize, Serialize};
+
+/// The error of an operation on a [`Cluster`](crate::Cluster).
+// Hosts send it to each other, so new variants go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ClusterError {
+    /// An argument is invalid.
+    #[error("{0}")]
+    Invalid(String),
+    /// The calling host has closed or failed.
+    #[error("this host is closed")]
+    Closed,
+    /// The operation did not finish in time. The text says what it was waiting for.
+    #[error("timed out: {0}")]
+    Timeout(String),
+    /// A host whose answer is required gave none.
+    #[error("host {0} does not answer")]
+    Unreachable(HostId),
+    /// A host runs a build that lacks the operation.
+    #[error("host {0} runs an older build; upgrade it")]
+    OlderBuild(HostId),
+    /// The operation needs feature level 2.
+    #[error("the upgrade is not finalized; upgrade all hosts, then run `longboat upgrade finalize`")]
+    NotFinalized,
+    /// A host could not do its part.
+    #[error("host {host} failed: {reason}")]
+    Failed {
+        /// The host.
+        host: HostId,
+        /// The cause.
+        reason: String,
+    },
+    /// A step that creates, moves or deletes a replica failed.
+    #[error(transparent)]
+    Placement(PlacementError),
+}
+
+impl ClusterError {
+    /// The error of a call to `host` that got no reply.
+    #[doc(hidden)]
+    pub fn of_call(host: HostId, error: CallError) -> Self {
+        match error {
+            CallError::Closed => Self::Closed,
+            CallError::OlderBuild | CallError::NoService => Self::OlderBuild(host),
+            error if error.is_transient() => Self::Unreachable(host),
+            error => Self::Failed { host, reason: error.to_string() },
+        }
+    }
+}
+
+impl From<PlacementError> for ClusterError {
+    fn from(error: PlacementError) -> Self {
+        if error == PlacementError::Closed { Self::Closed } else { Self::Placement(error) }
+    }
+}

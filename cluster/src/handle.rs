@@ -1,0 +1,30 @@
+//! The public handle for operations on a whole cluster. Each subject adds its methods in its own directory.
+
+use crate::pending::pending_task;
+use crate::{ClusterError, Node};
+use std::sync::Arc;
+
+/// Operates on the whole cluster, from any host. `NodeHost::cluster` returns it.
+///
+/// It is cheap to clone, and does not keep its host open.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    pub(crate) node: Arc<Node>,
+}
+
+impl Cluster {
+    #[doc(hidden)]
+    pub fn new(node: Arc<Node>) -> Self {
+        Self { node }
+    }
+
+    #[doc(hidden)]
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+}
+
+pending_task! {
+    /// The result of an operation on a [`Cluster`]. `.await` it on any executor, or [`wait`](Self::wait).
+    PendingCluster, ClusterError
+}

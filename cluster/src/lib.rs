@@ -1,0 +1,28 @@
+//! The cluster layer: everything that involves groups on other hosts. The engine runs without it.
+//!
+//! A [`Node`] is this layer on one host. Its operations are tasks on the host's poller that use only the host's clock
+//! and calls, so they need no threads and the simulator can drive them.
+//!
+//! - [`rpc`]: the known hosts, and typed calls to them.
+//! - [`client`]: proposals and reads for groups on any host.
+//! - [`placement`]: creates, moves and deletes replicas.
+//! - [`split`]: requests a split. Its rules for the log are in the engine.
+//! - [`stream`]: change streams.
+//! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
+#![forbid(unsafe_code)]
+
+pub mod client;
+mod error;
+mod handle;
+mod node;
+mod pending;
+pub mod placement;
+pub mod planner;
+pub mod rebalance;
+pub mod rpc;
+pub mod split;
+pub mod stream;
+
+pub use error::ClusterError;
+pub use handle::{Cluster, PendingCluster};
+pub use node::Node;

@@ -1,0 +1,111 @@
+//! Assembles the cluster layer of one host, in the same way for real threads and for the simulator.
+
+use crate::client::Clients;
+use crate::placement::Placement;
+use crate::rpc::{self, Context, HostEntry, Method, Rpc};
+use crate::{ClusterError, PendingCluster};
+use longboat_engine::calls::{CallError, Request, Service};
+use longboat_engine::{Host, HostShared};
+use longboat_logdb::LogDb;
+use longboat_raft::HostId;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+type Handler = Arc<dyn Fn(Arc<Node>, Request) + Send + Sync>;
+
+/// The cluster layer of one host. It keeps neither the transport nor the data directory open.
+pub struct Node {
+    rpc: Rpc,
+    placement: Arc<Placement>,
+    clients: OnceLock<Clients>,
+    methods: Mutex<BTreeMap<u8, Handler>>,
+}
+
+impl Node {
+    /// Starts the services of `host`. `directory` lists the hosts that discovery knows, and must not block.
+    pub fn new<L: LogDb>(host: &Host<L>, directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static) -> Arc<Self> {
+        let rpc = Rpc::new(Arc::clone(&host.shared), directory);
+        crate::stream::serve(&host.shared);
+        crate::split::serve(&host.shared);
+        let placement = Placement::new(rpc.clone(), &host.starter, Arc::clone(&host.snapshots.spawner));
+        let node = Arc::new(Self { rpc, placement, clients: OnceLock::new(), methods: Mutex::default() });
+        let serving = Arc::clone(&node);
+        host.shared.calls.serve(Service::Cluster, move |request| {
+            let handler = request.payload().first().and_then(|id| serving.methods.lock().get(id).cloned());
+            match handler {
+                Some(handler) => handler(Arc::clone(&serving), request),
+                None => request.refuse(CallError::NoService),
+            }
+        });
+        node
+    }
+
+    /// The engine's shared state.
+    pub fn host(&self) -> &Arc<HostShared> {
+        self.rpc.host()
+    }
+
+    /// The hosts that may have replicas, including this one.
+    pub fn hosts(&self) -> BTreeSet<HostId> {
+        self.rpc.hosts()
+    }
+
+    /// Calls to other hosts.
+    pub fn rpc(&self) -> &Rpc {
+        &self.rpc
+    }
+
+    /// Placement operations.
+    pub fn placement(&self) -> &Arc<Placement> {
+        &self.placement
+    }
+
+    /// The client service, which the first call starts.
+    pub fn clients(&self) -> &Clients {
+        self.clients.get_or_init(|| Clients::start(&self.rpc))
+    }
+
+    /// Sets the handler of a method. Its future runs on the poller, and must not block.
+    pub fn serve<M: Method, F: Future<Output = M::Reply> + Send + 'static>(
+        &self,
+        handler: impl Fn(Arc<Self>, M, Context) -> F + Send + Sync + 'static,
+    ) {
+        let decoding = move |node: Arc<Self>, request: Request| {
+            let Ok(method) = postcard::from_bytes(&request.payload()[1..]) else { return };
+            let context = Context { from: request.from(), deadline: request.deadline() };
+            let reply = handler(Arc::clone(&node), method, context);
+            node.spawn(async move { request.reply(rpc::encode(Vec::new(), &reply.await)) });
+        };
+        let earlier = self.methods.lock().insert(M::ID, Arc::new(decoding));
+        assert!(earlier.is_none(), "method {} has two handlers", M::ID);
+    }
+
+    /// Polls `task` on this thread, and from then on the poller. It must not block, and is dropped when the host closes.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.host().calls.spawn(task);
+    }
+
+    /// Like [`Node::spawn`], with a result.
+    pub fn run<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, ClusterError>> + Send + 'static,
+    ) -> PendingCluster<T> {
+        PendingCluster::spawn(self.host(), task)
+    }
+
+    /// Waits on the host's clock.
+    ///
+    /// # Errors
+    /// If the host closes.
+    pub async fn sleep(&self, duration: Duration) -> Result<(), ClusterError> {
+        Ok(self.placement.sleep(duration).await?)
+    }
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").field("host", &self.rpc.id()).finish_non_exhaustive()
+    }
+}

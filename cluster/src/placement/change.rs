@@ -1,0 +1,323 @@
+//! Adds, moves, repairs and removes a member, by carrying out the steps that `steps` chooses.
+
+use super::operation::{Operation, PendingPlacement, Search};
+use super::protocol::{Ask, Inspection, Invitation, View};
+use super::steps::{self, Step, Wanted};
+use super::{Placement, PlacementError, Result};
+use longboat_engine::group::admin::{Changed, Replacement, Reply};
+use longboat_engine::replica::admin::replace::is_done;
+use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
+use longboat_raft::{
+    ChangeError, ConfigChange, GroupId, HostId, Index, Membership, ReplicaId, ReplicaKind, StoreId, changer,
+};
+use longboat_rsm::RequestError;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a replaced replica's host searches for the group, to report the resulting membership.
+const REPLACEMENT_SEARCH: Duration = Duration::from_secs(5);
+
+/// The result of adding, moving, repairing or removing a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReplicaChange {
+    /// The new member or, after a removal, the removed one.
+    pub replica: ReplicaId,
+    /// The resulting membership.
+    pub membership: Membership,
+    /// Whether the removed replica's data may remain: its host is unreachable, no factory manages it there, or the
+    /// deletion failed. A managed replica deletes its data when its host returns.
+    pub data_left: bool,
+}
+
+/// A request in progress.
+struct Changer {
+    op: Operation,
+    group: GroupId,
+    /// The change ID that the first change requires.
+    after: Option<Index>,
+    /// The new member, and the store that it was last seen on.
+    new: Option<(ReplicaId, StoreId)>,
+    /// The host of the member to remove, once known.
+    old_host: Option<HostId>,
+}
+
+impl Placement {
+    /// Replaces the member `old` by one of the same kind on the host `to`.
+    pub fn move_replica(
+        self: &Arc<Self>,
+        group: GroupId,
+        old: ReplicaId,
+        to: HostId,
+        after: Option<Index>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.run(timeout, move |op| Changer::new(op, group, after).place(Some(Wanted::InPlaceOf(old)), to))
+    }
+
+    /// Replaces the member on `host` by a new one there, if the host has lost it.
+    pub fn repair_replica(
+        self: &Arc<Self>,
+        group: GroupId,
+        host: HostId,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.run(timeout, move |op| Changer::new(op, group, None).place(None, host))
+    }
+
+    /// Adds a member on the host `to`.
+    pub fn add_replica(
+        self: &Arc<Self>,
+        group: GroupId,
+        to: HostId,
+        kind: ReplicaKind,
+        after: Option<Index>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.run(timeout, move |op| Changer::new(op, group, after).place(Some(Wanted::Additional(kind)), to))
+    }
+
+    /// Removes a member and deletes its data.
+    pub fn remove_replica(
+        self: &Arc<Self>,
+        group: GroupId,
+        replica: ReplicaId,
+        after: Option<Index>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaChange> {
+        self.run(timeout, move |op| async move { Changer::new(op, group, after).remove(replica, true).await })
+    }
+
+    /// Resolves a replacement that was requested at the old replica, which may have stopped before seeing the result.
+    pub(super) fn finish_replacement(
+        self: &Arc<Self>,
+        group: GroupId,
+        what: Replacement,
+        known: Option<Changed>,
+        mut reply: Reply<Changed>,
+    ) {
+        let remaining = Duration::from_nanos(reply.deadline.0.saturating_sub(self.host.clock.now().0));
+        let mut op = self.operation(remaining.min(REPLACEMENT_SEARCH));
+        self.host.calls.spawn(async move {
+            let changed = loop {
+                match op.search(group).await {
+                    Search::Found(_, view) if view.leader.membership.removed.contains(&what.old) => {
+                        let membership = Arc::new(view.leader.membership);
+                        let is_done = is_done(&what, &membership);
+                        break is_done.then(|| Changed { change_id: membership.change_id, membership }).or(known);
+                    }
+                    Search::NotFound { failure: Some(PlacementError::OlderBuild(_)), .. } if known.is_some() => {
+                        break known;
+                    }
+                    _ => {}
+                }
+                if op.pause("no leader").await.is_err() {
+                    break known;
+                }
+            };
+            reply.resolve(changed.ok_or(RequestError::Removed));
+        });
+    }
+}
+
+impl Changer {
+    fn new(op: Operation, group: GroupId, after: Option<Index>) -> Self {
+        Self { op, group, after, new: None, old_host: None }
+    }
+
+    /// Gives the host `to` a member. Without `wanted`, that replaces the member which it has lost.
+    async fn place(mut self, mut wanted: Option<Wanted>, to: HostId) -> Result<ReplicaChange> {
+        self.op.check_known(to)?;
+        loop {
+            let (leader, view) = self.op.find_leader(self.group).await?;
+            let error = match self.advance(&mut wanted, to, leader, &view).await {
+                Ok(Some(change)) => return Ok(change),
+                Ok(None) => continue,
+                Err(error) => error,
+            };
+            // The target was inspected after the membership was read, and may reflect a later change.
+            if matches!(error, PlacementError::HostOccupied { .. } | PlacementError::Failed { .. })
+                && self.op.find_leader(self.group).await?.1.leader.membership != view.leader.membership
+            {
+                continue;
+            }
+            if let Err(error) = self.op.retry(error).await {
+                return Err(self.roll_back(error).await);
+            }
+        }
+    }
+
+    /// Takes one step, and returns the result after the last.
+    async fn advance(
+        &mut self,
+        wanted: &mut Option<Wanted>,
+        to: HostId,
+        leader: HostId,
+        view: &View,
+    ) -> Result<Option<ReplicaChange>> {
+        let (group, m) = (&view.leader, &view.leader.membership);
+        let inspect = Ask::Inspect { group: self.group, machine: group.machine.clone() };
+        let target: Inspection = self.op.ask(to, &inspect).await?;
+        let wanted = *wanted.insert(wanted.map_or_else(|| to_repair(group, to, &target), Ok)?);
+        let old = if let Wanted::InPlaceOf(old) = wanted { Some(old) } else { None };
+        self.old_host = self.old_host.or(old.and_then(|old| m.host_of(old)));
+        let was_removed = |(new, store)| m.removed.contains(&new) && store == target.store;
+        if self.new.is_some_and(was_removed) {
+            return Err(PlacementError::Cancelled);
+        }
+        let step = steps::next(group, wanted, to, &target);
+        // Only a first change is conditional. Otherwise the request has begun, here or in an earlier call.
+        match step {
+            Ok(Step::Add(..) | Step::Discard(_) | Step::AwaitOther) | Err(_) => self.check_after(m)?,
+            Ok(_) => self.after = None,
+        }
+        match step? {
+            Step::Add(new, change) => {
+                self.check_quorum(group, &change, Some(new)).await?;
+                self.propose(leader, group, change).await?;
+                self.new = Some((new, target.store));
+            }
+            Step::Invite(new) => {
+                (self.new, self.op.has_begun) = (Some((new, target.store)), true);
+                match self.op.ask::<()>(to, &Ask::Invite(Box::new(Invitation::of(group, new)))).await {
+                    // The next inspection shows this, and the step after it removes the member.
+                    Err(PlacementError::StoreChanged(_) | PlacementError::Tombstone { .. }) => {
+                        return Err(PlacementError::Busy(to));
+                    }
+                    invited => invited?,
+                }
+            }
+            Step::Await(new) => {
+                (self.new, self.op.has_begun) = (Some((new, target.store)), true);
+                self.op.pause(&format!("replica {new} on host {to} has not caught up")).await?;
+            }
+            Step::Remove(replica) => {
+                self.new = self.new.filter(|(new, _)| *new != replica);
+                self.propose(leader, group, ConfigChange::remove(replica)).await?;
+            }
+            Step::Discard(replica) if view.removals_confirmed => {
+                let discard = Ask::Discard { group: self.group, history: group.history().0, replica };
+                if self.op.ask::<bool>(to, &discard).await? {
+                    return Err(PlacementError::HostOccupied { host: to, replica });
+                }
+            }
+            Step::Done(replica) if old.is_none() || view.removals_confirmed => {
+                let data_left = match old {
+                    Some(old) => self.discard(group, old).await,
+                    None => false,
+                };
+                return Ok(Some(ReplicaChange { replica, membership: m.clone(), data_left }));
+            }
+            Step::AwaitOther | Step::Discard(_) | Step::Done(_) => {
+                self.op.pause("a membership change is not complete").await?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes the new member if its host cannot run it, so that a failed request leaves the members as they were.
+    async fn roll_back(&mut self, error: PlacementError) -> PlacementError {
+        use PlacementError::{Decommissioning, Failed, GroupExists, HostOccupied, NoFactory, Quarantined};
+        let is_final = matches!(
+            error,
+            Decommissioning(_)
+                | Failed { .. }
+                | GroupExists { .. }
+                | HostOccupied { .. }
+                | NoFactory { .. }
+                | Quarantined(_)
+        );
+        if let Some((new, _)) = self.new.filter(|_| is_final) {
+            (self.after, self.old_host) = (None, None);
+            if let Err(error) = self.remove(new, false).await {
+                tracing::warn!(group = %self.group, replica = %new, %error, "cannot remove a new member that does not run");
+            }
+        }
+        error
+    }
+
+    async fn remove(&mut self, replica: ReplicaId, may_vote: bool) -> Result<ReplicaChange> {
+        loop {
+            let (leader, view) = self.op.find_leader(self.group).await?;
+            let (group, m) = (&view.leader, &view.leader.membership);
+            self.old_host = self.old_host.or(m.host_of(replica));
+            if m.removed.contains(&replica) && view.removals_confirmed {
+                let data_left = self.discard(group, replica).await;
+                return Ok(ReplicaChange { replica, membership: m.clone(), data_left });
+            } else if m.removed.contains(&replica) || (m.is_joint() && m.auto_leave) {
+                self.op.pause("a membership change is not complete").await?;
+                continue;
+            } else if !m.contains(replica) {
+                return Err(PlacementError::NotAMember(replica));
+            } else if m.is_joint() {
+                return Err(PlacementError::Refused(ChangeError::AlreadyJoint));
+            } else if m.is_voter(replica) && !may_vote {
+                return Err(PlacementError::Refused(ChangeError::Exists(replica)));
+            }
+            self.check_after(m)?;
+            let change = ConfigChange::remove(replica);
+            self.check_quorum(group, &change, None).await?;
+            if let Err(error) = self.propose(leader, group, change).await {
+                self.op.retry(error).await?;
+            }
+        }
+    }
+
+    fn check_after(&self, m: &Membership) -> Result<()> {
+        match self.after.filter(|expected| *expected != m.change_id) {
+            Some(expected) => Err(PlacementError::MembershipChanged { expected, current: m.change_id }),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a change of the voters leaves a majority of them running. `new` is about to be started.
+    async fn check_quorum(&self, group: &HostedReplica, change: &ConfigChange, new: Option<ReplicaId>) -> Result<()> {
+        let after = changer::apply(&group.membership, change).map_err(PlacementError::Refused)?;
+        if after.voters == group.membership.voters {
+            return Ok(());
+        }
+        let hosts: Vec<_> = after.voters.iter().filter_map(|id| after.host_of(*id)).collect();
+        let answers = self.op.ask_all::<Inspection>(hosts, &Ask::Inspect { group: self.group, machine: None }).await;
+        let runs = |id: &&ReplicaId| {
+            let answer = after.host_of(**id).and_then(|host| answers.get(&host)?.as_ref().ok());
+            let hosted = answer.and_then(|answer| answer.replica.as_ref()).filter(|hosted| hosted.replica == **id);
+            Some(**id) == new
+                || (hosted.is_some_and(|h| h.state == HostedState::Running) && !group.fenced.contains(*id))
+        };
+        let has_quorum = after.voters.iter().filter(runs).count() > after.voters.len() / 2;
+        if has_quorum { Ok(()) } else { Err(PlacementError::WouldLoseQuorum) }
+    }
+
+    async fn propose(&mut self, leader: HostId, group: &HostedReplica, change: ConfigChange) -> Result<()> {
+        let change = ConfigChange { after: Some(group.membership.change_id), ..change }.encode();
+        match self.op.ask::<()>(leader, &Ask::Change { group: self.group, history: group.history().0, change }).await {
+            // The change may take effect, so the request must find out from the next leader.
+            Err(PlacementError::Unreachable(_)) => return Err(PlacementError::NoLeader(self.group)),
+            proposed => proposed?,
+        }
+        (self.after, self.op.has_begun) = (None, true);
+        Ok(())
+    }
+
+    /// Has a replica deleted whose removal is confirmed. Returns whether its data may remain.
+    async fn discard(&self, group: &HostedReplica, replica: ReplicaId) -> bool {
+        // The membership does not record the hosts of removed replicas.
+        let hosts = self.old_host.map_or_else(|| Vec::from_iter(self.op.placement.hosts()), |host| vec![host]);
+        let request = Ask::Discard { group: self.group, history: group.history().0, replica };
+        self.op.ask_all::<bool>(hosts, &request).await.values().any(|remains| *remains != Ok(false))
+    }
+}
+
+/// The member that makes a host's part of a group whole again.
+fn to_repair(group: &HostedReplica, host: HostId, target: &Inspection) -> Result<Wanted> {
+    let m = &group.membership;
+    let newest = steps::member_on(m, host, None).ok_or(PlacementError::NoMemberOn(host))?;
+    Ok(match (steps::member_on(m, host, Some(newest)), m.promotions.get(&newest)) {
+        (_, Some(Some(old))) => Wanted::InPlaceOf(*old),
+        (_, Some(None)) => Wanted::Additional(ReplicaKind::Voter),
+        (Some(old), None) => Wanted::InPlaceOf(old),
+        (None, None) if steps::is_lost(group, newest, target) => Wanted::InPlaceOf(newest),
+        (None, None) => Wanted::Additional(m.kind(newest).ok_or(PlacementError::NoMemberOn(host))?),
+    })
+}

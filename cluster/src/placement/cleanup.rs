@@ -1,0 +1,257 @@
+//! Deletes this host's managed replicas once they are removed or their group is deleted.
+//!
+//! A replica normally learns of its removal from a member. It cannot if it was invited after its removal, or if all
+//! members that it knows moved away while its host was down or partitioned. So a replica is watched from its start, or
+//! from a message to a former member, until it is a member with a leader, and its host searches the cluster for its group meanwhile.
+//!
+//! Invariant: the intent is durable before the tombstone, and the tombstone before the storage is deleted.
+
+use super::operation::Search;
+use super::protocol::{Notice, Receipt};
+use super::{LOCAL_POLL, Placement, PlacementError, Result};
+use longboat_engine::calls::nanos;
+use longboat_engine::group::GroupShared;
+use longboat_engine::group::admin::Reply;
+use longboat_engine::mailbox::Command;
+use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
+use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
+use longboat_engine::state::registry::placement_file::{Managed, PlacementFile, Remains};
+use longboat_engine::util::NEVER;
+use longboat_raft::{GroupId, History, ReplicaId, Time};
+use longboat_rsm::RequestError;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a removed replica has to receive its notice, which gives its clients a better error than a stop does.
+const NOTICE_WAIT: Duration = Duration::from_secs(1);
+/// The interval of the watch, and the first delay of a search. Later delays double, up to the maximum.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
+const SEARCHES_PER_INTERVAL: usize = 64;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a deleted group's replica may go on to finish a split or a membership change.
+const DEFERRAL_MAX: Duration = Duration::from_secs(10);
+
+/// A local replica of a deleted group, from the first notice until the group's final membership is known.
+pub(super) struct Deleting {
+    history: u64,
+    defer_until: Time,
+    /// Kept for repeated notices.
+    last_state: Option<LastState>,
+}
+
+/// The started replicas that have not been seen as members with a leader.
+#[derive(Default)]
+pub(super) struct Unsettled {
+    /// When to search for each group, and the delay before that.
+    groups: BTreeMap<GroupId, (Time, Duration)>,
+    is_watching: bool,
+}
+
+impl Placement {
+    /// Deletes a replica that is known to be removed, in the background.
+    pub(super) fn delete_removed(self: &Arc<Self>, group: GroupId, replica: ReplicaId) {
+        if self.host.factories.machine_of(group, replica).is_none() {
+            return;
+        }
+        let this = Arc::clone(self);
+        self.host.calls.spawn(async move {
+            match this.discard(group, replica, NEVER).await {
+                Ok(_) | Err(PlacementError::Closed) => {}
+                Err(error) => tracing::warn!(%group, %replica, %error, "cannot delete the data of a removed replica"),
+            }
+        });
+    }
+
+    /// Deletes a replica whose removal another host has seen confirmed. Returns whether data remains.
+    pub(super) async fn discard_after_notice(
+        self: &Arc<Self>,
+        group: GroupId,
+        history: History,
+        replica: ReplicaId,
+        deadline: Time,
+    ) -> Result<bool> {
+        let until = self.host.clock.now().plus_nanos(nanos(NOTICE_WAIT));
+        while let Some(hosted) = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica) {
+            if !hosted.may_share(history) {
+                return Ok(true);
+            }
+            if hosted.state != HostedState::Running || hosted.is_blank() || self.host.clock.now() >= until {
+                break;
+            }
+            self.sleep(LOCAL_POLL).await?;
+        }
+        self.discard(group, replica, deadline).await
+    }
+
+    /// Returns whether data remains, because no factory manages the replica.
+    async fn discard(self: &Arc<Self>, group: GroupId, replica: ReplicaId, deadline: Time) -> Result<bool> {
+        let _claim = self.claim(group, deadline).await?;
+        let hosted = self.host.hosted_replica(group).filter(|hosted| hosted.replica == replica);
+        if hosted.as_ref().is_some_and(|hosted| hosted.machine.is_none()) {
+            return Ok(true);
+        }
+        self.purge(group, hosted).await.map(|()| false)
+    }
+
+    /// Records that a group is deleted, and deletes its replica.
+    pub(super) async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
+        let (group, history) = (notice.group, notice.deleted.history());
+        let _claim = self.claim(group, deadline).await?;
+        let hosted = self.host.hosted_replica(group);
+        let is_spared = |r: &HostedReplica| r.epoch > history.epoch() || (notice.exact && !r.may_share(history));
+        let known = self.hosts().into_iter().filter(|host| self.knows(*host)).collect();
+        if hosted.as_ref().is_some_and(|hosted| !is_spared(hosted) && hosted.machine.is_none()) {
+            return Err(PlacementError::NoFactory { host: self.id(), machine: None });
+        }
+        let Some(catalog) = self.host.factories.catalog().filter(|_| !hosted.as_ref().is_some_and(is_spared)) else {
+            return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known });
+        };
+        self.record(catalog, &notice);
+        self.spread_deletions();
+        if let Some(hosted) = &hosted
+            && !self.stop_deleted(catalog, hosted, &notice).await
+        {
+            return self.purge(group, None).await.map(|()| Receipt::Deferred);
+        }
+        self.purge(group, hosted).await?;
+        let mut deleting = self.deleting.lock();
+        let last_state = deleting
+            .get(&group)
+            .filter(|own| own.history == history.0)
+            .and_then(|own| own.last_state.clone().map(Box::new));
+        if catalog.deleted(group).is_none_or(|deleted| deleted.is_final()) {
+            deleting.remove(&group);
+        }
+        Ok(Receipt::Done { last_state, remains: catalog.ranked_remains(group), known })
+    }
+
+    /// Updates the record of a deletion, unless an invitation to a later epoch has replaced it. Does not flush.
+    pub(super) fn record_progress(&self, notice: &Notice) {
+        let Some(catalog) = self.host.factories.catalog() else { return };
+        if catalog.deleted(notice.group).is_some_and(|deleted| deleted.history == notice.deleted.history) {
+            self.record(catalog, notice);
+        }
+    }
+
+    fn record(&self, catalog: &PlacementFile, notice: &Notice) {
+        let remains = if self.host.finalized_level() >= 2 { notice.remains.clone() } else { Remains::default() };
+        catalog.record_deletion(notice.group, notice.deleted.clone(), remains);
+    }
+
+    /// Stops a deleted group's replica, and keeps what it knew. Returns false if it must run for a while longer.
+    async fn stop_deleted(&self, catalog: &PlacementFile, hosted: &HostedReplica, notice: &Notice) -> bool {
+        let Some(shared) = self.host.group(hosted.group) else { return true };
+        let (now, history) = (self.host.clock.now(), notice.deleted.history);
+        let fresh = || Deleting { history, defer_until: now.plus_nanos(nanos(DEFERRAL_MAX)), last_state: None };
+        let may_defer = {
+            let mut deleting = self.deleting.lock();
+            let earlier = deleting.remove(&hosted.group).filter(|earlier| earlier.history == history);
+            now < deleting.entry(hosted.group).or_insert(earlier.unwrap_or_else(fresh)).defer_until
+        };
+        let (stopped, reply) = Reply::new(NEVER);
+        self.host.command(shared.worker(), Command::StopDeleted { shared: Arc::clone(&shared), may_defer, reply });
+        match stopped.await {
+            Ok(StoppedForDeletion { state, progress, is_splitting }) if hosted.may_share(History(history)) => {
+                let remains = Remains::new(progress, remains_of(&shared, !is_splitting && !state.may_change));
+                self.record(catalog, &Notice { remains, ..notice.clone() });
+                self.deleting.lock().entry(hosted.group).and_modify(|deleting| deleting.last_state = Some(state));
+                true
+            }
+            outcome => !matches!(outcome, Err(RequestError::Busy)),
+        }
+    }
+
+    /// Flushes the catalog, and deletes a managed replica with its storage. The caller has claimed the group.
+    async fn purge(self: &Arc<Self>, group: GroupId, hosted: Option<HostedReplica>) -> Result<()> {
+        let Some(catalog) = self.host.factories.catalog() else { return Ok(()) };
+        let has_replica = hosted.is_some();
+        if let Some(HostedReplica { replica, epoch, machine: Some(machine), membership, .. }) = hosted {
+            let recorded = self.host.factories.record_of(group, replica);
+            let witness = recorded.map_or(membership.is_witness(replica), |managed| managed.witness);
+            catalog.set_replica(group, Some(Managed { replica, machine, witness, deleting: Some(epoch) }));
+        }
+        let removal = self.on_pool(move |this, starter| {
+            this.host.factories.catalog().map_or(Ok(()), |catalog| catalog.flush()).map_err(|e| this.failed(e))?;
+            if this.host.registry.is_quarantined(group) {
+                return Err(this.failed("the replica is quarantined, and is deleted when the host restarts"));
+            }
+            Ok(has_replica.then(|| {
+                starter.stop(group);
+                starter.remove_data(group)
+            }))
+        });
+        let removed = match removal.await? {
+            Some(Ok(pending)) => pending.await,
+            Some(Err(error)) => Err(error),
+            None => Ok(()),
+        };
+        match removed {
+            Ok(()) | Err(RequestError::NotHere(_)) => {}
+            Err(RequestError::Stopped) => return Err(PlacementError::Closed),
+            Err(error) => return Err(self.failed(error)),
+        }
+        // The removal only logs a failure of the factory, so this tries again and reports it.
+        self.on_pool(move |this, _| this.host.delete_leftover_storage(group).map_err(|e| this.failed(e))).await
+    }
+
+    /// Watches a replica that has just started, or that writes to a former member.
+    pub(super) fn watch(self: &Arc<Self>, group: GroupId) {
+        let mut unsettled = self.unsettled.lock();
+        let first = (self.host.clock.now().plus_nanos(nanos(WATCH_INTERVAL)), WATCH_INTERVAL);
+        unsettled.groups.entry(group).or_insert(first);
+        if std::mem::replace(&mut unsettled.is_watching, true) {
+            return;
+        }
+        drop(unsettled);
+        let this = Arc::clone(self);
+        self.host.calls.spawn(async move {
+            while this.sleep(WATCH_INTERVAL).await.is_ok() {
+                let Some(due) = this.take_due() else { return };
+                for group in due {
+                    this.delete_if_abandoned(group).await;
+                }
+            }
+        });
+    }
+
+    /// Returns the groups to search for now, or `None` if the watch has ended.
+    fn take_due(&self) -> Option<Vec<GroupId>> {
+        let (now, mut unsettled) = (self.host.clock.now(), self.unsettled.lock());
+        unsettled.groups.retain(|group, _| {
+            self.host.group(*group).is_some_and(|s| s.leader().is_none() || !s.membership.lock().contains(s.replica))
+        });
+        unsettled.is_watching = !unsettled.groups.is_empty();
+        let due = unsettled.groups.iter_mut().filter(|(_, (at, _))| *at <= now).take(SEARCHES_PER_INTERVAL);
+        let due = due.map(|(group, (at, delay))| {
+            *delay = SEARCH_DELAY_MAX.min(2 * *delay);
+            *at = now.plus_nanos(nanos(*delay));
+            *group
+        });
+        let due: Vec<_> = due.collect();
+        unsettled.is_watching.then_some(due)
+    }
+
+    async fn delete_if_abandoned(self: &Arc<Self>, group: GroupId) {
+        let search = self.operation(SEARCH_TIMEOUT).search(group).await;
+        let Some(own) = self.host.hosted_replica(group) else { return };
+        let is_abandoned = match search {
+            Search::Found(_, view) => {
+                let is_removed = view.removals_confirmed && view.leader.membership.removed.contains(&own.replica);
+                is_removed && own.may_share(view.leader.history())
+            }
+            Search::NotFound { deleted, .. } => {
+                deleted.is_some_and(|history| own.is_blank() || history == own.history())
+            }
+        };
+        if is_abandoned {
+            self.delete_removed(group, own.replica);
+        }
+    }
+}
+
+/// What must outlive a deleted group's replica, which has stopped.
+fn remains_of(shared: &GroupShared, is_final: bool) -> Vec<u8> {
+    shared.remains(is_final).into()
+}

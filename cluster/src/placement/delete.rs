@@ -1,0 +1,270 @@
+//! Deletes a group on all hosts, and repeats that in the background for the hosts that missed it.
+//!
+//! Every host with a factory records the deletion, so a concurrent move cannot carry the group to another one. The
+//! record names the hosts that may still have a replica. At first that is any host, because the memberships that a
+//! survey finds may be stale.
+//!
+//! A membership is *final* once every quorum of it has a voter that was deleted with no later change in its log. No
+//! later change can then have been committed, and nothing more will be. This needs neither a leader nor a log entry.
+//!
+//! Invariant: a deletion succeeds only when all hosts of the final membership, or all known hosts, have done their part.
+//! A host that none of them knows is retired.
+
+use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Survey};
+use super::protocol::{Ask, Notice, Receipt};
+use super::{Placement, PlacementError, Result};
+use longboat_engine::mailbox::deletion::LastState;
+use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
+use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The pause between two attempts to reach the hosts that have missed a deletion.
+const SPREAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The progress of one deletion, as one host sees it.
+struct Deletion {
+    notice: Notice,
+    /// The hosts that have a durable record and no replica.
+    done: BTreeSet<HostId>,
+    /// The hosts that have recorded the deletion, and still wait for their replica's split or membership change.
+    deferring: BTreeSet<HostId>,
+    /// The hosts that the answering ones know.
+    known: BTreeSet<HostId>,
+    last_states: BTreeMap<ReplicaId, LastState>,
+}
+
+impl Placement {
+    /// Deletes all replicas of a group, and their storage.
+    pub fn delete_group(self: &Arc<Self>, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
+        self.run(timeout, move |op| async move {
+            let deleted = loop {
+                let survey = op.half().survey(group, None, &[]).await;
+                if let Some(deleted) = plan(&survey)? {
+                    break deleted;
+                }
+                // A host that has not answered may have the group.
+                let failure = survey.into_values().find_map(Result::err);
+                op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
+            };
+            Deletion::new(Notice { group, deleted, remains: Remains::default(), exact: false }).run(&op).await
+        })
+    }
+
+    /// Keeps telling the hosts that may have missed a recorded deletion. Their replicas may be idle, and send nothing.
+    pub(super) fn spread_deletions(self: &Arc<Self>) {
+        if self.is_spreading.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let this = Arc::clone(self);
+        self.host.calls.spawn(async move {
+            let Some(catalog) = this.host.factories.catalog() else { return };
+            let mut deletions = BTreeMap::new();
+            while this.sleep(SPREAD_INTERVAL).await.is_ok() {
+                // Cleared first, so that a deletion which is recorded meanwhile is not missed.
+                this.is_spreading.store(false, Ordering::SeqCst);
+                let unfinished = catalog.unfinished_deletions();
+                if unfinished.is_empty() || this.is_spreading.swap(true, Ordering::SeqCst) {
+                    return;
+                }
+                let (mut earlier, mut silent) = (std::mem::take(&mut deletions), BTreeSet::new());
+                for (group, deleted) in unfinished {
+                    let is_same = |deletion: &Deletion| deletion.notice.deleted.history == deleted.history;
+                    let deletion = earlier.remove(&group).filter(is_same);
+                    let remains = catalog.ranked_remains(group);
+                    let notice = Notice { group, deleted, remains, exact: true };
+                    let mut deletion = deletion.unwrap_or_else(|| Deletion::new(notice.clone()));
+                    deletion.notice = notice;
+                    deletion.spread(&this.operation(2 * CALL_TIMEOUT), &mut silent).await;
+                    deletions.insert(group, deletion);
+                }
+            }
+        });
+    }
+}
+
+/// Finds the group's history and hosts, and checks that all its replicas are managed. `None` if no answer knows it.
+fn plan(survey: &Survey) -> Result<Option<DeletedGroup>> {
+    let answers = || survey.iter().filter_map(|(host, answer)| Some((*host, answer.as_ref().ok()?)));
+    let replicas = || answers().filter_map(|(host, answer)| Some((host, answer.replica.as_ref()?)));
+    if let Some((host, _)) = replicas().find(|(_, replica)| replica.machine.is_none()) {
+        return Err(PlacementError::NoFactory { host, machine: None });
+    }
+    let earlier = answers().filter_map(|(_, answer)| answer.deleted.clone()).reduce(DeletedGroup::merge);
+    let newest = replicas().max_by_key(|(_, r)| (!r.is_blank(), r.epoch, r.membership.change_id));
+    let mut deleted = match (earlier, newest) {
+        (Some(earlier), Some((_, r))) if r.may_share(earlier.history()) || r.epoch < earlier.history().epoch() => {
+            earlier
+        }
+        (_, Some((_, r))) => DeletedGroup::new(r.history()),
+        (earlier, None) => return Ok(earlier),
+    };
+    // Release 0.1.1 may have recorded a stale membership as final.
+    if let Some((_, r)) = newest.filter(|(host, _)| !deleted.is_final() || !deleted.hosts.contains(host)) {
+        deleted.hosts.extend(r.membership.hosts.values().map(|member| member.host));
+    }
+    deleted.hosts.extend(replicas().map(|(host, _)| host));
+    match deleted.hosts.iter().find(|host| matches!(survey.get(host), Some(Err(PlacementError::OlderBuild(_))))) {
+        Some(host) => Err(PlacementError::OlderBuild(*host)),
+        None => Ok(Some(deleted)),
+    }
+}
+
+impl Deletion {
+    fn new(notice: Notice) -> Self {
+        let (done, deferring, known) = Default::default();
+        Self { notice, done, deferring, known, last_states: BTreeMap::new() }
+    }
+
+    async fn run(mut self, op: &Operation) -> Result<()> {
+        let mut hosts = &op.placement.hosts() | &self.awaited(op);
+        loop {
+            let before = self.notice.clone();
+            let mut failures = self.tell(&op.half(), hosts).await;
+            hosts = self.awaited(op);
+            if hosts.is_empty() {
+                // A host that nobody knows is still told if it turns up.
+                let unknown = self.notice.deleted.hosts.clone();
+                self.notice.deleted.finalize(unknown);
+            }
+            self.share_progress(op, &before).await;
+            let is_fatal =
+                |error: &&_| matches!(error, PlacementError::Failed { .. } | PlacementError::NoFactory { .. });
+            if let Some(error) = failures.values().find(is_fatal) {
+                return Err(error.clone());
+            }
+            let errors = hosts.iter().map(|host| failures.remove(host).unwrap_or(PlacementError::Busy(*host)));
+            let Some(error) = errors.max_by_key(|error| matches!(error, PlacementError::Busy(_))) else {
+                return Ok(());
+            };
+            match op.retry(error).await {
+                Ok(()) => {}
+                Err(error) if error == PlacementError::Closed || self.recorded().is_empty() => return Err(error),
+                Err(_) => return Err(PlacementError::Incomplete(hosts.into_iter().collect())),
+            }
+        }
+    }
+
+    /// Makes one attempt at the awaited hosts, except the `silent` ones, to which it adds.
+    ///
+    /// It never concludes from all known hosts, because a host that has just opened may know only some.
+    async fn spread(&mut self, op: &Operation, silent: &mut BTreeSet<HostId>) {
+        let (before, hosts) = (self.notice.clone(), &self.awaited(op) - silent);
+        if hosts.is_empty() {
+            return;
+        }
+        for (host, error) in self.tell(op, hosts).await {
+            match error {
+                PlacementError::Failed { .. } | PlacementError::NoFactory { .. } => {}
+                _ if self.deferring.contains(&host) => {}
+                _ => drop(silent.insert(host)),
+            }
+        }
+        if self.notice != before {
+            op.placement.record_progress(&self.notice);
+        }
+    }
+
+    /// The hosts that may still have a replica.
+    fn awaited(&self, op: &Operation) -> BTreeSet<HostId> {
+        let mut hosts = self.notice.deleted.hosts.clone();
+        if !self.notice.deleted.is_final() {
+            hosts.extend(op.placement.hosts().union(&self.known));
+        }
+        hosts.retain(|host| !self.done.contains(host) && (op.check_known(*host).is_ok() || self.known.contains(host)));
+        hosts
+    }
+
+    fn recorded(&self) -> BTreeSet<HostId> {
+        &self.done | &self.deferring
+    }
+
+    /// Has `hosts` delete the group, and narrows the record by their answers. Returns why some are not done.
+    async fn tell(&mut self, op: &Operation, hosts: BTreeSet<HostId>) -> BTreeMap<HostId, PlacementError> {
+        let mut failures = BTreeMap::new();
+        for (host, receipt) in send(op, hosts, &self.notice).await {
+            match receipt {
+                Ok(Receipt::Done { last_state, remains, known }) => {
+                    self.done.insert(host);
+                    self.known.extend(known);
+                    self.last_states.extend(last_state.map(|state| (state.replica, *state)));
+                    self.notice.remains.merge(remains);
+                }
+                Ok(Receipt::Deferred) => {
+                    self.deferring.insert(host);
+                    failures.insert(host, PlacementError::Busy(host));
+                }
+                Err(error) => drop(failures.insert(host, error)),
+            }
+        }
+        let deleted = &mut self.notice.deleted;
+        if let Some(members) = final_membership(&self.last_states) {
+            deleted.finalize(members.hosts.values().map(|member| member.host));
+        }
+        deleted.hosts.retain(|host| !self.done.contains(host));
+        failures
+    }
+
+    /// Updates the records, so that a repeated call need not reach the same hosts again. A lost update is harmless.
+    async fn share_progress(&self, op: &Operation, before: &Notice) {
+        if self.notice != *before {
+            let notice = Notice { exact: true, ..self.notice.clone() };
+            send(&op.placement.operation(CALL_TIMEOUT), self.recorded(), &notice).await;
+        }
+    }
+}
+
+async fn send(op: &Operation, hosts: BTreeSet<HostId>, notice: &Notice) -> BTreeMap<HostId, Result<Receipt>> {
+    let mut receipts = op.ask_all(Vec::from_iter(hosts), &Ask::Notify(Box::new(notice.clone()))).await;
+    // Release 0.1.1 refuses that request as malformed.
+    let older = receipts.iter().filter(|(_, receipt)| matches!(receipt, Err(PlacementError::Invalid(_))));
+    let older: Vec<_> = older.map(|(host, _)| *host).collect();
+    let request = Ask::Delete { group: notice.group, deleted: notice.deleted.clone(), exact: notice.exact };
+    let done = |()| Receipt::Done { last_state: None, remains: Remains::default(), known: BTreeSet::new() };
+    receipts.extend(op.ask_all(older, &request).await.into_iter().map(|(host, outcome)| (host, outcome.map(done))));
+    receipts
+}
+
+/// The newest membership of the deleted replicas, if they prove that it is final.
+fn final_membership(states: &BTreeMap<ReplicaId, LastState>) -> Option<&Membership> {
+    let known = states.values().map(|state| &state.membership).filter(|members| !members.voters.is_empty());
+    let newest = known.max_by_key(|members| members.change_id)?;
+    let is_fenced = |voter: &ReplicaId| states.values().any(|state| state.fenced.contains(voter));
+    let lacks_change =
+        |voter: &&ReplicaId| states.get(*voter).is_some_and(|state| !state.may_change) && !is_fenced(voter);
+    // A joint configuration also needs a quorum of these voters.
+    (2 * newest.voters.iter().filter(lacks_change).count() >= newest.voters.len()).then_some(newest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use longboat_raft::{Index, Member};
+
+    fn state(replica: u64, change_id: u64, voters: &[u64]) -> LastState {
+        let member = |id: &u64| (ReplicaId(*id), Member { host: HostId(*id), ..Member::default() });
+        let membership =
+            Membership { change_id: Index(change_id), ..Membership::from_voters(voters.iter().map(member)) };
+        LastState { replica: ReplicaId(replica), membership, fenced: Vec::new(), may_change: false }
+    }
+
+    fn final_change(states: impl IntoIterator<Item = LastState>) -> Option<u64> {
+        let states = states.into_iter().map(|state| (state.replica, state)).collect();
+        final_membership(&states).map(|members| members.change_id.0)
+    }
+
+    #[test]
+    fn a_membership_is_final_once_the_deleted_voters_intersect_every_quorum() {
+        let old = |replica| state(replica, 5, &[1, 2, 3]);
+        assert_eq!(final_change([old(1)]), None);
+        assert_eq!(final_change([old(1), old(2)]), Some(5));
+        assert_eq!(final_change([state(1, 5, &[1, 2])]), Some(5));
+        assert_eq!(final_change([old(1), state(2, 9, &[2, 4, 5])]), None, "replica 1 is no longer a voter");
+        assert_eq!(final_change([old(1), state(2, 9, &[1, 2, 4])]), Some(9));
+        assert_eq!(final_change([old(1), LastState { may_change: true, ..old(2) }]), None);
+        assert_eq!(final_change([old(1), LastState { fenced: vec![ReplicaId(1)], ..old(2) }]), None);
+        assert_eq!(final_change([state(1, 0, &[])]), None);
+    }
+}

@@ -1,0 +1,209 @@
+//! Starts managed replicas: invited ones, and stored ones after a restart.
+//!
+//! The host that creates a group or adds a member sends the invitation. In case it dies first, a host that receives a
+//! message for a group that it lacks also fetches an invitation from the sender.
+//!
+//! Invariant: an invitation counts only on the store that its membership names. That store has either never had the
+//! replica, or has it or its tombstone. So a stale or repeated invitation cannot make a replica forget a vote.
+
+use super::protocol::{Ask, Inspection, Invitation};
+use super::{Placement, PlacementError, Result};
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_engine::error::StartError;
+use longboat_engine::host::start::{Start, StartSpec, Starter};
+use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
+use longboat_engine::state::registry::placement_file::Managed;
+use longboat_raft::{Fingerprint, GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, Time};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The pause before each attempt to follow up a stray message. It lets a sent invitation or a local split come first.
+const STRAY_PAUSE: Duration = Duration::from_millis(500);
+/// The attempts per message. The sender may not repeat it: a leader stops once it is told of a tombstone.
+const STRAY_ATTEMPTS: usize = 20;
+const STRAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most groups that are followed up at a time.
+const STRAYS_MAX: usize = 1024;
+
+/// The history of a group that is bootstrapped with these members.
+pub(super) fn first_history(members: &Membership) -> History {
+    History::new(FIRST_EPOCH, Fingerprint::of(members, None))
+}
+
+impl Placement {
+    /// Checks that the host takes a new replica of the group, and returns the name of its factory.
+    pub(super) fn check_admits(&self, group: GroupId, machine: Option<String>) -> Result<String> {
+        let (factories, host) = (&self.host.factories, self.id());
+        if factories.refuses_new_replicas() {
+            return Err(PlacementError::Decommissioning(host));
+        }
+        if self.host.expects_child(group) {
+            return Err(PlacementError::Busy(host));
+        }
+        let found = machine.clone().or_else(|| factories.adopter(group)).filter(|name| factories.has(name));
+        found.ok_or(PlacementError::NoFactory { host, machine })
+    }
+
+    /// Starts the invited replica, unless the host has it.
+    pub(super) async fn accept(self: &Arc<Self>, invitation: Invitation, deadline: Time) -> Result<()> {
+        let _claim = self.claim(invitation.group, deadline).await?;
+        self.on_pool(move |this, starter| this.start_invited(starter, invitation)).await
+    }
+
+    fn start_invited(self: &Arc<Self>, starter: &Starter, invitation: Invitation) -> Result<()> {
+        let Invitation { group, history, replica, membership, machine } = invitation;
+        let (host, history, here) = (self.id(), History(history), self.inspect(group, None));
+        if membership.hosts.get(&replica) != Some(&Member { host, store: here.store }) {
+            return Err(PlacementError::StoreChanged(host));
+        }
+        // An import may bring a deleted group back in a later epoch.
+        if here.deleted.is_some_and(|deleted| History(deleted.history).epoch() >= history.epoch()) {
+            return Err(PlacementError::GroupDeleted(group));
+        }
+        if let Some(existing) = here.replica {
+            return check_same(host, &existing, replica, history, &membership);
+        }
+        if here.tombstones.contains(&replica) {
+            return Err(PlacementError::Tombstone { host, replica });
+        }
+        let machine = self.check_admits(group, machine)?;
+        self.host.factories.catalog().into_iter().for_each(|catalog| catalog.forget_deletion(group));
+        let witness = membership.is_witness(replica);
+        let start = match membership.change_id.is_zero() && history == first_history(&membership) {
+            true => Start::Bootstrap(Arc::new(membership)),
+            false => Start::Join,
+        };
+        let built = self.host.prepare_replica(&machine, group, replica, witness);
+        built.and_then(|built| starter.start(vec![StartSpec::of(start, built)])).map_err(|error| match error {
+            StartError::AlreadyStarted(_) | StartError::BeingRemoved(_) | StartError::Closed(_) => {
+                PlacementError::Busy(host)
+            }
+            error => self.failed(error),
+        })?;
+        tracing::info!(%group, %replica, machine, "started an invited replica");
+        self.watch(group);
+        Ok(())
+    }
+
+    /// Follows up a message for a group that has no replica here.
+    pub(super) fn follow_up(self: Arc<Self>, from: HostId, group: GroupId) {
+        if self.host.factories.catalog().is_none() {
+            return;
+        }
+        let mut is_stored = false;
+        self.host.registry.inspect(group, |stored, running| is_stored = stored.is_some() || running.is_some());
+        let mut strays = self.strays.lock();
+        if is_stored || strays.len() >= STRAYS_MAX || !strays.insert(group) {
+            return;
+        }
+        drop(strays);
+        let calls = Arc::clone(&self.host.calls);
+        calls.spawn(async move {
+            for _ in 0..STRAY_ATTEMPTS {
+                if self.sleep(STRAY_PAUSE).await.is_err() || self.host.group(group).is_some() {
+                    break;
+                }
+                match self.ask_sender(from, group).await {
+                    Err(PlacementError::Busy(_) | PlacementError::Unreachable(_)) => continue,
+                    Err(error) => tracing::debug!(%group, %from, %error, "no replica started for a stray message"),
+                    Ok(()) => {}
+                }
+                break;
+            }
+            self.strays.lock().remove(&group);
+        });
+    }
+
+    /// Starts the member that the sender's membership places here, or tells the sender that it is out of date.
+    async fn ask_sender(self: &Arc<Self>, from: HostId, group: GroupId) -> Result<()> {
+        let op = self.operation(STRAY_TIMEOUT);
+        let inspection: Inspection = op.ask(from, &Ask::Inspect { group, machine: None }).await?;
+        let Some(sender) = inspection.replica else { return Ok(()) };
+        if let Some(deleted) =
+            self.host.factories.deleted(group).filter(|deleted| deleted.history == sender.history().0)
+        {
+            return op.ask(from, &Ask::Delete { group, deleted, exact: true }).await;
+        }
+        let here = Member { host: self.id(), store: self.host.openings.store() };
+        let tombstones = self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default();
+        let newest = sender.membership.hosts.iter().rev().find(|(_, member)| member.host == here.host);
+        if newest.is_some_and(|(id, _)| tombstones.contains(id)) {
+            return op.ask(from, &Ask::Watch { group }).await;
+        }
+        let member = newest.filter(|(_, member)| **member == here).map(|(id, _)| *id);
+        let Some(replica) = member else { return Ok(()) };
+        self.accept(Invitation::of(&sender, replica), self.host.clock.now()).await
+    }
+
+    /// Restarts the stopped managed replicas, and finishes interrupted deletions. Blocks, and returns the failures.
+    pub fn resume(self: &Arc<Self>) -> Vec<(GroupId, StartError)> {
+        let mut failures = Vec::new();
+        if let Some((starter, catalog)) = self.starter.upgrade().zip(self.host.factories.catalog()) {
+            for group in catalog.groups() {
+                let Some(_claim) = self.try_claim(group) else { continue };
+                let deleted = self.host.delete_leftover_storage(group);
+                failures.extend(deleted.err().map(|reason| (group, StartError::Machine { group, reason })));
+            }
+            if !catalog.unfinished_deletions().is_empty() {
+                self.spread_deletions();
+            }
+            for stored in starter.stored() {
+                let Some(_claim) = self.try_claim(stored.group) else { continue };
+                let (group, replica, factories) = (stored.group, stored.replica, &self.host.factories);
+                // A replica that was started by hand and is still blank may or may not be a witness.
+                let adopted = || {
+                    let witness = stored.kind? == ReplicaKind::Witness;
+                    Some(Managed { replica, machine: factories.adopter(group)?, witness, deleting: None })
+                };
+                if let Some(managed) = factories.record_of(group, replica).or_else(adopted) {
+                    failures.extend(self.restart(&starter, group, &managed).err().map(|error| (group, error)));
+                }
+            }
+        }
+        self.is_resumed.store(true, Ordering::SeqCst);
+        failures
+    }
+
+    fn restart(
+        self: &Arc<Self>,
+        starter: &Starter,
+        group: GroupId,
+        managed: &Managed,
+    ) -> std::result::Result<(), StartError> {
+        if managed.deleting.is_some() && managed.deleting == self.host.hosted_replica(group).map(|hosted| hosted.epoch)
+        {
+            self.delete_removed(group, managed.replica);
+            return Ok(());
+        }
+        let built = self.host.factories.build(group, managed)?;
+        match starter.start(vec![StartSpec::of(Start::Restart, built)]) {
+            // A parent that was resumed earlier has started its child.
+            Ok(_) | Err(StartError::AlreadyStarted(_)) => self.watch(group),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the replica which a host has is the invited one.
+fn check_same(
+    host: HostId,
+    existing: &HostedReplica,
+    replica: ReplicaId,
+    history: History,
+    membership: &Membership,
+) -> Result<()> {
+    // The fingerprint does not cover store IDs.
+    let both_initial =
+        !existing.is_blank() && existing.membership.change_id.is_zero() && membership.change_id.is_zero();
+    if existing.state == HostedState::Quarantined {
+        Err(PlacementError::Quarantined(host))
+    } else if !existing.may_share(history) || (both_initial && existing.membership != *membership) {
+        Err(PlacementError::GroupExists { group: existing.group, host })
+    } else if existing.replica != replica {
+        Err(PlacementError::HostOccupied { host, replica: existing.replica })
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,220 @@
+//! Creates groups, moves replicas and deletes groups, from any host.
+//!
+//! An operation is a task on the calling host. It keeps no durable state: it asks other hosts what is true, takes the
+//! next step, and asks again. Repeating a call therefore resumes it. Each host answers in `service`, and starts or
+//! deletes its own replicas in `invitation` and `cleanup`.
+//!
+//! Invariants:
+//! - A replica starts only on the store that its membership names, and never over a replica, tombstone or quarantine.
+//! - Every membership change is conditional on the membership that it was derived from.
+//! - Data is deleted only after the replica's removal is confirmed, or its group is deleted.
+//! - Tasks run on the poller. Factories and disks are used only on the snapshot pool.
+
+mod change;
+mod cleanup;
+mod create;
+mod delete;
+mod error;
+mod invitation;
+mod operation;
+mod protocol;
+mod service;
+mod steps;
+
+pub use change::ReplicaChange;
+pub use create::NewGroup;
+pub use error::PlacementError;
+pub use operation::{GroupLocation, PendingPlacement};
+
+use crate::rpc::Rpc;
+use longboat_engine::calls::Service;
+use longboat_engine::group::admin::{Changed, Replacement, Reply};
+use longboat_engine::host::start::Starter;
+use longboat_engine::state::HostShared;
+use longboat_engine::state::hooks::ClusterHooks;
+use longboat_engine::state::registry::hosted::ReplicaPage;
+use longboat_engine::util::NEVER;
+use longboat_io::{Job, JobState, Spawner};
+use longboat_raft::{GroupId, HostId, ReplicaId, Time};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+type Result<T> = std::result::Result<T, PlacementError>;
+
+/// The polling interval of a wait for local state.
+const LOCAL_POLL: Duration = Duration::from_millis(10);
+
+/// The placement operations of one host.
+pub struct Placement {
+    host: Arc<HostShared>,
+    /// Weak, because it holds the data directory lock.
+    starter: Weak<Starter>,
+    pool: Arc<dyn Spawner>,
+    rpc: Rpc,
+    /// The managed replicas have been restarted, so a stopped one is not about to run.
+    is_resumed: AtomicBool,
+    /// The groups whose local replica is being started or deleted.
+    claimed: Mutex<BTreeSet<GroupId>>,
+    /// The groups without a replica here whose messages are being followed up.
+    strays: Mutex<BTreeSet<GroupId>>,
+    unsettled: Mutex<cleanup::Unsettled>,
+    deleting: Mutex<BTreeMap<GroupId, cleanup::Deleting>>,
+    /// A task repeats the unfinished deletions.
+    is_spreading: AtomicBool,
+}
+
+/// The exclusive right to start or delete a group's local replica.
+struct Claim(Arc<Placement>, GroupId);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.claimed.lock().remove(&self.1);
+    }
+}
+
+impl Placement {
+    pub(crate) fn new(rpc: Rpc, starter: &Arc<Starter>, pool: Arc<dyn Spawner>) -> Arc<Self> {
+        let placement = Arc::new(Self {
+            host: Arc::clone(rpc.host()),
+            starter: Arc::downgrade(starter),
+            pool,
+            rpc,
+            is_resumed: AtomicBool::new(false),
+            claimed: Mutex::default(),
+            strays: Mutex::default(),
+            unsettled: Mutex::default(),
+            deleting: Mutex::default(),
+            is_spreading: AtomicBool::new(false),
+        });
+        let serving = Arc::clone(&placement);
+        placement.host.calls.serve(Service::Placement, move |request| serving.serve(request));
+        placement
+    }
+
+    /// Begins to act on invitations and removals.
+    pub fn subscribe(self: &Arc<Self>) {
+        self.host.hooks.subscribe(Arc::downgrade(self) as Weak<dyn ClusterHooks>);
+    }
+
+    /// Lists a page of a host's replicas, with one attempt.
+    pub fn list_replicas(
+        self: &Arc<Self>,
+        host: HostId,
+        after: Option<GroupId>,
+        timeout: Duration,
+    ) -> PendingPlacement<ReplicaPage> {
+        self.run(timeout, move |op| async move {
+            op.check_known(host)?;
+            op.ask(host, &protocol::Ask::List { after }).await
+        })
+    }
+
+    fn id(&self) -> HostId {
+        self.host.config.host
+    }
+
+    /// All known hosts, including this one.
+    fn hosts(&self) -> BTreeSet<HostId> {
+        self.rpc.hosts()
+    }
+
+    /// Whether the host has an address, and is not retired.
+    fn knows(&self, host: HostId) -> bool {
+        !host.is_zero() && (host == self.id() || self.host.knows(host))
+    }
+
+    fn is_serving(&self) -> bool {
+        !self.host.health.is_closing() && !self.host.health.has_failed()
+    }
+
+    fn failed(&self, reason: impl ToString) -> PlacementError {
+        PlacementError::Failed { host: self.id(), reason: reason.to_string() }
+    }
+
+    pub(crate) async fn sleep(&self, duration: Duration) -> Result<()> {
+        let slept = self.host.calls.sleep(duration).await;
+        slept.ok().filter(|()| self.is_serving()).ok_or(PlacementError::Closed)
+    }
+
+    fn try_claim(self: &Arc<Self>, group: GroupId) -> Option<Claim> {
+        let is_free = self.claimed.lock().insert(group);
+        is_free.then(|| Claim(Arc::clone(self), group))
+    }
+
+    async fn claim(self: &Arc<Self>, group: GroupId, deadline: Time) -> Result<Claim> {
+        loop {
+            if let Some(claim) = self.try_claim(group) {
+                return Ok(claim);
+            }
+            if self.host.clock.now() >= deadline {
+                return Err(PlacementError::Busy(self.id()));
+            }
+            self.sleep(LOCAL_POLL).await?;
+        }
+    }
+
+    /// Runs `work` on the pool, while the host holds its data directory.
+    pub(crate) async fn on_pool<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>, &Starter) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let ((pending, mut reply), this) = (Reply::new(NEVER), Arc::clone(self));
+        self.pool.spawn(Box::new(Once(Some(move || {
+            let starter = this.starter.upgrade().filter(|_| this.is_serving()).ok_or(PlacementError::Closed);
+            reply.resolve(Ok(starter.and_then(|starter| work(&this, &starter))));
+        }))));
+        pending.await.unwrap_or(Err(PlacementError::Closed))
+    }
+}
+
+impl ClusterHooks for Placement {
+    fn stray_message(self: Arc<Self>, from: HostId, group: GroupId) {
+        if self.is_resumed.load(Ordering::SeqCst) {
+            self.follow_up(from, group);
+        }
+    }
+
+    fn child_started(self: Arc<Self>, group: GroupId) {
+        self.watch(group);
+    }
+
+    fn confirm_child_removed(&self, child: GroupId, voters: &[HostId], is_removed: Arc<AtomicBool>) {
+        let answer = crate::split::is_child_removed(&self.host, child, voters);
+        self.host.calls.spawn(async move { is_removed.store(answer.await, Ordering::Release) });
+    }
+
+    fn replica_removed(self: Arc<Self>, group: GroupId, replica: ReplicaId) {
+        self.delete_removed(group, replica);
+    }
+
+    fn replaced_itself(
+        self: Arc<Self>,
+        group: GroupId,
+        what: Replacement,
+        known: Option<Changed>,
+        reply: Reply<Changed>,
+    ) {
+        self.finish_replacement(group, what, known, reply);
+    }
+}
+
+impl std::fmt::Debug for Placement {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Placement").finish_non_exhaustive()
+    }
+}
+
+/// A job of one step.
+struct Once<F>(Option<F>);
+
+impl<F: FnOnce() + Send + 'static> Job for Once<F> {
+    fn step(&mut self, _budget: usize) -> JobState {
+        if let Some(work) = self.0.take() {
+            work();
+        }
+        JobState::Done
+    }
+}

@@ -1,0 +1,254 @@
+//! What all operations share: their deadline, retries, and the search for a group's leader.
+
+use super::protocol::{Ask, Inspection, Role, View, decode, encode};
+use super::{Placement, PlacementError, Result};
+use crate::pending::pending_task;
+use longboat_engine::calls::{CallError, Service, nanos};
+use longboat_raft::{ChangeError, GroupEpoch, GroupId, History, HostId, Membership, ReplicaId, Time};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+/// The longest wait for one reply. The request is then repeated.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an operation that has changed nothing waits for a host that is unreachable, or unknown to the leader.
+const CONNECT_GRACE: Duration = Duration::from_secs(5);
+/// The bounds of the pause between attempts. Within them it is an eighth of the operation's age.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+pending_task! {
+    /// The result of a placement operation. `.await` it on any executor, or [`wait`](Self::wait).
+    PendingPlacement, PlacementError
+}
+
+/// A group's members and leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupLocation {
+    /// The name of the factory that manages the leader, if any does.
+    pub machine: Option<String>,
+    /// The group's epoch.
+    pub epoch: GroupEpoch,
+    /// The leader.
+    pub leader: ReplicaId,
+    /// The members and their hosts, as of a linearizable read.
+    pub membership: Membership,
+    /// The members whose host is known to have lost their data.
+    pub fenced: Vec<ReplicaId>,
+}
+
+impl GroupLocation {
+    pub(super) fn of(View { leader, .. }: View) -> Self {
+        let (machine, membership, fenced) = (leader.machine, leader.membership, leader.fenced);
+        Self { machine, epoch: leader.epoch, leader: leader.replica, membership, fenced }
+    }
+}
+
+/// The answers of all known hosts about one group.
+pub(super) type Survey = BTreeMap<HostId, Result<Inspection>>;
+
+/// The result of one search for a leader.
+pub(super) enum Search {
+    Found(HostId, Box<View>),
+    NotFound {
+        /// Some host has a replica.
+        has_member: bool,
+        /// The history with which some host has deleted the group.
+        deleted: Option<History>,
+        /// Why some host did not answer.
+        failure: Option<PlacementError>,
+    },
+}
+
+/// One running operation.
+pub(super) struct Operation {
+    pub(super) placement: Arc<Placement>,
+    began: Time,
+    deadline: Time,
+    /// The host on which the group's leader was last found.
+    leader: Option<HostId>,
+    /// The operation has changed something, so it waits for unreachable hosts until its deadline.
+    pub(super) has_begun: bool,
+}
+
+impl Placement {
+    /// Finds a group's leader, and reads its membership there.
+    pub fn locate_group(self: &Arc<Self>, group: GroupId, timeout: Duration) -> PendingPlacement<GroupLocation> {
+        self.run(timeout, move |mut op| async move { Ok(GroupLocation::of(op.find_leader(group).await?.1)) })
+    }
+
+    pub(super) fn operation(self: &Arc<Self>, timeout: Duration) -> Operation {
+        let began = self.host.clock.now();
+        let deadline = began.plus_nanos(nanos(timeout));
+        Operation { placement: Arc::clone(self), began, deadline, leader: None, has_begun: false }
+    }
+
+    pub(super) fn run<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        self: &Arc<Self>,
+        timeout: Duration,
+        operation: impl FnOnce(Operation) -> F,
+    ) -> PendingPlacement<T> {
+        let operation = self.is_serving().then(|| operation(self.operation(timeout)));
+        PendingPlacement::spawn(&self.host, async move { operation.ok_or(PlacementError::Closed)?.await })
+    }
+}
+
+impl Operation {
+    fn now(&self) -> Time {
+        self.placement.host.clock.now()
+    }
+
+    fn remaining(&self) -> Duration {
+        Duration::from_nanos(self.deadline.nanos_since(self.now().min(self.deadline)))
+    }
+
+    /// This operation with half of its remaining time, so that a host that hangs leaves some for the next step.
+    pub(super) fn half(&self) -> Self {
+        let deadline = self.now().plus_nanos(nanos(self.remaining() / 2));
+        Self { placement: Arc::clone(&self.placement), deadline, ..*self }
+    }
+
+    fn age(&self) -> Duration {
+        Duration::from_nanos(self.now().nanos_since(self.began))
+    }
+
+    /// Whether a host that is unreachable may merely not have connected yet.
+    pub(super) fn awaits_connections(&self) -> bool {
+        self.age() < CONNECT_GRACE && self.remaining() > 2 * self.pause_length()
+    }
+
+    pub(super) fn check_known(&self, host: HostId) -> Result<()> {
+        if self.placement.knows(host) { Ok(()) } else { Err(PlacementError::UnknownHost(host)) }
+    }
+
+    /// Sends a request at once, so that several run in parallel however they are awaited.
+    pub(super) fn ask<T: DeserializeOwned>(
+        &self,
+        host: HostId,
+        request: &Ask,
+    ) -> impl Future<Output = Result<T>> + use<T> {
+        let timeout = self.remaining().min(CALL_TIMEOUT);
+        let call = self.placement.host.calls.call(host, Service::Placement, encode(request), timeout);
+        async move {
+            let reply = call.await.map_err(|error| match error {
+                CallError::Unreachable | CallError::Disconnected => PlacementError::Unreachable(host),
+                CallError::OlderBuild | CallError::NoService => PlacementError::OlderBuild(host),
+                CallError::Closed => PlacementError::Closed,
+                error if error.is_transient() => PlacementError::Busy(host),
+                error => PlacementError::Failed { host, reason: error.to_string() },
+            })?;
+            decode::<Result<T>>(&reply)?
+        }
+    }
+
+    /// Sends a request to each of `hosts`, and waits for all.
+    pub(super) async fn ask_all<T: DeserializeOwned>(
+        &self,
+        hosts: Vec<HostId>,
+        request: &Ask,
+    ) -> BTreeMap<HostId, Result<T>> {
+        let calls: Vec<_> = hosts.into_iter().map(|host| (host, self.ask::<T>(host, request))).collect();
+        let mut replies = BTreeMap::new();
+        for (host, call) in calls {
+            let reply = call.await;
+            replies.insert(host, reply);
+        }
+        replies
+    }
+
+    /// Inspects the group on all known hosts, and on `also`.
+    pub(super) async fn survey(&self, group: GroupId, machine: Option<String>, also: &[HostId]) -> Survey {
+        let mut hosts = self.placement.hosts();
+        hosts.extend(also);
+        let hosts = Vec::from_iter(hosts);
+        self.ask_all(hosts, &Ask::Inspect { group, machine }).await
+    }
+
+    fn pause_length(&self) -> Duration {
+        (self.age() / 8).clamp(PAUSE_MIN, PAUSE_MAX)
+    }
+
+    /// Waits before the next attempt, or fails if the deadline would pass.
+    pub(super) async fn pause(&self, reason: &(impl ToString + Sync + ?Sized)) -> Result<()> {
+        let (pause, remaining) = (self.pause_length(), self.remaining());
+        self.placement.sleep(pause.min(remaining)).await?;
+        if pause < remaining { Ok(()) } else { Err(PlacementError::Timeout(reason.to_string())) }
+    }
+
+    /// Pauses if another attempt may succeed, and returns the error otherwise.
+    pub(super) async fn retry(&self, error: PlacementError) -> Result<()> {
+        let may_pass = match error {
+            PlacementError::Busy(_) | PlacementError::NoLeader(_) => true,
+            PlacementError::Unreachable(_) => self.has_begun || self.awaits_connections(),
+            // The leader may learn of a new host or store later than this host.
+            PlacementError::Refused(ChangeError::UnknownHost { .. } | ChangeError::Fenced(_)) => {
+                self.awaits_connections()
+            }
+            _ => false,
+        };
+        if may_pass { self.pause(&error).await } else { Err(error) }
+    }
+
+    /// Asks the host of the last known leader, and then all hosts. Returns as soon as one leads.
+    pub(super) async fn search(&mut self, group: GroupId) -> Search {
+        let request = Ask::Lead { group };
+        let local = || self.placement.host.group(group).and_then(|s| s.membership.lock().host_of(s.leader()?.1));
+        let known = self.leader.or_else(local);
+        if let Some(host) = known
+            && let Ok(Role::Leader(view)) = self.ask(host, &request).await
+        {
+            self.leader = Some(host);
+            return Search::Found(host, view);
+        }
+        let ask = |host| (host, Box::pin(self.ask::<Role>(host, &request)));
+        let mut calls: Vec<_> = self.placement.hosts().into_iter().map(ask).collect();
+        let (mut epoch, mut deleted, mut failure) = (None, None, None);
+        let found = std::future::poll_fn(|cx| {
+            let mut found = None;
+            calls.retain_mut(|(host, call)| {
+                match call.as_mut().poll(cx) {
+                    Poll::Pending => return true,
+                    Poll::Ready(Ok(Role::Leader(view))) => found = Some((*host, view)),
+                    Poll::Ready(Ok(Role::Member(of))) => epoch = epoch.max(Some(of)),
+                    Poll::Ready(Ok(Role::Deleted(history))) => deleted = Some(History(history)),
+                    Poll::Ready(Ok(Role::Absent)) => {}
+                    Poll::Ready(Err(error)) => failure = Some(error),
+                }
+                false
+            });
+            if found.is_some() || calls.is_empty() { Poll::Ready(found) } else { Poll::Pending }
+        });
+        let found = found.await;
+        // An import may bring a deleted group back in a later epoch.
+        let (has_member, deleted) = (epoch.is_some(), deleted.filter(|history| Some(history.epoch()) >= epoch));
+        self.leader = found.as_ref().map(|(host, _)| *host);
+        found.map_or(Search::NotFound { has_member, deleted, failure }, |(host, view)| Search::Found(host, view))
+    }
+
+    /// Searches until the group's leader is found.
+    pub(super) async fn find_leader(&mut self, group: GroupId) -> Result<(HostId, View)> {
+        loop {
+            let error = match self.search(group).await {
+                Search::Found(host, view) => return Ok((host, *view)),
+                Search::NotFound { deleted: Some(_), .. } => PlacementError::GroupDeleted(group),
+                Search::NotFound { failure: Some(error @ PlacementError::OlderBuild(_)), .. }
+                    if !self.awaits_connections() =>
+                {
+                    error
+                }
+                Search::NotFound { has_member: true, .. } => PlacementError::NoLeader(group),
+                Search::NotFound { failure: Some(_), .. } if self.has_begun || self.awaits_connections() => {
+                    PlacementError::NoLeader(group)
+                }
+                // A host that has not answered may have the group.
+                Search::NotFound { failure: Some(error), .. } => error,
+                Search::NotFound { .. } => PlacementError::UnknownGroup(group),
+            };
+            self.retry(error).await?;
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The requests and replies of the placement service: a version byte, then postcard.
+//!
+//! The encoding depends on the order of variants and fields. Every request is idempotent.
+
+use super::{PlacementError, Result};
+use bytes::Bytes;
+use longboat_engine::mailbox::deletion::LastState;
+use longboat_engine::state::registry::hosted::HostedReplica;
+use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+const VERSION: u8 = 1;
+
+/// A request. Its reply is a `Result` of the type named here.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Ask {
+    /// A `ReplicaPage`.
+    List { after: Option<GroupId> },
+    /// An [`Inspection`], for a new replica of this type of state machine.
+    Inspect { group: GroupId, machine: Option<String> },
+    /// A [`Role`].
+    Lead { group: GroupId },
+    /// Proposes an encoded membership change. `()` once it has taken effect.
+    Change { group: GroupId, history: u64, change: Vec<u8> },
+    /// `()` once the host has the replica.
+    Invite(Box<Invitation>),
+    /// Deletes a replica whose removal is confirmed. A `bool`: whether data remains, because it is not managed.
+    Discard { group: GroupId, history: u64, replica: ReplicaId },
+    /// Release 0.1.1's form of [`Ask::Notify`]. `()`.
+    Delete { group: GroupId, deleted: DeletedGroup, exact: bool },
+    /// Has the host check whether its replica was removed. `()`.
+    Watch { group: GroupId },
+    /// Deletes a group. A [`Receipt`].
+    Notify(Box<Notice>),
+}
+
+/// Tells a host that a group is deleted. It never affects a replica of a later epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Notice {
+    pub(super) group: GroupId,
+    pub(super) deleted: DeletedGroup,
+    pub(super) remains: Remains,
+    /// Also spares a replica of an earlier epoch, or of another origin.
+    pub(super) exact: bool,
+}
+
+/// A host's answer to a [`Notice`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Receipt {
+    /// It has no replica of the deleted group, and will start none.
+    Done {
+        /// Its replica's, if that was running.
+        last_state: Option<Box<LastState>>,
+        remains: Remains,
+        /// The hosts that it knows.
+        known: BTreeSet<HostId>,
+    },
+    /// It has recorded the deletion, and its replica is finishing a split or a membership change.
+    Deferred,
+}
+
+/// Tells a host to start a member of a group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Invitation {
+    pub(super) group: GroupId,
+    pub(super) history: u64,
+    pub(super) replica: ReplicaId,
+    /// A committed or initial membership, which names the replica's kind and store.
+    pub(super) membership: Membership,
+    /// `None` if no factory manages the inviting replica. The invited host then needs one that adopts the group.
+    pub(super) machine: Option<String>,
+}
+
+impl Invitation {
+    /// Invites a member that `by` knows.
+    pub(super) fn of(by: &HostedReplica, replica: ReplicaId) -> Self {
+        let (membership, machine) = (by.membership.clone(), by.machine.clone());
+        Self { group: by.group, history: by.history().0, replica, membership, machine }
+    }
+}
+
+/// What a host has of one group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Inspection {
+    pub(super) store: StoreId,
+    pub(super) replica: Option<HostedReplica>,
+    pub(super) tombstones: BTreeSet<ReplicaId>,
+    pub(super) deleted: Option<DeletedGroup>,
+    /// A split is about to create a group with this ID.
+    pub(super) is_reserved: bool,
+    /// Why it would refuse a new replica, even if it had none.
+    pub(super) refusal: Option<PlacementError>,
+}
+
+/// A host's part in a group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Role {
+    Leader(Box<View>),
+    /// It has a replica in this epoch, which is not a leader with a quorum.
+    Member(GroupEpoch),
+    /// It has deleted the group with this history.
+    Deleted(u64),
+    Absent,
+}
+
+/// A group as its leader sees it after a linearizable read.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct View {
+    pub(super) leader: HostedReplica,
+    /// No member needs a removed replica any more. This is the condition for a removal notice.
+    pub(super) removals_confirmed: bool,
+}
+
+pub(super) fn encode(message: &impl Serialize) -> Bytes {
+    postcard::to_extend(message, vec![VERSION]).expect("placement messages are serializable").into()
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let message = bytes.strip_prefix(&[VERSION]).and_then(|body| postcard::from_bytes(body).ok());
+    message.ok_or_else(|| PlacementError::Invalid("malformed placement message, or one of a newer build".to_owned()))
+}

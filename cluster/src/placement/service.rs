@@ -1,0 +1,106 @@
+//! Answers the placement requests of other hosts, and of this one.
+
+use super::protocol::{Ask, Inspection, Notice, Receipt, Role, View, decode, encode};
+use super::{Placement, PlacementError, Result};
+use bytes::Bytes;
+use longboat_engine::calls::Request;
+use longboat_engine::group::admin::AdminRequest;
+use longboat_engine::state::registry::placement_file::Remains;
+use longboat_raft::{ChangeError, ConfigChange, GroupId, History, Membership, Time};
+use longboat_rsm::RequestError;
+use serde::Serialize;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+impl Placement {
+    pub(super) fn serve(self: &Arc<Self>, request: Request) {
+        let this = Arc::clone(self);
+        self.host.calls.spawn(async move {
+            let reply = this.answer(request.payload(), request.deadline()).await.unwrap_or_else(|error| {
+                let error = if error == PlacementError::Closed { PlacementError::Busy(this.id()) } else { error };
+                encode(&Err::<(), _>(error))
+            });
+            request.reply(reply);
+        });
+    }
+
+    async fn answer(self: &Arc<Self>, request: &[u8], deadline: Time) -> Result<Bytes> {
+        if !self.is_serving() || !self.is_resumed.load(Ordering::SeqCst) {
+            return Err(PlacementError::Busy(self.id()));
+        }
+        Ok(match decode::<Ask>(request)? {
+            Ask::List { after } => ok(self.on_pool(move |this, _| Ok(this.host.replica_page(after))).await?),
+            Ask::Inspect { group, machine } => ok(self.inspect(group, machine)),
+            Ask::Lead { group } => ok(self.role(group, deadline).await),
+            Ask::Change { group, history, change } => {
+                self.propose(group, History(history), &change, deadline).await.map(ok)?
+            }
+            Ask::Invite(invitation) => self.accept(*invitation, deadline).await.map(ok)?,
+            Ask::Discard { group, history, replica } => {
+                ok(self.discard_after_notice(group, History(history), replica, deadline).await?)
+            }
+            Ask::Watch { group } => {
+                self.watch(group);
+                ok(())
+            }
+            Ask::Delete { group, deleted, exact } => {
+                match self.delete_here(Notice { group, deleted, remains: Remains::default(), exact }, deadline).await? {
+                    Receipt::Done { .. } => ok(()),
+                    Receipt::Deferred => return Err(PlacementError::Busy(self.id())),
+                }
+            }
+            Ask::Notify(notice) => self.delete_here(*notice, deadline).await.map(ok)?,
+        })
+    }
+
+    pub(super) fn inspect(&self, group: GroupId, machine: Option<String>) -> Inspection {
+        Inspection {
+            store: self.host.openings.store(),
+            replica: self.host.hosted_replica(group),
+            tombstones: self.host.registry.stored(group).map(|state| state.bootstrap.gone).unwrap_or_default(),
+            deleted: self.host.factories.deleted(group),
+            is_reserved: self.host.splits.is_reserved(group, self.host.clock.now()),
+            refusal: self.check_admits(group, machine).err(),
+        }
+    }
+
+    async fn role(&self, group: GroupId, deadline: Time) -> Role {
+        if let Some(view) = self.view(group, deadline).await {
+            return Role::Leader(Box::new(view));
+        }
+        match (self.host.hosted_replica(group), self.host.factories.deleted(group)) {
+            (Some(hosted), _) => Role::Member(hosted.epoch),
+            (None, Some(deleted)) => Role::Deleted(deleted.history),
+            (None, None) => Role::Absent,
+        }
+    }
+
+    async fn view(&self, group: GroupId, deadline: Time) -> Option<View> {
+        let shared = self.host.group(group).filter(|s| s.leader().is_some_and(|(_, leader)| leader == s.replica))?;
+        shared.enqueue_membership_read(deadline).ok()?.await.ok()?;
+        let (changed, removals_confirmed) = shared.request(deadline, AdminRequest::Removals).ok()?.await.ok()?;
+        let mut leader = self.host.hosted_replica(group).filter(|hosted| hosted.replica == shared.replica)?;
+        // The published membership may be newer than the confirmation.
+        leader.membership = Membership::clone(&changed.membership);
+        Some(View { leader, removals_confirmed })
+    }
+
+    async fn propose(&self, group: GroupId, history: History, change: &[u8], deadline: Time) -> Result<()> {
+        let change = ConfigChange::decode(change).map_err(|error| PlacementError::Invalid(error.to_string()))?;
+        let busy = || PlacementError::Busy(self.id());
+        let shared = self.host.group(group).filter(|shared| shared.history() == history).ok_or_else(busy)?;
+        let pending = shared.request(deadline, |reply| AdminRequest::Change(change, reply)).map_err(|_| busy())?;
+        pending.await.map(drop).map_err(|error| match error {
+            RequestError::ConfigRefused(
+                ChangeError::InFlight | ChangeError::AlreadyJoint | ChangeError::ChangeId { .. },
+            ) => busy(),
+            RequestError::ConfigRefused(why) => PlacementError::Refused(why),
+            RequestError::DiskFull { .. } => self.failed(error),
+            _ => busy(),
+        })
+    }
+}
+
+fn ok(reply: impl Serialize) -> Bytes {
+    encode(&Ok::<_, PlacementError>(reply))
+}

@@ -1,0 +1,293 @@
+//! One group during planning: where each member is, and where it is going.
+//!
+//! Steps are the difference between the two, so a member that the planner moves twice still costs one step.
+//!
+//! Invariants: no two seats share a host, and no seat goes to a host that another member has yet to leave.
+
+use super::hosts::{HostIndex, Hosts};
+use super::{
+    Action, Goal, GroupLayout, MemberChange, MemberLayout, MemberState, PlanError, PlanOptions, Reason, SkipReason,
+    Step,
+};
+use longboat_raft::{GroupId, HostId, ReplicaId, ReplicaKind};
+use std::collections::BTreeSet;
+
+/// What the necessary changes leave of a group.
+pub(super) enum Outcome<'a> {
+    Draft(Draft<'a>),
+    /// A change is under way.
+    Pending,
+    /// It needs nothing, and cannot be changed.
+    Unchanged,
+}
+
+pub(super) struct Draft<'a> {
+    id: GroupId,
+    machine_type: &'a str,
+    seats: Vec<Seat>,
+    removals: Vec<(ReplicaId, HostIndex, Reason)>,
+}
+
+/// A member of the planned group.
+#[derive(Clone, Copy)]
+struct Seat {
+    kind: ReplicaKind,
+    host: HostIndex,
+    /// The present member and its host, unless the seat is new.
+    holder: Option<(ReplicaId, HostIndex)>,
+    is_running: bool,
+    /// Set if the holder must go, wherever the seat ends up.
+    forced: Option<Reason>,
+    /// Why the seat first moved, if it is not forced.
+    moved: Option<Reason>,
+}
+
+/// Chooses the hosts of a new group, and adds it to their load.
+pub(super) fn place(
+    id: GroupId,
+    machine_type: &str,
+    replicas: usize,
+    options: &PlanOptions,
+    hosts: &mut Hosts,
+) -> Result<Vec<HostId>, PlanError> {
+    let mut draft = Draft { id, machine_type, seats: Vec::new(), removals: Vec::new() };
+    let zones = options.min_zones.unwrap_or(1).min(replicas);
+    if draft.resize(replicas, hosts).is_err() || draft.zones(hosts) < zones {
+        hosts.check_room(replicas, zones, Some(machine_type))?;
+    }
+    draft.seats.iter().for_each(|seat| hosts.shift(None, Some(seat.host)));
+    Ok(draft.seats.iter().map(|seat| hosts.id(seat.host)).collect())
+}
+
+impl<'a> Draft<'a> {
+    /// Makes every change but those for balance, and updates the load of `hosts` unless it fails.
+    pub(super) fn prepare(
+        id: GroupId,
+        group: &'a GroupLayout,
+        goal: Goal,
+        options: &PlanOptions,
+        hosts: &mut Hosts,
+    ) -> Result<Outcome<'a>, SkipReason> {
+        let machine_type = group.machine_type.as_deref();
+        let mut draft = Self { id, machine_type: machine_type.unwrap_or(""), seats: Vec::new(), removals: Vec::new() };
+        let is_pending = draft.read(group, goal, hosts);
+        let has_witness = draft.seats.iter().any(|seat| seat.kind == ReplicaKind::Witness);
+        let voters = draft.voters().count();
+        let wanted = options.replicas.filter(|_| !has_witness && machine_type.is_some()).unwrap_or(voters);
+        match machine_type {
+            None if draft.priority().is_some() => return Err(SkipReason::Unmanaged),
+            _ if !has_quorum(group, hosts) => return Err(SkipReason::NoQuorum),
+            None => return Ok(Outcome::Unchanged),
+            Some(_) if is_pending => return Ok(Outcome::Pending),
+            Some(_) => {}
+        }
+        // The zone of a host that is down may be unknown.
+        let is_known = |seat: &&Seat| hosts.layout(seat.host).up || hosts.layout(seat.host).zone.is_some();
+        let zones = options.min_zones.unwrap_or_else(|| count_zones(draft.voters().filter(is_known), hosts));
+        draft.resize(wanted, hosts)?;
+        draft.evacuate(hosts)?;
+        if draft.is_healthy() && !matches!(goal, Goal::Repair(_)) {
+            draft.spread(hosts);
+        }
+        if draft.zones(hosts) < zones.min(wanted) {
+            return Err(SkipReason::TooFewZones);
+        }
+        if draft.priority().is_some() {
+            let counted = group.members.iter().filter(|member| !group.is_outgoing(member));
+            counted.for_each(|member| hosts.shift(Some(hosts.index(member.host)), None));
+            draft.seats.iter().for_each(|seat| hosts.shift(None, Some(seat.host)));
+        }
+        Ok(Outcome::Draft(draft))
+    }
+
+    /// Seats the members, and aborts promotions that cannot finish. Returns whether another change is under way.
+    fn read(&mut self, group: &GroupLayout, goal: Goal, hosts: &Hosts) -> bool {
+        let mut is_pending = false;
+        for member in &group.members {
+            let at = hosts.index(member.host);
+            let host = hosts.layout(at);
+            let forced = match (goal, member.state) {
+                (Goal::Repair(repaired), _) if repaired != member.host => None,
+                _ if host.leaving => Some(Reason::Decommission),
+                (_, MemberState::Lost) => Some(Reason::Repair),
+                _ => None,
+            };
+            let is_stuck = !host.up || host.leaving || member.state == MemberState::Lost;
+            if matches!(member.change, Some(MemberChange::Promotion(_))) && is_stuck {
+                self.removals.push((member.replica, at, Reason::Abort));
+                continue;
+            }
+            is_pending |= member.change.is_some();
+            let (holder, is_running) = (Some((member.replica, at)), is_running(member, hosts));
+            self.seats.push(Seat { kind: member.kind, host: at, holder, is_running, forced, moved: None });
+        }
+        is_pending
+    }
+
+    fn resize(&mut self, wanted: usize, hosts: &Hosts) -> Result<(), SkipReason> {
+        while self.voters().count() < wanted {
+            let host = self.best(None, hosts).ok_or(SkipReason::TooFewHosts)?;
+            let forced = Some(Reason::Replicas);
+            self.seats.push(Seat {
+                kind: ReplicaKind::Voter,
+                host,
+                holder: None,
+                is_running: false,
+                forced,
+                moved: None,
+            });
+        }
+        while self.voters().count() > wanted {
+            // A member that does not run goes first, so the quorum survives.
+            let excess = |at: &usize| {
+                let seat = &self.seats[*at];
+                let crowd = self.voters_in(hosts.zone(seat.host), None, hosts);
+                (!seat.is_running, seat.forced.is_some(), crowd, hosts.load(seat.host))
+            };
+            let at = (0..self.seats.len()).filter(|at| self.seats[*at].votes()).max_by_key(excess);
+            let seat = self.seats.remove(at.expect("there is a voter too many"));
+            self.removals.extend(seat.holder.map(|(replica, host)| (replica, host, Reason::Replicas)));
+        }
+        Ok(())
+    }
+
+    /// Finds a host for each forced seat that cannot stay where it is.
+    fn evacuate(&mut self, hosts: &Hosts) -> Result<(), SkipReason> {
+        for at in 0..self.seats.len() {
+            if self.must_leave(&self.seats[at], hosts) {
+                self.seats[at].host = self.best(Some(at), hosts).ok_or(SkipReason::TooFewHosts)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn must_leave(&self, seat: &Seat, hosts: &Hosts) -> bool {
+        seat.forced.is_some() && !hosts.accepts(seat.host, self.machine_type)
+    }
+
+    /// Moves voters out of crowded zones. Each move lowers the sum of the squares of the zones' voters, so it ends.
+    fn spread(&mut self, hosts: &Hosts) {
+        loop {
+            let improvement = |(at, seat): (usize, &Seat)| {
+                let crowd = self.voters_in(hosts.zone(seat.host), Some(at), hosts);
+                let to = (seat.votes() && crowd > 0).then(|| self.best(Some(at), hosts))??;
+                let rank = (crowd, seat.is_moving(), seat.kind == ReplicaKind::Voter, hosts.load(seat.host));
+                (self.voters_in(hosts.zone(to), Some(at), hosts) < crowd).then_some((rank, at, to))
+            };
+            let Some((_, at, to)) = self.seats.iter().enumerate().filter_map(improvement).max() else { return };
+            self.relocate(at, to, Reason::Zones);
+        }
+    }
+
+    /// Returns the best other host for a seat, or for a new voter.
+    fn best(&self, seat: Option<usize>, hosts: &Hosts) -> Option<HostIndex> {
+        let kind = seat.map_or(ReplicaKind::Voter, |at| self.seats[at].kind);
+        // A host that a member of the same kind leaves is free, because `relocate` swaps the two seats.
+        let blocks = |other: &Seat, host| other.host == host || (other.kind != kind && other.origin() == Some(host));
+        let is_free = |host| {
+            !self.seats.iter().any(|other| blocks(other, host)) && !self.removals.iter().any(|(_, at, _)| *at == host)
+        };
+        let voters = |zone| if kind == ReplicaKind::NonVoting { 0 } else { self.voters_in(zone, seat, hosts) };
+        hosts.best(self.machine_type, voters, is_free)
+    }
+
+    /// Returns the least loaded host that a seat can move to without crowding a zone.
+    pub(super) fn alternative(&self, at: usize, hosts: &Hosts) -> Option<HostIndex> {
+        let (seat, crowd) = (&self.seats[at], |host| self.voters_in(hosts.zone(host), Some(at), hosts));
+        self.best(Some(at), hosts).filter(|to| !seat.votes() || crowd(*to) <= crowd(seat.host))
+    }
+
+    pub(super) fn relocate(&mut self, at: usize, to: HostIndex, reason: Reason) {
+        let returning = self.seats.iter().position(|seat| seat.origin() == Some(to)).unwrap_or(at);
+        self.seats[at].host = self.seats[returning].host;
+        self.seats[at].moved.get_or_insert(reason);
+        self.seats[returning].host = to;
+    }
+
+    /// Returns the seat that balancing may take from `host`, and whether it has a step anyway.
+    pub(super) fn movable_on(&self, host: HostIndex) -> Option<(usize, bool)> {
+        let (at, seat) = self.seats.iter().enumerate().find(|(_, seat)| seat.host == host)?;
+        (seat.is_moving() || (seat.kind == ReplicaKind::Voter && self.is_healthy())).then_some((at, seat.is_moving()))
+    }
+
+    pub(super) fn hosts(&self) -> impl Iterator<Item = HostIndex> + '_ {
+        self.seats.iter().map(|seat| seat.host)
+    }
+
+    pub(super) fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// Whether every member runs, once the forced steps are done.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.seats.iter().all(|seat| seat.is_running || seat.forced.is_some())
+    }
+
+    /// The most urgent reason to change the group, if any.
+    pub(super) fn priority(&self) -> Option<Reason> {
+        self.seats.iter().filter_map(Seat::reason).chain(self.removals.iter().map(|(_, _, reason)| *reason)).min()
+    }
+
+    /// Aborts come first. Members that do not run are replaced before the others, and removals come last.
+    pub(super) fn steps(&self, hosts: &Hosts) -> Vec<Step> {
+        let removals = self.removals.iter().map(|&(replica, from, reason)| {
+            (if reason == Reason::Abort { 0 } else { 4 }, Action::Remove { replica, from: hosts.id(from) }, reason)
+        });
+        let moves = self.seats.iter().filter_map(|seat| {
+            let (reason, to) = (seat.reason()?, hosts.id(seat.host));
+            let Some((replica, from)) = seat.holder else { return Some((2, Action::Add { to }, reason)) };
+            Some((if seat.is_running { 3 } else { 1 }, Action::Move { replica, from: hosts.id(from), to }, reason))
+        });
+        let mut steps: Vec<_> = removals.chain(moves).collect();
+        steps.sort_by_key(|(order, _, reason)| (*order, *reason));
+        steps.into_iter().map(|(_, action, reason)| Step { group: self.id, action, reason }).collect()
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Seat> {
+        self.seats.iter().filter(|seat| seat.votes())
+    }
+
+    /// Counts the voters that stay in a zone, except one seat.
+    fn voters_in(&self, zone: usize, except: Option<usize>, hosts: &Hosts) -> usize {
+        let is_in = |seat: &Seat| seat.votes() && hosts.zone(seat.host) == zone && !self.must_leave(seat, hosts);
+        self.seats.iter().enumerate().filter(|(at, seat)| Some(*at) != except && is_in(seat)).count()
+    }
+
+    fn zones(&self, hosts: &Hosts) -> usize {
+        count_zones(self.voters(), hosts)
+    }
+}
+
+impl Seat {
+    fn votes(&self) -> bool {
+        self.kind != ReplicaKind::NonVoting
+    }
+
+    fn origin(&self) -> Option<HostIndex> {
+        self.holder.map(|(_, host)| host)
+    }
+
+    fn is_moving(&self) -> bool {
+        self.reason().is_some()
+    }
+
+    fn reason(&self) -> Option<Reason> {
+        self.forced.or(self.moved.filter(|_| self.origin() != Some(self.host)))
+    }
+}
+
+fn count_zones<'a>(seats: impl Iterator<Item = &'a Seat>, hosts: &Hosts) -> usize {
+    seats.map(|seat| hosts.zone(seat.host)).collect::<BTreeSet<_>>().len()
+}
+
+fn is_running(member: &MemberLayout, hosts: &Hosts) -> bool {
+    member.state == MemberState::Running && hosts.layout(hosts.index(member.host)).up
+}
+
+/// In a joint configuration, this checks the incoming half.
+fn has_quorum(group: &GroupLayout, hosts: &Hosts) -> bool {
+    let votes =
+        |member: &&MemberLayout| member.kind != ReplicaKind::NonVoting && member.change != Some(MemberChange::Removal);
+    let voters = || group.members.iter().filter(votes);
+    voters().filter(|member| is_running(member, hosts)).count() > voters().count() / 2
+}

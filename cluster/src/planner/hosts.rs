@@ -1,0 +1,116 @@
+//! The hosts during planning, indexed by zone and load.
+//!
+//! Invariant: `zones` holds exactly the hosts that can take replicas, each under its current load.
+
+use super::{HostLayout, Layout, PlanError};
+use longboat_raft::HostId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A host's position in [`Hosts`], which follows the order of the IDs.
+pub(super) type HostIndex = usize;
+
+pub(super) struct Hosts {
+    hosts: Vec<Host>,
+    /// For each zone, its targets by load.
+    zones: Vec<BTreeSet<(usize, HostIndex)>>,
+}
+
+struct Host {
+    id: HostId,
+    layout: HostLayout,
+    zone: usize,
+    load: usize,
+}
+
+impl Hosts {
+    /// `leaving` leaves in addition to the hosts that the layout marks.
+    pub(super) fn new(layout: &Layout, leaving: Option<HostId>) -> Self {
+        let mut zones = BTreeMap::new();
+        let host = |(id, load)| {
+            let mut layout = layout.hosts.get(&id).cloned().unwrap_or_default();
+            layout.leaving |= leaving == Some(id);
+            let next = zones.len();
+            Host { id, zone: *zones.entry(layout.zone.clone()).or_insert(next), layout, load }
+        };
+        let hosts: Vec<_> = layout.replica_counts().into_iter().map(host).collect();
+        let mut zones = vec![BTreeSet::new(); zones.len()];
+        for (at, host) in hosts.iter().enumerate() {
+            if host.layout.up && !host.layout.leaving && !host.layout.machine_types.is_empty() {
+                zones[host.zone].insert((host.load, at));
+            }
+        }
+        Self { hosts, zones }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.hosts.len()
+    }
+
+    pub(super) fn index(&self, id: HostId) -> HostIndex {
+        self.hosts.binary_search_by_key(&id, |host| host.id).expect("the replica counts list every member's host")
+    }
+
+    pub(super) fn id(&self, at: HostIndex) -> HostId {
+        self.hosts[at].id
+    }
+
+    pub(super) fn layout(&self, at: HostIndex) -> &HostLayout {
+        &self.hosts[at].layout
+    }
+
+    pub(super) fn zone(&self, at: HostIndex) -> usize {
+        self.hosts[at].zone
+    }
+
+    pub(super) fn load(&self, at: HostIndex) -> usize {
+        self.hosts[at].load
+    }
+
+    /// The hosts that can take replicas.
+    pub(super) fn targets(&self) -> impl Iterator<Item = HostIndex> + '_ {
+        self.zones.iter().flatten().map(|(_, at)| *at)
+    }
+
+    pub(super) fn accepts(&self, at: HostIndex, machine_type: &str) -> bool {
+        let host = self.layout(at);
+        host.up && !host.leaving && host.machine_types.contains(machine_type)
+    }
+
+    /// Checks that enough hosts and zones can take replicas, of `machine_type` if given.
+    pub(super) fn check_room(&self, hosts: usize, zones: usize, machine_type: Option<&str>) -> Result<(), PlanError> {
+        let targets = || self.targets().filter(|at| machine_type.is_none_or(|name| self.accepts(*at, name)));
+        let available = targets().count();
+        if available < hosts {
+            return Err(PlanError::TooFewHosts { needed: hosts, available });
+        }
+        let available = targets().map(|at| self.zone(at)).collect::<BTreeSet<_>>().len();
+        if available < zones { Err(PlanError::TooFewZones { needed: zones, available }) } else { Ok(()) }
+    }
+
+    /// Returns the free target whose zone has the fewest `voters`, and among those the least loaded.
+    pub(super) fn best(
+        &self,
+        machine_type: &str,
+        voters: impl Fn(usize) -> usize,
+        is_free: impl Fn(HostIndex) -> bool,
+    ) -> Option<HostIndex> {
+        let lightest = |(zone, targets): (usize, &BTreeSet<(usize, HostIndex)>)| {
+            let (load, at) = targets.iter().find(|(_, at)| is_free(*at) && self.accepts(*at, machine_type))?;
+            Some((voters(zone), *load, *at))
+        };
+        self.zones.iter().enumerate().filter_map(lightest).min().map(|(_, _, at)| at)
+    }
+
+    /// Records that a replica leaves `from` and arrives at `to`.
+    pub(super) fn shift(&mut self, from: Option<HostIndex>, to: Option<HostIndex>) {
+        for (at, change) in [(to, 1), (from, -1)] {
+            let Some(at) = at else { continue };
+            let host = &mut self.hosts[at];
+            let is_target = self.zones[host.zone].remove(&(host.load, at));
+            host.load = host.load.saturating_add_signed(change);
+            if is_target {
+                self.zones[host.zone].insert((host.load, at));
+            }
+        }
+    }
+}

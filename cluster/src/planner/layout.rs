@@ -1,0 +1,141 @@
+//! The planner's input: hosts, groups and members as plain data.
+
+use super::{Action, Step};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The hosts and groups of a cluster. `NodeHost::cluster_layout` returns the live one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Layout {
+    /// The hosts. A member's host that is missing here counts as down.
+    pub hosts: BTreeMap<HostId, HostLayout>,
+    /// The groups.
+    pub groups: BTreeMap<GroupId, GroupLayout>,
+}
+
+/// A host in a [`Layout`]. The default is a host that is down.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostLayout {
+    /// Its failure domain. All hosts without one form a single zone.
+    pub zone: Option<String>,
+    /// Whether it answers. A host that is down keeps its replicas and gets no more.
+    pub up: bool,
+    /// Whether it is being decommissioned, so that all its replicas must move.
+    pub leaving: bool,
+    /// The machine types for which it has a factory.
+    pub machine_types: BTreeSet<String>,
+}
+
+/// A group in a [`Layout`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupLayout {
+    /// Its machine type. `None` for a group that was started by hand, which counts as load but is never changed.
+    pub machine_type: Option<String>,
+    /// The change ID of its membership.
+    pub change_id: Index,
+    /// Its members.
+    pub members: Vec<MemberLayout>,
+}
+
+/// A member in a [`GroupLayout`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberLayout {
+    /// Its replica ID.
+    pub replica: ReplicaId,
+    /// Its host.
+    pub host: HostId,
+    /// Its role.
+    pub kind: ReplicaKind,
+    /// Whether it runs. A member on a host that is down never counts as running.
+    pub state: MemberState,
+    /// The membership change that is under way for it, if any.
+    pub change: Option<MemberChange>,
+}
+
+/// Whether a member runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MemberState {
+    /// It runs.
+    Running,
+    /// It does not run, but may return.
+    Unavailable,
+    /// It can never run again, because it is fenced or its data was deleted.
+    Lost,
+}
+
+/// A membership change that a group's leader finishes by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MemberChange {
+    /// The member becomes a voter once it has caught up, in place of the given voter if there is one.
+    Promotion(Option<ReplicaId>),
+    /// The member votes only in the outgoing half of a joint configuration.
+    Removal,
+}
+
+impl Layout {
+    /// Returns the number of members on each host, as it will be once the changes under way have finished.
+    pub fn replica_counts(&self) -> BTreeMap<HostId, usize> {
+        let mut counts: BTreeMap<_, _> = self.hosts.keys().map(|host| (*host, 0)).collect();
+        for group in self.groups.values() {
+            for member in &group.members {
+                *counts.entry(member.host).or_default() += usize::from(!group.is_outgoing(member));
+            }
+        }
+        counts
+    }
+
+    /// Changes the layout as if `step` had succeeded. A step for an unknown group or replica has no effect.
+    pub fn apply(&mut self, step: &Step) {
+        let Some(group) = self.groups.get_mut(&step.group) else { return };
+        let new = ReplicaId(group.members.iter().map(|member| member.replica.0).max().unwrap_or(0).saturating_add(1));
+        match step.action {
+            Action::Add { to } => group.members.push(MemberLayout::new(new, to, ReplicaKind::Voter)),
+            Action::Remove { replica, .. } => group.members.retain(|member| member.replica != replica),
+            Action::Move { replica, to, .. } => {
+                if let Some(member) = group.members.iter_mut().find(|member| member.replica == replica) {
+                    *member = MemberLayout::new(new, to, member.kind);
+                }
+            }
+        }
+    }
+}
+
+impl HostLayout {
+    /// Describes a host that is up, has no zone, and has factories for `machine_types`.
+    pub fn new<T: Into<String>>(machine_types: impl IntoIterator<Item = T>) -> Self {
+        Self { up: true, machine_types: machine_types.into_iter().map(Into::into).collect(), ..Self::default() }
+    }
+
+    /// Sets the zone.
+    #[must_use]
+    pub fn in_zone(self, zone: impl Into<String>) -> Self {
+        Self { zone: Some(zone.into()), ..self }
+    }
+}
+
+impl GroupLayout {
+    /// Describes a group with a running voter on each of `hosts`, with replica IDs from 1.
+    pub fn new(machine_type: impl Into<String>, hosts: impl IntoIterator<Item = HostId>) -> Self {
+        let members = (1..).zip(hosts).map(|(id, host)| MemberLayout::new(ReplicaId(id), host, ReplicaKind::Voter));
+        Self { machine_type: Some(machine_type.into()), change_id: Index::ZERO, members: members.collect() }
+    }
+
+    /// Whether a change under way removes the member.
+    pub(super) fn is_outgoing(&self, member: &MemberLayout) -> bool {
+        let replacement = Some(MemberChange::Promotion(Some(member.replica)));
+        member.change == Some(MemberChange::Removal) || self.members.iter().any(|other| other.change == replacement)
+    }
+}
+
+impl MemberLayout {
+    /// Describes a running member.
+    pub fn new(replica: ReplicaId, host: HostId, kind: ReplicaKind) -> Self {
+        Self { replica, host, kind, state: MemberState::Running, change: None }
+    }
+}

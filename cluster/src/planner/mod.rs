@@ -1,0 +1,138 @@
+//! Decides where replicas belong. The planner is a pure function of a [`Layout`]: it has no I/O, clock or randomness.
+
+mod balance;
+mod draft;
+mod hosts;
+mod layout;
+mod plan;
+
+pub use layout::{GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState};
+pub use plan::Goal;
+pub use plan::{Action, Plan, PlanError, PlanOptions, Reason, SkipReason, Skipped, Step};
+
+use draft::Draft;
+use hosts::Hosts;
+use longboat_raft::{GroupId, HostId};
+
+impl Layout {
+    /// Plans the steps that empty leaving hosts, replace lost replicas, give each group its number of replicas, spread
+    /// it over the zones and even out the hosts, in this order of priority.
+    ///
+    /// A group that has no quorum, or needs a step but cannot have it, is listed in [`Plan::skipped`].
+    ///
+    /// # Errors
+    /// Fails if `options` are invalid, or ask for more hosts or zones than there are.
+    pub fn plan(&self, options: &PlanOptions) -> Result<Plan, PlanError> {
+        self.plan_for(Goal::Rebalance, options)
+    }
+
+    /// Like [`Layout::plan`], with `host` leaving. Without [`PlanOptions::balance`], only its groups change.
+    ///
+    /// # Errors
+    /// Also fails if `host` is unknown, or if any of its replicas cannot be moved.
+    pub fn plan_decommission(&self, host: HostId, options: &PlanOptions) -> Result<Plan, PlanError> {
+        self.plan_for(Goal::Decommission(host), options)
+    }
+
+    /// Plans the replacement of the replicas that `host` has lost, on the same host. No other replica moves.
+    ///
+    /// # Errors
+    /// Fails if `host` is unknown, down or leaving.
+    pub fn plan_repair(&self, host: HostId) -> Result<Plan, PlanError> {
+        self.plan_for(Goal::Repair(host), &PlanOptions::default())
+    }
+
+    /// Chooses the hosts of a new group: in as many zones as possible, then those with the fewest replicas.
+    ///
+    /// The group is added to the layout. If it is already there, this returns its members' hosts.
+    ///
+    /// # Errors
+    /// Fails if `replicas` is out of range, or too few hosts or zones can run `machine_type`.
+    pub fn place_group(
+        &mut self,
+        group: GroupId,
+        machine_type: &str,
+        replicas: usize,
+        options: &PlanOptions,
+    ) -> Result<Vec<HostId>, PlanError> {
+        Ok(self.place_groups([group], machine_type, replicas, options)?.remove(0))
+    }
+
+    /// Like [`Layout::place_group`] for each group in turn, but counts the existing replicas only once.
+    ///
+    /// # Errors
+    /// See [`Layout::place_group`].
+    pub fn place_groups(
+        &mut self,
+        groups: impl IntoIterator<Item = GroupId>,
+        machine_type: &str,
+        replicas: usize,
+        options: &PlanOptions,
+    ) -> Result<Vec<Vec<HostId>>, PlanError> {
+        PlanOptions { replicas: Some(replicas), ..options.clone() }.validate()?;
+        let mut hosts = Hosts::new(self, None);
+        let place = |group| {
+            if let Some(existing) = self.groups.get(&group) {
+                return Ok(existing.members.iter().map(|member| member.host).collect());
+            }
+            let chosen = draft::place(group, machine_type, replicas, options, &mut hosts)?;
+            self.groups.insert(group, GroupLayout::new(machine_type, chosen.iter().copied()));
+            Ok(chosen)
+        };
+        groups.into_iter().map(place).collect()
+    }
+
+    pub(crate) fn plan_for(&self, goal: Goal, options: &PlanOptions) -> Result<Plan, PlanError> {
+        options.validate()?;
+        let mut hosts = self.hosts_for(goal, options)?;
+        let (mut plan, mut drafts, mut blocking) = (Plan::default(), Vec::new(), Vec::new());
+        for (&id, group) in &self.groups {
+            let is_on = |host| group.members.iter().any(|member| member.host == host);
+            let (in_scope, is_required) = match goal {
+                Goal::Rebalance => (true, false),
+                Goal::Decommission(host) => (options.balance || is_on(host), is_on(host)),
+                Goal::Repair(host) => (is_on(host), false),
+            };
+            if !in_scope {
+                continue;
+            }
+            match Draft::prepare(id, group, goal, options, &mut hosts) {
+                Ok(draft::Outcome::Draft(draft)) => drafts.push(draft),
+                Ok(draft::Outcome::Pending) => plan.pending.push(id),
+                Ok(draft::Outcome::Unchanged) => {}
+                Err(reason) if is_required => blocking.push(Skipped { group: id, reason }),
+                Err(reason) => plan.skipped.push(Skipped { group: id, reason }),
+            }
+        }
+        if let Some((&Skipped { group, reason }, others)) = blocking.split_first() {
+            return Err(PlanError::Group { group, reason, others: others.to_vec() });
+        }
+        if let Goal::Repair(host) = goal {
+            let is_missing = |member: &MemberLayout| member.host == host && member.state == MemberState::Unavailable;
+            plan.unhealthy
+                .extend(drafts.iter().map(Draft::id).filter(|id| self.groups[id].members.iter().any(is_missing)));
+        } else {
+            balance::run(&mut drafts, &mut hosts, options.balance);
+            plan.unhealthy.extend(drafts.iter().filter(|draft| !draft.is_healthy()).map(Draft::id));
+        }
+        // Stable, so that the steps of a group stay in order.
+        drafts.sort_by_cached_key(Draft::priority);
+        plan.steps = drafts.iter().flat_map(|draft| draft.steps(&hosts)).collect();
+        Ok(plan)
+    }
+
+    /// Indexes the hosts, and makes the checks that concern no single group.
+    fn hosts_for(&self, goal: Goal, options: &PlanOptions) -> Result<Hosts, PlanError> {
+        if let Goal::Decommission(host) | Goal::Repair(host) = goal {
+            let known = self.hosts.get(&host).ok_or(PlanError::UnknownHost(host))?;
+            match goal {
+                Goal::Repair(_) if known.leaving => return Err(PlanError::HostLeaving(host)),
+                Goal::Repair(_) if !known.up => return Err(PlanError::HostDown(host)),
+                _ => {}
+            }
+        }
+        let hosts = Hosts::new(self, if let Goal::Decommission(host) = goal { Some(host) } else { None });
+        hosts.check_room(options.replicas.unwrap_or(0), options.min_zones.unwrap_or(0), None)?;
+        Ok(hosts)
+    }
+}

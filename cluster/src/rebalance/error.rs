@@ -1,0 +1,68 @@
+//! The errors of rebalancing, decommissioning and repair.
+
+use crate::planner::PlanError;
+use longboat_raft::HostId;
+
+/// The error returned by `NodeHost::rebalance` and the related calls.
+///
+/// If the first plan fails, nothing has changed. After any other error, repeat the call to resume.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RebalanceError {
+    /// There is no plan.
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    /// A host was asked to decommission itself.
+    #[error("host {0} cannot decommission itself; use a host that stays")]
+    LocalHost(HostId),
+    /// The decommission to undo is complete.
+    #[error("host {0} is retired, which cannot be undone; give its machine a new host ID")]
+    Retired(HostId),
+    /// The decommission was undone while it ran.
+    #[error("the decommission of host {0} was undone")]
+    Undone(HostId),
+    /// The host has no known replica left, but hosts that are down may have groups that name it.
+    #[error("cannot retire host {host} while hosts {down:?} are down; start or decommission them, then repeat this")]
+    #[non_exhaustive]
+    HostsDown {
+        /// The host to retire.
+        host: HostId,
+        /// The hosts that did not answer.
+        down: Vec<HostId>,
+    },
+    /// The host is down, and a group may have all its replicas on it and on other leaving hosts that are down.
+    #[error(
+        "cannot retire host {host}: a group may exist only on hosts {down:?}, which are down; start them, or repeat this with accept_data_loss (--accept-data-loss)"
+    )]
+    #[non_exhaustive]
+    MayLoseGroups {
+        /// The host to retire.
+        host: HostId,
+        /// The hosts that did not answer.
+        down: Vec<HostId>,
+    },
+    /// Nothing progressed for [`stall_timeout`](super::RebalanceOptions::stall_timeout).
+    #[error("no progress within the timeout, with {remaining} steps left: {cause}; fix that and repeat this to resume")]
+    #[non_exhaustive]
+    Stalled {
+        /// The number of steps that are planned or under way.
+        remaining: usize,
+        /// The last failure, or what was being waited for.
+        cause: String,
+    },
+    /// A host could not do its part, such as storing a decommission.
+    #[error("host {host} failed: {reason}")]
+    #[non_exhaustive]
+    HostFailed {
+        /// The host.
+        host: HostId,
+        /// Its error.
+        reason: String,
+    },
+    /// The progress callback cancelled the call.
+    #[error("cancelled; the moves under way finish by themselves")]
+    Cancelled,
+    /// The local host is closing or has failed.
+    #[error("the host is closed")]
+    Closed,
+}

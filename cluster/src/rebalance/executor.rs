@@ -1,0 +1,278 @@
+//! The executor's loop: when to survey, when to give up, and when a host may be retired.
+
+use super::report::{self, HostState};
+use super::service::{CALL_TIMEOUT, Call, call};
+use super::steps::{Steps, TICK};
+use super::survey::{Survey, Surveyor};
+use super::{RebalanceError, RebalanceOptions, RebalanceProgress, RebalanceReport, now};
+use crate::planner::{Goal, Layout, Plan, SkipReason};
+use longboat_engine::HostShared;
+use longboat_raft::{GroupId, HostId, ReplicaId, Rng};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The pause between surveys while no step runs. It doubles up to `SURVEY_INTERVAL` while nothing progresses.
+const BACKOFF_MIN: Duration = Duration::from_millis(40);
+/// The time between surveys while steps run, unless surveys are slow.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// While steps run, surveys take at most one part in this many of the time.
+const SURVEY_SHARE: u32 = 10;
+/// How long to wait for what often resolves by itself: a member that is starting, a host that is restarting, or a
+/// removed replica that is deleting its data.
+const SETTLE: Duration = Duration::from_secs(5);
+/// The longest time between two progress reports, and so the delay of a cancellation outside a survey.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// One rebalance, decommission or repair.
+pub struct Executor {
+    host: Arc<HostShared>,
+    surveyor: Surveyor,
+    goal: Goal,
+    options: RebalanceOptions,
+    steps: Steps,
+    /// The leftover replicas whose deletion was requested.
+    cleaned: BTreeSet<(GroupId, ReplicaId)>,
+    /// The least work that any survey has found. Less is progress, even if another executor made it.
+    least_work: usize,
+    progressed: Duration,
+    backoff: Duration,
+    /// Since when the work has been finished or impossible.
+    settling: Option<Duration>,
+    /// Whether the previous survey found no work.
+    was_done: bool,
+    /// What the last survey left to wait for.
+    awaited: String,
+}
+
+impl Executor {
+    /// Creates an executor that runs on the surveyor's host.
+    pub fn new(surveyor: Surveyor, goal: Goal, options: RebalanceOptions) -> Self {
+        let host = Arc::clone(surveyor.host());
+        Self {
+            progressed: now(&host),
+            host,
+            surveyor,
+            goal,
+            options,
+            steps: Steps::default(),
+            cleaned: BTreeSet::new(),
+            least_work: usize::MAX,
+            backoff: BACKOFF_MIN,
+            settling: None,
+            was_done: false,
+            awaited: String::new(),
+        }
+    }
+
+    /// Runs until the goal is reached.
+    ///
+    /// # Errors
+    /// See [`RebalanceError`].
+    pub async fn run(
+        mut self,
+        progress: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
+    ) -> Result<RebalanceReport, RebalanceError> {
+        self.options.validate()?;
+        if self.leaving() == Some(self.host.config.host) {
+            return Err(RebalanceError::LocalHost(self.host.config.host));
+        }
+        let mut survey = self.surveyor.survey(false).await?;
+        let before = survey.layout.replica_counts();
+        let mut plan = survey.layout.plan_for(self.goal, &self.options.plan)?;
+        if self.options.dry_run {
+            plan.steps.iter().for_each(|step| survey.layout.apply(step));
+        } else {
+            if let Some(host) = self.leaving() {
+                self.surveyor.mark(host, true).await?;
+            }
+            (survey, plan) = self.execute(progress).await?;
+            plan.steps = self.steps.take_done();
+        }
+        Ok(self.report(&before, &survey, plan))
+    }
+
+    /// Returns the final survey, and its empty plan.
+    async fn execute(
+        &mut self,
+        mut report: impl FnMut(&RebalanceProgress) -> ControlFlow<()>,
+    ) -> Result<(Survey, Plan), RebalanceError> {
+        // Jitter keeps two executors from planning in step.
+        let mut rng = Rng::new(self.host.config.host.0 ^ self.host.clock.now().0);
+        let (mut idle_survey, mut busy_survey) = (Duration::ZERO, Duration::ZERO);
+        let (mut reported, mut report_due) = (RebalanceProgress::default(), Duration::ZERO);
+        loop {
+            if self.steps.collect() {
+                self.note_progress();
+            }
+            let started = now(&self.host);
+            if started >= if self.steps.is_idle() { idle_survey } else { busy_survey } {
+                if let Some(end) = self.replan().await? {
+                    // It is too late to cancel.
+                    let _ = report(&self.steps.progress());
+                    return Ok(end);
+                }
+                let ended = now(&self.host);
+                idle_survey = ended + self.backoff * rng.between(50, 100) as u32 / 100;
+                busy_survey = ended + SURVEY_INTERVAL.max((ended - started) * SURVEY_SHARE);
+                self.backoff = SURVEY_INTERVAL.min(self.backoff * 2);
+            }
+            let (time, progress) = (now(&self.host), self.steps.progress());
+            if progress != reported || time >= report_due {
+                report(&progress).continue_value().ok_or(RebalanceError::Cancelled)?;
+                report_due = time + REPORT_INTERVAL;
+            }
+            if time > self.progressed + self.options.stall_timeout {
+                let cause = progress.problem.or(self.steps.oldest()).unwrap_or_else(|| self.awaited.clone());
+                return Err(RebalanceError::Stalled { remaining: progress.running + progress.remaining, cause });
+            }
+            reported = progress;
+            self.steps.start(self.surveyor.placement(), &self.options, time);
+            self.host.calls.sleep(TICK).await.map_err(|_| RebalanceError::Closed)?;
+        }
+    }
+
+    /// Surveys and plans. Returns both once nothing is left to do.
+    async fn replan(&mut self) -> Result<Option<(Survey, Plan)>, RebalanceError> {
+        let mut survey = self.surveyor.survey(true).await?;
+        if let Some(host) = self.leaving().filter(|id| !survey.layout.hosts.get(id).is_some_and(|host| host.leaving)) {
+            return Err(RebalanceError::Undone(host));
+        }
+        let was_done = std::mem::take(&mut self.was_done);
+        self.delete_leftovers(&survey);
+        self.steps.overlay(&mut survey.layout);
+        let plan = match survey.layout.plan_for(self.goal, &self.options.plan) {
+            Ok(plan) => plan,
+            Err(error) => {
+                self.steps.clear();
+                return self.blocked(error.into());
+            }
+        };
+        self.steps.follow(&plan, &survey.layout);
+        let progress = self.steps.progress();
+        let work = progress.running + progress.remaining;
+        if work < self.least_work {
+            self.least_work = work;
+            self.note_progress();
+        }
+        if work > 0 {
+            self.settling = None;
+            self.awaited = match plan.pending.first() {
+                Some(group) => format!("the membership change of group {group} has not finished"),
+                None => "the steps conflict with other changes".to_owned(),
+            };
+            return Ok(None);
+        }
+        self.was_done = true;
+        self.finish(survey, plan, was_done).await
+    }
+
+    async fn finish(
+        &mut self,
+        survey: Survey,
+        plan: Plan,
+        was_done: bool,
+    ) -> Result<Option<(Survey, Plan)>, RebalanceError> {
+        let is_clean = plan.skipped.is_empty() && plan.unhealthy.is_empty() && survey.leftovers.is_empty();
+        if !self.has_settled() && !is_clean {
+            return Ok(None);
+        }
+        if let Some(host) = self.leaving() {
+            if let Err(error) = self.check_retirement(host, &survey) {
+                return self.blocked(error);
+            }
+            // A survey is not atomic, and can miss a group that is created meanwhile. So a retirement takes two.
+            if !was_done || survey.named.contains(&host) {
+                self.awaited = format!("a replica that lags still has a member on host {host}");
+                return Ok(None);
+            }
+            if let Err(error) = self.retire(host, &survey.layout).await {
+                return self.blocked(error);
+            }
+        }
+        Ok(Some((survey, plan)))
+    }
+
+    /// Checks that the survey cannot have missed a group that needs `host`.
+    fn check_retirement(&self, host: HostId, survey: &Survey) -> Result<(), RebalanceError> {
+        let down = survey.layout.hosts.iter().filter(|(id, other)| !other.up && !other.leaving && **id != host);
+        let down: Vec<_> = down.map(|(id, _)| *id).collect();
+        if !down.is_empty() {
+            return Err(RebalanceError::HostsDown { host, down });
+        }
+        let down = survey.unsurveyed(self.goal);
+        match down.contains(&host) && !self.options.accept_data_loss {
+            true => Err(RebalanceError::MayLoseGroups { host, down }),
+            false => Ok(()),
+        }
+    }
+
+    /// Retires a host here, and then on the others, which may not gossip.
+    async fn retire(&self, host: HostId, layout: &Layout) -> Result<(), RebalanceError> {
+        let (local, request) = (self.host.config.host, Call::Retire(host));
+        let answer = call(&self.host, local, &request).await.unwrap_or_else(|error| Err(error.to_string()));
+        answer.map_err(|reason| RebalanceError::HostFailed { host: local, reason })?;
+        tracing::info!(%host, "host decommissioned");
+        let others = layout.hosts.iter().filter(|(id, other)| other.up && **id != host && **id != local);
+        let calls: Vec<_> = others.map(|(id, _)| (*id, call(&self.host, *id, &request))).collect();
+        for (other, answer) in calls {
+            if let Err(reason) = answer.await.unwrap_or_else(|error| Err(error.to_string())) {
+                tracing::warn!(%host, %other, reason, "another host did not confirm the retirement");
+            }
+        }
+        Ok(())
+    }
+
+    /// A replica that missed its removal would keep its host from taking the group again.
+    fn delete_leftovers(&mut self, survey: &Survey) {
+        let is_managed = |(group, _): &&(GroupId, ReplicaId)| survey.layout.groups[group].machine_type.is_some();
+        let new = survey.leftovers.iter().filter(is_managed).filter(|leftover| self.cleaned.insert(**leftover));
+        for (group, replica) in new.take(self.options.concurrent_moves) {
+            drop(self.surveyor.placement().remove_replica(*group, *replica, None, CALL_TIMEOUT));
+        }
+    }
+
+    /// Fails with `error` once the obstacle has lasted.
+    fn blocked<T>(&mut self, error: RebalanceError) -> Result<Option<T>, RebalanceError> {
+        if self.has_settled() { Err(error) } else { Ok(None) }
+    }
+
+    /// Starts the wait for the cluster to settle, and returns whether it is over. It does not count as a stall.
+    fn has_settled(&mut self) -> bool {
+        let time = now(&self.host);
+        let has_settled = time >= *self.settling.get_or_insert(time) + SETTLE.min(self.options.stall_timeout);
+        if !has_settled {
+            self.progressed = time + SURVEY_INTERVAL;
+        }
+        has_settled
+    }
+
+    fn note_progress(&mut self) {
+        (self.progressed, self.backoff) = (now(&self.host), BACKOFF_MIN);
+    }
+
+    fn leaving(&self) -> Option<HostId> {
+        if let Goal::Decommission(host) = self.goal { Some(host) } else { None }
+    }
+
+    fn report(&self, before: &BTreeMap<HostId, usize>, survey: &Survey, plan: Plan) -> RebalanceReport {
+        let (dry_run, Plan { steps, skipped, unhealthy, .. }) = (self.options.dry_run, plan);
+        let subject = self.leaving().map(|host| (host, if dry_run { HostState::Leaving } else { HostState::Retired }));
+        let unsurveyed = survey.unsurveyed(self.goal);
+        let obstacle = self.leaving().and_then(|host| self.check_retirement(host, survey).err());
+        let complete = match subject {
+            Some(_) => obstacle.is_none() && skipped.iter().all(|group| group.reason != SkipReason::NoQuorum),
+            None => skipped.is_empty() && unhealthy.is_empty() && unsurveyed.is_empty(),
+        };
+        let (retired, hosts) = (subject.is_some() && !dry_run, report::hosts(before, &survey.layout, subject));
+        let obstacle = obstacle.map(|error| error.to_string());
+        RebalanceReport { dry_run, complete, retired, steps, hosts, skipped, unhealthy, unsurveyed, obstacle }
+    }
+}
+
+impl std::fmt::Debug for Executor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Executor").field("goal", &self.goal).finish_non_exhaustive()
+    }
+}

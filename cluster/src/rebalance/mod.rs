@@ -1,0 +1,34 @@
+//! Carries out the planner's steps on a live cluster: rebalancing, decommissioning and repair.
+//!
+//! An executor repeatedly surveys the hosts, plans, and starts steps. It stores nothing: the memberships record the
+//! moves under way, and every host records the decommissions. So any host can resume the work.
+//!
+//! Invariants:
+//! - Each step is conditional on the change ID that it was planned from, so concurrent executors are safe.
+//! - Nothing changes before the first plan has succeeded.
+//! - The executor is a future that uses only the host's clock and calls, so that the simulator can run it.
+
+mod error;
+mod executor;
+mod marks;
+mod options;
+mod report;
+mod service;
+mod steps;
+mod survey;
+
+pub use error::RebalanceError;
+pub use executor::Executor;
+pub use options::RebalanceOptions;
+pub use report::{HostReport, HostState, RebalanceProgress, RebalanceReport};
+pub use service::PlannerService;
+pub use service::verify_marks;
+pub use survey::Surveyor;
+
+use longboat_engine::HostShared;
+use std::time::Duration;
+
+/// The time on the host's clock.
+fn now(host: &HostShared) -> Duration {
+    Duration::from_nanos(host.clock.now().0)
+}

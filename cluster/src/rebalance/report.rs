@@ -1,0 +1,96 @@
+//! The progress and the result of an executor.
+
+use crate::planner::{Layout, Skipped, Step};
+use longboat_raft::{GroupId, HostId};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The progress of a rebalance, decommission or repair.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct RebalanceProgress {
+    /// The number of steps that this call has finished.
+    pub done: usize,
+    /// The number of steps under way, including those that another call started.
+    pub running: usize,
+    /// The number of planned steps that have not started. It changes as the plan does.
+    pub remaining: usize,
+    /// The last failure since a step finished. Failed steps are planned again.
+    pub problem: Option<String>,
+}
+
+/// The result of a rebalance, decommission or repair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct RebalanceReport {
+    /// Whether this is only a plan.
+    pub dry_run: bool,
+    /// Whether no group was left out: `skipped`, `unhealthy` and `unsurveyed` are empty. A decommission fails unless it
+    /// empties its host, and is complete if there is no `obstacle` and no group lacks a quorum.
+    pub complete: bool,
+    /// Whether a host was retired.
+    pub retired: bool,
+    /// The steps that this call finished, or would take.
+    pub steps: Vec<Step>,
+    /// The hosts, sorted by ID.
+    pub hosts: Vec<HostReport>,
+    /// Groups that have no quorum, or need a step but cannot have it.
+    pub skipped: Vec<Skipped>,
+    /// See [`Plan::unhealthy`](crate::planner::Plan::unhealthy).
+    pub unhealthy: Vec<GroupId>,
+    /// The hosts that did not answer, if they are enough to hold all replicas of a group. Such a group is not listed.
+    pub unsurveyed: Vec<HostId>,
+    /// In the dry run of a decommission, why the host could not be retired.
+    pub obstacle: Option<String>,
+}
+
+/// A host in a [`RebalanceReport`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HostReport {
+    /// Its ID.
+    pub host: HostId,
+    /// Its zone.
+    pub zone: Option<String>,
+    /// Its state.
+    pub state: HostState,
+    /// The number of its replicas at the start.
+    pub before: usize,
+    /// The number of its replicas at the end.
+    pub after: usize,
+}
+
+/// The state of a host in a [`HostReport`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum HostState {
+    /// It answers.
+    Up,
+    /// It does not answer, or runs release 0.1.0.
+    Down,
+    /// It is being decommissioned.
+    Leaving,
+    /// This call retired it.
+    Retired,
+}
+
+/// Describes the hosts of the final layout, except those that left earlier. `subject` is the host to decommission.
+pub(super) fn hosts(
+    before: &BTreeMap<HostId, usize>,
+    layout: &Layout,
+    subject: Option<(HostId, HostState)>,
+) -> Vec<HostReport> {
+    let describe = |(id, after): (HostId, usize)| {
+        let (host, before) = (layout.hosts.get(&id).cloned().unwrap_or_default(), before.get(&id).map_or(0, |n| *n));
+        let state = match subject {
+            Some((subject, state)) if subject == id => state,
+            _ if host.leaving && !host.up && before + after == 0 => return None,
+            _ if host.leaving => HostState::Leaving,
+            _ if host.up => HostState::Up,
+            _ => HostState::Down,
+        };
+        Some(HostReport { host: id, zone: host.zone, state, before, after })
+    };
+    layout.replica_counts().into_iter().filter_map(describe).collect()
+}

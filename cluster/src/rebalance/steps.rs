@@ -1,0 +1,166 @@
+//! Starts the steps of the current plan within the limits, and collects their results.
+//!
+//! Invariant: only the first step of a group is queued, under the change ID that it was planned from. The next plan
+//! holds the rest.
+
+use super::{RebalanceOptions, RebalanceProgress};
+use crate::placement::{PendingPlacement, Placement, PlacementError, ReplicaChange};
+use crate::planner::{Action, Layout, MemberChange, Plan, Reason, Step};
+use longboat_raft::{GroupId, HostId, Index, ReplicaKind};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// How often the steps are polled. The rate limit allows the starts of one tick at once.
+pub(super) const TICK: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Steps {
+    /// By target host, each step with its rank in the plan and its group's change ID.
+    queued: BTreeMap<Option<HostId>, VecDeque<(usize, Step, Index)>>,
+    running: Vec<Running>,
+    /// The targets of the changes under way that this executor does not wait for.
+    others: Vec<Option<HostId>>,
+    /// The planned steps that have not started.
+    remaining: usize,
+    /// Groups whose step failed. They queue last, so that they cannot starve the others.
+    failed: BTreeSet<GroupId>,
+    next_start: Duration,
+    done: Vec<Step>,
+    problem: Option<String>,
+}
+
+struct Running {
+    step: Step,
+    change_id: Index,
+    result: PendingPlacement<ReplicaChange>,
+}
+
+impl Steps {
+    /// Adds the running steps that the survey does not show.
+    pub(super) fn overlay(&self, layout: &mut Layout) {
+        for Running { step, change_id, .. } in &self.running {
+            let Some(group) = layout.groups.get_mut(&step.group) else { continue };
+            if group.change_id == *change_id {
+                layout.apply(step);
+            } else if let Action::Move { replica, to, .. } = step.action
+                && group.members.iter().any(|member| member.host == to && member.replica != replica)
+            {
+                // The membership does not record that a non-voting member is being replaced.
+                let old = group.members.iter_mut().find(|m| m.replica == replica && m.kind == ReplicaKind::NonVoting);
+                old.into_iter().for_each(|old| old.change = Some(MemberChange::Removal));
+            }
+        }
+    }
+
+    /// Replaces the queue.
+    pub(super) fn follow(&mut self, plan: &Plan, layout: &Layout) {
+        let busy: BTreeSet<_> = self.running.iter().map(|running| running.step.group).collect();
+        let mut firsts: Vec<_> = plan.steps.chunk_by(|a, b| a.group == b.group).map(|steps| steps[0]).collect();
+        firsts.sort_by_key(|step| self.failed.contains(&step.group));
+        (self.queued, self.remaining) = (BTreeMap::new(), plan.steps.len());
+        for (rank, step) in firsts.into_iter().enumerate() {
+            let change_id = layout.groups[&step.group].change_id;
+            // An abort overtakes the move that it ends.
+            let is_superseded = |running: &Running| {
+                running.step.group == step.group && step.reason == Reason::Abort && running.step.reason != Reason::Abort
+            };
+            if !busy.contains(&step.group) || self.running.extract_if(.., |running| is_superseded(running)).count() > 0
+            {
+                self.queued.entry(step.action.target()).or_default().push_back((rank, step, change_id));
+            }
+        }
+        let target = |group: &GroupId| {
+            let mut members = layout.groups[group].members.iter();
+            members.find(|member| matches!(member.change, Some(MemberChange::Promotion(_)))).map(|member| member.host)
+        };
+        self.others = plan.pending.iter().filter(|group| !busy.contains(group)).map(target).collect();
+    }
+
+    /// Drops the queue, because its plan is stale.
+    pub(super) fn clear(&mut self) {
+        self.queued.clear();
+    }
+
+    pub(super) fn start(&mut self, placement: &Arc<Placement>, options: &RebalanceOptions, now: Duration) {
+        self.next_start = self.next_start.max(now.saturating_sub(TICK));
+        while self.next_start <= now
+            && let Some((_, step, change_id)) = self.next(options)
+        {
+            tracing::info!(reason = ?step.reason, "starting to {step}");
+            let (group, after, timeout) = (step.group, Some(change_id), options.stall_timeout);
+            let result = match step.action {
+                Action::Move { replica, to, .. } => placement.move_replica(group, replica, to, after, timeout),
+                Action::Add { to } => placement.add_replica(group, to, ReplicaKind::Voter, after, timeout),
+                Action::Remove { replica, .. } => placement.remove_replica(group, replica, after, timeout),
+            };
+            self.running.push(Running { step, change_id, result });
+            self.remaining -= 1;
+            self.next_start += Duration::from_secs(1) / options.moves_per_second;
+        }
+    }
+
+    /// Takes the most urgent step that the limits allow. Removals have a limit of their own, because they free the
+    /// places of stuck moves.
+    fn next(&mut self, options: &RebalanceOptions) -> Option<(usize, Step, Index)> {
+        let under_way = || self.running.iter().map(|running| running.step.action.target());
+        let moves = || under_way().chain(self.others.iter().copied()).flatten();
+        let may_move = moves().count() < options.concurrent_moves;
+        let has_room = |target: Option<HostId>| match target {
+            Some(to) => may_move && moves().filter(|other| *other == to).count() < options.concurrent_moves_per_host,
+            None => under_way().filter(Option::is_none).count() < options.concurrent_moves,
+        };
+        let heads = self.queued.iter().filter_map(|(target, queue)| Some((queue.front()?.0, *target)));
+        let (_, target) = heads.filter(|(_, target)| has_room(*target)).min()?;
+        self.queued.get_mut(&target)?.pop_front()
+    }
+
+    /// Collects the results, and returns whether a step succeeded.
+    pub(super) fn collect(&mut self) -> bool {
+        let before = self.done.len();
+        self.running.retain_mut(|Running { step, result, .. }| {
+            match Pin::new(result).poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Pending => return true,
+                Poll::Ready(Ok(_)) => {
+                    self.done.push(*step);
+                    self.problem = None;
+                }
+                // Somebody else changes the cluster too. Going on with a stale plan would overshoot.
+                Poll::Ready(Err(
+                    PlacementError::MembershipChanged { .. }
+                    | PlacementError::MoveInProgress { .. }
+                    | PlacementError::NotAMember(_)
+                    | PlacementError::Cancelled,
+                )) => self.queued.clear(),
+                Poll::Ready(Err(error)) => {
+                    tracing::warn!(%error, "failed to {step}");
+                    self.failed.insert(step.group);
+                    self.problem = Some(format!("failed to {step}: {error}"));
+                }
+            }
+            false
+        });
+        self.done.len() > before
+    }
+
+    /// Whether only a new survey can bring news.
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty() && (self.queued.values().all(VecDeque::is_empty) || !self.others.is_empty())
+    }
+
+    pub(super) fn progress(&self) -> RebalanceProgress {
+        let running = self.running.len() + self.others.len();
+        RebalanceProgress { done: self.done.len(), running, remaining: self.remaining, problem: self.problem.clone() }
+    }
+
+    /// Describes the oldest running step.
+    pub(super) fn oldest(&self) -> Option<String> {
+        self.running.first().map(|running| format!("still trying to {}", running.step))
+    }
+
+    pub(super) fn take_done(&mut self) -> Vec<Step> {
+        std::mem::take(&mut self.done)
+    }
+}

@@ -1,0 +1,204 @@
+//! The hosts that this one knows, and typed calls to them.
+//!
+//! The five older services have encodings of their own, which are released. Every other request is a [`Method`].
+
+use bytes::Bytes;
+use longboat_engine::HostShared;
+use longboat_engine::calls::{CallError, Service};
+use longboat_raft::{HostId, Time};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+/// A request, and how it and its reply are encoded.
+pub trait Call {
+    /// The service that answers it.
+    const SERVICE: Service;
+    /// Its reply.
+    type Reply;
+
+    /// Encodes the request.
+    fn encode(&self) -> Bytes;
+
+    /// Decodes a reply, unless it is malformed.
+    fn decode_reply(bytes: Bytes) -> Option<Self::Reply>;
+}
+
+/// A request that is sent as its ID and then postcard. [`Node::serve`](crate::Node::serve) sets its handler.
+pub trait Method: Serialize + DeserializeOwned + Send + 'static {
+    /// Its number on the wire. A request or reply that changes needs a new one.
+    const ID: u8;
+    /// Its reply.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+}
+
+impl<M: Method> Call for M {
+    const SERVICE: Service = Service::Cluster;
+    type Reply = M::Reply;
+
+    fn encode(&self) -> Bytes {
+        encode(vec![M::ID], self)
+    }
+
+    fn decode_reply(bytes: Bytes) -> Option<M::Reply> {
+        postcard::from_bytes(&bytes).ok()
+    }
+}
+
+/// Appends `value` to `prefix`, as postcard.
+pub(crate) fn encode(prefix: Vec<u8>, value: &impl Serialize) -> Bytes {
+    postcard::to_extend(value, prefix).expect("messages have only sized collections").into()
+}
+
+/// What a handler knows about its call.
+#[derive(Clone, Copy, Debug)]
+pub struct Context {
+    /// The calling host.
+    pub from: HostId,
+    /// The caller's deadline, on this host's clock.
+    pub deadline: Time,
+}
+
+/// A host that discovery knows.
+#[derive(Clone, Debug)]
+pub struct HostEntry {
+    /// Its ID.
+    pub host: HostId,
+    /// Its zone, if gossip has reported one.
+    pub zone: Option<String>,
+    /// Whether it has left the cluster for good.
+    pub retired: bool,
+}
+
+impl From<HostId> for HostEntry {
+    fn from(host: HostId) -> Self {
+        Self { host, zone: None, retired: false }
+    }
+}
+
+/// One host's means to call others. Cheap to clone.
+#[derive(Clone)]
+pub struct Rpc {
+    host: Arc<HostShared>,
+    directory: Arc<dyn Fn() -> Vec<HostEntry> + Send + Sync>,
+}
+
+impl Rpc {
+    pub(crate) fn new(host: Arc<HostShared>, directory: impl Fn() -> Vec<HostEntry> + Send + Sync + 'static) -> Self {
+        Self { host, directory: Arc::new(directory) }
+    }
+
+    /// The local host.
+    pub fn host(&self) -> &Arc<HostShared> {
+        &self.host
+    }
+
+    /// The local host's ID.
+    pub fn id(&self) -> HostId {
+        self.host.config.host
+    }
+
+    /// The hosts that discovery knows, including this one and retired ones.
+    pub fn directory(&self) -> Vec<HostEntry> {
+        (self.directory)()
+    }
+
+    /// The hosts that may have replicas: those that discovery knows or that share a group with this one, unless retired.
+    pub fn hosts(&self) -> BTreeSet<HostId> {
+        let (directory, mut hosts) = (self.directory(), BTreeSet::from_iter(self.host.peers.sharing()));
+        for HostEntry { host, retired, .. } in directory {
+            let _ = if retired { hosts.remove(&host) } else { hosts.insert(host) };
+        }
+        hosts.insert(self.id());
+        hosts
+    }
+
+    /// The time on the host's clock.
+    pub fn now(&self) -> Time {
+        self.host.clock.now()
+    }
+
+    /// The time `timeout` from now.
+    pub fn after(&self, timeout: Duration) -> Time {
+        self.now().plus_nanos(longboat_engine::calls::nanos(timeout))
+    }
+
+    /// The time that is left until `deadline`.
+    pub fn until(&self, deadline: Time) -> Duration {
+        Duration::from_nanos(deadline.nanos_since(self.now()))
+    }
+
+    /// Sends a request at once, and at most once. A malformed reply counts as [`CallError::Unanswered`].
+    pub fn call<C: Call>(
+        &self,
+        to: HostId,
+        request: &C,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
+        call(&self.host, to, request, timeout)
+    }
+
+    /// Sends a request to each of `hosts` at once.
+    pub fn call_all<C: Call, H: IntoIterator<Item = HostId>>(
+        &self,
+        hosts: H,
+        request: &C,
+        timeout: Duration,
+    ) -> FanOut<impl Future<Output = Result<C::Reply, CallError>> + Send + use<C, H>> {
+        FanOut::new(hosts, |to| self.call(to, request, timeout))
+    }
+}
+
+impl std::fmt::Debug for Rpc {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Rpc").field("host", &self.id()).finish_non_exhaustive()
+    }
+}
+
+/// [`Rpc::call`], for callers that have only a replica's host.
+pub(crate) fn call<C: Call>(
+    host: &HostShared,
+    to: HostId,
+    request: &C,
+    timeout: Duration,
+) -> impl Future<Output = Result<C::Reply, CallError>> + Send + use<C> {
+    let pending = host.calls.call(to, C::SERVICE, request.encode(), timeout);
+    async move { C::decode_reply(pending.await?).ok_or(CallError::Unanswered) }
+}
+
+/// Concurrent requests to several hosts.
+#[must_use = "the requests may fail"]
+pub struct FanOut<F>(Vec<(HostId, Pin<Box<F>>)>);
+
+impl<F: Future> FanOut<F> {
+    /// Starts `ask` for each of `hosts`.
+    pub fn new(hosts: impl IntoIterator<Item = HostId>, mut ask: impl FnMut(HostId) -> F) -> Self {
+        Self(hosts.into_iter().map(|host| (host, Box::pin(ask(host)))).collect())
+    }
+
+    /// The next result to arrive, or `None` after the last.
+    pub async fn next(&mut self) -> Option<(HostId, F::Output)> {
+        std::future::poll_fn(|cx| {
+            for at in 0..self.0.len() {
+                if let Poll::Ready(output) = self.0[at].1.as_mut().poll(cx) {
+                    return Poll::Ready(Some((self.0.remove(at).0, output)));
+                }
+            }
+            if self.0.is_empty() { Poll::Ready(None) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Waits for all results.
+    pub async fn all(mut self) -> BTreeMap<HostId, F::Output> {
+        let mut results = BTreeMap::new();
+        while let Some((host, output)) = self.next().await {
+            results.insert(host, output);
+        }
+        results
+    }
+}

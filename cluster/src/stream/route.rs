@@ -1,0 +1,304 @@
+//! Finds a replica of a group that can serve a cursor request, and retries on the others.
+//!
+//! An attempt with an unknown outcome may still arrive after its call has returned. Creations and deletions therefore
+//! name the state that they were prepared on. Below feature level 2 they cannot, and such a deletion is not repeated.
+
+use super::{CursorCall, Gap, StreamError};
+use crate::rpc::Rpc;
+use longboat_engine::HostShared;
+use longboat_engine::calls::{CallError, Service};
+use longboat_raft::{GroupId, HostId, Time};
+use longboat_rsm::cursor::wire::{Read, Request, Response};
+use longboat_rsm::cursor::{CursorInfo, Page, Refusal, StreamPosition, Update, Updated};
+use longboat_rsm::lineage::Remains;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time that a host has to respond at first. It doubles after each slow failure.
+const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
+/// The most time that one host has to respond.
+const ATTEMPT_MAX: Duration = Duration::from_secs(8);
+/// The first and the longest pause between two passes.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// A group is unknown once this many passes in a row have found no replica. One pass can miss a group that moves.
+const ABSENT_PASSES: u32 = 3;
+
+/// The way from this host to one group.
+#[derive(Clone)]
+pub(crate) struct Route {
+    host: Arc<HostShared>,
+    rpc: Rpc,
+    group: GroupId,
+    /// The host that responded last.
+    hint: Arc<Mutex<Option<HostId>>>,
+    /// What the hosts remember of the group, if the last request found it deleted.
+    remains: Arc<Mutex<Option<Remains>>>,
+}
+
+/// The state of one request across its attempts.
+struct Attempts {
+    deadline: Time,
+    patience: Duration,
+    last_error: String,
+    /// An update that failed may have taken effect.
+    may_have_applied: bool,
+    /// The passes in a row in which every host denied having a replica.
+    absent_passes: u32,
+    /// The request must not be sent again once it may have been applied.
+    is_single: bool,
+}
+
+/// What the hosts have said in one pass, none of which served the request.
+#[derive(Default)]
+struct Pass {
+    /// The hosts that have no replica.
+    denials: usize,
+    /// Whether any host has one.
+    is_found: bool,
+    remains: Option<Remains>,
+}
+
+impl Pass {
+    fn note(&mut self, response: &Response) {
+        match response {
+            Response::NotHere => self.denials += 1,
+            Response::Deleted(remains) => {
+                self.denials += 1;
+                self.remains.get_or_insert_default().merge_from(remains.clone());
+            }
+            _ => self.is_found = true,
+        }
+    }
+
+    /// The remains of a deleted group. A minority of the `hosts` may not know how far its log got.
+    fn deleted(self, hosts: usize) -> Option<Remains> {
+        self.remains.filter(|_| !self.is_found && 2 * self.denials > hosts)
+    }
+}
+
+impl Route {
+    pub(crate) fn new(rpc: &Rpc, group: GroupId) -> Self {
+        Self { host: Arc::clone(rpc.host()), rpc: rpc.clone(), group, hint: Arc::default(), remains: Arc::default() }
+    }
+
+    pub(super) fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// The route to a child of this group, which starts on the same hosts.
+    pub(super) fn to_child(&self, group: GroupId) -> Self {
+        Self { group, hint: Arc::new(Mutex::new(*self.hint.lock())), remains: Arc::default(), ..self.clone() }
+    }
+
+    /// What the hosts remember of the group, after an [`StreamError::UnknownGroup`] that its deletion has caused.
+    pub(super) fn remains(&self) -> Option<Remains> {
+        self.remains.lock().clone()
+    }
+
+    /// Runs `task` on the host's poller.
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = Result<T, StreamError>> + Send + 'static,
+    ) -> CursorCall<T> {
+        CursorCall::spawn(&self.host, task)
+    }
+
+    pub(crate) async fn list(&self, timeout: Duration) -> Result<Vec<CursorInfo>, StreamError> {
+        let accept = |response| if let Response::Cursors(cursors) = response { Some(cursors) } else { None };
+        self.send(&mut self.attempts(timeout), |_| Request::List, accept).await
+    }
+
+    pub(super) async fn read(&self, name: &str, read: Read, timeout: Duration) -> Result<Page, StreamError> {
+        let accept = |response| match response {
+            Response::Page(page) => Some(Ok(page)),
+            Response::Refused(refusal) => Some(Err(self.error(name, refusal))),
+            _ => None,
+        };
+        let attempts = &mut self.attempts(timeout.saturating_add(read.wait));
+        self.send(attempts, |_| Request::Read(name.to_owned(), read), accept).await?
+    }
+
+    pub(super) async fn create(
+        &self,
+        name: &str,
+        lag_bytes_max: u64,
+        timeout: Duration,
+    ) -> Result<CursorInfo, StreamError> {
+        let attempts = &mut self.attempts(timeout);
+        loop {
+            let (_, fence) = self.prepare(attempts).await?;
+            let create = |is_retry| match fence {
+                Some(fence) => Update::CreateOnce { lag_bytes_max, fence, is_retry },
+                None => Update::Create { lag_bytes_max },
+            };
+            match self.update(attempts, name, create).await? {
+                Err(Refusal::Stale) => {}
+                updated => return updated.map_err(|refusal| self.error(name, refusal)),
+            }
+        }
+    }
+
+    pub(super) async fn ack(&self, name: &str, ack: Update, timeout: Duration) -> Result<Updated, StreamError> {
+        self.update(&mut self.attempts(timeout), name, |_| ack).await
+    }
+
+    pub(super) async fn delete(&self, name: &str, timeout: Duration) -> Result<(), StreamError> {
+        let attempts = &mut self.attempts(timeout);
+        let (cursors, fence) = self.prepare(attempts).await?;
+        let cursor =
+            cursors.iter().find(|cursor| cursor.name == name).ok_or_else(|| self.error(name, Refusal::Unknown))?;
+        let delete = if fence.is_some() { Update::DeleteGeneration(cursor.generation) } else { Update::Delete };
+        attempts.is_single = fence.is_none();
+        match self.update(attempts, name, |_| delete).await? {
+            Ok(_) => Ok(()),
+            Err(Refusal::Unknown | Refusal::Stale) if attempts.may_have_applied => Ok(()),
+            Err(refusal) => Err(self.error(name, refusal)),
+        }
+    }
+
+    /// The cursors, and the fence if the group is at feature level 2.
+    async fn prepare(&self, attempts: &mut Attempts) -> Result<(Vec<CursorInfo>, Option<StreamPosition>), StreamError> {
+        let accept = |response| match response {
+            Response::Prepared(cursors, fence) => Some((cursors, Some(fence))),
+            Response::Cursors(cursors) => Some((cursors, None)),
+            _ => None,
+        };
+        self.send(attempts, |_| Request::Prepare, accept).await
+    }
+
+    /// `update` is told whether an earlier attempt may have been applied.
+    async fn update(
+        &self,
+        attempts: &mut Attempts,
+        name: &str,
+        update: impl Fn(bool) -> Update,
+    ) -> Result<Updated, StreamError> {
+        let accept = |response| match response {
+            Response::Cursors(mut cursors) => cursors.pop().map(Ok),
+            Response::Refused(refusal) => Some(Err(refusal)),
+            _ => None,
+        };
+        self.send(attempts, |is_retry| Request::Update(name.to_owned(), update(is_retry)), accept).await
+    }
+
+    pub(super) fn error(&self, name: &str, refusal: Refusal) -> StreamError {
+        let group = self.group;
+        match refusal {
+            Refusal::Unknown | Refusal::Stale => StreamError::UnknownCursor { group, name: name.to_owned() },
+            Refusal::TooMany => StreamError::TooManyCursors(group),
+            Refusal::Ahead => StreamError::PositionAhead(group),
+            Refusal::Gap { after, resume } => StreamError::Gap(Gap { group, after, resume }),
+        }
+    }
+
+    fn attempts(&self, timeout: Duration) -> Attempts {
+        Attempts {
+            deadline: self.host.clock.now().plus_nanos(timeout.as_nanos().try_into().unwrap_or(u64::MAX)),
+            patience: FIRST_ATTEMPT,
+            last_error: "no host was tried".to_owned(),
+            may_have_applied: false,
+            absent_passes: 0,
+            is_single: false,
+        }
+    }
+
+    /// Tries the hosts in turn, until `accept` takes a response. `request` is told whether an earlier attempt may have
+    /// been applied.
+    async fn send<T>(
+        &self,
+        attempts: &mut Attempts,
+        request: impl Fn(bool) -> Request,
+        accept: impl Fn(Response) -> Option<T>,
+    ) -> Result<T, StreamError> {
+        let mut backoff = BACKOFF_MIN;
+        let timeout =
+            |attempts: &Attempts| StreamError::Timeout { group: self.group, reason: attempts.last_error.clone() };
+        attempts.absent_passes = 0;
+        loop {
+            attempts.absent_passes += 1;
+            let (hosts, mut pass) = (self.candidates(), Pass::default());
+            for &host in &hosts {
+                if self.remaining(attempts).is_zero() {
+                    (attempts.absent_passes, pass) = (attempts.absent_passes.saturating_sub(1), Pass::default());
+                    break;
+                }
+                let response = self.attempt(host, &request(attempts.may_have_applied), attempts).await?;
+                if let Some(accepted) = response.inspect(|response| pass.note(response)).and_then(&accept) {
+                    *self.hint.lock() = Some(host);
+                    return Ok(accepted);
+                }
+                if attempts.is_single && attempts.may_have_applied {
+                    return Err(timeout(attempts));
+                }
+            }
+            let remains = pass.deleted(hosts.len());
+            let is_deleted = remains.is_some();
+            *self.remains.lock() = remains;
+            // A group that has responded before may only be restarting.
+            let (is_absent, is_late) = (attempts.absent_passes >= ABSENT_PASSES, self.remaining(attempts).is_zero());
+            if is_deleted || (is_absent && (is_late || self.hint.lock().is_none())) {
+                return Err(StreamError::UnknownGroup(self.group));
+            }
+            if is_late {
+                return Err(timeout(attempts));
+            }
+            self.host.calls.sleep(backoff.min(self.remaining(attempts))).await.map_err(|_| StreamError::Closed)?;
+            backoff = BACKOFF_MAX.min(2 * backoff);
+        }
+    }
+
+    /// Returns the response of `host`, if there is one.
+    async fn attempt(
+        &self,
+        host: HostId,
+        request: &Request,
+        attempts: &mut Attempts,
+    ) -> Result<Option<Response>, StreamError> {
+        let wait = if let Request::Read(_, read) = request { read.wait } else { Duration::ZERO };
+        let start = self.host.clock.now();
+        let patience = if attempts.is_single { Duration::MAX } else { wait + attempts.patience };
+        let timeout = self.remaining(attempts).min(patience);
+        let reply = self.host.calls.call(host, Service::ChangeStream, request.encode(self.group), timeout).await;
+        let response = reply.map(Response::decode);
+        let (reason, may_have_run) = match &response {
+            Ok(Some(Response::NotFinalized)) => return Err(StreamError::NotFinalized),
+            Ok(Some(Response::Unavailable { reason, may_have_applied })) => (reason.clone(), *may_have_applied),
+            Ok(Some(_)) => return Ok(response.ok().flatten()),
+            Ok(None) => ("invalid response".to_owned(), true),
+            Err(CallError::Closed) => return Err(StreamError::Closed),
+            Err(error) => (error.to_string(), error.may_have_run()),
+        };
+        if Duration::from_nanos(self.host.clock.now().nanos_since(start)) > attempts.patience / 2 {
+            attempts.patience = ATTEMPT_MAX.min(2 * attempts.patience);
+        }
+        // A last attempt that ran out of time says nothing about the group.
+        if !self.remaining(attempts).is_zero() || attempts.absent_passes <= ABSENT_PASSES {
+            attempts.absent_passes = 0;
+        }
+        attempts.last_error = format!("host {host}: {reason}");
+        attempts.may_have_applied |= may_have_run && matches!(request, Request::Update(..));
+        Ok(response.ok().flatten())
+    }
+
+    fn remaining(&self, attempts: &Attempts) -> Duration {
+        Duration::from_nanos(attempts.deadline.nanos_since(self.host.clock.now()))
+    }
+
+    /// The host that responded last, then this one, then the others in an order that spreads the groups over them.
+    fn candidates(&self) -> Vec<HostId> {
+        let (hint, local) = (*self.hint.lock(), self.host.config.host);
+        let mut hosts = Vec::from_iter(self.rpc.hosts());
+        let first = self.group.0.checked_rem(hosts.len() as u64).unwrap_or(0);
+        hosts.rotate_left(first as usize);
+        hosts.sort_by_key(|&host| (Some(host) != hint, host != local));
+        hosts
+    }
+}
+
+impl std::fmt::Debug for Route {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Route").field("group", &self.group).finish_non_exhaustive()
+    }
+}

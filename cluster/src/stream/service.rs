@@ -1,0 +1,118 @@
+//! Serves other hosts' requests about cursors from the local replicas, as the change stream service.
+//!
+//! Invariant: a replica that may be stale only returns changes, which are committed. It returns a refusal or an empty
+//! page only after a read barrier, so a partitioned replica causes an error instead of silence.
+
+use longboat_engine::calls::Service;
+use longboat_engine::group::GroupShared;
+use longboat_engine::state::HostShared;
+use longboat_raft::{ControlKind, GroupId, Index, Time};
+use longboat_rsm::RequestError;
+use longboat_rsm::cursor::wire::{self, Read, Request, Response};
+use longboat_rsm::cursor::{CursorInfo, Page, Refusal, StreamPosition, Update, Updated};
+use longboat_rsm::lineage::Remains;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The feature level of cursor generations.
+const GENERATIONS_LEVEL: u32 = 2;
+
+/// Registers the service.
+pub(crate) fn serve(host: &Arc<HostShared>) {
+    let weak = Arc::downgrade(host);
+    host.calls.serve(Service::ChangeStream, move |call| {
+        let (Some(host), Some((group, request))) = (weak.upgrade(), Request::decode(call.payload())) else { return };
+        let Some(shared) = host.group(group).filter(|shared| !shared.witness) else {
+            return call.reply(absence(&host, group).encode());
+        };
+        // Leaves time for the reply.
+        let deadline = shared.deadline_after(call.remaining() / 8 * 7);
+        host.calls.spawn(async move {
+            let response = respond(&shared, request, deadline).await.unwrap_or_else(|error| match error {
+                RequestError::NotFinalized { waiting_for: None } => Response::NotFinalized,
+                error => {
+                    Response::Unavailable { reason: error.to_string(), may_have_applied: error.may_have_applied() }
+                }
+            });
+            call.reply(response.encode());
+        });
+    });
+}
+
+/// The response of a host that runs no replica with state.
+fn absence(host: &HostShared, group: GroupId) -> Response {
+    if host.group(group).is_some() || host.registry.stored(group).is_some_and(|stored| !stored.removed) {
+        return Response::Inactive;
+    }
+    host.factories.remains(group).and_then(|bytes| Remains::decode(&bytes)).map_or(Response::NotHere, Response::Deleted)
+}
+
+async fn respond(shared: &GroupShared, request: Request, deadline: Time) -> Result<Response, RequestError> {
+    shared.check_open()?;
+    if shared.machine.is_lost() {
+        return Err(RequestError::StateLost);
+    }
+    // A joining replica does not know its epoch yet.
+    if shared.membership.lock().hosts.is_empty() || shared.published.origin_disputed.load(Ordering::Acquire) {
+        return Err(RequestError::NoLeader);
+    }
+    let outcome = match request {
+        Request::List => Ok(Response::Cursors(list(shared, deadline).await?.0)),
+        Request::Prepare => Ok(prepare(shared, deadline).await?),
+        Request::Update(name, how) => update(shared, &name, how, deadline).await?.map(|c| Response::Cursors(vec![c])),
+        Request::Read(name, how) => read(shared, &name, how, deadline).await?.map(Response::Page),
+    };
+    Ok(outcome.unwrap_or_else(Response::Refused))
+}
+
+/// The cursors and the fence.
+async fn list(shared: &GroupShared, deadline: Time) -> Result<(Vec<CursorInfo>, StreamPosition), RequestError> {
+    shared.enqueue_read_index(deadline)?.await?;
+    Ok(shared.cursors().map(|cursors| (cursors.list(), cursors.fence())).unwrap_or_default())
+}
+
+async fn prepare(shared: &GroupShared, deadline: Time) -> Result<Response, RequestError> {
+    shared.host.require_finalized()?;
+    let (cursors, fence) = list(shared, deadline).await?;
+    let has_generations = shared.host.finalized_level() >= GENERATIONS_LEVEL;
+    Ok(if has_generations { Response::Prepared(cursors, fence) } else { Response::Cursors(cursors) })
+}
+
+async fn update(shared: &GroupShared, name: &str, update: Update, deadline: Time) -> Result<Updated, RequestError> {
+    if matches!(update, Update::CreateOnce { .. } | Update::DeleteGeneration(_)) {
+        shared.host.require_level(GENERATIONS_LEVEL)?;
+    }
+    let entry = wire::encode_entry(shared.epoch(), name, update);
+    shared.enqueue_control(ControlKind::Cursor, &entry, deadline)?.await
+}
+
+async fn read(
+    shared: &GroupShared,
+    name: &str,
+    Read { after, changes_max, wait }: Read,
+    deadline: Time,
+) -> Result<Result<Page, Refusal>, RequestError> {
+    let page = || shared.cursors().ok_or(Refusal::Unknown)?.read(name, after, changes_max as usize);
+    let has_advanced = |page: &Page| after != Some(page.next);
+    if !wait.is_zero()
+        && after.is_some()
+        && let Some(page) = page().ok().filter(has_advanced)
+    {
+        return Ok(Ok(page));
+    }
+    let until = shared.deadline_after(wait).min(deadline);
+    shared.enqueue_read_index(deadline)?.await?;
+    loop {
+        let applied = Index(shared.published.applied.load(Ordering::Acquire));
+        let idle = match page() {
+            Ok(_) if after > Some(StreamPosition::new(shared.epoch(), applied)) => return Ok(Err(Refusal::Ahead)),
+            Ok(page) if !has_advanced(&page) && !wait.is_zero() => page,
+            outcome => return Ok(outcome),
+        };
+        match shared.enqueue_wait(applied.next(), until)?.await {
+            Ok(_) if shared.host.clock.now() < until => {}
+            Ok(_) | Err(RequestError::Timeout { .. }) => return Ok(Ok(idle)),
+            Err(error) => return Err(error),
+        }
+    }
+}

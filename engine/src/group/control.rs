@@ -1,0 +1,34 @@
+//! Proposes control entries.
+//!
+//! Invariant: a host proposes one only after it has finalized its level. Every host that then receives the entry has
+//! finalized that too, because a host finalizes before it reads a frame from a finalized peer.
+
+use crate::group::GroupShared;
+use longboat_raft::{ControlKind, Time};
+use longboat_rsm::{Pending, RequestError};
+
+impl GroupShared {
+    /// Proposes a control entry. A follower forwards it like a command. Its handler on the apply worker resolves the
+    /// result, and must know `T`.
+    ///
+    /// # Errors
+    /// As [`GroupShared::enqueue`] and [`HostShared::require_finalized`](crate::state::HostShared::require_finalized).
+    pub fn enqueue_control<T: Send + 'static>(
+        &self,
+        kind: ControlKind,
+        body: &[u8],
+        deadline: Time,
+    ) -> Result<Pending<T>, RequestError> {
+        self.check_open()?;
+        if self.witness {
+            return Err(RequestError::LookupFailed("a witness has no state".to_owned()));
+        }
+        let limit = self.host.config.payload_bytes_max;
+        if body.len() >= limit {
+            return Err(RequestError::PayloadTooLarge { bytes: body.len() + 1, limit });
+        }
+        self.check_takes_commands()?;
+        self.host.require_finalized()?;
+        self.enqueue_alone(deadline, |builder, sequence| builder.push_control(kind, sequence, body))
+    }
+}

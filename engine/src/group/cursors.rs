@@ -1,0 +1,65 @@
+//! Shares a replica's cursor table and lineage with other threads.
+//!
+//! Invariant: both are published before the applied index, so a reader that has seen an index sees its changes.
+
+use crate::group::GroupShared;
+use bytes::Bytes;
+use longboat_raft::Index;
+use longboat_rsm::DynMachine;
+use longboat_rsm::cursor::Cursors;
+use longboat_rsm::lineage::{LINEAGE_LEVEL, Lineage, Remains};
+use longboat_rsm::snapshot::Prepared;
+use std::sync::atomic::Ordering;
+
+/// The replicated state that a state machine's adapter keeps for the engine.
+#[derive(Default)]
+pub(super) struct Tables {
+    cursors: Option<Cursors>,
+    lineage: Lineage,
+}
+
+impl Tables {
+    /// Returns `None` if the group has neither cursors nor a lineage.
+    pub(super) fn of(machine: &dyn DynMachine) -> Option<Self> {
+        Some(Self { cursors: machine.cursors(), lineage: machine.lineage() }).filter(|tables| !tables.is_empty())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.cursors.is_none() && self.lineage.is_empty()
+    }
+}
+
+impl GroupShared {
+    /// The cursor table, if the group has cursors. It is at or past the applied index.
+    pub fn cursors(&self) -> Option<Cursors> {
+        self.cold.lock().as_ref()?.tables.cursors.clone()
+    }
+
+    /// The group's parent and children, at or past the applied index. A witness knows neither.
+    pub fn lineage(&self) -> Lineage {
+        self.cold.lock().as_ref().map(|cold| cold.tables.lineage.clone()).unwrap_or_default()
+    }
+
+    /// The encoded [`Remains`] for the record of the group's deletion, at most 64 KiB. `is_final` says that the replica
+    /// has stopped, and that no split was open.
+    pub fn remains(&self, is_final: bool) -> Bytes {
+        let [applied, last] = [&self.published.applied, &self.published.last].map(|at| at.load(Ordering::Acquire));
+        Remains::new(&self.lineage(), self.cursors().as_ref(), Index(last), is_final && applied >= last).to_bytes()
+    }
+
+    /// Publishes the state machine's tables, which a control entry or a recovery may have replaced.
+    pub(crate) fn publish_tables(&self, machine: &dyn DynMachine) {
+        let (tables, mut cold) = (Tables::of(machine), self.cold.lock());
+        if tables.is_some() || cold.is_some() {
+            let before = std::mem::replace(&mut cold.get_or_insert_default().tables, tables.unwrap_or_default());
+            drop(cold);
+            // Outside the lock, because it may free a large backlog.
+            drop(before);
+        }
+    }
+
+    /// Removes from a snapshot what a peer, or this host after a rollback, might be unable to read.
+    pub(crate) fn at_finalized_level(&self, prepared: Prepared) -> Prepared {
+        if self.host.finalized_level() >= LINEAGE_LEVEL { prepared } else { prepared.without_lineage() }
+    }
+}

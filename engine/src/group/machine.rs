@@ -1,0 +1,172 @@
+//! The handle through which threads share a replica's state machine, and the isolation of its failures.
+
+use crate::events::ReplicaEvent;
+use crate::group::machine_close::MachineUse;
+use crate::group::{GroupShared, reason};
+use crate::util::BatchSize;
+use longboat_raft::Index;
+use longboat_raft::prefetch::{prefetch, prefetch_range};
+use longboat_rsm::snapshot::SharedMachine;
+use longboat_rsm::{AnyReads, DynMachine, Lookups, MachineKind, RequestError, TimeSlice, WitnessMachine, panic_text};
+use parking_lot::{Mutex, MutexGuard};
+use std::any::TypeId;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// How much of a state machine is prefetched.
+const PREFETCH_BYTES: usize = 128;
+
+/// A replica's state machine and its availability.
+pub struct MachineHandle {
+    /// Locked once per batch by the apply worker, and by stale reads if there are no `lookups`.
+    machine: SharedMachine,
+    /// Answers reads without the lock, for the kinds of state machine that can.
+    lookups: Option<Arc<dyn Lookups>>,
+    /// Where the state machine was allocated, for prefetching without its lock.
+    address: usize,
+    machine_type: TypeId,
+    kind: MachineKind,
+    pub(crate) batch_size: BatchSize,
+    lost: AtomicBool,
+    released: AtomicBool,
+}
+
+impl MachineHandle {
+    pub(super) fn new(machine: Box<dyn DynMachine>, machine_type: TypeId) -> Self {
+        Self {
+            kind: machine.kind(),
+            lookups: machine.lookups(),
+            address: std::ptr::from_ref(&*machine).addr(),
+            machine: Arc::new(Mutex::new(machine)),
+            machine_type,
+            batch_size: BatchSize::new(),
+            lost: AtomicBool::new(false),
+            released: AtomicBool::new(false),
+        }
+    }
+
+    /// Prefetches the lock and the start of the state machine.
+    pub(crate) fn prefetch(&self) {
+        prefetch(&*self.machine);
+        prefetch_range(self.address, PREFETCH_BYTES);
+    }
+
+    /// The kind of state machine.
+    pub fn kind(&self) -> MachineKind {
+        self.kind
+    }
+
+    /// Whether the user's state machine has type `S`.
+    pub fn is<S: 'static>(&self) -> bool {
+        self.machine_type == TypeId::of::<S>()
+    }
+
+    /// Locks the state machine.
+    pub fn lock(&self) -> MutexGuard<'_, Box<dyn DynMachine>> {
+        self.machine.lock()
+    }
+
+    /// Locks the state machine unless it is in use.
+    pub fn try_lock(&self) -> Option<MutexGuard<'_, Box<dyn DynMachine>>> {
+        self.machine.try_lock()
+    }
+
+    /// The handle that snapshot jobs keep.
+    pub(crate) fn shared(&self) -> &SharedMachine {
+        &self.machine
+    }
+
+    /// Whether the state is lost: no snapshot could be recovered, and the leader's has not arrived yet.
+    pub fn is_lost(&self) -> bool {
+        self.lost.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_lost(&self, lost: bool) {
+        self.lost.store(lost, Ordering::SeqCst);
+    }
+
+    /// Whether it has storage open, which the next incarnation of the replica must not open as well.
+    pub(crate) fn holds_storage(&self) -> bool {
+        self.kind == MachineKind::OnDisk && !self.released.load(Ordering::SeqCst)
+    }
+}
+
+impl GroupShared {
+    /// Answers reads without the lock if the kind allows, else with `machine`, else under the lock. A panic fails only
+    /// the reads.
+    pub fn lookup(&self, machine: Option<&dyn DynMachine>, reads: Box<dyn AnyReads>) {
+        self.guarded(reads, |reads| match (&self.machine.lookups, machine) {
+            (Some(lookups), Some(_)) => lookups.lookup(reads),
+            (Some(lookups), None) => match MachineUse::for_lookup(self) {
+                Some(_use) => lookups.lookup(reads),
+                None => reads.fail(&self.refusal().unwrap_or(RequestError::Stopped)),
+            },
+            (None, Some(machine)) => machine.lookup(reads),
+            (None, None) => {
+                let machine = self.machine.lock();
+                // It may have waited for an aborted recovery, or for an apply that panicked.
+                let lost = || self.machine.is_lost().then_some(RequestError::StateLost);
+                match self.refusal().or_else(lost) {
+                    Some(error) => reads.fail(&error),
+                    None => machine.lookup(reads),
+                }
+            }
+        });
+    }
+
+    /// Answers reads with the locked `machine` until `slice` ends. Returns the batch if any are left.
+    pub(crate) fn lookup_slice(
+        &self,
+        machine: &dyn DynMachine,
+        reads: Box<dyn AnyReads>,
+        slice: TimeSlice<'_>,
+    ) -> Option<Box<dyn AnyReads>> {
+        self.guarded(reads, |reads| machine.lookup_slice(reads, slice))?
+    }
+
+    /// Calls `lookup` if the reads need the state machine and it has its state. A lookup changes no replicated state,
+    /// so a panic fails only its reads.
+    fn guarded<T>(&self, mut reads: Box<dyn AnyReads>, lookup: impl FnOnce(Box<dyn AnyReads>) -> T) -> Option<T> {
+        if reads.answer_applied(Index(self.published.applied.load(Ordering::Acquire))) {
+            return None;
+        }
+        if self.machine.is_lost() {
+            reads.fail(&RequestError::StateLost);
+            return None;
+        }
+        let (results, count) = (reads.results(), reads.len() as u32);
+        std::panic::catch_unwind(AssertUnwindSafe(|| lookup(reads)))
+            .map_err(|panic| results.fail(0, count, &RequestError::LookupFailed(panic_text(&*panic))))
+            .ok()
+    }
+
+    /// Stops this replica, and nothing else, because its state machine returned an error or panicked.
+    pub(crate) fn machine_failed(&self, reason: String) {
+        self.log_machine_failure(&reason);
+        self.host.counters.machine_failures.fetch_add(1, Ordering::Relaxed);
+        self.close(RequestError::MachineFailed { replica: self.replica, reason: reason.clone() });
+        self.emit(|| ReplicaEvent::MachineFailed { reason });
+        self.ready(reason::MACHINE_FAILED);
+    }
+
+    /// Drops the locked state machine, which closes its storage. A panic in its destructor is only logged.
+    pub(crate) fn release_machine(&self, mut locked: MutexGuard<'_, Box<dyn DynMachine>>) {
+        let machine = std::mem::replace(&mut *locked, Box::new(WitnessMachine));
+        drop(locked);
+        if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| drop(machine))) {
+            tracing::error!(group = %self.group, reason = panic_text(&*panic), "state machine panicked while being dropped");
+        }
+        self.machine.released.store(true, Ordering::SeqCst);
+    }
+}
+
+impl Drop for GroupShared {
+    /// Any thread may drop the last handle, and must not see a panic of the state machine's destructor.
+    fn drop(&mut self) {
+        self.try_close_machine();
+        if Arc::get_mut(&mut self.machine.machine).is_some() {
+            self.release_machine(self.machine.lock());
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! The handle through which clients and other threads reach a replica.
+//!
+//! It holds no Raft state, which belongs to the replica's step worker.
+
+pub mod admin;
+mod backlog;
+pub mod client;
+mod commit_notice;
+mod control;
+mod cursors;
+mod encoded;
+pub mod log;
+pub mod machine;
+pub(crate) mod machine_close;
+mod membership_read;
+pub mod queue;
+mod sessions;
+pub mod snapshot;
+pub mod verify;
+
+use crate::events::{HostEvent, ReplicaEvent};
+use crate::group::backlog::Backlog;
+use crate::group::machine::MachineHandle;
+use crate::group::machine_close::MachineUsers;
+use crate::group::queue::Inbox;
+use crate::state::HostShared;
+use crate::util::{ClientQueue, ReadyFlags, SlotRef};
+use longboat_raft::prefetch::prefetch;
+use longboat_raft::{GroupEpoch, GroupId, History, Index, Membership, ReplicaId, Term};
+use longboat_rsm::snapshot::Compression;
+use longboat_rsm::{DynMachine, RequestError};
+use parking_lot::Mutex;
+use std::any::TypeId;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+/// Why a group is ready.
+pub mod reason {
+    /// The client queue has requests.
+    pub const QUEUE: u32 = 1;
+    /// Enough was applied for a periodic snapshot.
+    pub const SNAPSHOT_DUE: u32 = 2;
+    /// The store needs the hard state and log tail rewritten.
+    pub const REWRITE: u32 = 4;
+    /// The state machine failed: the replica must stop.
+    pub const MACHINE_FAILED: u32 = 8;
+    /// A hold that postponed a compaction was released.
+    pub const COMPACT: u32 = 16;
+    /// A send permit is free, and the group is next in the queue.
+    pub const MAY_SEND: u32 = 32;
+    /// A check was applied.
+    pub const CHECKED: u32 = 64;
+    /// The state machine has applied enough for more entries to be fetched.
+    pub const APPLIED: u32 = 128;
+}
+
+/// A replica's status, which clients read without involving its worker.
+#[derive(Debug, Default)]
+pub struct Published {
+    /// The current term.
+    pub term: AtomicU64,
+    /// The leader's replica id; 0 when unknown.
+    pub leader: AtomicU64,
+    /// The commit index.
+    pub commit: AtomicU64,
+    /// The index just before the first kept entry.
+    pub start: AtomicU64,
+    /// The last index.
+    pub last: AtomicU64,
+    /// The applied index.
+    pub applied: AtomicU64,
+    /// The first commit index that the replica learned after it started; 0 until then.
+    pub catch_up_to: AtomicU64,
+    /// The index of the newest snapshot.
+    pub snapshot: AtomicU64,
+    /// Dequeued but unresolved requests, as of the last ready handling.
+    pub under_way: AtomicU64,
+    /// The replica cannot continue without a leader's snapshot.
+    pub needs_snapshot: AtomicBool,
+    /// A member has another origin, and no leader has confirmed this replica's yet.
+    pub origin_disputed: AtomicBool,
+    /// The read chunks dequeued by the step worker, as of the last ready handling.
+    pub reads_taken: AtomicU64,
+    /// The read chunks answered by the apply worker.
+    pub reads_done: AtomicU64,
+    /// Snapshot and compaction counters.
+    pub counters: SnapshotCounters,
+}
+
+/// A replica's snapshot counters since it started.
+#[derive(Debug, Default)]
+pub struct SnapshotCounters {
+    /// Snapshots saved.
+    pub saved: AtomicU64,
+    /// Snapshots installed from a leader.
+    pub installed: AtomicU64,
+    /// Entries compacted from the log.
+    pub truncated: AtomicU64,
+}
+
+/// The part of a replica that is shared between threads.
+pub struct GroupShared {
+    /// The group.
+    pub group: GroupId,
+    /// The replica on this host.
+    pub replica: ReplicaId,
+    history: AtomicU64,
+    apply_worker: u32,
+    flags: ReadyFlags,
+    /// The client queue, closed when the replica stops accepting requests.
+    pub inbox: ClientQueue<Inbox, RequestError>,
+    /// Admission control under overload.
+    pub(crate) backlog: Backlog,
+    /// The number of queued admin requests.
+    pub admin_waiting: AtomicU32,
+    /// The next proposal's sequence number.
+    pub sequence: AtomicU64,
+    /// The published status.
+    pub published: Published,
+    /// The effective membership.
+    pub membership: Mutex<Arc<Membership>>,
+    /// It is a witness: nothing is applied, saved or recovered.
+    pub witness: bool,
+    /// The state machine.
+    pub machine: MachineHandle,
+    machine_users: MachineUsers,
+    /// Set once the replica is asked to stop or is removed.
+    pub stopping: AtomicBool,
+    /// The session limit that registrations from this replica carry.
+    pub sessions_max: u32,
+    cold: Mutex<Option<Box<ColdShared>>>,
+    /// How its snapshots are compressed.
+    pub compression: Compression,
+    /// How the commands that are proposed here are compressed.
+    pub entry_compression: Compression,
+    /// Applied entries between periodic snapshots; 0 for none.
+    pub snapshot_entries: u64,
+    /// The applied index at which the next periodic snapshot is due.
+    pub snapshot_due: AtomicU64,
+    /// The applied index at which the apply worker notifies the replica.
+    pub reads_on_at: AtomicU64,
+    /// The host.
+    pub host: Arc<HostShared>,
+}
+
+/// Spreads groups over workers, regardless of patterns in their IDs.
+const fn spread(group: GroupId) -> usize {
+    (group.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize
+}
+
+/// State allocated only while snapshots, consistency checks, cursors or splits need it.
+#[derive(Default)]
+struct ColdShared {
+    /// The fallback snapshots for the first recovery, newest first.
+    fallbacks: Vec<Index>,
+    /// The stop flags of queued and running saves and recoveries. Those of finished ones no longer upgrade.
+    saves: Vec<Weak<AtomicBool>>,
+    recoveries: Vec<Weak<AtomicBool>>,
+    /// The last checks, and the hash of the state at each if it has one.
+    checks: Vec<(Index, Option<u64>)>,
+    /// Why closing the state machine failed.
+    close_error: Option<String>,
+    tables: cursors::Tables,
+}
+
+fn new_stop(among: &mut Vec<Weak<AtomicBool>>) -> Arc<AtomicBool> {
+    let stop = Arc::new(AtomicBool::new(false));
+    among.retain(|other| other.strong_count() > 0);
+    among.push(Arc::downgrade(&stop));
+    stop
+}
+
+/// The inputs of [`GroupShared::new`].
+pub struct GroupParts {
+    /// The group.
+    pub group: GroupId,
+    /// The replica on this host.
+    pub replica: ReplicaId,
+    /// The group's epoch and fingerprint.
+    pub history: History,
+    /// The effective membership.
+    pub membership: Arc<Membership>,
+    /// The state machine.
+    pub machine: Box<dyn DynMachine>,
+    /// The type of the state machine.
+    pub machine_type: TypeId,
+    /// It is a witness.
+    pub witness: bool,
+    /// The maximum number of client sessions.
+    pub sessions_max: u32,
+    /// How its snapshots are compressed.
+    pub compression: Compression,
+    /// How the commands that are proposed here are compressed.
+    pub entry_compression: Compression,
+    /// Applied entries between periodic snapshots; 0 for none.
+    pub snapshot_entries: u64,
+    /// The first proposal's sequence number. Random, so that a response to an earlier incarnation matches nothing.
+    pub first_sequence: u64,
+}
+
+impl GroupShared {
+    /// The group's epoch.
+    pub fn epoch(&self) -> GroupEpoch {
+        self.history().epoch()
+    }
+
+    /// The group's epoch and fingerprint.
+    pub fn history(&self) -> History {
+        History(self.history.load(Ordering::Acquire))
+    }
+
+    /// Called by the worker when a joining replica learns its group's history.
+    pub(crate) fn set_history(&self, history: History) {
+        self.history.store(history.0, Ordering::Release);
+    }
+
+    /// The index of its apply worker.
+    pub fn apply_worker(&self) -> usize {
+        self.apply_worker as usize
+    }
+
+    /// The step worker that the group is assigned to.
+    pub fn worker_for(host: &HostShared, group: GroupId) -> usize {
+        Self::worker_among(host.workers.len(), group)
+    }
+
+    /// The same, on a host with this many step workers.
+    pub(crate) fn worker_among(workers: usize, group: GroupId) -> usize {
+        spread(group) % workers
+    }
+
+    /// Creates the handle of a replica that is not loaded yet.
+    pub fn new(host: &Arc<HostShared>, parts: GroupParts) -> Arc<Self> {
+        let spread = spread(parts.group);
+        let cold =
+            cursors::Tables::of(&*parts.machine).map(|tables| Box::new(ColdShared { tables, ..ColdShared::default() }));
+        Arc::new(Self {
+            group: parts.group,
+            replica: parts.replica,
+            history: AtomicU64::new(parts.history.0),
+            apply_worker: (spread % host.apply.len()) as u32,
+            flags: ReadyFlags::new(spread % host.workers.len()),
+            inbox: ClientQueue::default(),
+            backlog: Backlog::default(),
+            admin_waiting: AtomicU32::new(0),
+            sequence: AtomicU64::new(parts.first_sequence),
+            published: Published::default(),
+            membership: Mutex::new(parts.membership),
+            witness: parts.witness,
+            machine: MachineHandle::new(parts.machine, parts.machine_type),
+            machine_users: MachineUsers::default(),
+            stopping: AtomicBool::new(false),
+            sessions_max: parts.sessions_max,
+            cold: Mutex::new(cold),
+            compression: parts.compression,
+            entry_compression: parts.entry_compression,
+            snapshot_entries: parts.snapshot_entries,
+            snapshot_due: AtomicU64::new(u64::MAX),
+            reads_on_at: AtomicU64::new(u64::MAX),
+            host: Arc::clone(host),
+        })
+    }
+
+    /// Sets a reason; on the first one the group goes on its worker's ready list and the worker is woken if it sleeps.
+    pub fn ready(&self, reason: u32) {
+        self.enlist(self.flags.set(reason));
+    }
+
+    fn enlist(&self, place: Option<(usize, SlotRef)>) {
+        if let Some((worker, at)) = place {
+            self.host.workers[worker].ready(at);
+        }
+    }
+
+    /// The index of its step worker.
+    pub fn worker(&self) -> usize {
+        self.flags.worker()
+    }
+
+    /// Prefetches the contents of the client queue.
+    pub(crate) fn prefetch_queue(&self) {
+        self.inbox.lock().as_deref().into_iter().for_each(prefetch);
+    }
+
+    /// Takes the reasons. The queues must be drained after this, not before.
+    pub fn take_reasons(&self) -> u32 {
+        self.flags.take()
+    }
+
+    /// Records the slot into which the replica was loaded.
+    pub fn loaded(&self, at: SlotRef) {
+        self.enlist(self.flags.loaded(at));
+    }
+
+    /// Fails all further requests with `error`.
+    pub fn close(&self, error: RequestError) {
+        self.inbox.close(error);
+        // A save requested after this is refused when it runs, since the replica is closed by then.
+        self.stop_saves();
+        let recoveries = self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.recoveries)).unwrap_or_default();
+        recoveries.iter().filter_map(Weak::upgrade).for_each(|stop| stop.store(true, Ordering::SeqCst));
+    }
+
+    /// Registers the stop flag of a new save.
+    pub(crate) fn new_save(&self) -> Arc<AtomicBool> {
+        new_stop(&mut self.cold.lock().get_or_insert_default().saves)
+    }
+
+    /// Registers the stop flag of a new recovery.
+    pub(crate) fn new_recovery(&self) -> Arc<AtomicBool> {
+        let stop = new_stop(&mut self.cold.lock().get_or_insert_default().recoveries);
+        // Registered before this check, so that a later close finds the flag.
+        if self.is_closed() {
+            stop.store(true, Ordering::SeqCst);
+        }
+        stop
+    }
+
+    /// Drops a quiesced group's queue buffer and check hashes, and all cold state unless a snapshot or a cursor needs it.
+    pub(crate) fn shrink(&self) {
+        drop(self.inbox.lock().take_if(|inbox| inbox.is_empty()));
+        let mut cold = self.cold.lock();
+        let Some(held) = cold.as_mut() else { return };
+        held.checks = Vec::new();
+        let stops = held.saves.iter().chain(&held.recoveries);
+        if held.fallbacks.is_empty() && held.tables.is_empty() && stops.map(Weak::strong_count).sum::<usize>() == 0 {
+            *cold = None;
+        }
+    }
+
+    /// The snapshots to which the state machine's first recovery may fall back, newest first.
+    pub(crate) fn set_fallbacks(&self, fallbacks: Vec<Index>) {
+        if !fallbacks.is_empty() {
+            self.cold.lock().get_or_insert_default().fallbacks = fallbacks;
+        }
+    }
+
+    pub(crate) fn take_fallbacks(&self) -> Vec<Index> {
+        self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.fallbacks)).unwrap_or_default()
+    }
+
+    /// Stops all saves at their next block. Returns whether there were any.
+    pub(crate) fn stop_saves(&self) -> bool {
+        let saves = self.cold.lock().as_mut().map(|s| std::mem::take(&mut s.saves)).unwrap_or_default();
+        let running = saves.iter().filter_map(Weak::upgrade);
+        running.map(|stop| stop.store(true, Ordering::SeqCst)).count() > 0
+    }
+
+    /// Whether requests are refused.
+    pub fn is_closed(&self) -> bool {
+        self.inbox.is_closed()
+    }
+
+    /// Whether the replica was asked to stop, or stops by itself.
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::SeqCst) || self.is_closed()
+    }
+
+    /// Whether no request is queued or in flight. If one seems to be in flight, has the step worker count again: the
+    /// apply worker completes requests without waking it.
+    pub fn poll_drained(&self) -> bool {
+        let queued = self.inbox.lock().as_deref().is_some_and(|inbox| !inbox.is_empty());
+        let queued = queued || self.admin_waiting.load(Ordering::SeqCst) > 0;
+        // Read last: workers count a request as in flight before they dequeue it.
+        let in_flight = self.published.under_way.load(Ordering::SeqCst) > 0;
+        if in_flight {
+            self.ready(reason::APPLIED);
+        }
+        !queued && !in_flight
+    }
+
+    /// Why requests are refused, if they are.
+    pub fn refusal(&self) -> Option<RequestError> {
+        self.inbox.refusal()
+    }
+
+    /// Emits a replica event if there is a listener.
+    pub fn emit(&self, what: impl FnOnce() -> ReplicaEvent) {
+        if self.host.events.is_listening() {
+            let (group, replica) = (self.group, self.replica);
+            self.host.events.emit(HostEvent::Replica { group, replica, what: what() });
+        }
+    }
+
+    /// The leader's term and replica, if one is known.
+    pub fn leader(&self) -> Option<(Term, ReplicaId)> {
+        loop {
+            let term = self.published.term.load(Ordering::Acquire);
+            let leader = ReplicaId(self.published.leader.load(Ordering::Acquire));
+            if self.published.term.load(Ordering::Acquire) == term {
+                return (!leader.is_zero()).then_some((Term(term), leader));
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for GroupShared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("GroupShared")
+            .field("group", &self.group)
+            .field("replica", &self.replica)
+            .finish_non_exhaustive()
+    }
+}

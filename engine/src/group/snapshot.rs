@@ -1,0 +1,218 @@
+//! Snapshot requests, their options and their outcomes.
+//!
+//! Invariants: a request completes exactly once, even if its replica or host is gone. Aborting it sets a stop flag,
+//! which its job checks at every block.
+
+use crate::group::GroupShared;
+use crate::group::admin::Timeout;
+use crate::state::snapshots::save_permits::SavePermit;
+use longboat_raft::{Index, SnapshotMeta, Time};
+use longboat_rsm::snapshot::SavedSnapshot;
+use longboat_rsm::{AnyCompletion, Completion, RequestError, SnapshotRefusal, Stage};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Options for a snapshot and the compaction that follows it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotOptions {
+    /// Exports the snapshot to a new subdirectory of this existing directory. An export creates no local snapshot and
+    /// does not compact the log.
+    pub export_to: Option<PathBuf>,
+    /// The number of entries to keep behind this snapshot. Overrides the group's setting.
+    pub compaction_overhead: Option<u64>,
+    /// Compacts the log through this index instead of using the configured overhead. Must not exceed the snapshot's
+    /// index.
+    pub compaction_index: Option<Index>,
+    /// Lets an export proceed during a split, whose end needs a quorum. The export then lacks the child's part, and this
+    /// host may have the child's only copy: export the child too.
+    pub allow_stale: bool,
+}
+
+impl SnapshotOptions {
+    /// Options for an export to a new subdirectory of `dir`, which must exist.
+    pub fn export_to(dir: impl Into<PathBuf>) -> Self {
+        Self { export_to: Some(dir.into()), ..Self::default() }
+    }
+
+    /// Keeps this many entries behind the snapshot, overriding the group's setting.
+    #[must_use]
+    pub fn with_compaction_overhead(self, entries: u64) -> Self {
+        Self { compaction_overhead: Some(entries), ..self }
+    }
+
+    /// Compacts the log through this index and no further.
+    #[must_use]
+    pub fn with_compaction_index(self, index: Index) -> Self {
+        Self { compaction_index: Some(index), ..self }
+    }
+
+    /// Sets [`allow_stale`](field@Self::allow_stale). It has no effect on a snapshot that is not exported.
+    #[must_use]
+    pub fn allow_stale(self, allow_stale: bool) -> Self {
+        Self { allow_stale, ..self }
+    }
+
+    /// Rejects conflicting options.
+    pub(crate) fn check(&self) -> Result<(), SnapshotRefusal> {
+        match (self.compaction_overhead.is_some(), self.compaction_index.is_some()) {
+            (true, true) => Err(SnapshotRefusal::TwoOverrides),
+            (false, false) => Ok(()),
+            _ if self.export_to.is_some() => Err(SnapshotRefusal::ExportKeepsLog),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The result of a snapshot request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SnapshotOutcome {
+    /// A snapshot of the state at this index is durable.
+    Saved {
+        /// The index.
+        index: Index,
+    },
+    /// No snapshot was saved: nothing was applied since the last request, or another save is in progress.
+    Ignored,
+    /// A snapshot of the state at this index was exported, and is durable.
+    Exported {
+        /// The index.
+        index: Index,
+        /// The directory that holds it.
+        dir: PathBuf,
+    },
+}
+
+/// A request for a snapshot, in the group's pending slot.
+#[derive(Debug)]
+pub struct SnapshotRequest {
+    results: Option<Arc<Completion<SnapshotOutcome>>>,
+    /// The client's deadline.
+    pub deadline: Time,
+    options: SnapshotOptions,
+    /// Stops the job at its next block.
+    stop: Arc<AtomicBool>,
+    pub(crate) permit: Option<SavePermit>,
+    /// A member waits for it.
+    pub(crate) is_urgent: bool,
+}
+
+impl SnapshotRequest {
+    /// A user's request; its outcome goes to slot 0 of `results`.
+    pub fn user(
+        shared: &GroupShared,
+        options: SnapshotOptions,
+        results: Arc<Completion<SnapshotOutcome>>,
+        deadline: Time,
+    ) -> Self {
+        Self { results: Some(results), deadline, options, stop: shared.new_save(), permit: None, is_urgent: false }
+    }
+
+    /// An automatic request, made after the configured number of applied entries.
+    pub fn periodic(shared: &GroupShared) -> Self {
+        let (results, options) = (None, SnapshotOptions::default());
+        Self { results, deadline: Time(u64::MAX), options, stop: shared.new_save(), permit: None, is_urgent: false }
+    }
+
+    /// An automatic request for a member that has no suitable snapshot to receive.
+    pub(crate) fn for_member(shared: &GroupShared) -> Self {
+        let mut request = Self::periodic(shared);
+        request.is_urgent = true;
+        request
+    }
+
+    /// The target directory of an export.
+    pub fn export_to(&self) -> Option<&Path> {
+        self.options.export_to.as_deref()
+    }
+
+    /// The request's options.
+    pub fn options(&self) -> &SnapshotOptions {
+        &self.options
+    }
+
+    /// Whether a client waits for the outcome.
+    pub fn is_from_client(&self) -> bool {
+        self.results.is_some()
+    }
+
+    /// Set once it is aborted.
+    pub fn stop(&self) -> &Arc<AtomicBool> {
+        &self.stop
+    }
+
+    /// Whether it was aborted.
+    pub fn is_aborted(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    /// A handle that times out the client, if there is one. The save continues.
+    pub(crate) fn timeout(&self) -> Option<Timeout> {
+        let results = Arc::clone(self.results.as_ref()?);
+        Some(Timeout { results, deadline: self.deadline, stage: Stage::Apply })
+    }
+
+    pub(crate) fn refuse(self, shared: &GroupShared, why: RequestError) {
+        let index = Index(shared.published.applied.load(Ordering::Relaxed));
+        tracing::debug!(group = %shared.group, replica = %shared.replica, %index, %why, "snapshot request refused");
+        self.complete(Err(why));
+    }
+
+    /// Resolves the request.
+    pub fn complete(mut self, outcome: Result<SnapshotOutcome, RequestError>) {
+        if let Some(results) = self.results.take() {
+            results.complete(0, std::iter::once(outcome));
+        }
+    }
+}
+
+impl Drop for SnapshotRequest {
+    /// Resolves a request that was abandoned because its replica or host is gone.
+    fn drop(&mut self) {
+        if let Some(results) = self.results.take() {
+            results.fail(0, 1, &RequestError::Stopped);
+        }
+    }
+}
+
+/// A save, queued after the preceding applies.
+#[derive(Debug)]
+pub struct SaveTask {
+    /// The snapshot's metadata. The state machine is at this position when the task runs.
+    pub meta: SnapshotMeta,
+    /// The previous request's index, restored if this one fails.
+    pub previous: Index,
+    /// The request.
+    pub request: SnapshotRequest,
+}
+
+impl SaveTask {
+    /// Combines the task with its result.
+    pub fn ended(self, result: Result<SavedSnapshot, NotSaved>) -> SaveOutcome {
+        SaveOutcome { result, index: self.meta.pos.index, previous: self.previous, request: self.request }
+    }
+}
+
+/// Why there is no snapshot.
+#[derive(Debug)]
+pub enum NotSaved {
+    /// Another save of the replica is in progress.
+    Overlaps,
+    /// It failed, was refused or aborted.
+    Failed(RequestError),
+}
+
+/// How a save ended.
+#[derive(Debug)]
+pub struct SaveOutcome {
+    /// The durable snapshot, or the failure.
+    pub result: Result<SavedSnapshot, NotSaved>,
+    /// The index of the save.
+    pub index: Index,
+    /// The previous request's index.
+    pub previous: Index,
+    /// The request.
+    pub request: SnapshotRequest,
+}

@@ -1,0 +1,392 @@
+//! An apply worker's task queue, kept separate from the thread that runs it.
+//!
+//! A stalled state machine blocks its thread. So all of a worker's state is in the queue, and its *runner* holds none
+//! of it during a call. A stalled runner is replaced by one on a spare thread, which takes the next task.
+//!
+//! Invariants:
+//! - One runner owns the queue. It checks ownership and takes a task under one lock, so a replaced runner takes none.
+//! - A group has one holder. Replacing a runner atomically marks its group as busy; the group's new tasks wait for the
+//!   replaced runner, which takes them when its call returns.
+//! - A group's order is preserved: items that a runner puts back to wait for a pool job precede those queued meanwhile.
+//! - A preempted group leaves the task queue with all of its items. Such groups take turns, one per round, so the other
+//!   groups wait for one time slice however long the backlogs are.
+//! - The lock is never held while a state machine is called or dropped.
+//!
+//! The normal path reads no clock and takes one lock per task, contended only by the watchdog twice a second.
+
+use crate::group::GroupShared;
+use crate::mailbox::{ApplyItem, ApplyItems, ApplyTask, MachineJob};
+use crate::util::sync::Mutex;
+use longboat_raft::{GroupId, ReplicaId, plant};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Identifies one incarnation of a replica, by its IDs and address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ReplicaKey {
+    place: usize,
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
+}
+
+impl ReplicaKey {
+    /// Valid while a handle to the replica exists.
+    pub(crate) fn of(shared: &Arc<GroupShared>) -> Self {
+        Self { place: Arc::as_ptr(shared) as usize, group: shared.group, replica: shared.replica }
+    }
+}
+
+/// The exclusive holder of a group's state machine.
+enum Holder {
+    /// A job of the pool: a recovery, or a save under the machine's lock.
+    Job(Arc<GroupShared>),
+    /// Open views, which must end before the next item.
+    Views(Arc<GroupShared>),
+    /// Nobody: the group has used its time slice and waits for its turn.
+    Preempted(Arc<GroupShared>),
+    /// A runner that was replaced while it called the state machine. It holds the replica.
+    Runner {
+        /// The runner's number.
+        of: u64,
+        /// A job that the runner started has ended before the runner began to wait for it.
+        job_ended: bool,
+    },
+}
+
+struct Busy {
+    who: ReplicaKey,
+    holder: Holder,
+    waiting: VecDeque<ApplyItem>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The number of the runner that owns the queue.
+    owner: u64,
+    /// Tasks begun.
+    begun: u64,
+    /// The replica of the running task.
+    current: Option<ReplicaKey>,
+    tasks: VecDeque<ApplyTask>,
+    busy: Vec<Busy>,
+    /// The preempted groups, in the order of their turns.
+    preempted: VecDeque<ReplicaKey>,
+    /// Replicas of which a view is being saved.
+    saving: Vec<Arc<GroupShared>>,
+    /// Replicas with a view being streamed, and the streams' stop flags.
+    streaming: Vec<(Arc<GroupShared>, Arc<AtomicBool>)>,
+}
+
+/// A runner's next action.
+pub(crate) enum Next {
+    Task(ApplyTask),
+    /// The queue is empty.
+    Nothing,
+    /// Another runner owns the queue.
+    Replaced,
+}
+
+/// A runner's current call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Call {
+    /// The number of the task.
+    pub(crate) begun: u64,
+    pub(crate) who: ReplicaKey,
+}
+
+#[derive(Default)]
+pub(crate) struct ApplyQueue(Mutex<State>);
+
+impl State {
+    fn busy_at(&self, who: ReplicaKey) -> Option<usize> {
+        self.busy.iter().position(|busy| busy.who == who)
+    }
+
+    fn has_views(&self, shared: &Arc<GroupShared>) -> bool {
+        let streaming = self.streaming.iter().find(|s| Arc::ptr_eq(&s.0, shared));
+        if let Some((_, stop)) = streaming {
+            stop.store(true, Ordering::Relaxed);
+        }
+        streaming.is_some() || self.saving.iter().any(|saving| Arc::ptr_eq(saving, shared))
+    }
+
+    /// Moves the group's waiting items to the front of the queue.
+    fn resume(&mut self, at: usize) {
+        let Busy { holder, waiting, who } = self.busy.swap_remove(at);
+        match holder {
+            Holder::Job(shared) | Holder::Views(shared) | Holder::Preempted(shared) => {
+                self.tasks.push_front(ApplyTask { shared, items: waiting.into_iter().collect() });
+            }
+            Holder::Runner { .. } => unreachable!("{who:?} is resumed by its own runner"),
+        }
+    }
+
+    fn job_done(&mut self, shared: &Arc<GroupShared>, job: MachineJob) {
+        match job {
+            MachineJob::SavedView => self.saving.retain(|saving| !Arc::ptr_eq(saving, shared)),
+            MachineJob::Streamed => self.streaming.retain(|streaming| !Arc::ptr_eq(&streaming.0, shared)),
+            MachineJob::Alone => {}
+        }
+        let Some(at) = self.busy_at(ReplicaKey::of(shared)) else { return };
+        match &mut self.busy[at].holder {
+            // The runner checks this before it waits.
+            Holder::Runner { job_ended, .. } => *job_ended |= job == MachineJob::Alone,
+            Holder::Preempted(_) => {}
+            Holder::Job(_) if job != MachineJob::Alone => {}
+            Holder::Job(_) | Holder::Views(_) => self.resume(at),
+        }
+    }
+
+    /// Parks `items` until `holder` releases the state machine.
+    fn wait(&mut self, who: ReplicaKey, items: VecDeque<ApplyItem>, holder: Holder) {
+        match self.busy_at(who) {
+            Some(at) => {
+                let busy = &mut self.busy[at];
+                let later = std::mem::replace(&mut busy.waiting, items);
+                busy.waiting.extend(later);
+                busy.holder = holder;
+            }
+            None => self.busy.push(Busy { who, holder, waiting: items }),
+        }
+    }
+}
+
+impl ApplyQueue {
+    pub(crate) fn shrink(&self) {
+        let mut state = self.0.lock();
+        state.tasks.shrink_to_fit();
+        state.busy.shrink_to_fit();
+    }
+
+    /// Takes new tasks and job completions. Returns whether there were any, or `None` if `runner` was replaced.
+    pub(crate) fn refill(
+        &self,
+        runner: u64,
+        tasks: &Mutex<Vec<ApplyTask>>,
+        done: &Mutex<Vec<(Arc<GroupShared>, MachineJob)>>,
+    ) -> Option<bool> {
+        let ended;
+        let any = {
+            let mut queue = self.0.lock();
+            if queue.owner != runner {
+                return None;
+            }
+            ended = std::mem::take(&mut *done.lock());
+            if queue.tasks.is_empty() {
+                // Producer and consumer swap buffers to reuse them.
+                let mut buffer = Vec::from(std::mem::take(&mut queue.tasks));
+                std::mem::swap(&mut *tasks.lock(), &mut buffer);
+                queue.tasks = VecDeque::from(buffer);
+            } else {
+                queue.tasks.extend(tasks.lock().drain(..));
+            }
+            for (shared, job) in &ended {
+                queue.job_done(shared, *job);
+            }
+            !queue.tasks.is_empty() || !ended.is_empty() || !queue.preempted.is_empty()
+        };
+        // Outside of the lock: it may be the last handle on a replica.
+        drop(ended);
+        Some(any)
+    }
+
+    /// Finishes the previous task and takes the next.
+    pub(crate) fn next(&self, runner: u64) -> Next {
+        let mut queue = self.0.lock();
+        if queue.owner != runner && !plant::is("replaced-runner-goes-on") {
+            return Next::Replaced;
+        }
+        while let Some(mut task) = queue.tasks.pop_front() {
+            let who = ReplicaKey::of(&task.shared);
+            if let Some(at) = queue.busy_at(who)
+                && !plant::is("task-during-recover")
+            {
+                queue.busy[at].waiting.extend(task.items.drain(..));
+                continue;
+            }
+            ApplyTask::prefetch(&queue.tasks);
+            queue.begun += 1;
+            queue.current = Some(who);
+            return Next::Task(task);
+        }
+        queue.current = None;
+        Next::Nothing
+    }
+
+    /// Parks `items` and the group's queued tasks until its turn. Returns the items if `runner` was replaced, since it
+    /// then has a thread to itself.
+    pub(crate) fn preempt(
+        &self,
+        runner: u64,
+        shared: &Arc<GroupShared>,
+        mut items: VecDeque<ApplyItem>,
+    ) -> Option<VecDeque<ApplyItem>> {
+        let (mut queue, who) = (self.0.lock(), ReplicaKey::of(shared));
+        if queue.owner != runner {
+            return Some(items);
+        }
+        queue.tasks.retain_mut(|task| {
+            let is_own = Arc::ptr_eq(&task.shared, shared);
+            if is_own {
+                items.extend(task.items.drain(..));
+            }
+            !is_own
+        });
+        if !items.is_empty() {
+            queue.wait(who, items, Holder::Preempted(Arc::clone(shared)));
+            queue.preempted.push_back(who);
+        }
+        None
+    }
+
+    /// Finishes the previous task and takes that of the preempted group whose turn it is.
+    pub(crate) fn next_preempted(&self, runner: u64) -> Next {
+        let mut queue = self.0.lock();
+        if queue.owner != runner {
+            return Next::Replaced;
+        }
+        queue.current = queue.preempted.pop_front();
+        let Some(who) = queue.current else { return Next::Nothing };
+        let at = queue.busy_at(who).expect("a preempted group is parked until its turn");
+        queue.resume(at);
+        queue.begun += 1;
+        Next::Task(queue.tasks.pop_front().expect("the group was just resumed"))
+    }
+
+    /// Finishes the previous task without taking another. Returns false, and has no effect, if `runner` was replaced.
+    pub(crate) fn rest(&self, runner: u64) -> bool {
+        let mut queue = self.0.lock();
+        let is_its = queue.owner == runner;
+        if is_its {
+            queue.current = None;
+        }
+        is_its
+    }
+
+    /// The call that the owner is in.
+    pub(crate) fn call(&self) -> Option<Call> {
+        let queue = self.0.lock();
+        queue.current.map(|who| Call { begun: queue.begun, who })
+    }
+
+    /// Replaces the runner if it is still in `call`, and returns the successor's number. A call ends when its group is
+    /// handed to a job.
+    pub(crate) fn replace(&self, call: Call) -> Option<u64> {
+        let mut queue = self.0.lock();
+        // The runner has already released a group that waits for a job or views. Marked busy twice but released once,
+        // the group would wait forever.
+        if queue.busy_at(call.who).is_some() && !plant::is("waiting-group-held-twice") {
+            return None;
+        }
+        if queue.begun != call.begun || queue.current.take_if(|who| *who == call.who).is_none() {
+            return None;
+        }
+        if !plant::is("hanging-group-not-busy") {
+            let holder = Holder::Runner { of: queue.owner, job_ended: false };
+            queue.busy.push(Busy { who: call.who, holder, waiting: VecDeque::new() });
+        }
+        queue.owner += 1;
+        Some(queue.owner)
+    }
+
+    /// Takes over an idle queue whose thread was replaced while it worked on another.
+    pub(crate) fn take_over(&self) -> u64 {
+        let mut queue = self.0.lock();
+        assert_eq!(queue.current, None, "a runner works on one queue at a time");
+        queue.owner += 1;
+        queue.owner
+    }
+
+    /// Gives a replaced runner its group's new items. If there are none, or a job holds the group, it returns to the
+    /// queue's owner. That owner may since have stalled in the group too, in which case this runner must not release
+    /// it.
+    pub(crate) fn give_back(&self, runner: u64, shared: &Arc<GroupShared>) -> Option<ApplyItems> {
+        let mut queue = self.0.lock();
+        let at = queue.busy_at(ReplicaKey::of(shared))?;
+        let is_own = |of: u64| of == runner || plant::is("group-of-another-runner-given-back");
+        if !matches!(queue.busy[at].holder, Holder::Runner { of, .. } if is_own(of)) {
+            return None;
+        }
+        if !queue.busy[at].waiting.is_empty() {
+            return Some(queue.busy[at].waiting.drain(..).collect());
+        }
+        queue.busy.swap_remove(at);
+        None
+    }
+
+    /// Parks the group until the job just started releases the state machine. Returns the items if it already has.
+    pub(crate) fn wait_for_job(
+        &self,
+        shared: &Arc<GroupShared>,
+        items: VecDeque<ApplyItem>,
+    ) -> Option<VecDeque<ApplyItem>> {
+        let (mut queue, who) = (self.0.lock(), ReplicaKey::of(shared));
+        if let Some(at) = queue.busy_at(who)
+            && let Holder::Runner { job_ended, .. } = &mut queue.busy[at].holder
+            && std::mem::take(job_ended)
+            && !plant::is("wait-for-an-ended-job")
+        {
+            return Some(items);
+        }
+        queue.wait(who, items, Holder::Job(Arc::clone(shared)));
+        None
+    }
+
+    /// Parks the group until its views have ended, and aborts any stream. Returns the items if there is no view.
+    pub(crate) fn wait_for_views(
+        &self,
+        shared: &Arc<GroupShared>,
+        items: VecDeque<ApplyItem>,
+    ) -> Option<VecDeque<ApplyItem>> {
+        let mut queue = self.0.lock();
+        if !queue.has_views(shared) {
+            return Some(items);
+        }
+        queue.wait(ReplicaKey::of(shared), items, Holder::Views(Arc::clone(shared)));
+        None
+    }
+
+    /// Whether a view of the state machine is being saved.
+    pub(crate) fn is_saving(&self, shared: &Arc<GroupShared>) -> bool {
+        self.0.lock().saving.iter().any(|saving| Arc::ptr_eq(saving, shared))
+    }
+
+    /// Registers a view that is about to be saved.
+    pub(crate) fn saves(&self, shared: &Arc<GroupShared>) {
+        self.0.lock().saving.push(Arc::clone(shared));
+    }
+
+    /// Whether a view of the state machine is being sent.
+    pub(crate) fn is_streaming(&self, shared: &Arc<GroupShared>) -> bool {
+        self.0.lock().streaming.iter().any(|streaming| Arc::ptr_eq(&streaming.0, shared))
+    }
+
+    /// Registers a view that is about to be streamed, with its stop flag.
+    pub(crate) fn streams(&self, shared: &Arc<GroupShared>, stop: &Arc<AtomicBool>) {
+        self.0.lock().streaming.push((Arc::clone(shared), Arc::clone(stop)));
+    }
+
+    /// The replicas whose state machines are held by a call, a replaced runner or a job.
+    pub(crate) fn in_use(&self) -> Vec<(GroupId, ReplicaId)> {
+        let queue = self.0.lock();
+        let calls = queue.current.iter().copied();
+        let held = queue
+            .busy
+            .iter()
+            .filter(|busy| !matches!(busy.holder, Holder::Views(_) | Holder::Preempted(_)))
+            .map(|busy| busy.who);
+        let views = queue.saving.iter().chain(queue.streaming.iter().map(|s| &s.0)).map(ReplicaKey::of);
+        calls.chain(held).chain(views).map(|who| (who.group, who.replica)).collect()
+    }
+
+    /// Drops all tasks and waiting replicas, after the runners and jobs have ended.
+    pub(crate) fn clear(&self) {
+        let mut queue = self.0.lock();
+        // Replaced runners stay replaced.
+        let empty = State { owner: queue.owner, begun: queue.begun, ..State::default() };
+        let gone = std::mem::replace(&mut *queue, empty);
+        drop(queue);
+        drop(gone);
+    }
+}

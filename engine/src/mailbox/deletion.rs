@@ -1,0 +1,28 @@
+//! What a step worker reports when it stops the replica of a deleted group.
+
+use longboat_raft::{Index, Membership, ReplicaId};
+use serde::{Deserialize, Serialize};
+
+/// A replica at the moment of its stop.
+#[derive(Debug)]
+pub struct StoppedForDeletion {
+    /// Its last membership.
+    pub state: LastState,
+    /// The last index that it handed to apply, and the last in its log.
+    pub progress: (Index, Index),
+    /// A split had not ended.
+    pub is_splitting: bool,
+}
+
+/// What a deleted replica knew of its group's members. Hosts exchange it, so the order of its fields is fixed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LastState {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Its effective membership.
+    pub membership: Membership,
+    /// The members that may have forgotten entries.
+    pub fenced: Vec<ReplicaId>,
+    /// Its log may have had a later membership change.
+    pub may_change: bool,
+}

@@ -1,0 +1,264 @@
+//! The mailboxes of the step and apply workers, and the messages that they carry.
+
+pub mod apply;
+pub(crate) mod apply_queue;
+pub mod deletion;
+pub mod step;
+
+use crate::group::GroupShared;
+use crate::group::admin::{AdminRequest, Reply};
+use crate::group::snapshot::{SaveOutcome, SaveTask, SnapshotRequest};
+use crate::state::peers::leadership::DrainSurvey;
+use crate::state::registry::splits::{SplitOutcome, SplitTask};
+use crate::state::snapshots::send_permits::SendTicket;
+use crate::status::{GroupSummary, ReplicaStatus};
+use bytes::Bytes;
+use longboat_raft::prefetch::prefetch;
+use longboat_raft::{GroupId, History, HostId, Index, Message, ReplicaId, Run, SnapshotMeta, Term, Time};
+use longboat_rsm::{AnyCompletion, AnyReads};
+use longboat_transport::Lane;
+use longboat_transport::wire::{OriginNotice, QuiescedGroup, Side, StoppedReplica};
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// Infrequent work for a step worker. Commands carry the replica's handle, so they never reach a later incarnation.
+pub enum Command {
+    /// Load the next replica from the worker's arrival channel.
+    Start,
+    /// Stop the replica.
+    Stop(Arc<GroupShared>),
+    /// Stop the replica of a deleted group.
+    StopDeleted {
+        /// The replica.
+        shared: Arc<GroupShared>,
+        /// Whether it may answer `Busy`, to finish a split or a membership change.
+        may_defer: bool,
+        /// Its state at the stop.
+        reply: Reply<deletion::StoppedForDeletion>,
+    },
+    /// Remove the group's data once it is unloaded.
+    RemoveData(GroupId, Reply<()>),
+    /// List the groups that depend on this host.
+    Survey(Reply<DrainSurvey>),
+    /// A client's admin request.
+    Request(Arc<GroupShared>, AdminRequest),
+    /// Report the replica's status, without waking it.
+    Status(Arc<GroupShared>, Reply<ReplicaStatus>),
+    /// Summarize a page of replicas from this slot on, and name the first slot of the next page.
+    Summarize(u32, Reply<(Vec<GroupSummary>, Option<u32>)>),
+    /// A queued snapshot request has got its permit.
+    SavePermitted(Arc<GroupShared>, Box<SnapshotRequest>),
+    /// A save has ended.
+    SnapshotSaved(Arc<GroupShared>, Box<SaveOutcome>),
+    /// The snapshot at this index cannot be sent, because its file is corrupt or missing.
+    SnapshotDamaged(Arc<GroupShared>, Index),
+    /// A transfer to a follower ended.
+    SnapshotSent {
+        /// The replica that sent.
+        shared: Arc<GroupShared>,
+        /// The follower.
+        to: ReplicaId,
+        /// The transfer's number.
+        number: u64,
+        /// Whether it succeeded.
+        ok: bool,
+    },
+    /// The message for a received snapshot whose files are durable.
+    Deliver {
+        /// The recipient.
+        shared: Arc<GroupShared>,
+        /// The snapshot's history.
+        history: History,
+        /// The host that it came from.
+        from: HostId,
+        /// The message.
+        message: Box<Message>,
+    },
+    /// A recovery to this index has ended.
+    Recovered(Arc<GroupShared>, Index, Recovery),
+    /// The split at this index has been applied.
+    SplitApplied(Arc<GroupShared>, Index, Box<SplitOutcome>),
+    /// Start the first election of a split's child, which was created in this term.
+    Campaign(Arc<GroupShared>, Term),
+    /// Set the flag once the writes that this worker or a start has submitted so far are durable.
+    Barrier(Arc<AtomicBool>),
+    /// A stopped replica's state machine has closed its storage.
+    StorageClosed(Arc<GroupShared>),
+    /// A state machine of this group has stalled.
+    MachineHangs(GroupId),
+    /// An apply call of this replica has stalled (true) or resumed (false).
+    MachineStalled(Arc<GroupShared>, bool),
+    /// An event from the failure detector.
+    Peer(PeerEvent),
+    /// A cold read is done.
+    Fetched {
+        /// The replica that asked.
+        shared: Arc<GroupShared>,
+        /// The core's ticket.
+        ticket: u64,
+        /// The first entry that it asked for.
+        lo: Index,
+        /// The entries.
+        runs: Result<Vec<Run>, longboat_logdb::ReadError>,
+    },
+}
+
+/// A received frame and its sender.
+#[derive(Clone, Debug)]
+pub struct InFrame {
+    /// The host at the other end of the connection.
+    pub from: HostId,
+    /// The lane it came on.
+    pub lane: Lane,
+    /// The frame.
+    pub frame: Bytes,
+}
+
+/// An event from the failure detector for a step worker.
+#[derive(Clone, Debug)]
+pub enum PeerEvent {
+    /// The peer is suspected.
+    Suspected(HostId),
+    /// The peer is no longer suspected.
+    Reachable(HostId),
+    /// The peer's reply to a read check.
+    ReadReply {
+        /// The peer.
+        from: HostId,
+        /// The number of the exchange.
+        number: u64,
+        /// The sum over its followers that are led from here.
+        followed: u64,
+    },
+    /// The peer has restarted, so its replicas no longer lead.
+    Restarted(HostId),
+    /// The peer has started replicas, so a stopped member may be back.
+    Started(HostId),
+    /// Send the peer the quiesced groups in these buckets.
+    List {
+        /// The host.
+        to: HostId,
+        /// The bucket mask for local leaders.
+        led: u64,
+        /// The bucket mask for local followers.
+        followed: u64,
+        /// The request count, which selects a different part of an oversized list each time.
+        turn: u64,
+    },
+    /// The peer's quiesced groups, to compare.
+    Check(HostId, Side, Arc<Vec<QuiescedGroup>>),
+    /// Groups whose state differs on the peer.
+    Differing(Arc<Vec<GroupId>>),
+    /// Replicas that are not running on the peer.
+    Gone(HostId, Arc<Vec<StoppedReplica>>),
+    /// The origins of the peer's replicas, to compare.
+    Origins(HostId, Arc<Vec<OriginNotice>>),
+}
+
+/// How a recovery ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// The state machine has recovered.
+    Done {
+        /// The snapshot used, which is an older one if the newest was corrupt.
+        used: Index,
+    },
+    /// No usable snapshot is left.
+    Lost,
+}
+
+/// Work for one group's state machine.
+#[derive(Debug)]
+pub struct ApplyTask {
+    /// The group.
+    pub shared: Arc<GroupShared>,
+    /// The items, in order.
+    pub items: ApplyItems,
+}
+
+impl ApplyTask {
+    /// Prefetches for the tasks that follow the current one: the group of a later one, and the state machine of the next.
+    pub(crate) fn prefetch(upcoming: &VecDeque<Self>) {
+        if let Some(later) = upcoming.get(3) {
+            prefetch(&*later.shared);
+            match later.items.first() {
+                Some(ApplyItem::Run(run, waiter)) => {
+                    run.prefetch();
+                    waiter.iter().for_each(|waiter| prefetch(&*waiter.results));
+                }
+                Some(ApplyItem::Reads(reads)) => prefetch(&**reads),
+                _ => {}
+            }
+        }
+        if let Some(next) = upcoming.front() {
+            next.shared.machine.prefetch();
+        }
+    }
+}
+
+/// The items of a task. Most tasks have one.
+pub type ApplyItems = SmallVec<[ApplyItem; 1]>;
+
+/// One operation on a state machine.
+#[derive(Debug)]
+pub enum ApplyItem {
+    /// Apply a committed run, and resolve its waiter.
+    Run(Run, Option<Waiter>),
+    /// Continue a run that is applied through this index.
+    Resume(Box<(Run, Option<Waiter>, Index)>),
+    /// Apply a split, and then the run that holds it.
+    Split(Box<(SplitTask, Run)>),
+    /// Answer reads.
+    Reads(Box<dyn AnyReads>),
+    /// Save a snapshot at this point.
+    Save(Box<SaveTask>),
+    /// Send a follower the state as it is at this point.
+    Stream(Box<SendTicket>),
+    /// Replace the state by this snapshot's.
+    Recover(Box<SnapshotMeta>),
+    /// The replica is gone.
+    Close,
+}
+
+impl ApplyItem {
+    /// Whether it completes requests of this replica's clients.
+    pub(crate) fn has_clients(&self) -> bool {
+        match self {
+            Self::Run(_, waiter) => waiter.is_some(),
+            Self::Resume(part) => part.1.is_some(),
+            other => matches!(other, Self::Reads(_)),
+        }
+    }
+
+    /// When the requests that it completes were submitted, if they are measured.
+    pub(crate) fn submitted(&self) -> Option<Time> {
+        match self {
+            Self::Run(_, waiter) => waiter.as_ref()?.results.submitted(),
+            Self::Resume(part) => part.1.as_ref()?.results.submitted(),
+            Self::Reads(reads) => reads.submitted(),
+            _ => None,
+        }
+    }
+}
+
+/// How a pool job used a state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MachineJob {
+    /// Exclusively: a recovery, or a save under its lock.
+    Alone,
+    /// It saved a view of it.
+    SavedView,
+    /// It sent a view of it to a follower.
+    Streamed,
+}
+
+/// The destination of a committed run's results.
+#[derive(Clone, Debug)]
+pub struct Waiter {
+    /// The chunk's results.
+    pub results: Arc<dyn AnyCompletion>,
+    /// The slot of the run's first entry.
+    pub first_slot: u32,
+}

@@ -1,0 +1,167 @@
+//! A step worker's mailbox.
+//!
+//! Invariants:
+//! - Each item is taken exactly once, in order per producer and queue.
+//! - A sleeping worker is woken after the push. For frames, the poller wakes it once per poll.
+//! - Queued frames are bounded in bytes. Checking before adding is safe because only one thread polls.
+//! - An item that races with the worker's exit is dropped, failing its request, by whichever side comes second.
+
+use crate::config::INBOX_BYTES_MAX;
+use crate::mailbox::{Command, InFrame};
+use crate::util::notify::Notifier;
+use crate::util::ready::SlotRef;
+use crate::util::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
+use longboat_raft::plant;
+use longboat_transport::Lane;
+use std::sync::Arc;
+
+/// The inbox of one step worker.
+pub struct WorkerInbox {
+    ready: Mutex<Vec<SlotRef>>,
+    frames: Mutex<Vec<InFrame>>,
+    frame_bytes: AtomicU64,
+    frame_bytes_max: AtomicU64,
+    commands: Mutex<Vec<Command>>,
+    has_commands: AtomicBool,
+    gone: AtomicBool,
+    /// The durability of its batches.
+    pub durable: DurableMark,
+    /// Wakes the worker.
+    pub notifier: Arc<Notifier>,
+}
+
+impl WorkerInbox {
+    /// An empty inbox.
+    pub fn new(notifier: Arc<Notifier>) -> Self {
+        Self {
+            ready: Mutex::new(Vec::new()),
+            frames: Mutex::new(Vec::new()),
+            frame_bytes: AtomicU64::new(0),
+            frame_bytes_max: AtomicU64::new(INBOX_BYTES_MAX as u64),
+            commands: Mutex::new(Vec::new()),
+            has_commands: AtomicBool::new(false),
+            gone: AtomicBool::new(false),
+            durable: DurableMark::default(),
+            notifier,
+        }
+    }
+
+    /// Lists a replica that became ready, and wakes the worker.
+    pub fn ready(&self, at: SlotRef) {
+        self.notifier.after(|| self.ready.lock().push(at));
+    }
+
+    /// Appends the replicas that are listed.
+    pub fn take_ready(&self, out: &mut impl Extend<SlotRef>) {
+        out.extend(self.ready.lock().drain(..));
+    }
+
+    /// Queues a command and wakes the worker. If that has exited, the command is dropped, which fails its request.
+    pub fn command(&self, command: Command) {
+        let gone = plant::is("gone-asked-before-leaving").then(|| self.gone.load(Ordering::SeqCst));
+        self.notifier.after(|| {
+            self.commands.lock().push(command);
+            self.has_commands.store(true, Ordering::SeqCst);
+        });
+        if gone.unwrap_or_else(|| self.gone.load(Ordering::SeqCst)) {
+            drop(self.take_commands());
+        }
+    }
+
+    /// Takes the commands.
+    pub fn take_commands(&self) -> Vec<Command> {
+        if plant::is("command-flag-cleared-late") && self.has_commands.load(Ordering::SeqCst) {
+            let commands = std::mem::take(&mut *self.commands.lock());
+            self.has_commands.store(false, Ordering::SeqCst);
+            return commands;
+        }
+        // Cleared first, so that a command queued after the drain sets it again.
+        if !self.has_commands.swap(false, Ordering::SeqCst) {
+            return Vec::new();
+        }
+        std::mem::take(&mut *self.commands.lock())
+    }
+
+    /// Closes the mailbox after the worker's last round.
+    pub fn close(&self) {
+        self.gone.store(true, Ordering::SeqCst);
+        drop(self.take_commands());
+    }
+
+    /// Sets the bytes of bulk frames that may wait. An empty mailbox accepts any frame.
+    pub fn limit_frames(&self, bytes_max: usize) {
+        self.frame_bytes_max.store(bytes_max as u64, Ordering::Relaxed);
+    }
+
+    /// Queues a frame without waking the worker. Returns false if the mailbox is full and the frame was dropped.
+    pub fn frame(&self, frame: InFrame) -> bool {
+        let bytes = frame.frame.len() as u64;
+        // Control frames have extra capacity that bulk frames cannot use.
+        let room = self.frame_bytes_max.load(Ordering::Relaxed) * if frame.lane == Lane::Bulk { 1 } else { 2 };
+        let queued = self.frame_bytes.load(Ordering::Relaxed);
+        if queued > 0 && queued + bytes > room && !plant::is("frames-unbounded") {
+            return false;
+        }
+        self.frame_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.frames.lock().push(frame);
+        true
+    }
+
+    /// Swaps the waiting frames into `out`, which is empty. They count as waiting until [`WorkerInbox::frame_done`].
+    pub fn take_frames(&self, out: &mut Vec<InFrame>) {
+        std::mem::swap(&mut *self.frames.lock(), out);
+    }
+
+    /// Releases the bytes of a frame that is about to be stepped.
+    pub fn frame_done(&self, frame: &InFrame) {
+        self.frame_bytes.fetch_sub(frame.frame.len() as u64, Ordering::Relaxed);
+    }
+
+    /// The bytes of the frames that wait.
+    pub fn frame_bytes(&self) -> u64 {
+        self.frame_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Frees unused capacity.
+    pub fn shrink(&self) {
+        self.ready.lock().shrink_to_fit();
+        self.frames.lock().shrink_to_fit();
+    }
+}
+
+/// A worker's newest durable batch, and the batch that it wants to be woken for.
+///
+/// Invariant: either the worker sees that its batch is durable, or the log writer sees the wake request, because each
+/// writes its own number before it reads the other's.
+#[derive(Debug, Default)]
+pub struct DurableMark {
+    /// The worker's newest batch that is durable, with all before it.
+    durable: AtomicU64,
+    /// The worker is woken for each batch up to this one.
+    wanted: AtomicU64,
+}
+
+impl DurableMark {
+    /// Called by the log writer when batches through `seq` are durable. Returns whether to wake the worker.
+    #[must_use]
+    pub fn reached(&self, seq: u64) -> bool {
+        let early = plant::is("wish-looked-for-too-early").then(|| self.wanted.load(Ordering::SeqCst));
+        self.durable.store(seq, Ordering::SeqCst);
+        seq <= early.unwrap_or_else(|| self.wanted.load(Ordering::SeqCst))
+    }
+
+    /// The newest batch that is durable.
+    pub fn through(&self) -> u64 {
+        self.durable.load(Ordering::Acquire)
+    }
+
+    /// Requests a wakeup for each batch through `seq`.
+    pub fn want(&self, seq: u64) {
+        self.wanted.store(seq, Ordering::SeqCst);
+    }
+
+    /// The newest wanted batch that is already durable. The worker checks this before it sleeps.
+    pub fn wanted_and_reached(&self) -> u64 {
+        self.durable.load(Ordering::SeqCst).min(self.wanted.load(Ordering::Relaxed))
+    }
+}

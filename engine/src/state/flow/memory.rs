@@ -1,0 +1,133 @@
+//! The host-wide budget for log entries in memory.
+//!
+//! Over the cache budget, replicas take turns to evict durable, applied entries; followers that need them are served from
+//! the store. Unapplied entries cannot be evicted, so over the limit proposals are refused as busy and, beyond `APPENDS_PERCENT` of the
+//! limit, so are appends. That threshold is higher so that hosts full of their own proposals still accept each other's,
+//! which could otherwise never be applied.
+//!
+//! Refusal ends well below the limit, so eviction continues in every round until then. Otherwise replicas that are each
+//! within their own cache limit could keep the host refusing forever. Applying makes more entries evictable without
+//! notifying a step worker, so each refused client wakes them all.
+//!
+//! Invariants:
+//! - The total matches the replicas as of each worker's last round.
+//! - A replica that was marked overloaded is unmarked when the pressure ends.
+//! - Each refusal triggers an eviction round on every worker, so retrying clients are refused only while most entries
+//!   cannot be evicted.
+
+use crate::state::HostShared;
+use longboat_raft::sometimes;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// The percentage of the limit above which appends are refused.
+const APPENDS_PERCENT: u64 = 200;
+/// A follower with unapplied entries refuses appends above the limit divided by this. Otherwise one stalled state
+/// machine could use the whole budget and block all clients of the host.
+const OF_ONE_GROUP: u64 = 4;
+/// Applied entries are cached only while the total is below the limit divided by this.
+const CACHE_SHARE: u64 = 8;
+/// The percentage of a threshold at which its restriction is lifted, to avoid flapping.
+const RELIEF_PERCENT: u64 = 75;
+
+/// A host's total of log bytes in memory, and the resulting restrictions.
+#[derive(Debug)]
+pub struct LogMemory {
+    bytes: AtomicU64,
+    bytes_max: u64,
+    proposals_full: AtomicBool,
+    appends_full: AtomicBool,
+}
+
+impl LogMemory {
+    /// An unused budget of `bytes_max`.
+    pub fn new(bytes_max: u64) -> Self {
+        let (bytes, proposals_full, appends_full) = Default::default();
+        Self { bytes, bytes_max, proposals_full, appends_full }
+    }
+
+    /// Bytes held, as of the workers' last rounds.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether proposals are refused.
+    pub fn refuses_proposals(&self) -> bool {
+        self.proposals_full.load(Ordering::Relaxed)
+    }
+
+    /// Whether applied entries are to be evicted, although a follower may still need them.
+    pub(crate) fn is_over_cache_budget(&self) -> bool {
+        self.bytes() > self.bytes_max / CACHE_SHARE || self.refuses_proposals()
+    }
+
+    pub(crate) fn refuses_appends(&self) -> bool {
+        self.appends_full.load(Ordering::Relaxed)
+    }
+
+    /// The limit for a single replica.
+    pub(crate) fn share_bytes(&self) -> usize {
+        (self.bytes_max / OF_ONE_GROUP) as usize
+    }
+
+    /// The bytes that a starting replica may load: half of the remaining budget.
+    pub(crate) fn start_budget(&self) -> usize {
+        (self.bytes_max.saturating_sub(self.bytes()) / 2) as usize
+    }
+
+    /// Adds a worker's change since its last round. Concurrent calls may set the flags from a stale total, so every
+    /// round repeats this while anything is refused.
+    pub(crate) fn add(&self, delta: i64) {
+        let before = self.bytes.fetch_add(delta as u64, Ordering::Relaxed);
+        let now = before.wrapping_add(delta as u64);
+        for (flag, percent) in [(&self.proposals_full, 100), (&self.appends_full, APPENDS_PERCENT)] {
+            let bound = self.bytes_max / 100 * percent;
+            let full = if flag.load(Ordering::Relaxed) { now > bound / 100 * RELIEF_PERCENT } else { now > bound };
+            if flag.load(Ordering::Relaxed) != full {
+                flag.store(full, Ordering::Relaxed);
+                sometimes!(full && percent < APPENDS_PERCENT, "clients-refused-for-memory");
+                sometimes!(full && percent == APPENDS_PERCENT, "appends-refused-for-memory");
+                let message = match (full, percent) {
+                    (true, APPENDS_PERCENT) => "log memory limit exceeded; refusing appends",
+                    (true, _) => "log memory limit exceeded; refusing proposals",
+                    (false, APPENDS_PERCENT) => "log memory recovered; accepting appends",
+                    (false, _) => "log memory recovered; accepting proposals",
+                };
+                tracing::info!(bytes = now, bound, full, "{message}");
+            }
+        }
+    }
+}
+
+impl HostShared {
+    /// Whether proposals are refused for lack of memory. If so, wakes the workers to evict more.
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        let refuses = self.budgets.memory().refuses_proposals();
+        if refuses {
+            self.wake_workers();
+        }
+        refuses
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_limit_has_hysteresis() {
+        let memory = LogMemory::new(1000);
+        let said = |memory: &LogMemory| (memory.refuses_proposals(), memory.refuses_appends());
+        memory.add(1000);
+        assert_eq!(said(&memory), (false, false));
+        memory.add(1);
+        assert_eq!(said(&memory), (true, false));
+        memory.add(1000);
+        assert_eq!(said(&memory), (true, true));
+        memory.add(-600);
+        assert_eq!((said(&memory), memory.bytes()), ((true, false), 1401));
+        memory.add(-650);
+        assert_eq!(said(&memory), (true, false), "751 is above three quarters");
+        memory.add(-101);
+        assert_eq!(said(&memory), (false, false));
+    }
+}

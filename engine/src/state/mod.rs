@@ -1,0 +1,212 @@
+//! The state shared by all threads of a host.
+
+pub mod flow;
+pub mod health;
+pub mod hooks;
+pub mod metrics;
+pub mod peers;
+pub mod registry;
+pub mod snapshots;
+pub mod stalls;
+mod upgrade;
+
+use crate::calls::Calls;
+use crate::config::EngineConfig;
+use crate::events::{EventQueue, HostEvent};
+use crate::group::GroupShared;
+use crate::mailbox::Command;
+use crate::mailbox::apply::ApplyInbox;
+use crate::mailbox::step::WorkerInbox;
+use crate::state::flow::budgets::Budgets;
+use crate::state::health::Health;
+use crate::state::hooks::Hooks;
+use crate::state::metrics::Metrics;
+use crate::state::peers::PeerTable;
+use crate::state::peers::fencing::PeerStores;
+use crate::state::peers::incarnations::Incarnations;
+use crate::state::peers::leadership::Leadership;
+use crate::state::registry::ReplicaRegistry;
+use crate::state::registry::factories::Factories;
+use crate::state::registry::machine_closes::MachineCloses;
+use crate::state::registry::splits::Splits;
+use crate::state::snapshots::stalls::SnapshotStalls;
+use crate::state::snapshots::transfers::Transfers;
+use crate::state::stalls::Stalls;
+use crate::status::links::Links;
+use crate::status::problem_log::ProblemLog;
+use crate::util::{Interner, Notifier, ShrinkSignal};
+use longboat_io::Clock;
+use longboat_raft::{GroupId, HostId};
+use longboat_rsm::RequestError;
+use longboat_transport::Transport;
+use longboat_transport::wire::Starts;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+
+/// The state shared by all threads of a host.
+pub struct HostShared {
+    /// Settings.
+    pub config: EngineConfig,
+    /// The clock.
+    pub clock: Arc<dyn Clock>,
+    /// The transport. Weak, because replica handles outlive a closed host.
+    pub(crate) transport: Weak<dyn Transport>,
+    /// Requests and replies between hosts.
+    pub calls: Arc<Calls>,
+    /// Inboxes of the step workers.
+    pub workers: Vec<WorkerInbox>,
+    /// Inboxes of the apply workers.
+    pub apply: Vec<ApplyInbox>,
+    /// Values that replicas have in common.
+    pub interner: Interner,
+    /// The replicas on this host, by lifecycle state.
+    pub registry: ReplicaRegistry,
+    /// The state machine factories.
+    pub factories: Factories,
+    /// The cluster layer, if there is one.
+    pub hooks: Hooks,
+    /// The state machines of stopping replicas.
+    pub(crate) machine_closes: MachineCloses,
+    /// The memory and disk budgets.
+    pub budgets: Budgets,
+    /// Whether the host has failed or is closing.
+    pub health: Health,
+    /// The state of draining and leader balancing.
+    pub leadership: Leadership,
+    /// The peers' store IDs and fenced members.
+    pub stores: PeerStores,
+    /// The incarnations of this host's store.
+    pub openings: Incarnations,
+    /// Counters.
+    pub counters: HostCounters,
+    /// Latencies, request failures and event counts.
+    pub metrics: Metrics,
+    /// The peers, and the sums of their quiesced groups.
+    pub peers: PeerTable,
+    /// The state of the connections to the peers.
+    pub(crate) links: Links,
+    /// The rate limits of the log lines about problems.
+    pub(crate) problem_log: ProblemLog,
+    /// The listener's event queue.
+    pub events: EventQueue,
+    /// The snapshot transfers in progress.
+    pub transfers: Transfers,
+    /// State machines stalled on apply workers.
+    pub stalls: Stalls,
+    /// The watch over state machine calls on the snapshot pool.
+    pub snapshot_stalls: SnapshotStalls,
+    /// The children of splits that are reserved or being created.
+    pub splits: Splits,
+    /// Asks the workers to shrink their buffers.
+    pub shrink: ShrinkSignal,
+}
+
+impl HostShared {
+    /// How often threads that step or apply were woken. One thread may run several workers.
+    pub fn thread_wakes(&self) -> u64 {
+        let all = self.workers.iter().map(|w| &w.notifier).chain(self.apply.iter().map(|a| &a.notifier));
+        let mut distinct: Vec<&Arc<Notifier>> = Vec::new();
+        for notifier in all {
+            if !distinct.iter().any(|known| Arc::ptr_eq(known, notifier)) {
+                distinct.push(notifier);
+            }
+        }
+        distinct.iter().map(|notifier| notifier.wakes()).sum()
+    }
+
+    /// The host's start count. For a stop notice, read it before looking up the replica, so that a later start has a
+    /// higher count.
+    pub(crate) fn starts(&self) -> Starts {
+        Starts { incarnation: self.config.incarnation, count: self.peers.starts() }
+    }
+
+    /// Whether `host` has an address, and is not retired.
+    pub fn knows(&self, host: HostId) -> bool {
+        self.transport.upgrade().is_some_and(|transport| transport.knows(host))
+    }
+
+    /// The group's replica on this host.
+    pub fn group(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+        self.registry.get(group)
+    }
+
+    /// Whether the group's replica is stopping, and nothing is known to keep it from finishing.
+    pub fn is_about_to_stop(&self, group: GroupId) -> bool {
+        let Some(shared) = self.group(group).filter(|shared| shared.is_stopping()) else { return false };
+        let is_stuck = shared.is_closed() && shared.machine.holds_storage() && self.is_stalled(&shared);
+        !is_stuck && !self.health.has_failed() && !self.health.is_closing()
+    }
+
+    /// Sends a command to a worker. If that has exited, the command is dropped, which fails its request.
+    pub fn command(&self, worker: usize, command: Command) {
+        self.workers[worker].command(command);
+    }
+
+    /// Drops the remaining replicas after all threads and jobs have ended, so that this process can reopen their
+    /// storage. Exiting threads may leave work undone, and replicas and host form a reference cycle.
+    pub fn release_replicas(&self) {
+        if self.close_machines().is_err() {
+            self.machine_closes.abandon();
+        }
+        for shared in self.registry.take_running() {
+            shared.close(RequestError::Stopped);
+            if let Some(inbox) = shared.inbox.take() {
+                inbox.fail(&RequestError::Stopped);
+            }
+            // A state machine that is still in use is closed and dropped by its last user.
+            if let Some(locked) = shared.machine.try_lock().filter(|_| shared.is_machine_closed()) {
+                shared.release_machine(locked);
+            }
+        }
+        self.apply.iter().for_each(ApplyInbox::clear);
+        self.registry.abandon_removals();
+    }
+
+    /// Closes the mailboxes after the workers' last rounds.
+    pub fn close_mailboxes(&self) {
+        self.workers.iter().for_each(WorkerInbox::close);
+    }
+
+    /// Fails the host after a log store failure: held messages are dropped, requests fail, and nothing is retried.
+    pub fn fail(&self, reason: &str) {
+        if !self.health.fail(reason) {
+            return;
+        }
+        tracing::error!(reason, "log store failed; the host has stopped serving");
+        self.events.emit(HostEvent::LogFailed(reason.to_owned()));
+        self.wake_workers();
+        self.registry.abandon_removals();
+    }
+
+    /// Wakes every step worker.
+    pub(crate) fn wake_workers(&self) {
+        self.workers.iter().for_each(|worker| worker.notifier.notify());
+    }
+}
+
+impl std::fmt::Debug for HostShared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HostShared").field("host", &self.config.host).finish_non_exhaustive()
+    }
+}
+
+/// Counters of a host.
+#[derive(Debug, Default)]
+pub struct HostCounters {
+    /// Messages for groups or replicas that are not here, or from hosts that do not hold their sender.
+    pub dropped_unknown: AtomicU64,
+    /// Messages of another epoch or origin of their group.
+    pub dropped_epoch: AtomicU64,
+    /// Messages from fenced members.
+    pub dropped_fenced: AtomicU64,
+    /// Frames from peers that have not passed the rollback check.
+    pub dropped_doubted: AtomicU64,
+    /// Frames that were malformed.
+    pub bad_frames: AtomicU64,
+    /// Frames dropped because a worker's mailbox was full.
+    pub dropped_full: AtomicU64,
+    /// Replicas stopped by an invariant violation.
+    pub violations: AtomicU64,
+    /// Replicas stopped because their state machine failed.
+    pub machine_failures: AtomicU64,
+}

@@ -1,0 +1,219 @@
+//! The state of draining and leader balancing: what this host wants, what its peers have said, and the workers' progress.
+//!
+//! Invariants: a peer's status is a hint that affects only the choice of transfer targets. It expires unless it is
+//! repeated, and ends with the peer's incarnation. Progress counts only for the latest request.
+
+use crate::group::admin::Reply;
+use crate::mailbox::Command;
+use crate::state::HostShared;
+use crate::util::NEVER;
+use longboat_raft::{GroupId, HostId, Time};
+use longboat_rsm::Pending;
+use longboat_transport::wire::LeadershipStatus;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+
+/// The longest validity accepted for a peer's status: the longest election timeout.
+const VALID_NANOS_MAX: u64 = 600_000_000_000;
+
+/// The settings of leader balancing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Balancing {
+    /// The shortest time between two plans. Each pause is random, up to twice this.
+    pub interval_nanos: u64,
+    /// How many percent more leaders than a peer this host may keep.
+    pub tolerance_percent: u32,
+}
+
+/// How far a drain has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DrainProgress {
+    /// Leaders are being transferred.
+    Moving,
+    /// Some leaders wait for a successor to catch up.
+    Waiting,
+    /// No leader is left, or those left have no successor.
+    Done,
+}
+
+/// The groups of one step worker that depend on this host.
+#[derive(Debug, Default)]
+pub struct DrainSurvey {
+    /// The groups that it leads.
+    pub leaders: Vec<GroupId>,
+    /// The groups whose other available voters are no quorum.
+    pub quorum_at_risk: Vec<GroupId>,
+}
+
+#[derive(Debug, Default)]
+struct PeerState {
+    is_connected: bool,
+    status: LeadershipStatus,
+    valid_until: Time,
+}
+
+/// The state of draining and leader balancing.
+#[derive(Debug)]
+pub struct Leadership {
+    draining: AtomicBool,
+    /// Increases whenever the workers must review their leaders.
+    request: AtomicU64,
+    /// Each worker's progress, and the request that it is about.
+    progress: Mutex<Vec<(u64, DrainProgress)>>,
+    leaders: AtomicU32,
+    moved: AtomicU64,
+    balancing: OnceLock<Balancing>,
+    /// The leaders that each peer is still to be given under the current plan. No value is zero.
+    quotas: Mutex<BTreeMap<HostId, u32>>,
+    peers: Mutex<BTreeMap<HostId, PeerState>>,
+}
+
+impl Leadership {
+    pub(crate) fn new(workers: usize) -> Self {
+        Self {
+            draining: AtomicBool::new(false),
+            request: AtomicU64::new(0),
+            progress: Mutex::new(vec![(0, DrainProgress::Moving); workers]),
+            leaders: AtomicU32::new(0),
+            moved: AtomicU64::new(0),
+            balancing: OnceLock::new(),
+            quotas: Mutex::default(),
+            peers: Mutex::default(),
+        }
+    }
+
+    /// Whether this host is draining.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::SeqCst)
+    }
+
+    /// The progress of the current drain.
+    pub fn drain_progress(&self) -> DrainProgress {
+        let request = self.request();
+        let current = |&(of, progress): &(u64, _)| if of == request { progress } else { DrainProgress::Moving };
+        self.progress.lock().iter().map(current).min().unwrap_or(DrainProgress::Done)
+    }
+
+    /// The number of groups that this host leads.
+    pub fn leaders(&self) -> u32 {
+        self.leaders.load(Ordering::Relaxed)
+    }
+
+    /// The number of leaders that draining and balancing have transferred.
+    pub fn moved(&self) -> u64 {
+        self.moved.load(Ordering::SeqCst)
+    }
+
+    /// Enables balancing. Only the first call has an effect.
+    pub fn balance(&self, balancing: Balancing) {
+        self.balancing.get_or_init(|| balancing);
+    }
+
+    pub(crate) fn balancing(&self) -> Option<Balancing> {
+        self.balancing.get().copied()
+    }
+
+    pub(crate) fn request(&self) -> u64 {
+        self.request.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn report(&self, worker: usize, request: u64, progress: DrainProgress) {
+        self.progress.lock()[worker] = (request, progress);
+    }
+
+    pub(crate) fn count_leader(&self, leads: bool) {
+        self.leaders.fetch_add(if leads { 1 } else { u32::MAX }, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_move(&self) {
+        self.moved.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_quotas(&self) -> bool {
+        !self.quotas.lock().is_empty()
+    }
+
+    /// Offers a leader to the hosts with a quota, largest first, and charges the one for which `give` returns true.
+    pub(crate) fn spend_quota(&self, mut give: impl FnMut(HostId) -> bool) -> bool {
+        let mut quotas = self.quotas.lock();
+        let mut hosts: Vec<(HostId, u32)> = quotas.iter().map(|(host, left)| (*host, *left)).collect();
+        hosts.sort_by_key(|(_, left)| std::cmp::Reverse(*left));
+        let Some((host, left)) = hosts.into_iter().find(|(host, _)| give(*host)) else { return false };
+        match left {
+            1 => quotas.remove(&host),
+            _ => quotas.insert(host, left - 1),
+        };
+        true
+    }
+
+    /// Records a peer's status.
+    pub(crate) fn heard(&self, now: Time, from: HostId, status: LeadershipStatus) {
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(from).or_default();
+        (peer.status, peer.valid_until) = (status, now.plus_nanos(status.valid_nanos.min(VALID_NANOS_MAX)));
+    }
+
+    /// Records whether a peer is connected. A broken connection shows a crash long before the peer is suspected.
+    pub(crate) fn set_connected(&self, host: HostId, is_connected: bool) {
+        self.peers.lock().entry(host).or_default().is_connected = is_connected;
+    }
+}
+
+impl HostShared {
+    /// Starts or ends a drain. Starting one again retries the remaining leaders at once.
+    pub fn set_draining(&self, draining: bool) {
+        self.leadership.draining.store(draining, Ordering::SeqCst);
+        self.leadership.quotas.lock().clear();
+        self.review_leaders();
+        // The poller tells the peers.
+        if let Some(transport) = self.transport.upgrade() {
+            transport.wake();
+        }
+    }
+
+    /// Asks each step worker which of its groups depend on this host.
+    pub fn survey(&self) -> Vec<Pending<DrainSurvey>> {
+        let ask = |worker| {
+            let (pending, reply) = Reply::new(NEVER);
+            self.command(worker, Command::Survey(reply));
+            pending
+        };
+        (0..self.workers.len()).map(ask).collect()
+    }
+
+    /// Replaces the balancing plan.
+    pub(crate) fn set_quotas(&self, quotas: BTreeMap<HostId, u32>) {
+        let has_work = !quotas.is_empty();
+        *self.leadership.quotas.lock() = quotas;
+        if has_work {
+            self.review_leaders();
+        }
+    }
+
+    fn review_leaders(&self) {
+        self.leadership.request.fetch_add(1, Ordering::SeqCst);
+        self.wake_workers();
+    }
+
+    /// Whether `host`, which may be this one, is known to be draining.
+    pub(crate) fn is_draining(&self, now: Time, host: HostId) -> bool {
+        if host == self.config.host { self.leadership.is_draining() } else { self.status_of(now, host).draining }
+    }
+
+    /// The peers that share a group, are reachable and are not draining, in ID order.
+    pub(crate) fn available_peers(&self, now: Time) -> Vec<HostId> {
+        let is_connected = |host| self.leadership.peers.lock().get(&host).is_some_and(|peer| peer.is_connected);
+        let mut hosts = self.peers.sharing();
+        hosts.retain(|&host| is_connected(host) && !self.peers.is_suspected(host) && !self.is_draining(now, host));
+        hosts
+    }
+
+    /// The peer's valid status, or the default.
+    pub(crate) fn status_of(&self, now: Time, host: HostId) -> LeadershipStatus {
+        let incarnation = self.peers.known(host).map_or(0, |peer| peer.started().incarnation);
+        let is_valid = |peer: &&PeerState| now < peer.valid_until && peer.status.incarnation >= incarnation;
+        self.leadership.peers.lock().get(&host).filter(is_valid).map(|peer| peer.status).unwrap_or_default()
+    }
+}

@@ -1,0 +1,213 @@
+//! The application's state machine factories, and the replicas that they manage.
+//!
+//! A replica is *managed* if the catalog names its factory, or a factory adopts its group.
+//!
+//! Invariant: a state machine's storage is deleted only while its group has a tombstone and no other replica here.
+
+use crate::config::ReplicaConfig;
+use crate::error::StartError;
+use crate::state::HostShared;
+use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
+use longboat_raft::{GroupId, ReplicaId};
+use longboat_rsm::{DynMachine, panic_text};
+use std::any::TypeId;
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// Builds and deletes the replicas of one type of state machine.
+pub trait MachineFactory: Send + Sync {
+    /// The name of the type, which is the same on all hosts.
+    fn name(&self) -> &str;
+
+    /// Whether it also manages a replica of `group` that it did not start. Must not block.
+    fn adopts(&self, _group: GroupId) -> bool {
+        false
+    }
+
+    /// Builds a replica's settings and empty state machine. May block.
+    ///
+    /// # Errors
+    /// The reason why the replica cannot start.
+    fn build(&self, group: GroupId, replica: ReplicaId, witness: bool) -> Result<BuiltReplica, String>;
+
+    /// Deletes a state machine's storage, if there is any. May block, and may be repeated.
+    ///
+    /// # Errors
+    /// The reason why the storage remains.
+    fn delete(&self, _group: GroupId, _replica: ReplicaId) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// A replica that is ready to start.
+pub struct BuiltReplica {
+    /// Settings.
+    pub config: ReplicaConfig,
+    /// Its state machine, empty.
+    pub machine: Box<dyn DynMachine>,
+    /// The state machine's type.
+    pub machine_type: TypeId,
+}
+
+/// The factories of a host.
+#[derive(Default)]
+pub struct Factories {
+    installed: OnceLock<(Vec<Arc<dyn MachineFactory>>, PlacementFile)>,
+    refuses: AtomicBool,
+}
+
+impl Factories {
+    /// Registers the factories, before the host's workers run. Only the first call has an effect.
+    pub fn install(&self, factories: Vec<Arc<dyn MachineFactory>>, catalog: PlacementFile) {
+        self.installed.get_or_init(|| (factories, catalog));
+    }
+
+    fn all(&self) -> &[Arc<dyn MachineFactory>] {
+        self.installed.get().map_or(&[], |(factories, _)| factories)
+    }
+
+    fn find(&self, machine: &str) -> Option<&dyn MachineFactory> {
+        self.all().iter().map(|factory| &**factory).find(|factory| factory.name() == machine)
+    }
+
+    /// The catalog, if the host has factories.
+    pub fn catalog(&self) -> Option<&PlacementFile> {
+        self.installed.get().map(|(_, catalog)| catalog)
+    }
+
+    /// Whether a factory has this name.
+    pub fn has(&self, machine: &str) -> bool {
+        self.find(machine).is_some()
+    }
+
+    /// The names of the factories.
+    pub fn names(&self) -> Vec<String> {
+        self.all().iter().map(|factory| factory.name().to_owned()).collect()
+    }
+
+    /// The name of the first factory that adopts the group.
+    pub fn adopter(&self, group: GroupId) -> Option<String> {
+        let adopts = |factory: &&Arc<dyn MachineFactory>| guarded(|| Ok(factory.adopts(group))) == Ok(true);
+        self.all().iter().find(adopts).map(|factory| factory.name().to_owned())
+    }
+
+    /// The name of the factory that manages a replica.
+    pub fn machine_of(&self, group: GroupId, replica: ReplicaId) -> Option<String> {
+        match self.record_of(group, replica) {
+            Some(managed) => Some(managed.machine).filter(|machine| self.has(machine)),
+            None => self.adopter(group),
+        }
+    }
+
+    /// The record of a managed replica.
+    pub fn record_of(&self, group: GroupId, replica: ReplicaId) -> Option<Managed> {
+        self.catalog()?.replica(group).filter(|managed| managed.replica == replica)
+    }
+
+    /// The record of a deleted group.
+    pub fn deleted(&self, group: GroupId) -> Option<DeletedGroup> {
+        self.catalog()?.deleted(group)
+    }
+
+    /// Whether the group was deleted, so that its ID cannot be used again.
+    pub fn is_deleted(&self, group: GroupId) -> bool {
+        self.deleted(group).is_some()
+    }
+
+    /// See [`PlacementFile::remains`].
+    pub fn remains(&self, group: GroupId) -> Option<Vec<u8>> {
+        self.catalog()?.remains(group)
+    }
+
+    /// Sets whether the host refuses invitations and new groups.
+    pub fn refuse_new_replicas(&self, refuse: bool) {
+        self.refuses.store(refuse, Ordering::SeqCst);
+    }
+
+    /// Whether the host refuses invitations and new groups.
+    pub fn refuses_new_replicas(&self) -> bool {
+        self.refuses.load(Ordering::SeqCst)
+    }
+
+    /// Calls a factory, and records nothing.
+    pub fn build(&self, group: GroupId, managed: &Managed) -> Result<BuiltReplica, StartError> {
+        let factory = self.find(&managed.machine).ok_or(StartError::NoMachine(group))?;
+        guarded(|| factory.build(group, managed.replica, managed.witness))
+            .map_err(|reason| StartError::Machine { group, reason })
+    }
+
+    /// Deletes the storage of a managed replica that has a tombstone, and then its record.
+    pub(crate) fn delete_storage(&self, group: GroupId, replica: ReplicaId) -> Result<(), String> {
+        let Some(factory) = self.machine_of(group, replica).and_then(|name| self.find(&name)) else { return Ok(()) };
+        let record = self.record_of(group, replica);
+        if !record.as_ref().is_some_and(|managed| managed.witness) {
+            guarded(|| factory.delete(group, replica))
+                .map_err(|reason| format!("cannot delete the storage of replica {replica}: {reason}"))?;
+        }
+        // Not flushed: after a crash the deletion is repeated.
+        if let Some(catalog) = self.catalog().filter(|_| record.is_some()) {
+            catalog.set_replica(group, None);
+        }
+        Ok(())
+    }
+}
+
+impl HostShared {
+    /// Builds a replica and durably records it as managed, without starting it. Blocks, and may be repeated.
+    ///
+    /// # Errors
+    /// [`StartError::NoMachine`] if no factory has this name, and [`StartError::Removed`] if the replica has a tombstone
+    /// or the group was deleted. Also fails if the host has another replica of the group, or runs this one.
+    pub fn prepare_replica(
+        &self,
+        machine: &str,
+        group: GroupId,
+        replica: ReplicaId,
+        witness: bool,
+    ) -> Result<BuiltReplica, StartError> {
+        let catalog = self.factories.catalog().ok_or(StartError::NoMachine(group))?;
+        let stored = self.registry.stored(group);
+        if self.factories.is_deleted(group) || stored.as_ref().is_some_and(|s| s.bootstrap.gone.contains(&replica)) {
+            return Err(StartError::Removed { group, replica });
+        }
+        if self.registry.is_quarantined(group) || stored.as_ref().is_some_and(|s| s.quarantined.is_some()) {
+            return Err(StartError::Quarantined(group));
+        }
+        let running = self.group(group).map(|shared| shared.replica);
+        let stopped = stored.filter(|s| !s.removed).map(|s| s.bootstrap.replica);
+        if let Some(found) = running.or(stopped).filter(|found| *found != replica) {
+            return Err(StartError::OtherReplica { group, asked: replica, found });
+        }
+        if running.is_some() {
+            return Err(StartError::AlreadyStarted(group));
+        }
+        let is_deleting = self.factories.record_of(group, replica).is_some_and(|managed| managed.deleting.is_some());
+        if is_deleting || self.registry.is_removing(group) {
+            return Err(StartError::BeingRemoved(group));
+        }
+        let failed = |reason| StartError::Machine { group, reason };
+        self.delete_leftover_storage(group).map_err(failed)?;
+        let managed = Managed { replica, machine: machine.to_owned(), witness, deleting: None };
+        let built = self.factories.build(group, &managed)?;
+        catalog.set_replica(group, Some(managed));
+        catalog.flush().map_err(|error| failed(error.to_string()))?;
+        Ok(built)
+    }
+
+    /// Deletes the storage that a crash or an error left behind after a managed replica's tombstone. Blocks.
+    pub fn delete_leftover_storage(&self, group: GroupId) -> Result<(), String> {
+        let Some(managed) = self.factories.catalog().and_then(|catalog| catalog.replica(group)) else { return Ok(()) };
+        let tombstone = self.registry.stored(group).filter(|s| s.removed && !self.registry.is_removing(group));
+        match tombstone.is_some_and(|s| s.bootstrap.gone.contains(&managed.replica)) {
+            true => self.factories.delete_storage(group, managed.replica),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Turns a panic of the application's code into an error.
+fn guarded<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    std::panic::catch_unwind(AssertUnwindSafe(call))
+        .unwrap_or_else(|panic| Err(format!("the factory panicked: {}", panic_text(&*panic))))
+}

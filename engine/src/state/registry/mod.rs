@@ -1,0 +1,365 @@
+//! The lifecycle state of every replica on a host.
+//!
+//! ```text
+//! stopped -> running -> (unloading) -> stopped -> removing -> tombstone
+//!               `-----> quarantined
+//! ```
+//!
+//! Lock order: `stopped`, then `unloading`, `removing` or `tombstones`, then `running`, then `quarantined` or `failed`.
+//! A replica is added to its next map before it leaves the previous one, or with `stopped` locked, so a scan in
+//! lock order finds every replica.
+
+pub mod factories;
+pub mod hosted;
+pub(crate) mod machine_closes;
+pub mod placement_file;
+pub mod splits;
+mod tombstones;
+
+use crate::error::StartError;
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
+use crate::state::health::Health;
+use crate::status::stopped::Failure;
+use ahash::AHashMap;
+use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
+use longboat_raft::{GroupEpoch, GroupId, Membership, ReplicaId, Term};
+use longboat_rsm::RequestError;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tombstones::Tombstones;
+
+/// The replicas of a host, by lifecycle state.
+#[derive(Default)]
+pub struct ReplicaRegistry {
+    /// The stored state of replicas that are not running.
+    stopped: Mutex<AHashMap<GroupId, GroupState>>,
+    /// Changed only with `stopped` locked.
+    tombstones: Mutex<Tombstones>,
+    /// The stored state of stopped replicas whose state machine still has its storage open. They are also in `running`.
+    unloading: Mutex<AHashMap<GroupId, GroupState>>,
+    /// Groups whose tombstone is not durable yet or whose files are being deleted, with repeated removal requests.
+    removing: Mutex<AHashMap<GroupId, Vec<Reply<()>>>>,
+    running: RwLock<AHashMap<GroupId, Arc<GroupShared>>>,
+    /// Replicas stopped by an invariant violation. They stay here until the host restarts.
+    quarantined: Mutex<AHashMap<GroupId, Quarantined>>,
+    /// The replicas that stopped without being asked to or being removed.
+    failed: Mutex<BTreeMap<GroupId, Failure>>,
+}
+
+struct Quarantined {
+    epoch: GroupEpoch,
+    members: Arc<Membership>,
+    /// The stored term and vote, known once all of the replica's batches are durable.
+    vote: Option<(Term, ReplicaId)>,
+}
+
+/// Lookups.
+impl ReplicaRegistry {
+    pub(super) fn get(&self, group: GroupId) -> Option<Arc<GroupShared>> {
+        self.running.read().get(&group).cloned()
+    }
+
+    /// The running replicas, in no particular order.
+    pub fn running(&self) -> Vec<Arc<GroupShared>> {
+        self.running.read().values().cloned().collect()
+    }
+
+    /// The groups that have a running, stopped or quarantined replica, in no particular order. One may appear twice.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
+        stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
+    }
+
+    pub(crate) fn running_count(&self) -> usize {
+        self.running.read().len()
+    }
+
+    /// Maps running groups to their step workers. Holds a read lock: drop it before calling the registry again.
+    pub(crate) fn router(&self) -> impl Fn(GroupId) -> Option<usize> + '_ {
+        let running = self.running.read();
+        move |group| running.get(&group).map(|shared| shared.worker())
+    }
+
+    /// The stored state or tombstone of a group that is not running.
+    pub fn stored(&self, group: GroupId) -> Option<GroupState> {
+        let stopped = self.stopped.lock();
+        stopped.get(&group).cloned().or_else(|| self.tombstones.lock().state(group))
+    }
+
+    /// The number of tombstones recorded since the host opened, including those loaded from the log store.
+    pub(crate) fn removals(&self) -> u64 {
+        self.tombstones.lock().inserted()
+    }
+
+    /// Maps the stored states of all stopped replicas, in no particular order.
+    pub fn filter_stored<T>(&self, map: impl FnMut(&GroupState) -> Option<T>) -> Vec<T> {
+        self.stopped.lock().values().filter_map(map).collect()
+    }
+
+    /// Calls `inspect` with the group's stored state and its running replica. The group cannot start or stop meanwhile.
+    pub fn inspect(&self, group: GroupId, inspect: impl FnOnce(Option<&GroupState>, Option<&GroupShared>)) {
+        let stopped = self.stopped.lock();
+        inspect(stopped.get(&group), self.get(group).as_deref());
+    }
+
+    /// Whether the group had a replica here that is not running now.
+    pub(crate) fn was_here(&self, group: GroupId) -> bool {
+        let is_stopped = self.stopped.lock().contains_key(&group) || self.tombstones.lock().contains(group);
+        (is_stopped || self.is_quarantined(group)) && !self.running.read().contains_key(&group)
+    }
+
+    pub(crate) fn is_unloading(&self, group: GroupId) -> bool {
+        self.unloading.lock().contains_key(&group)
+    }
+
+    pub(crate) fn is_removing(&self, group: GroupId) -> bool {
+        self.removing.lock().contains_key(&group)
+    }
+
+    /// Whether an invariant violation has stopped the group's replica.
+    pub fn is_quarantined(&self, group: GroupId) -> bool {
+        self.quarantined.lock().contains_key(&group)
+    }
+
+    /// The groups stopped by a failure or an invariant violation, and not restarted or deleted since.
+    pub fn failed(&self) -> Vec<GroupId> {
+        let _no_transitions = self.stopped.lock();
+        let mut groups: Vec<_> = self.failed.lock().keys().copied().collect();
+        groups.extend(self.running.read().values().filter(|shared| has_failed(shared)).map(|shared| shared.group));
+        groups.extend(self.quarantined.lock().keys());
+        groups.sort_unstable();
+        groups.dedup();
+        groups
+    }
+
+    /// Why the group's replica has stopped, if that was a failure.
+    pub(crate) fn failure(&self, group: GroupId) -> Option<Failure> {
+        self.failed.lock().get(&group).cloned()
+    }
+
+    /// Visits the failures in group order, under a lock.
+    pub(crate) fn each_failure(&self, visit: impl FnMut(&Failure)) {
+        self.failed.lock().values().for_each(visit);
+    }
+
+    pub(crate) fn quarantined_vote(&self, group: GroupId) -> Option<(Term, ReplicaId)> {
+        self.quarantined.lock().get(&group)?.vote
+    }
+
+    /// The membership of every group, including stopped and quarantined ones, which may run again.
+    pub(super) fn memberships(&self) -> Vec<(GroupId, GroupEpoch, Arc<Membership>)> {
+        let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
+        let running =
+            running.values().map(|shared| (shared.group, shared.epoch(), Arc::clone(&shared.membership.lock())));
+        let stopped = stopped.values().map(|s| (s.group, s.bootstrap.epoch, stored_membership(s)));
+        let quarantined = quarantined.iter().map(|(group, q)| (*group, q.epoch, Arc::clone(&q.members)));
+        running.chain(stopped).chain(quarantined).collect()
+    }
+
+    /// The membership of one group, whatever its state.
+    pub(super) fn membership(&self, group: GroupId) -> Option<(GroupEpoch, Arc<Membership>)> {
+        let stopped = self.stopped.lock();
+        if let Some(shared) = self.running.read().get(&group) {
+            return Some((shared.epoch(), Arc::clone(&shared.membership.lock())));
+        }
+        let stored = stopped.get(&group).map(|s| (s.bootstrap.epoch, stored_membership(s)));
+        stored.or_else(|| self.quarantined.lock().get(&group).map(|q| (q.epoch, Arc::clone(&q.members))))
+    }
+
+    /// Calls `read` with the state of a stopped or unloading group and no lock held, then `write` with the result if
+    /// the state is unchanged. The group cannot start during `write`. Returns false if the group is neither stopped nor
+    /// unloading.
+    pub(crate) fn rewrite_stopped<T>(
+        &self,
+        group: GroupId,
+        read: impl FnOnce(&GroupState) -> Option<T>,
+        write: impl FnOnce(T),
+    ) -> bool {
+        let mut maps = [&self.stopped, &self.unloading].into_iter();
+        let found = maps.find_map(|map| Some((map, map.lock().get(&group)?.clone())));
+        let Some((map, state)) = found else { return false };
+        let value = read(&state);
+        let map = map.lock();
+        if let Some(value) = value.filter(|_| map.get(&group) == Some(&state)) {
+            write(value);
+        }
+        true
+    }
+}
+
+/// Transitions.
+impl ReplicaRegistry {
+    /// Registers groups found in the log store as stopped.
+    pub fn restore(&self, states: impl IntoIterator<Item = GroupState>) {
+        let mut stopped = self.stopped.lock();
+        states.into_iter().for_each(|state| self.store(&mut stopped, state));
+    }
+
+    fn store(&self, stopped: &mut AHashMap<GroupId, GroupState>, state: GroupState) {
+        if state.removed {
+            self.tombstones.lock().insert(state.group, &state.bootstrap);
+        } else {
+            stopped.insert(state.group, state);
+        }
+    }
+
+    /// Frees unused capacity.
+    pub(crate) fn shrink(&self) {
+        self.stopped.lock().shrink_to_fit();
+        self.unloading.lock().shrink_to_fit();
+        self.removing.lock().shrink_to_fit();
+        self.running.write().shrink_to_fit();
+    }
+
+    /// Registers all of `replicas` as running, or none. `restarted` are those built from a stored state.
+    pub(crate) fn start(
+        &self,
+        replicas: &[Arc<GroupShared>],
+        restarted: &[GroupId],
+        health: &Health,
+    ) -> Result<(), StartError> {
+        let mut stopped = self.stopped.lock();
+        // A removal may have begun, or even finished, while the logs were being read.
+        let removing = replicas.iter().map(|shared| shared.group).find(|group| self.is_removing(*group));
+        let removed = || restarted.iter().copied().find(|group| !stopped.contains_key(group));
+        if let Some(group) = removing.or_else(removed) {
+            return Err(StartError::BeingRemoved(group));
+        }
+        let mut running = self.running.write();
+        // Checked under the lock: a closing host sets the flag before it drains the map, and would never stop a later
+        // replica.
+        if health.is_closing() {
+            return Err(StartError::Closed("the host is closing".to_owned()));
+        }
+        for shared in replicas {
+            stopped.remove(&shared.group);
+            self.tombstones.lock().remove(shared.group);
+            running.insert(shared.group, Arc::clone(shared));
+            self.failed.lock().remove(&shared.group);
+        }
+        Ok(())
+    }
+
+    /// Records the final state of a stopped replica whose state machine still has its storage open.
+    pub(crate) fn begin_unloading(&self, state: GroupState) {
+        self.unloading.lock().insert(state.group, state);
+    }
+
+    /// Marks a replica as stopped, so that it can be started again. Returns the registry's handle.
+    pub(crate) fn finish_stop(&self, state: GroupState) -> Option<Arc<GroupShared>> {
+        let mut stopped = self.stopped.lock();
+        self.unloading.lock().remove(&state.group);
+        // First, so that whoever no longer finds the replica finds its failure.
+        if let Some(failed) = self.get(state.group).filter(|shared| has_failed(shared)) {
+            self.record_failure(Failure::of(&failed));
+        }
+        let shared = self.running.write().remove(&state.group);
+        self.store(&mut stopped, state);
+        shared
+    }
+
+    /// Remembers why a replica stops, until it is restarted or its data is removed.
+    pub(crate) fn record_failure(&self, failure: Failure) {
+        self.failed.lock().insert(failure.status.group, failure);
+    }
+
+    /// Keeps the group from running until the host restarts.
+    pub fn quarantine(&self, group: GroupId, epoch: GroupEpoch, members: Arc<Membership>) {
+        self.quarantined.lock().insert(group, Quarantined { epoch, members, vote: None });
+        self.running.write().remove(&group);
+    }
+
+    /// Records the final term and vote of a quarantined replica, once they are durable.
+    pub(crate) fn set_quarantined_vote(&self, group: GroupId, term: Term, vote: ReplicaId) {
+        if let Some(quarantined) = self.quarantined.lock().get_mut(&group) {
+            quarantined.vote = Some((term, vote));
+        }
+    }
+
+    /// Validates a request to remove a group's data. Returns the reply, unless it has joined a removal in progress.
+    pub(crate) fn request_removal(
+        &self,
+        group: GroupId,
+        reply: Reply<()>,
+        health: &Health,
+    ) -> Result<Option<Reply<()>>, RequestError> {
+        let running = self.get(group);
+        if running.as_ref().is_some_and(|shared| !shared.is_stopping()) {
+            return Err(RequestError::StillRunning(group));
+        }
+        let stopped = self.stopped.lock();
+        // Until the tombstone is durable a crash brings the data back, so a repeated request must not report "not
+        // found".
+        if let Some(waiting) = self.removing.lock().get_mut(&group) {
+            // Checked under the lock: a host sets these flags before it abandons the removals.
+            if health.has_failed() || health.is_closing() {
+                return Err(RequestError::Stopped);
+            }
+            waiting.push(reply);
+            return Ok(None);
+        }
+        let state = stopped.get(&group);
+        if running.is_none() && state.is_none() {
+            return Err(RequestError::NotHere(group));
+        }
+        if state.is_some_and(|s| s.quarantined.is_some() && s.bootstrap.replica == REPLICA_NOT_KNOWN) {
+            return Err(RequestError::ReplicaNotKnown(group));
+        }
+        Ok(Some(reply))
+    }
+
+    /// Replaces a stopped replica's state by a tombstone, and returns the replica's ID for the caller to write it.
+    /// Returns `None` if `reply` has joined a removal in progress, or has been refused.
+    pub(crate) fn begin_removal(&self, group: GroupId, mut reply: Reply<()>) -> Option<(ReplicaId, Reply<()>)> {
+        let mut stopped = self.stopped.lock();
+        if let Some(waiting) = self.removing.lock().get_mut(&group) {
+            waiting.push(reply);
+            return None;
+        }
+        let Some(state) = stopped.remove(&group) else {
+            // It was restarted or removed since the request was validated.
+            let is_running = self.running.read().contains_key(&group);
+            reply.resolve(Err(if is_running {
+                RequestError::StillRunning(group)
+            } else {
+                RequestError::NotHere(group)
+            }));
+            return None;
+        };
+        let replica = state.bootstrap.replica;
+        self.failed.lock().remove(&group);
+        // Blocks starts: a bootstrap record is submitted at once, and would overtake the tombstone in this round's
+        // batch.
+        self.removing.lock().insert(group, Vec::new());
+        self.tombstones.lock().insert(group, &state.bootstrap);
+        Some((replica, reply))
+    }
+
+    /// Lets the group start under a new replica ID. Returns the requests that joined the removal.
+    pub(crate) fn finish_removal(&self, group: GroupId) -> Vec<Reply<()>> {
+        self.removing.lock().remove(&group).unwrap_or_default()
+    }
+
+    /// Fails the requests that joined a removal, because the host has failed or closed.
+    pub(crate) fn abandon_removals(&self) {
+        let waiting: Vec<_> = self.removing.lock().values_mut().map(std::mem::take).collect();
+        // Dropping a reply wakes its client, which must not happen under the lock.
+        drop(waiting);
+    }
+
+    /// Unregisters all running replicas of a closed host.
+    pub(super) fn take_running(&self) -> Vec<Arc<GroupShared>> {
+        self.running.write().drain().map(|(_, shared)| shared).collect()
+    }
+}
+
+fn has_failed(shared: &GroupShared) -> bool {
+    matches!(shared.refusal(), Some(error) if !matches!(error, RequestError::Stopped | RequestError::Removed))
+}
+
+/// The newest membership in a stopped group's records.
+fn stored_membership(state: &GroupState) -> Arc<Membership> {
+    Arc::new(state.snapshot.as_ref().map_or(&state.bootstrap.membership, |s| &s.meta.membership).clone())
+}

@@ -1,0 +1,155 @@
+//! A host's bookkeeping of splits: the child IDs that it has reserved or is creating, and the hook that creates them.
+//!
+//! Nothing here is durable. Reservations only turn a conflict into an early error; the origin check in `host::split`
+//! keeps it safe.
+
+use crate::config::FIRST_EPOCH;
+use crate::group::GroupShared;
+use crate::state::HostShared;
+use longboat_raft::{Fingerprint, GroupId, History, LogPos, Time, stable_hash};
+use longboat_rsm::SplitRefusal;
+use longboat_rsm::split::SplitBegin;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, Weak};
+
+/// The most child IDs that a host reserves at a time.
+const RESERVATIONS_MAX: usize = 65_536;
+/// How long after a reservation the parent's replica is expected to create the child.
+const EXPECTED_NANOS: u64 = 5_000_000_000;
+
+/// The splits that concern a host.
+#[derive(Default)]
+pub struct Splits {
+    reserved: Mutex<BTreeMap<GroupId, Reservation>>,
+    /// The parent and child of each [`SplitTask`].
+    seeding: Mutex<Vec<(GroupId, GroupId)>>,
+    runner: OnceLock<Weak<dyn SplitRunner>>,
+}
+
+#[derive(Clone, Copy)]
+struct Reservation {
+    parent: GroupId,
+    since: Time,
+    until: Time,
+}
+
+/// Applies committed splits. Implemented by the layer that can start replicas.
+pub(crate) trait SplitRunner: Send + Sync {
+    /// Takes the parent's state machine, and returns it with `MachineJob::Alone`. The parent is closed by then unless
+    /// the split was applied.
+    fn run(self: Arc<Self>, task: SplitTask);
+}
+
+impl Splits {
+    /// Whether a local parent replica is about to create this group.
+    pub fn is_seeding(&self, child: GroupId) -> bool {
+        self.seeding.lock().iter().any(|task| task.1 == child)
+    }
+
+    /// Whether a split has reserved this ID, or is about to create the group.
+    pub fn is_reserved(&self, child: GroupId, now: Time) -> bool {
+        self.reserved.lock().get(&child).is_some_and(|held| now < held.until) || self.is_seeding(child)
+    }
+
+    /// Reserves `child` for `parent`. Returns false if another parent has it. A full table reserves nothing.
+    pub fn reserve(&self, parent: GroupId, child: GroupId, now: Time, until: Time) -> bool {
+        let mut reserved = self.reserved.lock();
+        reserved.retain(|_, held| now < held.until);
+        if reserved.get(&child).is_some_and(|held| held.parent != parent) {
+            return false;
+        }
+        if reserved.len() < RESERVATIONS_MAX {
+            reserved.insert(child, Reservation { parent, since: now, until });
+        }
+        true
+    }
+
+    /// Ends the reservation of `child`, if `parent` has it.
+    pub fn release(&self, parent: GroupId, child: GroupId) {
+        let mut reserved = self.reserved.lock();
+        if reserved.get(&child).is_some_and(|held| held.parent == parent) {
+            reserved.remove(&child);
+        }
+    }
+
+    pub(crate) fn set_runner(&self, runner: Weak<dyn SplitRunner>) {
+        assert!(self.runner.set(runner).is_ok(), "a host has one split runner");
+    }
+
+    /// The runner, unless the host has closed.
+    pub(crate) fn runner(&self) -> Option<Arc<dyn SplitRunner>> {
+        self.runner.get()?.upgrade()
+    }
+}
+
+impl HostShared {
+    /// Whether the group's replica was removed from this host.
+    pub fn has_tombstone(&self, group: GroupId) -> bool {
+        self.registry.stored(group).is_some_and(|stored| stored.removed) || self.factories.is_deleted(group)
+    }
+
+    /// Whether a local replica is likely to create this group by a split, so that an invitation would only cost a
+    /// snapshot transfer.
+    pub fn expects_child(&self, group: GroupId) -> bool {
+        let (now, held) = (self.clock.now(), self.splits.reserved.lock().get(&group).copied());
+        let recent = held.filter(|held| now < held.until.min(held.since.plus_nanos(EXPECTED_NANOS)));
+        recent.and_then(|held| self.group(held.parent)).is_some_and(|parent| !parent.witness)
+            || self.splits.is_seeding(group)
+    }
+
+    /// Whether this host has or had a replica of the group, or may create one by a split of another group than `parent`.
+    ///
+    /// A pending split of `parent` itself does not count: it may have been refused already, and the parent's leader
+    /// admits no other split until it has ended.
+    pub fn has_used(&self, parent: GroupId, group: GroupId) -> bool {
+        // In the order of a child's transitions, so that none is missed.
+        let is_seeded_by_other = self.splits.seeding.lock().iter().any(|task| task.0 != parent && task.1 == group);
+        is_seeded_by_other
+            || self.group(group).is_some()
+            || self.registry.stored(group).is_some()
+            || self.registry.is_quarantined(group)
+            || self.group(group).is_some()
+    }
+}
+
+/// A committed split that a parent replica has yet to apply. Its child counts as being seeded while it exists.
+#[derive(Debug)]
+pub struct SplitTask {
+    pub(crate) parent: Arc<GroupShared>,
+    pub(crate) pos: LogPos,
+    pub(crate) begin: SplitBegin,
+}
+
+impl SplitTask {
+    pub(crate) fn new(parent: Arc<GroupShared>, pos: LogPos, begin: SplitBegin) -> Self {
+        parent.host.splits.seeding.lock().push((parent.group, begin.child));
+        Self { parent, pos, begin }
+    }
+
+    /// The child's history. Its fingerprint covers the origin: the parent, its epoch and the split's position.
+    pub(crate) fn child_history(&self) -> History {
+        let origin = stable_hash([self.parent.group.0, self.parent.epoch().0, self.pos.term.0, self.pos.index.0]);
+        History::new(FIRST_EPOCH, Fingerprint::of(&self.begin.members, Some(origin)))
+    }
+}
+
+impl Drop for SplitTask {
+    fn drop(&mut self) {
+        let mut seeding = self.parent.host.splits.seeding.lock();
+        if let Some(at) = seeding.iter().position(|task| *task == (self.parent.group, self.begin.child)) {
+            seeding.swap_remove(at);
+        }
+    }
+}
+
+/// What a parent replica did at a split.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SplitOutcome {
+    /// The state machine has dropped the child's part.
+    Accepted,
+    /// The state machine refused.
+    Refused(SplitRefusal),
+    /// Its storage was already past the split. Says whether the split was accepted, if the host's replicas show that.
+    Stored(Option<bool>),
+}

@@ -1,0 +1,6 @@
+//! The limits on the snapshot jobs of a host, and their progress.
+
+pub mod save_permits;
+pub mod send_permits;
+pub mod stalls;
+pub mod transfers;

@@ -1,0 +1,230 @@
+//! Limits a host's concurrent saves, each of which holds a file open and may pause its group.
+//!
+//! Among automatic saves, the group whose snapshot frees the most log goes next. User requests count towards that
+//! limit, but wait only for each other, in arrival order. Their limit counts replicas, so that repeated requests to a
+//! slow one cannot use it up.
+//!
+//! Invariant: a permit is held until its request ends in any way or its state machine stalls.
+
+use crate::group::snapshot::SnapshotRequest;
+use crate::group::{GroupShared, reason};
+use crate::mailbox::Command;
+use crate::mailbox::apply_queue::ReplicaKey;
+use ahash::AHashSet;
+use longboat_raft::plant;
+use longboat_rsm::RequestError;
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+/// The replicas that may serve user requests at once, unless more automatic saves are allowed.
+const REQUESTED_MAX: usize = 32;
+
+#[derive(Debug, Default)]
+struct State {
+    running: usize,
+    /// How many of them are automatic.
+    own: usize,
+    /// The waiting groups, with the log bytes that each would free.
+    waiting: Vec<(u64, Arc<GroupShared>)>,
+    /// A save was postponed because the pool was stuck.
+    held: bool,
+    /// The replicas whose user requests hold permits, and how many.
+    requested: Vec<(ReplicaKey, usize)>,
+    /// The user requests that wait, at most one per replica.
+    queue: VecDeque<(ReplicaKey, Weak<GroupShared>, SnapshotRequest)>,
+    /// The replicas in `queue`.
+    queued: AHashSet<ReplicaKey>,
+}
+
+/// The save permits of one host.
+#[derive(Debug)]
+pub struct SavePermits {
+    max: usize,
+    state: Mutex<State>,
+}
+
+/// Counts one save towards the limit.
+#[derive(Debug)]
+pub(crate) struct SavePermit(Arc<SaveSlot>);
+
+/// A permit's slot, released once: when the request ends, or earlier if its state machine stalls.
+#[derive(Debug)]
+pub(crate) struct SaveSlot {
+    save_permits: Arc<SavePermits>,
+    /// The replica of a user's request, or `None` if the save is automatic.
+    requester: Option<ReplicaKey>,
+    ended: AtomicBool,
+}
+
+impl SaveSlot {
+    /// Releases the slot.
+    pub(crate) fn end(&self) {
+        if !self.ended.swap(true, Ordering::SeqCst) {
+            self.save_permits.ended(self.requester);
+        }
+    }
+}
+
+impl SavePermit {
+    fn new(save_permits: &Arc<SavePermits>, requester: Option<ReplicaKey>) -> Self {
+        Self(Arc::new(SaveSlot { save_permits: Arc::clone(save_permits), requester, ended: AtomicBool::new(false) }))
+    }
+
+    /// A handle for releasing the permit early.
+    pub(crate) fn turn(&self) -> Arc<SaveSlot> {
+        Arc::clone(&self.0)
+    }
+}
+
+impl SavePermits {
+    /// Allows `max` concurrent saves.
+    pub fn new(max: usize) -> Arc<Self> {
+        Arc::new(Self { max, state: Mutex::default() })
+    }
+
+    /// The number of permits held.
+    pub fn running(&self) -> usize {
+        self.state.lock().running
+    }
+
+    /// The number of permits held by automatic saves.
+    pub fn own(&self) -> usize {
+        self.state.lock().own
+    }
+
+    /// Returns a user's request with a permit, or queues it until [`Command::SavePermitted`] returns it. Refuses it if
+    /// the replica already has one queued.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        shared: &Arc<GroupShared>,
+        mut request: SnapshotRequest,
+    ) -> Option<SnapshotRequest> {
+        let (mut state, who) = (self.state.lock(), ReplicaKey::of(shared));
+        request.permit = request.permit.take().or_else(|| self.grant(&mut state, who));
+        if request.permit.is_some() {
+            return Some(request);
+        }
+        if state.queued.insert(who) {
+            state.queue.push_back((who, Arc::downgrade(shared), request));
+            return None;
+        }
+        // An aborted request gives up its position.
+        let aborted = state.queue.iter_mut().find(|(key, _, queued)| *key == who && queued.is_aborted());
+        let (refused, error) = match aborted {
+            Some((.., queued)) => (std::mem::replace(queued, request), RequestError::SnapshotAborted),
+            None => (request, RequestError::Busy),
+        };
+        drop(state);
+        refused.refuse(shared, error);
+        None
+    }
+
+    fn grant(self: &Arc<Self>, state: &mut State, who: ReplicaKey) -> Option<SavePermit> {
+        match state.requested.iter().position(|(key, _)| *key == who) {
+            Some(at) => state.requested[at].1 += 1,
+            None if state.requested.len() < self.max.max(REQUESTED_MAX) => state.requested.push((who, 1)),
+            None => return None,
+        }
+        state.running += 1;
+        Some(SavePermit::new(self, Some(who)))
+    }
+
+    /// Resolves the queued requests that were aborted or whose replicas have stopped.
+    pub(crate) fn drop_aborted(&self) {
+        let mut state = self.state.lock();
+        let aborted: VecDeque<_>;
+        (aborted, state.queue) = state.queue.drain(..).partition(|(.., request)| request.is_aborted());
+        for (who, ..) in &aborted {
+            state.queued.remove(who);
+        }
+        state.queued.shrink_to_fit();
+        drop(state);
+        aborted.into_iter().for_each(|(_, shared, request)| dispatch(&shared, request));
+    }
+
+    /// Takes a permit for an automatic save that would free `bytes`. Returns `None` at the limit or if the pool is
+    /// `stuck`; the group is then marked due again on its turn.
+    pub(crate) fn ask(self: &Arc<Self>, shared: &Arc<GroupShared>, bytes: u64, stuck: bool) -> Option<SavePermit> {
+        let mut state = self.state.lock();
+        state.waiting.retain(|(_, waiting)| !Arc::ptr_eq(waiting, shared));
+        state.held |= stuck;
+        if stuck || (state.running >= self.max && !plant::is("saves-unbounded")) {
+            state.waiting.push((bytes, Arc::clone(shared)));
+            return None;
+        }
+        state.running += 1;
+        state.own += 1;
+        drop(state);
+        Some(SavePermit::new(self, None))
+    }
+
+    /// Resumes the saves that were postponed while the pool was stuck.
+    pub(crate) fn resume(&self) {
+        let next = {
+            let mut state = self.state.lock();
+            if !std::mem::take(&mut state.held) {
+                return;
+            }
+            let room = self.max.saturating_sub(state.running);
+            std::iter::from_fn(|| state.next()).take(room).collect::<Vec<_>>()
+        };
+        next.iter().for_each(|shared| shared.ready(reason::SNAPSHOT_DUE));
+    }
+
+    fn ended(self: &Arc<Self>, requester: Option<ReplicaKey>) {
+        let mut state = self.state.lock();
+        state.running -= 1;
+        state.own -= usize::from(requester.is_none());
+        state.requested.retain_mut(|(who, permits)| {
+            *permits -= usize::from(requester == Some(*who));
+            *permits > 0
+        });
+        let mut dequeued = Vec::new();
+        while let Some((who, shared, mut request)) = state.queue.pop_front() {
+            // Aborted requests get no permit: releasing each in turn would recurse through the whole queue.
+            if !request.is_aborted() {
+                request.permit = self.grant(&mut state, who);
+                if request.permit.is_none() {
+                    state.queue.push_front((who, shared, request));
+                    break;
+                }
+            }
+            state.queued.remove(&who);
+            dequeued.push((shared, request));
+        }
+        let next = if state.running < self.max { state.next() } else { None };
+        drop(state);
+        dequeued.into_iter().for_each(|(shared, request)| dispatch(&shared, request));
+        if let Some(shared) = next {
+            shared.ready(reason::SNAPSHOT_DUE);
+        }
+    }
+}
+
+/// Returns a dequeued request to its replica, or resolves it if it was aborted.
+fn dispatch(shared: &Weak<GroupShared>, request: SnapshotRequest) {
+    let Some(shared) = shared.upgrade() else { return };
+    match request.permit {
+        Some(_) => shared.host.command(shared.worker(), Command::SavePermitted(Arc::clone(&shared), Box::new(request))),
+        None => request.refuse(&shared, shared.refusal().unwrap_or(RequestError::SnapshotAborted)),
+    }
+}
+
+impl State {
+    /// Takes the group whose snapshot frees the most log.
+    fn next(&mut self) -> Option<Arc<GroupShared>> {
+        self.waiting.retain(|(_, waiting)| waiting.refusal().is_none());
+        let turn = |(_, (bytes, shared)): &(usize, &(u64, Arc<GroupShared>))| (*bytes, Reverse(shared.group));
+        let most = self.waiting.iter().enumerate().max_by_key(turn).map(|(at, _)| at);
+        most.map(|at| self.waiting.swap_remove(at).1)
+    }
+}
+
+impl Drop for SavePermit {
+    fn drop(&mut self) {
+        self.0.end();
+    }
+}

@@ -1,0 +1,103 @@
+//! The state of the connections to each peer, for diagnoses and connection events. Failure detection does not use it.
+//!
+//! Invariant: an event reports a change, so neither a peer's other lanes nor repeated attempts cause further ones.
+
+use crate::events::HostEvent;
+use crate::state::HostShared;
+use longboat_raft::{HostId, Time};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What is known about the connections to one peer.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Link {
+    state: State,
+    /// The peer's incarnation in its last handshake.
+    incarnation: u64,
+    /// When its last heartbeat arrived, and from which incarnation.
+    heartbeat: Option<(Time, u64)>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Disconnected,
+    Connected,
+    Failed(Arc<str>),
+}
+
+impl Link {
+    pub(crate) fn is_connected(&self) -> bool {
+        self.state == State::Connected
+    }
+
+    /// Whether the peer is connected and has sent no heartbeat since it opened, as when it runs no replicas.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_connected() && self.heartbeat.is_none_or(|(_, incarnation)| incarnation != self.incarnation)
+    }
+
+    /// Why the last attempt to connect failed, unless the peer has connected since.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        if let State::Failed(reason) = &self.state { Some(reason) } else { None }
+    }
+
+    pub(crate) fn last_heartbeat(&self) -> Option<Time> {
+        self.heartbeat.map(|(at, _)| at)
+    }
+}
+
+/// The links to the peers that the transport has reported. Written by the poller.
+#[derive(Debug, Default)]
+pub(crate) struct Links(Mutex<BTreeMap<HostId, Link>>);
+
+impl Links {
+    pub(crate) fn get(&self, host: HostId) -> Link {
+        self.0.lock().get(&host).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn heartbeat(&self, now: Time, host: HostId, incarnation: u64) {
+        self.0.lock().entry(host).or_default().heartbeat = Some((now, incarnation));
+    }
+
+    pub(crate) fn disconnected(&self, host: HostId) {
+        if let Some(link) = self.0.lock().get_mut(&host).filter(|link| link.is_connected()) {
+            link.state = State::Disconnected;
+        }
+    }
+
+    /// Returns whether the state changed.
+    fn set(&self, host: HostId, state: State, incarnation: Option<u64>) -> bool {
+        let mut links = self.0.lock();
+        let link = links.entry(host).or_default();
+        link.incarnation = incarnation.unwrap_or(link.incarnation);
+        std::mem::replace(&mut link.state, state) != link.state
+    }
+}
+
+impl HostShared {
+    pub(crate) fn link_established(&self, host: HostId, incarnation: u64) {
+        if self.links.set(host, State::Connected, Some(incarnation)) {
+            self.events.emit(HostEvent::ConnectionEstablished { host });
+        }
+    }
+
+    pub(crate) fn link_failed(&self, host: HostId, reason: &str) {
+        if self.links.set(host, State::Failed(reason.into()), None) {
+            self.events.emit(HostEvent::ConnectionFailed { host, reason: reason.to_owned() });
+        }
+    }
+
+    /// Logs why nothing arrives from a peer that has just become suspected.
+    pub(crate) fn log_suspicion(&self, host: HostId, has_address: bool) {
+        let link = self.links.get(host);
+        if !has_address {
+            tracing::warn!(%host, "peer has no address; add it to peers or call set_peer_address");
+        } else if link.is_idle() {
+            tracing::warn!(%host, "peer is connected but runs no replicas; start its members");
+        } else {
+            let connect_error = link.failure();
+            tracing::warn!(%host, connect_error, "peer is suspected: nothing received for an election timeout");
+        }
+    }
+}

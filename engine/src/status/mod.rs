@@ -1,0 +1,220 @@
+//! Status reports: what a replica is doing, how its followers are, and what is wrong.
+//!
+//! A step worker builds the reports of its running replicas (`replica::status`). This module has their types, and the
+//! reports of replicas that no worker answers for.
+//!
+//! Invariant: a report only reads a replica. It sends no message and wakes no quiesced group.
+
+pub(crate) mod links;
+pub(crate) mod problem;
+pub(crate) mod problem_log;
+mod query;
+pub(crate) mod stopped;
+
+use crate::status::problem::{Diagnosis, Problem};
+use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind, Term};
+use serde::{Serialize, Serializer};
+use std::time::Duration;
+
+/// One row about a local replica. IDs, terms and indexes serialize as numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct GroupSummary {
+    /// The group's ID.
+    #[serde(serialize_with = "number")]
+    pub group: GroupId,
+    /// The local replica's ID. Zero if corruption has destroyed it.
+    #[serde(serialize_with = "number")]
+    pub replica: ReplicaId,
+    /// The local replica's role.
+    pub role: ReplicaRole,
+    /// The leader, if the replica runs and knows one.
+    #[serde(serialize_with = "optional_number")]
+    pub leader: Option<ReplicaId>,
+    /// The current term.
+    #[serde(serialize_with = "number")]
+    pub term: Term,
+    /// The commit index.
+    #[serde(serialize_with = "number")]
+    pub commit: Index,
+    /// The applied index. For a replica that was stopped on request, the index of its latest snapshot.
+    #[serde(serialize_with = "number")]
+    pub applied: Index,
+    /// Whether the replica is quiesced.
+    pub quiesced: bool,
+    /// On a leader, the largest [`FollowerStatus::lag`]. Otherwise 0.
+    pub lag: u64,
+    /// Whether the replica runs and knows no leader.
+    pub leaderless: bool,
+    /// Whether the replica leads, and a voter or witness is unavailable or needs a snapshot. Only the leader reports
+    /// this, so a sum over hosts counts each group once.
+    pub under_replicated: bool,
+    /// The most serious problem, if there is one.
+    pub problem: Option<Problem>,
+}
+
+/// The detailed status of a local replica. Serializes as one map, which includes the fields of the summary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ReplicaStatus {
+    /// The role, leader, term and indexes. Its fields can also be read directly, as in `status.role`.
+    #[serde(flatten)]
+    pub summary: GroupSummary,
+    /// The index of the first entry retained in the log.
+    #[serde(serialize_with = "number")]
+    pub first_index: Index,
+    /// The index of the last entry in the log.
+    #[serde(serialize_with = "number")]
+    pub last_index: Index,
+    /// The index of the latest snapshot, or 0 if there is none.
+    #[serde(serialize_with = "number")]
+    pub snapshot_index: Index,
+    /// On a leader, every other member, sorted by replica ID. Otherwise empty.
+    pub followers: Vec<FollowerStatus>,
+    /// What is wrong, most serious first. Empty if the replica is healthy.
+    pub diagnoses: Vec<Diagnosis>,
+}
+
+impl std::ops::Deref for ReplicaStatus {
+    type Target = GroupSummary;
+
+    fn deref(&self) -> &GroupSummary {
+        &self.summary
+    }
+}
+
+/// A leader's view of another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct FollowerStatus {
+    /// The member's replica ID.
+    #[serde(serialize_with = "number")]
+    pub replica: ReplicaId,
+    /// The member's host.
+    #[serde(serialize_with = "number")]
+    pub host: HostId,
+    /// Whether it is a voter, a non-voting member or a witness.
+    #[serde(serialize_with = "kind")]
+    pub kind: ReplicaKind,
+    /// How replication to it is going.
+    pub state: FollowerState,
+    /// The last index that it has acknowledged to this leader, or 0 if it has acknowledged none.
+    #[serde(serialize_with = "number")]
+    pub match_index: Index,
+    /// The number of entries in the leader's log after `match_index`.
+    pub lag: u64,
+    /// The time since it was last heard, or `None` if it has never answered this leader. Its host's heartbeats count
+    /// while they stand for the group's. Serializes as `last_contact_ms`.
+    #[serde(rename = "last_contact_ms", serialize_with = "millis")]
+    pub last_contact: Option<Duration>,
+}
+
+/// Defines an enum whose variants display and serialize as stable names.
+macro_rules! named_enum {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+        #[non_exhaustive]
+        pub enum $name {
+            $($(#[$variant_doc])* #[serde(rename = $text)] $variant,)*
+        }
+
+        impl $name {
+            /// Every variant, in order.
+            pub const ALL: &'static [Self] = &[$(Self::$variant),*];
+
+            /// The stable name in snake case, as displayed and serialized.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)*
+                }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(self.name())
+            }
+        }
+    };
+}
+pub(crate) use named_enum;
+
+named_enum! {
+    /// What a local replica is doing.
+    ReplicaRole {
+        /// It leads its group.
+        Leader = "leader",
+        /// It is a voter that follows a leader or waits for one.
+        Follower = "follower",
+        /// It asks for votes or pre-votes.
+        Candidate = "candidate",
+        /// It is a non-voting member.
+        NonVoting = "non_voting",
+        /// It is a witness.
+        Witness = "witness",
+        /// It was started to join, and is not a member as far as it knows.
+        Joining = "joining",
+        /// It is not running. If it did not stop on request, it has a problem that says why.
+        Stopped = "stopped",
+    }
+}
+
+named_enum! {
+    /// How replication to a member is going.
+    FollowerState {
+        /// It receives entries as they are appended, or has all of them.
+        Replicating = "replicating",
+        /// The leader is looking for the last entry that their logs share.
+        Probing = "probing",
+        /// It is being sent a snapshot.
+        Snapshot = "snapshot",
+        /// Its host is reachable, but it has never answered this leader.
+        NotStarted = "not_started",
+        /// Its host is reachable, but does not run it.
+        Stopped = "stopped",
+        /// It or its host does not respond.
+        Unreachable = "unreachable",
+        /// No address is known for its host.
+        NoAddress = "no_address",
+        /// Its host has lost the data directory that held it, so its messages are ignored.
+        Fenced = "fenced",
+    }
+}
+
+/// An ID, term or index.
+pub(crate) trait Number: Copy {
+    fn get(self) -> u64;
+}
+
+macro_rules! numbers {
+    ($($id:ty),*) => {
+        $(impl Number for $id {
+            fn get(self) -> u64 {
+                self.0
+            }
+        })*
+    };
+}
+
+numbers!(GroupId, HostId, Index, ReplicaId, Term);
+
+fn number<S: Serializer>(value: &impl Number, s: S) -> Result<S::Ok, S::Error> {
+    s.serialize_u64(value.get())
+}
+
+fn optional_number<S: Serializer>(value: &Option<impl Number>, s: S) -> Result<S::Ok, S::Error> {
+    value.map(Number::get).serialize(s)
+}
+
+fn millis<S: Serializer>(value: &Option<Duration>, s: S) -> Result<S::Ok, S::Error> {
+    value.map(|elapsed| elapsed.as_millis() as u64).serialize(s)
+}
+
+fn kind<S: Serializer>(value: &ReplicaKind, s: S) -> Result<S::Ok, S::Error> {
+    s.serialize_str(match value {
+        ReplicaKind::Voter => "voter",
+        ReplicaKind::NonVoting => "non_voting",
+        ReplicaKind::Witness => "witness",
+    })
+}

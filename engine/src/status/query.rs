@@ -1,0 +1,118 @@
+//! Asks the step workers for status reports, and adds those of the replicas that are not running.
+//!
+//! Invariant: a caller has one request per worker outstanding, so a worker builds one page of summaries per round for it.
+
+use crate::group::GroupShared;
+use crate::group::admin::Reply;
+use crate::mailbox::Command;
+use crate::state::HostShared;
+use crate::status::problem::Problem;
+use crate::status::{GroupSummary, ReplicaStatus};
+use crate::util::NEVER;
+use longboat_raft::GroupId;
+use longboat_rsm::{Pending, RequestError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The most requests of one replica that may be queued when its status is requested.
+const QUEUED_MAX: u32 = 1024;
+
+impl GroupShared {
+    /// Requests the replica's status. That of a stopped replica is available at once.
+    ///
+    /// # Errors
+    /// [`RequestError::Busy`] if too many requests are queued.
+    pub fn status(self: &Arc<Self>) -> Result<Pending<ReplicaStatus>, RequestError> {
+        let (pending, mut reply) = Reply::new(NEVER);
+        if self.is_closed() {
+            reply.resolve(Ok(self.unloaded_status()));
+        } else if self.admin_waiting.fetch_add(1, Ordering::Relaxed) >= QUEUED_MAX {
+            self.admin_waiting.fetch_sub(1, Ordering::Relaxed);
+            return Err(RequestError::Busy);
+        } else {
+            self.host.command(self.worker(), Command::Status(Arc::clone(self), reply));
+        }
+        Ok(pending)
+    }
+
+    /// The status of a replica that is not in its worker's table.
+    pub(crate) fn unloaded_status(&self) -> ReplicaStatus {
+        // A handle does not tell a quarantine from a requested stop.
+        let failure = self.host.registry.failure(self.group).filter(|f| f.status.problem == Some(Problem::Quarantined));
+        failure.map(|f| f.status).filter(|s| s.replica == self.replica).unwrap_or_else(|| self.published_status())
+    }
+}
+
+impl HostShared {
+    /// Requests the status of the group's replica, whether it runs or not.
+    ///
+    /// # Errors
+    /// [`RequestError::NotHere`] if there is none. See also [`GroupShared::status`].
+    pub fn group_status(&self, group: GroupId) -> Result<Pending<ReplicaStatus>, RequestError> {
+        if let Some(shared) = self.group(group) {
+            return shared.status();
+        }
+        let stored = || self.registry.stored(group).filter(|state| !state.removed).as_ref().map(ReplicaStatus::stored);
+        let status = self.registry.failure(group).map(|failure| failure.status).or_else(stored);
+        let (pending, mut reply) = Reply::new(NEVER);
+        reply.resolve(Ok(status.ok_or(RequestError::NotHere(group))?));
+        Ok(pending)
+    }
+
+    /// The error for a request to a group that does not run here, which names a failed state machine.
+    pub fn not_running(&self, group: GroupId) -> RequestError {
+        let error = self.registry.failure(group).map(|failure| failure.error);
+        error.filter(|e| matches!(e, RequestError::MachineFailed { .. })).unwrap_or(RequestError::NotHere(group))
+    }
+
+    /// Summarizes every replica, sorted by group. A worker has `timeout` for each page, or is not asked if that is
+    /// `None`. The replicas that it does not report are summarized from their published state.
+    pub fn group_summaries(&self, timeout: Option<Duration>) -> Vec<GroupSummary> {
+        let mut rows = Vec::with_capacity(self.registry.running_count());
+        let stalled = timeout.map_or_else(Vec::new, |timeout| self.ask_workers(timeout, &mut rows));
+        rows.sort_unstable_by_key(|row| row.group);
+        let mut others = Vec::new();
+        if rows.len() != self.registry.running_count() {
+            let is_missing =
+                |shared: &&Arc<GroupShared>| rows.binary_search_by_key(&shared.group, |r| r.group).is_err();
+            others.extend(self.registry.running().iter().filter(is_missing).map(|shared| {
+                let row = shared.published_status().summary;
+                let stalled = stalled.contains(&shared.worker()).then_some(Problem::WorkerStalled);
+                GroupSummary { problem: row.problem.or(stalled), ..row }
+            }));
+        }
+        self.registry.each_failure(|failure| others.push(failure.status.summary));
+        others.extend(self.registry.filter_stored(|state| Some(ReplicaStatus::stored(state).summary)));
+        if !others.is_empty() {
+            // Stable, so the first row of a group wins: a failed replica is also stored, and any may have stopped since.
+            rows.append(&mut others);
+            rows.sort_by_key(|row| row.group);
+        }
+        rows.dedup_by_key(|row| row.group);
+        rows
+    }
+
+    /// Collects the pages of all workers, which build them in parallel. Returns the workers that timed out.
+    fn ask_workers(&self, timeout: Duration, rows: &mut Vec<GroupSummary>) -> Vec<usize> {
+        let ask = |worker, first_slot| {
+            let (pending, reply) = Reply::new(NEVER);
+            self.command(worker, Command::Summarize(first_slot, reply));
+            (worker, pending)
+        };
+        let mut asked: std::collections::VecDeque<_> = (0..self.workers.len()).map(|worker| ask(worker, 0)).collect();
+        let mut stalled = Vec::new();
+        while let Some((worker, pending)) = asked.pop_front() {
+            match pending.wait_timeout(timeout) {
+                Ok(Ok((page, next_slot))) => {
+                    asked.extend(next_slot.map(|slot| ask(worker, slot)));
+                    rows.extend(page);
+                }
+                // The host has failed or closed.
+                Ok(Err(_)) => {}
+                Err(_) => stalled.push(worker),
+            }
+        }
+        stalled
+    }
+}

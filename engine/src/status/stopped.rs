@@ -1,0 +1,129 @@
+//! The status of replicas that no step worker answers for: stopped, failed and quarantined ones, and those not loaded.
+
+use crate::group::GroupShared;
+use crate::status::problem::{Diagnosis, Problem};
+use crate::status::{GroupSummary, ReplicaRole, ReplicaStatus};
+use longboat_logdb::{GroupState, REPLICA_NOT_KNOWN};
+use longboat_raft::{Index, ReplicaId, ReplicaKind, Term};
+use longboat_rsm::RequestError;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Why a replica stopped by itself, and its last status.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) status: ReplicaStatus,
+    /// The error of requests to it.
+    pub(crate) error: RequestError,
+}
+
+impl Failure {
+    pub(crate) fn of(shared: &GroupShared) -> Self {
+        Self { status: shared.published_status(), error: shared.refusal().unwrap_or(RequestError::Stopped) }
+    }
+
+    /// The failure of a replica that is about to be unloaded after an invariant violation.
+    pub(crate) fn quarantined(shared: &GroupShared, violation: &str) -> Self {
+        let cause = format!("it was stopped by an invariant violation: {violation}");
+        let mut status = shared.published_status().with(Some(Diagnosis::new(Problem::Quarantined, cause)));
+        status.summary = GroupSummary { role: ReplicaRole::Stopped, leader: None, leaderless: false, ..status.summary };
+        Self { status, error: RequestError::Stopped }
+    }
+}
+
+impl GroupShared {
+    /// The status as far as it is published, without the step worker's knowledge of the other members.
+    pub(crate) fn published_status(&self) -> ReplicaStatus {
+        let index = |cell: &AtomicU64| Index(cell.load(Ordering::Acquire));
+        let (published, refusal) = (&self.published, self.refusal());
+        let leader = self.leader().map(|(_, leader)| leader).filter(|_| refusal.is_none());
+        let role = match leader {
+            _ if refusal.is_some() => ReplicaRole::Stopped,
+            Some(leader) if leader == self.replica => ReplicaRole::Leader,
+            _ => ReplicaRole::following_as(self.membership.lock().kind(self.replica)),
+        };
+        let summary = GroupSummary {
+            group: self.group,
+            replica: self.replica,
+            role,
+            leader,
+            term: Term(published.term.load(Ordering::Acquire)),
+            commit: index(&published.commit),
+            applied: index(&published.applied),
+            quiesced: false,
+            lag: 0,
+            leaderless: leader.is_none() && refusal.is_none(),
+            under_replicated: false,
+            problem: None,
+        };
+        let status =
+            ReplicaStatus::new(summary, index(&published.start), index(&published.last), index(&published.snapshot));
+        status.with(refusal.and_then(diagnose))
+    }
+}
+
+/// The diagnosis of a replica that refuses requests with `error`. There is none if it stopped on request or was removed.
+fn diagnose(error: RequestError) -> Option<Diagnosis> {
+    let (problem, cause) = match &error {
+        RequestError::HostFailed(_) => (Problem::HostFailed, error.to_string()),
+        RequestError::MachineFailed { .. } => (Problem::MachineFailed, error.to_string()),
+        RequestError::OriginMismatch => {
+            (Problem::OriginMismatch, "it was created from other members or another export than its peers".to_owned())
+        }
+        RequestError::Superseded => {
+            (Problem::Superseded, "an import moved the group to a later epoch without this replica".to_owned())
+        }
+        _ => return None,
+    };
+    Some(Diagnosis::new(problem, cause))
+}
+
+impl ReplicaStatus {
+    /// A status without followers and diagnoses, of a log that begins after `start`.
+    pub(crate) fn new(summary: GroupSummary, start: Index, last_index: Index, snapshot_index: Index) -> Self {
+        let (followers, diagnoses) = Default::default();
+        Self { summary, first_index: start.next(), last_index, snapshot_index, followers, diagnoses }
+    }
+
+    /// The status of a replica that is only stored.
+    pub(super) fn stored(state: &GroupState) -> Self {
+        let snapshot = state.snapshot.as_ref().map_or(Index::ZERO, |record| record.meta.pos.index);
+        let summary = GroupSummary {
+            group: state.group,
+            replica: Some(state.bootstrap.replica).filter(|id| *id != REPLICA_NOT_KNOWN).unwrap_or(ReplicaId::ZERO),
+            role: ReplicaRole::Stopped,
+            leader: None,
+            term: state.hard_state.term,
+            commit: state.hard_state.commit.max(snapshot),
+            applied: snapshot,
+            quiesced: false,
+            lag: 0,
+            leaderless: false,
+            under_replicated: false,
+            problem: None,
+        };
+        let corrupt = state.quarantined.map(|record| Diagnosis {
+            remedy: "call remove_data and replace the replica under a new replica ID; if its ID is lost, use another host",
+            ..Diagnosis::new(Problem::Quarantined, format!("its part of journal record {record} is corrupt"))
+        });
+        Self::new(summary, state.start.index, state.last.index, snapshot).with(corrupt)
+    }
+
+    /// Makes `diagnosis` the only one.
+    fn with(mut self, diagnosis: Option<Diagnosis>) -> Self {
+        self.summary.problem = diagnosis.as_ref().map(|diagnosis| diagnosis.problem);
+        self.diagnoses = diagnosis.into_iter().collect();
+        self
+    }
+}
+
+impl ReplicaRole {
+    /// The role of a running replica that neither leads nor campaigns.
+    pub(crate) fn following_as(kind: Option<ReplicaKind>) -> Self {
+        match kind {
+            Some(ReplicaKind::Voter) => Self::Follower,
+            Some(ReplicaKind::NonVoting) => Self::NonVoting,
+            Some(ReplicaKind::Witness) => Self::Witness,
+            None => Self::Joining,
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The settings of a host beyond `NodeHostConfig`: defaults and validation.
+
+use crate::config::discovery::DiscoveryOptions;
+use crate::config::{ConfigError, within};
+use longboat_logdb::RocksLimits;
+use longboat_raft::HostId;
+use longboat_transport::tcp::{self, tls::TlsMode};
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+/// Optional settings of a host, for [`NodeHostBuilder::options`](crate::NodeHostBuilder::options).
+///
+/// Start from the default and assign fields, or read a [`ConfigFile`](crate::ConfigFile). All ranges are inclusive.
+/// When deserializing, missing fields take their defaults and unknown fields are rejected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HostOptions {
+    /// The admin socket, which the `longboat` command uses. Default: off.
+    pub admin: AdminOptions,
+    /// Admission control under overload.
+    pub admission: AdmissionOptions,
+    /// DNS names, seeds and gossip.
+    pub discovery: DiscoveryOptions,
+    /// Queues and timeouts of the connections between hosts.
+    pub transport: TransportOptions,
+    /// Leader balancing, and draining on close.
+    pub leadership: LeadershipOptions,
+    /// The resources of the log store's RocksDB.
+    pub rocksdb: RocksDbOptions,
+    /// Mutual TLS between hosts. Default: `None`, which means plaintext.
+    pub tls: Option<TlsOptions>,
+    /// The recording of metrics, and the HTTP listener for scrapes and probes.
+    pub metrics: MetricsOptions,
+}
+
+impl HostOptions {
+    /// Checks every field against its documented limits, without reading files. Opening a host does this automatically.
+    ///
+    /// # Errors
+    /// Returns an error for the first invalid field.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        let Self { transport, rocksdb, .. } = self;
+        self.discovery.validate(self)?;
+        for (field, bytes) in [
+            ("transport.control_queue_bytes_max", transport.control_queue_bytes_max),
+            ("transport.bulk_queue_bytes_max", transport.bulk_queue_bytes_max),
+            ("transport.snapshot_queue_bytes_max", transport.snapshot_queue_bytes_max),
+            ("transport.receive_queue_bytes_max", transport.receive_queue_bytes_max),
+            ("rocksdb.block_cache_bytes", rocksdb.block_cache_bytes),
+            ("rocksdb.write_buffer_bytes", rocksdb.write_buffer_bytes),
+        ] {
+            within(field, bytes as u64, 1 << 20, 64 << 30)?;
+        }
+        self.metrics.validate()?;
+        within("tls.reload_interval_ms", self.tls.as_ref().map_or(0, |tls| tls.reload_interval_ms), 0, 86_400_000)?;
+        within("admin.connections_max", self.admin.connections_max as u64, 1, 1024)?;
+        within("admin.io_timeout_ms", self.admin.io_timeout_ms, 10, 600_000)?;
+        within("admission.backlog_ms_max", self.admission.backlog_ms_max, 0, 600_000)?;
+        self.leadership.validate()?;
+        within("transport.handshake_timeout_ms", transport.handshake_timeout_ms, 10, 600_000)?;
+        within("rocksdb.open_files_max", rocksdb.open_files_max.into(), 32, 1 << 20)
+    }
+}
+
+/// The Unix socket `admin.sock` in the data directory, for the `longboat` command and
+/// [`AdminClient`](crate::AdminClient). Its mode is 0600, so only the host's user and root can connect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AdminOptions {
+    /// Whether to create the socket. Default: `false`.
+    pub enabled: bool,
+    /// The number of concurrent requests, each on its own thread. More are rejected. Default: 16. Range: 1 to 1,024.
+    pub connections_max: usize,
+    /// The time that a client has to send its request, and to read each line of the response.
+    /// Default: 10,000 ms. Range: 10 to 600,000 ms.
+    pub io_timeout_ms: u64,
+}
+
+impl Default for AdminOptions {
+    fn default() -> Self {
+        Self { enabled: false, connections_max: 16, io_timeout_ms: 10_000 }
+    }
+}
+
+/// Admission control: a replica that stays overloaded refuses proposals and reads with
+/// [`RequestError::Busy`](crate::RequestError::Busy), instead of queueing them until they time out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AdmissionOptions {
+    /// The time that a replica may need for its unfinished requests, at its recent rate; 0 for no limit. Keep it well
+    /// above the normal latency and below the requests' timeout. Default: 1,000 ms. Range: 0 to 600,000 ms.
+    pub backlog_ms_max: u64,
+}
+
+impl Default for AdmissionOptions {
+    fn default() -> Self {
+        Self { backlog_ms_max: 1_000 }
+    }
+}
+
+/// The files and the mode for mutual TLS between hosts. Each file is in PEM format.
+///
+/// `longboat cert init` creates suitable files, and [`check`](Self::check) validates them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TlsOptions {
+    /// The certificates of the CAs to trust. The system's CAs are never used.
+    pub ca_file: PathBuf,
+    /// This host's certificate, followed by any intermediate certificates. It must have the host's
+    /// [`certificate_name`](crate::certificate_name).
+    pub certificate_file: PathBuf,
+    /// The certificate's private key, without a passphrase.
+    pub key_file: PathBuf,
+    /// Default: [`TlsMode::Require`]. The other modes are steps of a migration from plaintext.
+    #[serde(default)]
+    pub mode: TlsMode,
+    /// How often the host reads the files. It loads changed ones once two reads agree and they are valid together. With
+    /// 0, only [`reload_tls`](crate::NodeHost::reload_tls) loads them. Default: 1,000 ms. Range: 0 to 86,400,000 ms.
+    #[serde(default = "tls_reload_interval_ms")]
+    pub reload_interval_ms: u64,
+}
+
+const fn tls_reload_interval_ms() -> u64 {
+    1_000
+}
+
+impl TlsOptions {
+    /// Requires TLS with these files.
+    pub fn new(
+        ca_file: impl Into<PathBuf>,
+        certificate_file: impl Into<PathBuf>,
+        key_file: impl Into<PathBuf>,
+    ) -> Self {
+        let (ca_file, certificate_file, key_file) = (ca_file.into(), certificate_file.into(), key_file.into());
+        Self {
+            ca_file,
+            certificate_file,
+            key_file,
+            mode: TlsMode::default(),
+            reload_interval_ms: tls_reload_interval_ms(),
+        }
+    }
+
+    /// Requires TLS with the files `ca.pem`, `host-ID.pem` and `host-ID.key` in `dir`.
+    pub fn in_dir(dir: impl AsRef<Path>, host: HostId) -> Self {
+        let dir = dir.as_ref();
+        Self::new(dir.join("ca.pem"), dir.join(format!("host-{host}.pem")), dir.join(format!("host-{host}.key")))
+    }
+
+    /// Sets the mode.
+    #[must_use]
+    pub fn with_mode(self, mode: TlsMode) -> Self {
+        Self { mode, ..self }
+    }
+}
+
+/// The recording of metrics, and the HTTP listener that serves `/metrics`, `/healthz` and `/readyz`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct MetricsOptions {
+    /// The address of the listener, which has neither TLS nor authentication. Default: `None`, for no listener.
+    pub listen_address: Option<SocketAddr>,
+    /// Whether to record latencies, applied entries and request failures. The other metrics cost nothing per request,
+    /// and are always available. Default: `true`.
+    pub record_requests: bool,
+    /// The listener's open connections. One more replaces the oldest. Default: 32. Range: 4 to 1,024.
+    pub connections_max: usize,
+    /// The time in which a client must send its request and read the response. Default: 10,000 ms. Range: 10 to
+    /// 600,000 ms.
+    pub request_timeout_ms: u64,
+}
+
+impl Default for MetricsOptions {
+    fn default() -> Self {
+        Self { listen_address: None, record_requests: true, connections_max: 32, request_timeout_ms: 10_000 }
+    }
+}
+
+impl MetricsOptions {
+    fn validate(&self) -> Result<(), ConfigError> {
+        within("metrics.connections_max", self.connections_max as u64, 4, 1024)?;
+        within("metrics.request_timeout_ms", self.request_timeout_ms, 10, 600_000)
+    }
+}
+
+/// Queues and timeouts of the connections between hosts.
+///
+/// A full queue drops frames, and Raft sends their contents again. An empty queue accepts a frame of any size.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TransportOptions {
+    /// The send queue for votes, acknowledgements and heartbeats, per peer. Default: 4 MiB. Range: 1 MiB to 64 GiB.
+    pub control_queue_bytes_max: usize,
+    /// The send queue for entries and forwarded proposals, per peer. Default: 32 MiB. Range: 1 MiB to 64 GiB.
+    pub bulk_queue_bytes_max: usize,
+    /// The send queue for snapshot chunks, per peer. Default: 4 MiB. Range: 1 MiB to 64 GiB.
+    pub snapshot_queue_bytes_max: usize,
+    /// The queue of received entries, per step worker. Control messages may use as much again.
+    /// Default: 64 MiB. Range: 1 MiB to 64 GiB.
+    pub receive_queue_bytes_max: usize,
+    /// The time allowed for connecting and completing the handshake. Default: 5,000 ms. Range: 10 to 600,000 ms.
+    pub handshake_timeout_ms: u64,
+}
+
+impl Default for TransportOptions {
+    fn default() -> Self {
+        Self {
+            control_queue_bytes_max: tcp::CONTROL_QUEUE_BYTES_MAX,
+            bulk_queue_bytes_max: tcp::BULK_QUEUE_BYTES_MAX,
+            snapshot_queue_bytes_max: tcp::SNAPSHOT_QUEUE_BYTES_MAX,
+            receive_queue_bytes_max: longboat_engine::config::INBOX_BYTES_MAX,
+            handshake_timeout_ms: tcp::HANDSHAKE_MS_MAX,
+        }
+    }
+}
+
+/// The resources of the RocksDB that holds the log store's checkpoints.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RocksDbOptions {
+    /// The cache of blocks, which serves followers that are far behind. Default: 8 MiB. Range: 1 MiB to 64 GiB.
+    pub block_cache_bytes: usize,
+    /// The memory for rows that are not yet flushed. Twice as much may be in use during a flush.
+    /// Default: 40 MiB. Range: 1 MiB to 64 GiB.
+    pub write_buffer_bytes: usize,
+    /// The maximum number of open files. Default: 256. Range: 32 to 2^20.
+    pub open_files_max: u32,
+}
+
+impl Default for RocksDbOptions {
+    fn default() -> Self {
+        let RocksLimits { block_cache_bytes, write_buffer_bytes, open_files_max } = RocksLimits::default();
+        Self { block_cache_bytes, write_buffer_bytes, open_files_max }
+    }
+}
+
+impl RocksDbOptions {
+    pub(crate) fn limits(&self) -> RocksLimits {
+        let Self { block_cache_bytes, write_buffer_bytes, open_files_max } = *self;
+        RocksLimits { block_cache_bytes, write_buffer_bytes, open_files_max }
+    }
+}
+
+/// Leader balancing, and draining on close.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct LeadershipOptions {
+    /// Whether this host exchanges leaders with the other hosts that set this, until they lead about equally many groups.
+    /// Groups with a [preferred leader](crate::GroupConfig::preferred_leader) are counted but not moved. Default: `false`.
+    pub balance: bool,
+    /// The cooldown between two rounds of balancing. Each pause is random, up to twice this.
+    /// Default: 1,000 ms. Range: 100 to 3,600,000 ms.
+    pub balance_interval_ms: u64,
+    /// How many percent more leaders than a peer this host may keep. A difference of one is always kept.
+    /// Default: 5. Range: 0 to 1,000.
+    pub balance_tolerance_percent: u32,
+    /// The longest that [`NodeHost::close`](crate::NodeHost::close) spends moving leaders away; 0 to move none.
+    /// Default: 1,000 ms. Range: 0 to 600,000 ms.
+    pub close_drain_ms: u64,
+}
+
+impl Default for LeadershipOptions {
+    fn default() -> Self {
+        Self { balance: false, balance_interval_ms: 1_000, balance_tolerance_percent: 5, close_drain_ms: 1_000 }
+    }
+}
+
+impl LeadershipOptions {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        within("leadership.balance_interval_ms", self.balance_interval_ms, 100, 3_600_000)?;
+        within("leadership.balance_tolerance_percent", self.balance_tolerance_percent.into(), 0, 1_000)?;
+        within("leadership.close_drain_ms", self.close_drain_ms, 0, 600_000)
+    }
+}

@@ -1,0 +1,69 @@
+//! Reading, pinning and compacting a replica's log.
+
+use crate::group::replica::Replica;
+use longboat_engine::{AdminRequest, Compacted, EntryLimits, LogEntries, LogInfo, LogPin, LogRequest};
+use longboat_raft::Index;
+use longboat_rsm::{Pending, RequestError};
+use std::ops::Range;
+use std::time::Duration;
+
+impl Replica {
+    /// Reads committed entries in `range` from the local log, up to `limits`. Continue from [`LogEntries::next`].
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Busy`] if too many admin requests are queued. Also fails if the replica is not accepting
+    /// requests. Resolves to [`RequestError::LogRange`] if `range` starts before the first retained entry or after the
+    /// last committed one.
+    pub fn query_entries(
+        &self,
+        range: Range<Index>,
+        limits: EntryLimits,
+        timeout: Duration,
+    ) -> Result<Pending<LogEntries>, RequestError> {
+        let deadline = self.shared.deadline_after(timeout);
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Query(range, limits, reply)))
+    }
+
+    /// Prevents compaction of the local log from `index` onwards, until `lease` elapses or the pin is dropped.
+    ///
+    /// A snapshot from the leader still replaces the log. Pins do not survive a restart.
+    ///
+    /// # Errors
+    /// Resolves to [`RequestError::LogRange`] if the entry has been compacted or is about to be. See also
+    /// [`Replica::query_entries`].
+    pub fn pin_log(&self, index: Index, lease: Duration, timeout: Duration) -> Result<Pending<LogPin>, RequestError> {
+        let (until, deadline) = (self.shared.deadline_after(lease), self.shared.deadline_after(timeout));
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Pin(index, until, reply)))
+    }
+
+    /// Reports the extent of the local log, its readers, and what prevents further compaction.
+    ///
+    /// # Errors
+    /// See [`Replica::query_entries`].
+    pub fn log_info(&self, timeout: Duration) -> Result<Pending<LogInfo>, RequestError> {
+        let deadline = self.shared.deadline_after(timeout);
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Info(reply)))
+    }
+
+    /// Compacts the local log up to and including `through`, and resolves when the space has been freed.
+    ///
+    /// With `None`, compacts to the latest snapshot minus
+    /// [`compaction_overhead`](crate::GroupConfig::compaction_overhead). Entries that a pin or an older retained
+    /// snapshot needs are compacted later, when they are released.
+    ///
+    /// All groups of a host share their files. A journal segment stays while it is being written or at least a quarter
+    /// of it is live, and RocksDB rewrites a file once about a sixteenth of it is garbage. Segments that another group's
+    /// uncommitted entries hold are freed in the background.
+    ///
+    /// # Errors
+    /// Resolves to [`RequestError::SnapshotRefused`] if the latest snapshot does not cover `through`. See also
+    /// [`Replica::query_entries`].
+    pub fn request_compaction(
+        &self,
+        through: Option<Index>,
+        timeout: Duration,
+    ) -> Result<Pending<Compacted>, RequestError> {
+        let deadline = self.shared.deadline_after(timeout);
+        self.shared.request(deadline, |reply| AdminRequest::Log(LogRequest::Compact(through, reply)))
+    }
+}

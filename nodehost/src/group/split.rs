@@ -1,0 +1,38 @@
+//! The public calls that split a group.
+
+use crate::group::replica::Replica;
+use longboat_raft::GroupId;
+use longboat_rsm::lineage::SplitChild;
+use longboat_rsm::{Pending, RequestError, SplitDone};
+use std::time::Duration;
+
+impl Replica {
+    /// Splits a new group, `child`, off this one at one log index. A follower forwards the request to the leader.
+    ///
+    /// The child has the same members on the same hosts. Each host builds its state machine with the factory named
+    /// `machine_type`, from what [`StateMachine::save_split`](crate::StateMachine::save_split) writes there. `argument`
+    /// tells the state machine which part moves, and has at most 64 KiB. Resolves once the child has committed an entry.
+    ///
+    /// # Errors
+    /// Returns or resolves to [`RequestError::SplitRefused`] or [`RequestError::NotFinalized`] if nothing was changed.
+    /// After an error for which [`RequestError::may_have_applied`] is true, the split may still happen, and then
+    /// finishes by itself. Repeating the request is safe: it fails with
+    /// [`SplitError::ChildExists`](crate::SplitError::ChildExists) once the split has happened.
+    pub fn split(
+        &self,
+        child: GroupId,
+        machine_type: &str,
+        argument: &[u8],
+        timeout: Duration,
+    ) -> Result<Pending<SplitDone>, RequestError> {
+        longboat_cluster::split::split(&self.shared, child, machine_type, argument, timeout)
+    }
+
+    /// The groups that have split off this one, oldest first, as far as this replica has applied the log. Deleted ones
+    /// stay listed.
+    ///
+    /// Splits from before feature level 2 was finalized may be missing. A witness knows no children.
+    pub fn children(&self) -> Vec<SplitChild> {
+        self.shared.lineage().children().to_vec()
+    }
+}

@@ -1,0 +1,719 @@
+//! `NodeHost`: opening a host, starting and stopping replicas, peers and statistics.
+
+mod admin;
+mod backup;
+mod builder;
+mod catch_up;
+mod client;
+mod close;
+mod close_replica;
+pub(crate) mod discovery;
+mod drain;
+pub(crate) mod events;
+pub(crate) mod factory;
+pub(crate) mod lifecycle;
+mod metrics;
+mod network;
+mod placement;
+mod rebalance;
+mod split;
+mod status;
+mod stopping;
+mod storage;
+mod stream;
+mod tls;
+mod upgrade;
+
+pub use backup::backup_on;
+pub use builder::NodeHostBuilder;
+pub use discovery::{HostConflict, KnownHost};
+pub use drain::DrainReport;
+pub use tls::TlsError;
+pub use upgrade::{BUILD_VERSION, FEATURE_LEVEL};
+
+use crate::config::options::HostOptions;
+use crate::config::{ConfigError, GroupConfig, NodeHostConfig};
+use crate::group::Group;
+use crate::group::members::ReplicaStart;
+use crate::group::replica::Replica;
+use crate::host::events::Listeners;
+use longboat_cluster::{Cluster, Node};
+use longboat_engine::events::TransferInfo;
+use longboat_engine::log::inbox::WriterInbox;
+use longboat_engine::{
+    CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, QuarantinedReplica,
+    ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
+};
+use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
+use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
+use longboat_raft::{Fingerprint, GroupEpoch, GroupId, HostId, Membership, ReplicaId, StoreId};
+use longboat_rsm::snapshot::{Keep, SnapshotHeader, SnapshotStore, export_digest};
+use longboat_rsm::{Machine, Pending, RequestError, WitnessMachine};
+use longboat_transport::custom::Identity;
+use longboat_transport::{Registry, TransportStats};
+use parking_lot::Mutex;
+use std::any::TypeId;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The error returned by [`NodeHost::open`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum OpenError {
+    /// The configuration is invalid.
+    #[error("invalid configuration: {0}")]
+    Config(#[from] ConfigError),
+    /// The data directory could not be opened.
+    #[error(transparent)]
+    Log(#[from] longboat_logdb::OpenError),
+    /// The listen address could not be bound.
+    #[error(transparent)]
+    Bind(#[from] longboat_transport::BindError),
+    /// A [restore](crate::restore_backup) into the data directory was interrupted. The path is its marker file.
+    #[error("{0} marks an interrupted restore; repeat the restore before opening the host")]
+    RestoreInterrupted(std::path::PathBuf),
+    /// A thread could not be spawned.
+    #[error("cannot spawn the host's threads: {0}")]
+    Threads(#[from] std::io::Error),
+    /// A TLS file is unreadable or invalid.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// A custom transport could not be started.
+    #[error("cannot start the custom transport: {0}")]
+    Transport(#[source] std::io::Error),
+    /// The metrics listener could not be started.
+    #[error("cannot serve metrics on {address}: {source}; check metrics.listen_address")]
+    #[non_exhaustive]
+    Metrics {
+        /// The configured address.
+        address: SocketAddr,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The admin socket could not be created.
+    #[error("cannot create the admin socket {}: {source}", path.display())]
+    #[non_exhaustive]
+    Admin {
+        /// The socket.
+        path: std::path::PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+}
+
+/// A replica for [`NodeHost::start_replicas`]: its start mode, configuration and empty state machine.
+pub type ReplicaSpec<S> = (ReplicaStart, GroupConfig, S);
+
+/// A state machine call that has exceeded its stall threshold. See [`HostInfo::stalled`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct StalledMachine {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The local replica's ID.
+    pub replica: ReplicaId,
+    /// The time elapsed in the call so far.
+    pub lasts: Duration,
+    /// Whether the stall is isolated: the worker's other groups continue on a spare thread. If `false`, all spare
+    /// threads are in use and those groups are blocked.
+    pub others_go_on: bool,
+    /// Whether the call saves, recovers or sends a snapshot. If so, `others_go_on` refers to other snapshot jobs.
+    pub in_snapshot: bool,
+}
+
+/// The status and statistics of a host, returned by [`NodeHost::info`].
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+#[non_exhaustive]
+pub struct HostInfo {
+    /// The host's ID.
+    pub host: HostId,
+    /// The store ID, which identifies the data directory.
+    pub store: StoreId,
+    /// Whether `finalized_level` is at least 1.
+    pub upgrade_finalized: bool,
+    /// The feature level below which this host refuses other builds. See [`NodeHost::finalize_upgrade`].
+    #[serde(default)]
+    pub finalized_level: u32,
+    /// The number of running replicas.
+    pub groups: usize,
+    /// The number of running replicas that are leaders.
+    pub leaders: usize,
+    /// The number of quiesced replicas, which use no CPU time.
+    pub silent: u64,
+    /// Peers that have been unreachable for longer than [`NodeHostConfig::suspect_after_ms`].
+    pub suspected_hosts: Vec<HostId>,
+    /// Log store statistics.
+    pub log: LogStats,
+    /// Transport statistics.
+    pub transport: TransportStats,
+    /// The number of messages dropped because their group or replica is not on this host.
+    pub dropped_unknown: u64,
+    /// The number of messages dropped because the sender is fenced: its host lost the store that held the replica.
+    pub dropped_fenced: u64,
+    /// The number of messages dropped for a group epoch mismatch, which means that one of the hosts missed an import,
+    /// or for an [origin mismatch](crate::ReplicaEvent::OriginMismatch).
+    pub dropped_epoch: u64,
+    /// The number of malformed frames received.
+    pub bad_frames: u64,
+    /// Replicas whose durable state is corrupt. They cannot run and must be replaced under new replica IDs.
+    pub quarantined: Vec<QuarantinedReplica>,
+    /// The number of replicas stopped by a Raft invariant violation.
+    pub violations: u64,
+    /// The number of replicas stopped by a state machine failure.
+    pub machine_failures: u64,
+    /// Stalled state machines: first those over [`NodeHostConfig::apply_stall_ms`], then those over
+    /// [`NodeHostConfig::snapshot_stall_ms`], each ordered oldest first.
+    pub stalled: Vec<StalledMachine>,
+    /// The total size of the log entries that replicas hold in memory.
+    pub log_memory_bytes: u64,
+    /// The number of times a step, apply or log writer thread was woken by another thread or a socket.
+    pub thread_wakes: u64,
+    /// The number of events dropped because a listener was too slow. [`LogFailed`](crate::HostEvent::LogFailed) and
+    /// [`RolledBack`](crate::HostEvent::RolledBack) are never dropped.
+    pub events_dropped: u64,
+    /// The reason the host stopped serving, if its log store failed.
+    pub failed: Option<String>,
+}
+
+struct Inner {
+    admin: Mutex<Option<crate::ops::admin::Server>>,
+    shared: Arc<HostShared>,
+    /// `None` after close, because the starter holds the log store and therefore the directory lock.
+    starter: Mutex<Option<Arc<Starter>>>,
+    node: Arc<Node>,
+    writer: Arc<WriterInbox>,
+    transport: network::Network,
+    tls: Arc<tls::Tls>,
+    discovery: discovery::Discovery,
+    store: StoreId,
+    /// The snapshot pool and the housekeeping pool.
+    pools: [RayonSpawner; 2],
+    snapshots: SnapshotStore,
+    threads: Mutex<Option<Threads>>,
+    listener: Mutex<Option<JoinHandle<()>>>,
+    metrics_listener: Mutex<Option<crate::ops::metrics::Listener>>,
+    catch_up: catch_up::CatchUp,
+    /// The longest that closing spends moving leaders away.
+    close_drain: Duration,
+}
+
+/// A handle to a host, which owns a set of replicas and their log store, transport and threads.
+///
+/// The handle is cheap to clone. Dropping the last clone closes the host; call [`close`](Self::close) to find out
+/// whether the shutdown was clean. See the [crate documentation](crate) for an example.
+#[derive(Clone)]
+pub struct NodeHost {
+    inner: Arc<Inner>,
+    /// `None` in the handles of the host's own threads, and if there are no such handles.
+    owner: Option<Arc<close::Owner>>,
+}
+
+/// The minimum default size of the snapshot pool. Its threads mostly wait for disks and rate limits.
+const SNAPSHOT_THREADS: usize = 4;
+/// Threads that checkpoint the journal and read uncached entries. They mostly wait for the disk.
+const HOUSEKEEPING_THREADS: usize = 2;
+
+impl NodeHost {
+    /// Opens or creates the data directory and starts the host's threads, blocking until that is done.
+    ///
+    /// No replica runs yet: call [`start_replica`](Self::start_replica) or [`resume_all`](Self::resume_all) next. A host
+    /// that is opened with a [`factory`](NodeHostBuilder::factory) restarts that factory's replicas by itself.
+    ///
+    /// This raises the process's open file limit to the system's maximum, because the journal and connections need many
+    /// file descriptors. It also sets 24 aside, so that the journal can grow while the process has no others.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid, the address cannot be bound, or the data directory belongs to another
+    /// host, is in use, is corrupt or has an unsupported format.
+    pub fn open(config: NodeHostConfig) -> Result<Self, OpenError> {
+        Self::builder(config).open()
+    }
+
+    /// Opens a host that reports events to `listeners`.
+    ///
+    /// # Errors
+    /// See [`NodeHost::open`].
+    pub fn open_with(config: NodeHostConfig, listeners: Listeners) -> Result<Self, OpenError> {
+        Self::builder(config).listeners(listeners).open()
+    }
+
+    /// Opens a host with validated settings.
+    fn assemble(
+        config: NodeHostConfig,
+        options: HostOptions,
+        listeners: Listeners,
+        storage: &storage::Storage,
+        network: network::NetworkParts,
+        factories: &[crate::Factory],
+    ) -> Result<Self, OpenError> {
+        let factories = factory::checked(factories)?;
+        network.validate(&options)?;
+        let discovery = discovery::Discovery::new(&config, &options.discovery, &network)?;
+        let (tls, credentials) = tls::Tls::open(&config, options.tls.clone())?;
+        longboat_io::allow_open_files();
+        let clock: Arc<dyn Clock> = Arc::new(MonotonicClock::new());
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let disk = storage.disk(&config);
+        let log_config = SharedLogConfig { rocks_limits: options.rocksdb.limits(), ..storage.log_config(&config) };
+        let log = SharedLog::open(disk.clone(), log_config)?;
+        let marker = crate::ops::backup::find_restore_marker(&disk, &config.data_dir);
+        if let Some(marker) = marker.map_err(longboat_logdb::OpenError::from)? {
+            return Err(OpenError::RestoreInterrupted(marker));
+        }
+        let store = log.store;
+        let file = PeerFile::new(disk.clone(), &config.data_dir);
+        let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
+        let incarnation = openings.incarnation();
+        let unrestored = crate::ops::backup::read_unrestored(&file).map_err(longboat_logdb::OpenError::from)?;
+        let placement_file = placement::open_placement_file(&factories, &file)?;
+        let gossiped = discovery.load(&file)?;
+        let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
+        let transport =
+            network::Network::open(&config, &options, network, local, discovery.directory.clone(), credentials)?;
+        transport.tcp().map(|tcp| tls.watch(tcp)).transpose()?;
+        let (store_disk, dir, id) = (disk.clone(), config.data_dir.clone(), config.host_id);
+        let level = longboat_logdb::finalized_level(&disk, &dir, id)?;
+        transport.attach_store(level, move |level| longboat_logdb::finalize(&store_disk, &dir, id, store, level));
+        let engine = config.engine(
+            options.admission.backlog_ms_max,
+            incarnation ^ config.host_id.0.rotate_left(48),
+            incarnation,
+        );
+        let layout = layout(&config);
+        let notifiers = layout.notifiers(&engine);
+        // Each rate-limited save occupies a thread, so keep one more for transfers and recovery.
+        let enough = SNAPSHOT_THREADS.max(config.snapshot_saves_max + 1);
+        let snapshot_threads = if config.snapshot_workers > 0 { config.snapshot_workers } else { enough };
+        let spawner = RayonSpawner::new(&format!("lb{}-snap", config.host_id), snapshot_threads)?;
+        let housekeeping = RayonSpawner::new(&format!("lb{}-keep", config.host_id), HOUSEKEEPING_THREADS)?;
+        let snapshots = SnapshotStore::new(disk.clone(), config.data_dir.join("snapshots"))
+            .with_write_limit(config.snapshot_save_bytes_per_s);
+        let parts = HostParts {
+            config: engine,
+            clock,
+            log,
+            stores: PeerStores::open(file.clone()).map_err(longboat_logdb::OpenError::from)?,
+            openings,
+            snapshots: snapshots.clone(),
+            spawner: Arc::new(spawner.clone()),
+            housekeeping: Arc::new(housekeeping.clone()),
+            transport: transport.handle(),
+        };
+        let host = Host::new(parts, &notifiers);
+        let (shared, starter, writer) =
+            (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
+        starter.set_unrestored(unrestored);
+        let node = Node::new(&host, discovery.lister(config.host_id, &transport));
+        if let Some(placement_file) = placement_file {
+            shared.factories.install(factories, placement_file);
+        }
+        shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
+        node.clients();
+        shared.metrics.set_recording(options.metrics.record_requests);
+        if let Some(balancing) = options.leadership.balancing() {
+            shared.leadership.balance(balancing);
+        }
+        let listener = Mutex::new(listeners.start(&shared)?);
+        starter.emit_quarantined();
+        if let Some((table, tcp)) = gossiped.zip(transport.tcp()) {
+            discovery.start(tcp, table, file, &shared).inspect_err(|_| shared.events.close())?;
+        }
+        let threads =
+            Threads::start(host, &notifiers, layout, transport.handle()).inspect_err(|_| shared.events.close())?;
+        discovery.directory.hosts().into_iter().for_each(|peer| transport.connect(peer));
+        tracing::info!(host = %config.host_id, address = %transport.local_address(), "host opened");
+        let (threads, starter) = (Mutex::new(Some(threads)), Mutex::new(Some(starter)));
+        Ok(Self {
+            owner: None,
+            inner: Arc::new(Inner {
+                admin: Mutex::new(None),
+                shared,
+                starter,
+                node,
+                writer,
+                transport,
+                tls,
+                discovery,
+                store,
+                pools: [spawner, housekeeping],
+                snapshots,
+                threads,
+                listener,
+                metrics_listener: Mutex::new(None),
+                catch_up: catch_up::CatchUp::default(),
+                close_drain: Duration::from_millis(options.leadership.close_drain_ms),
+            }),
+        })
+    }
+
+    /// Returns the handle for operations on the whole cluster.
+    pub fn cluster(&self) -> Cluster {
+        Cluster::new(Arc::clone(&self.inner.node))
+    }
+
+    /// Starts a replica with the empty state machine that `machine` returns. Blocks while the replica's log is read.
+    ///
+    /// If the group's replica is stopping, this and the other calls that start replicas first wait up to 30 seconds for
+    /// it. A call from a state machine's `apply` cannot wait, and returns [`StartError::AlreadyStarted`] instead.
+    ///
+    /// # Errors
+    /// Fails if `config` is invalid, the replica is already running, or the arguments do not match its stored state.
+    pub fn start_replica<S: Machine>(
+        &self,
+        start: ReplicaStart,
+        config: GroupConfig,
+        machine: impl FnOnce() -> S,
+    ) -> Result<Group<S>, StartError> {
+        // First, because `machine` may open the storage that a stopping replica still holds.
+        self.await_stops([config.group]);
+        let mut started = self.start_now([(start, config, machine())])?;
+        Ok(started.pop().expect("one was started"))
+    }
+
+    /// Starts several replicas with one journal batch.
+    ///
+    /// Either all replicas start or none does, with one exception. If an on-disk state machine cannot open its storage
+    /// during a restart or join, its replica stops with [`MachineFailed`](crate::ReplicaEvent::MachineFailed) and the
+    /// others start. If that replica is the only one, or its group is new, the call fails with [`StartError::Machine`].
+    ///
+    /// # Errors
+    /// Returns the error of the first replica that cannot be started.
+    pub fn start_replicas<S: Machine>(
+        &self,
+        replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
+    ) -> Result<Vec<Group<S>>, StartError> {
+        let replicas: Vec<_> = replicas.into_iter().collect();
+        self.await_stops(replicas.iter().map(|(_, config, _)| config.group));
+        self.start_now(replicas)
+    }
+
+    fn start_now<S: Machine>(
+        &self,
+        replicas: impl IntoIterator<Item = ReplicaSpec<S>>,
+    ) -> Result<Vec<Group<S>>, StartError> {
+        let mut specs = Vec::new();
+        for (start, config, machine) in replicas {
+            let config = config.checked()?;
+            specs.push(StartSpec {
+                start: self.engine_start(start, &config)?,
+                config,
+                machine: machine.into_dyn(),
+                machine_type: TypeId::of::<S>(),
+            });
+        }
+        Ok(self.start(specs)?.into_iter().map(Group::new).collect())
+    }
+
+    /// Starts a witness: a voter that has no state machine, stores no commands, never leads and sends no snapshots.
+    ///
+    /// The group's membership must list the replica as a witness.
+    ///
+    /// # Errors
+    /// See [`NodeHost::start_replica`].
+    pub fn start_witness(&self, start: ReplicaStart, config: GroupConfig) -> Result<Replica, StartError> {
+        let config = ReplicaConfig { witness: true, ..config.checked()? };
+        self.await_stops([config.group]);
+        let spec = StartSpec {
+            start: self.engine_start(start, &config)?,
+            config,
+            machine: Box::new(WitnessMachine),
+            machine_type: TypeId::of::<WitnessMachine>(),
+        };
+        let mut started = self.start(vec![spec])?;
+        Ok(Replica { shared: started.pop().expect("one was started") })
+    }
+
+    /// Starts each replica separately, so that one failure does not affect the others.
+    pub(crate) fn start_each<S: Machine>(
+        &self,
+        replicas: Vec<ReplicaSpec<S>>,
+    ) -> Vec<(GroupId, Result<Group<S>, StartError>)> {
+        let start =
+            |(start, config, machine): ReplicaSpec<S>| (config.group, self.start_replica(start, config, || machine));
+        replicas.into_iter().map(start).collect()
+    }
+
+    fn engine_start(&self, start: ReplicaStart, config: &ReplicaConfig) -> Result<Start, StartError> {
+        let (group, replica) = (config.group, config.replica);
+        Ok(match start {
+            // Interned, because thousands of groups often have the same members.
+            ReplicaStart::Bootstrap(first) => {
+                Start::Bootstrap(self.inner.shared.interner.membership(Arc::new(*first.membership)))
+            }
+            ReplicaStart::Join => Start::Join,
+            ReplicaStart::Restart => Start::Restart,
+            ReplicaStart::FromSnapshot { .. } if self.has_replica(group) => Start::Restart,
+            ReplicaStart::FromSnapshot { dir, members } => {
+                let starter = self.starter().ok_or_else(closed)?;
+                let host = self.inner.shared.config.host;
+                if starter.is_gone(group, replica) {
+                    return Err(StartError::Removed { group, replica });
+                }
+                begin_from(&self.inner.snapshots, &dir, *members.membership, (group, replica, host))?
+            }
+        })
+    }
+
+    pub(crate) fn starter(&self) -> Option<Arc<Starter>> {
+        self.inner.starter()
+    }
+
+    pub(crate) fn failed_groups(&self) -> Vec<GroupId> {
+        self.inner.shared.registry.failed()
+    }
+
+    pub(crate) fn shared_groups(&self) -> Vec<Arc<GroupShared>> {
+        self.inner.shared.registry.running()
+    }
+
+    fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
+        let starter = self.inner.starter().ok_or_else(closed)?;
+        let _starting = self.starting();
+        starter.start(specs)
+    }
+
+    /// Returns an untyped handle to the local replica of `group`, which may be a witness.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::MachineFailed`] if the replica has stopped because its state machine failed, or
+    /// [`RequestError::NotHere`] if the group is not running on this host for another reason.
+    pub fn replica(&self, group: GroupId) -> Result<Replica, RequestError> {
+        Ok(Replica { shared: self.shared(group)? })
+    }
+
+    /// Returns a typed handle to the local replica of `group`.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::OtherMachine`] if its state machine is not an `S`. See also [`NodeHost::replica`].
+    pub fn group<S: Machine>(&self, group: GroupId) -> Result<Group<S>, RequestError> {
+        let shared = self.shared(group)?;
+        if !shared.machine.is::<S>() {
+            return Err(RequestError::OtherMachine { group, asked: std::any::type_name::<S>() });
+        }
+        Ok(Group::new(shared))
+    }
+
+    fn shared(&self, group: GroupId) -> Result<Arc<GroupShared>, RequestError> {
+        self.inner.shared.group(group).ok_or_else(|| self.inner.shared.not_running(group))
+    }
+
+    /// Stops the local replica of `group` and keeps its data. Does not wait for the replica to stop; see
+    /// [`close_replica`](Self::close_replica) for that.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::NotHere`] if the group is not running on this host.
+    pub fn stop_replica(&self, group: GroupId) -> Result<(), RequestError> {
+        if self.inner.starter().is_some_and(|s| s.stop(group)) { Ok(()) } else { Err(RequestError::NotHere(group)) }
+    }
+
+    /// Deletes all local data of a stopped or removed replica.
+    ///
+    /// The request waits for the replica to unload, writes a durable tombstone and deletes the files. The replica ID
+    /// cannot be used on this host again, but the group can return under a new replica ID. If a
+    /// [`Factory`](crate::Factory) manages the replica, its state machine's storage is deleted too.
+    ///
+    /// A replica learns of its removal shortly after [`Replica::remove`] resolves. So if it is still running and knows
+    /// a leader, this call blocks for a read round trip (at most 5 seconds) to check its membership and, if it was
+    /// removed, for up to 30 seconds until it stops. A call from a state machine's `apply` does not wait.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::StillRunning`] if the replica is neither stopping nor removed, or [`RequestError::NotHere`]
+    /// if the host has no data for it. Resolves to [`RequestError::MachineHangs`] if a stalled on-disk state machine
+    /// still holds its storage; retry after the stalled call returns.
+    pub fn remove_data(&self, group: GroupId) -> Result<Pending<()>, RequestError> {
+        let request = || self.inner.starter().ok_or(RequestError::Stopped)?.remove_data(group);
+        let replica = self.replica(group);
+        match request() {
+            Err(RequestError::StillRunning(_)) if replica.is_ok_and(|replica| replica.await_removal()) => request(),
+            outcome => outcome,
+        }
+    }
+
+    /// Returns the groups that have a stored replica that is not running, including
+    /// [quarantined](HostInfo::quarantined) ones.
+    pub fn stopped_groups(&self) -> Vec<GroupId> {
+        self.inner.starter().map_or_else(Vec::new, |s| s.stopped())
+    }
+
+    /// Returns the same groups as [`NodeHost::stopped_groups`], each with its replica ID.
+    pub fn stopped_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
+        self.inner.starter().map_or_else(Vec::new, |s| s.stopped_replicas())
+    }
+
+    /// Adds a peer or changes its address. The change is not persisted, so also update [`NodeHostConfig::peers`].
+    ///
+    /// [`set_peer`](Self::set_peer) also takes DNS names.
+    ///
+    /// Without [gossip](crate::DiscoveryOptions), hosts reject connections from unknown peers. To add a host to a cluster:
+    ///
+    /// 1. Call this method on every running host.
+    /// 2. Open the new host with all other hosts in its `peers`.
+    /// 3. Start its replicas with [`ReplicaStart::Join`].
+    /// 4. Add them to their groups with [`Replica::add_voter`] or [`Replica::replace_replica`].
+    pub fn set_peer_address(&self, host: HostId, address: SocketAddr) {
+        self.set_peer(host, address.into());
+    }
+
+    /// Removes a peer that no longer has replicas. Its connections are closed, and no new ones are made or accepted.
+    ///
+    /// With gossip, this removes only the static address; use [`retire_host`](Self::retire_host) to remove the host.
+    pub fn remove_peer(&self, host: HostId) {
+        self.inner.discovery.directory.remove_static(host);
+    }
+
+    /// Returns the last known store ID of a peer, or `None` if it has never connected.
+    ///
+    /// After a peer loses its data directory, prefer [`repair_replica`](Self::repair_replica), which needs no such
+    /// check. Call [`Replica::replace_replica`] or [`Replica::add_voter`] only on a
+    /// host where this value equals the peer's new [`HostInfo::store`]. Otherwise the new member is recorded with the
+    /// lost store ID and is permanently fenced.
+    pub fn peer_store(&self, host: HostId) -> Option<StoreId> {
+        self.inner.shared.stores.standing(host).map(|standing| standing.store)
+    }
+
+    /// Returns the maximum number of concurrent snapshot saves.
+    pub(crate) fn saves_at_once(&self) -> usize {
+        self.inner.shared.config.snapshot_saves_max.max(1)
+    }
+
+    /// Returns the address on which this host listens for peers.
+    pub fn local_address(&self) -> SocketAddr {
+        self.inner.transport.local_address()
+    }
+
+    /// Returns the incoming and outgoing snapshot transfers in progress, oldest first.
+    pub fn snapshot_transfers(&self) -> Vec<TransferInfo> {
+        self.inner.shared.transfers.list()
+    }
+
+    /// Returns the host's status and statistics, without waiting for any worker.
+    pub fn info(&self) -> HostInfo {
+        let shared = &self.inner.shared;
+        let groups = self.shared_groups();
+        let c = &shared.counters;
+        HostInfo {
+            host: shared.config.host,
+            store: self.inner.store,
+            upgrade_finalized: self.finalized_level() >= 1,
+            finalized_level: self.finalized_level(),
+            groups: groups.len(),
+            silent: shared.peers.quiesced.load(Ordering::Relaxed),
+            suspected_hosts: shared.peers.suspected(),
+            leaders: groups.iter().filter(|g| g.leader().is_some_and(|l| l.1 == g.replica)).count(),
+            log: self.inner.writer.stats(),
+            transport: self.inner.transport.stats(),
+            dropped_unknown: c.dropped_unknown.load(Ordering::Relaxed),
+            dropped_fenced: c.dropped_fenced.load(Ordering::Relaxed),
+            dropped_epoch: c.dropped_epoch.load(Ordering::Relaxed),
+            bad_frames: c.bad_frames.load(Ordering::Relaxed),
+            quarantined: self.inner.starter().map_or_else(Vec::new, |s| s.quarantined()),
+            violations: c.violations.load(Ordering::Relaxed),
+            machine_failures: c.machine_failures.load(Ordering::Relaxed),
+            stalled: self.stalled(),
+            log_memory_bytes: shared.budgets.memory().bytes(),
+            thread_wakes: shared.thread_wakes() + self.inner.writer.notifier.wakes(),
+            events_dropped: shared.events.dropped(),
+            failed: shared.health.failure(),
+        }
+    }
+
+    fn stalled(&self) -> Vec<StalledMachine> {
+        let shared = &self.inner.shared;
+        let now = shared.clock.now();
+        let public = |s: longboat_engine::StalledMachine| StalledMachine {
+            group: s.group,
+            replica: s.replica,
+            lasts: Duration::from_nanos(now.nanos_since(s.since)),
+            others_go_on: s.others_go_on,
+            in_snapshot: s.in_snapshot,
+        };
+        shared.stalls.list().into_iter().chain(shared.snapshot_stalls.list()).map(public).collect()
+    }
+
+    /// Shuts the host down, blocking until it has stopped.
+    ///
+    /// New requests are rejected. Leaders move to replicas that can take over at once, for at most
+    /// [`close_drain_ms`](crate::LeadershipOptions::close_drain_ms). In-flight requests have until `deadline` to complete and then fail. The
+    /// host then seals its log and joins its threads. Only the first call does this; other calls return `Ok` immediately.
+    ///
+    /// After a clean shutdown, the data directory and listen address can be reused immediately.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be sealed, or if a host thread or a concurrent call does not finish in time. The host is
+    /// closed regardless, but that thread or call may hold the data directory lock until it finishes. Also fails with
+    /// [`CloseError::MachineCloseFailed`] if a state machine could not be closed.
+    pub fn close(&self, deadline: Duration) -> Result<(), CloseError> {
+        self.inner.close(deadline)
+    }
+
+    /// Stops the host abruptly, for tests and benchmarks. To its peers this looks like a crash.
+    ///
+    /// The connections close first, so no leader moves and no peer is notified. In-flight requests fail. The threads are
+    /// then joined as in [`close`](Self::close), and the data directory can be reopened.
+    ///
+    /// # Errors
+    /// See [`close`](Self::close).
+    pub fn abort(&self) -> Result<(), CloseError> {
+        self.inner.abort()
+    }
+}
+
+fn closed() -> StartError {
+    StartError::Closed("NodeHost::close was called".to_owned())
+}
+
+/// Copies an export into the snapshot store as the initial state of a new group's replica.
+fn begin_from(
+    snapshots: &SnapshotStore,
+    dir: &Path,
+    members: Membership,
+    (group, replica, host): (GroupId, ReplicaId, HostId),
+) -> Result<Start, StartError> {
+    if members.host_of(replica) != Some(host) {
+        return Err(StartError::NotAMember { group, replica, host });
+    }
+    members.check_distinct_hosts().map_err(StartError::Config)?;
+    if !members.is_consistent() || members.hosts.values().any(|m| m.host.is_zero()) {
+        return Err(StartError::Config("members must include a voter and use nonzero replica and host IDs".to_owned()));
+    }
+    let change = |header: &mut SnapshotHeader| {
+        header.group = group;
+        header.epoch = GroupEpoch(1);
+        header.meta.membership = members;
+    };
+    let failed = |source| StartError::Snapshot { group, dir: dir.to_owned(), source };
+    let staged = snapshots.import_keeping(Keep::Sessions, dir, replica, change).map_err(failed)?;
+    let digest = export_digest(&(Arc::new(RealDisk) as SharedDisk), dir).map_err(failed)?;
+    let saved = staged.publish().map_err(failed)?;
+    let fingerprint = Fingerprint::of(&saved.meta.membership, Some(digest));
+    Ok(Start::Snapshot(
+        Box::new(SnapshotRecord { meta: saved.meta, bytes: saved.bytes, resets_log: true }),
+        fingerprint,
+    ))
+}
+
+impl std::fmt::Debug for NodeHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NodeHost").field("host", &self.inner.shared.config.host).finish_non_exhaustive()
+    }
+}
+
+impl Inner {
+    fn starter(&self) -> Option<Arc<Starter>> {
+        self.starter.lock().clone()
+    }
+}
+
+/// Chooses the thread layout. With few cores, extra threads cost more than the latency they hide.
+fn layout(config: &NodeHostConfig) -> ThreadLayout {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    match config.threads {
+        crate::Threads::Compact => ThreadLayout::Compact,
+        crate::Threads::Auto if cores < 4 => ThreadLayout::Compact,
+        _ => ThreadLayout::Separate,
+    }
+}

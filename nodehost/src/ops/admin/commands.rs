@@ -1,0 +1,106 @@
+//! Executes the requests of the admin socket.
+
+use super::request::{Request, Target};
+use super::server::Reply;
+use super::{rebalance, status, top};
+use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind};
+use longboat_cluster::planner::Goal;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// Groups per progress line: about 200 KB.
+const PAGE_GROUPS: usize = 1000;
+
+/// A request's result. The client receives an error as its message.
+pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
+
+/// Runs a request on its connection's thread, which it may block.
+pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> Outcome {
+    match request {
+        Request::Status {} => Ok(status::of(host, &host.info(), &host.group_summaries())),
+        Request::Groups { unhealthy } => groups(host, unhealthy, reply),
+        Request::Group { group, timeout_ms } => describe_group(host, GroupId(group), timeout_ms.millis()),
+        Request::Top { interval_ms, rows } => top::measure(host, interval_ms.millis(), rows.count(), reply),
+        Request::Drain { timeout_ms } => {
+            tracing::info!(host = %host.id(), "admin request: drain");
+            let report = host.drain(timeout_ms.millis())?;
+            let mut result = serde_json::to_value(&report)?;
+            // Another request may have ended the drain meanwhile.
+            let draining = host.is_draining();
+            (result["draining"], result["safe"]) = (draining.into(), (draining && report.is_safe()).into());
+            Ok(result)
+        }
+        Request::Undrain {} => {
+            tracing::info!(host = %host.id(), "admin request: end the drain");
+            host.undrain();
+            Ok(json!({ "draining": host.is_draining() }))
+        }
+        Request::ReloadTls {} => {
+            tracing::info!(host = %host.id(), "admin request: reload the TLS files");
+            host.reload_tls()?;
+            Ok(json!({ "host": host.id().0, "tls": status::tls(host) }))
+        }
+        Request::Transfer { group, to, timeout_ms } => transfer(host, GroupId(group), to, timeout_ms.millis()),
+        Request::Backup { dir, timeout_ms, export_timeout_ms, allow_stale } => {
+            let (barrier_timeout, export_timeout) = (timeout_ms.millis(), export_timeout_ms.millis());
+            let options = crate::BackupOptions { barrier_timeout, export_timeout, allow_stale };
+            super::backup::run(host, dir.as_ref(), options, reply)
+        }
+        Request::Rebalance { options } => rebalance::run(host, Goal::Rebalance, &options, reply),
+        Request::Decommission { host: id, options } => {
+            rebalance::run(host, Goal::Decommission(HostId(id)), &options, reply)
+        }
+        Request::UndoDecommission { host: id } => {
+            tracing::info!(host = id, "admin request: undo the decommission");
+            host.cancel_decommission(HostId(id))?;
+            Ok(json!({ "host": id, "leaving": false }))
+        }
+        Request::Repair { host: id, options } => rebalance::run(host, Goal::Repair(HostId(id)), &options, reply),
+        Request::FinalizeUpgrade {} => {
+            tracing::info!(host = %host.id(), "admin request: finalize the upgrade");
+            host.finalize_upgrade()?;
+            Ok(json!({ "host": host.id().0, "upgrade_finalized": true, "finalized_level": host.finalized_level() }))
+        }
+    }
+}
+
+fn groups(host: &NodeHost, only_unhealthy: bool, reply: &mut Reply) -> Outcome {
+    let mut rows = host.group_summaries();
+    let total = rows.len();
+    rows.retain(|row| !only_unhealthy || status::is_unhealthy(row));
+    rows.chunks(PAGE_GROUPS).try_for_each(|page| reply.progress(&page))?;
+    Ok(json!({ "listed": rows.len(), "total": total }))
+}
+
+fn describe_group(host: &NodeHost, group: GroupId, timeout: Duration) -> Outcome {
+    let status = host.group_status(group)?.wait_timeout(timeout);
+    let status = status.map_err(|_| format!("the step worker of group {group} did not answer in time"))??;
+    let members = host.replica(group).map(|replica| replica.members()).unwrap_or_default();
+    let member = |member: &crate::MemberInfo| {
+        let kind = match member.kind {
+            ReplicaKind::Voter => "voter",
+            ReplicaKind::NonVoting => "non_voting",
+            ReplicaKind::Witness => "witness",
+        };
+        json!({ "replica": member.replica.0, "host": member.host.0, "kind": kind })
+    };
+    let mut result = serde_json::to_value(status)?;
+    result["members"] = members.iter().map(member).collect();
+    Ok(result)
+}
+
+fn transfer(host: &NodeHost, group: GroupId, to: Target, timeout: Duration) -> Outcome {
+    let replica = host.replica(group)?;
+    let to = match to {
+        Target::Replica(id) => ReplicaId(id),
+        Target::Host(id) => {
+            // A host has two members while one replaces the other.
+            let mut there = replica.members().into_iter().filter(|member| member.host == HostId(id));
+            let voter = there.rfind(|member| member.kind == ReplicaKind::Voter);
+            voter.ok_or_else(|| format!("group {group} has no voter on host {id}"))?.replica
+        }
+    };
+    tracing::info!(%group, %to, "admin request: transfer leadership");
+    let done = replica.transfer_leader(to, timeout)?.wait()?;
+    Ok(json!({ "group": group.0, "leader": done.leader.0, "term": done.term.0 }))
+}

@@ -1,0 +1,50 @@
+//! The `rebalance`, `decommission` and `repair` requests. Each is cancelled when its client disconnects.
+
+use super::commands::Outcome;
+use super::request::Moves;
+use super::server::Reply;
+use crate::{NodeHost, RebalanceOptions, RebalanceProgress};
+use longboat_cluster::planner::Goal;
+use serde_json::json;
+use std::ops::ControlFlow;
+
+/// Steps per progress line: about 100 KB.
+const PAGE_STEPS: usize = 1000;
+
+pub(super) fn run(host: &NodeHost, goal: Goal, moves: &Moves, reply: &mut Reply) -> Outcome {
+    tracing::info!(?goal, dry_run = moves.dry_run, "admin request: move replicas");
+    let options = options(moves);
+    let progress = |progress: &RebalanceProgress| match reply.progress(progress) {
+        Ok(()) => ControlFlow::Continue(()),
+        Err(_) => ControlFlow::Break(()),
+    };
+    let mut report = match goal {
+        Goal::Rebalance => host.rebalance(&options, progress),
+        Goal::Decommission(target) => host.decommission(target, &options, progress),
+        Goal::Repair(target) => host.repair(target, &options, progress),
+    }?;
+    let steps = std::mem::take(&mut report.steps);
+    steps.chunks(PAGE_STEPS).try_for_each(|page| reply.progress(&page))?;
+    let mut result = serde_json::to_value(&report)?;
+    result["steps"] = steps.len().into();
+    result["skipped"] = report
+        .skipped
+        .iter()
+        .map(|s| json!({ "group": s.group, "reason": s.reason, "message": s.reason.to_string() }))
+        .collect();
+    Ok(result)
+}
+
+fn options(moves: &Moves) -> RebalanceOptions {
+    let mut options = RebalanceOptions::default();
+    options.plan.replicas = moves.replicas;
+    options.plan.min_zones = moves.min_zones;
+    options.plan.balance = !moves.no_balance;
+    options.dry_run = moves.dry_run;
+    options.concurrent_moves = moves.concurrency.unwrap_or(options.concurrent_moves);
+    options.concurrent_moves_per_host = moves.per_host.unwrap_or(options.concurrent_moves_per_host);
+    options.moves_per_second = moves.rate.unwrap_or(options.moves_per_second);
+    options.stall_timeout = moves.stall_timeout_ms.map_or(options.stall_timeout, |timeout| timeout.millis());
+    options.accept_data_loss = moves.accept_data_loss;
+    options
+}

@@ -1,0 +1,134 @@
+//! Refuses a restore that would put a parent from before a split beside that split's child, or leave a replica of a
+//! restored group's old epoch behind.
+//!
+//! A stored parent names its children, wherever they are, and a child names its parent. Where a split may predate
+//! lineage, or a link of the chain is not in this directory, every group that could be such a child is refused.
+
+use super::directory::BackupDir;
+use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL};
+use longboat_engine::{PeerFile, PlacementFile, stored_lineage};
+use longboat_logdb::{GroupState, LogReader};
+use longboat_raft::{GroupEpoch, GroupId, Index};
+use longboat_rsm::lineage::{Lineage, Remains};
+use longboat_rsm::snapshot::SnapshotStore;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The epoch of a group that has never been imported, such as a split's child.
+const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
+
+/// A backup, and the data directory into which it is about to be restored.
+pub(super) struct Overlap<'a> {
+    pub(super) dir: &'a BackupDir,
+    pub(super) manifest: &'a BackupManifest,
+    /// The groups that are restored, on this host or on others.
+    pub(super) exports: BTreeMap<GroupId, &'a BackupGroup>,
+    pub(super) found: &'a BTreeMap<GroupId, GroupState>,
+    pub(super) store: &'a SnapshotStore,
+    pub(super) reader: &'a dyn LogReader,
+    pub(super) file: &'a PeerFile,
+    /// The directory's finalized feature level. No group splits at level 0.
+    pub(super) level: u32,
+}
+
+impl Overlap<'_> {
+    pub(super) fn check(&self, allow_unknown_groups: bool) -> Result<(), BackupError> {
+        let (known, catalog) = (self.manifest.known_groups(), PlacementFile::open(self.file.clone())?);
+        let (mut splits, mut unknown) = (BTreeSet::new(), Vec::new());
+        // The oldest export whose group may have descendants that this directory does not name.
+        let mut oldest_uncertain = None::<Index>;
+        for (&group, export) in &self.exports {
+            let exported = self.dir.lineage(export.name()).map_err(|error| self.dir.unusable(export.name(), error))?;
+            let parent = exported.parent().filter(|link| self.precedes(link.parent, link.index));
+            splits.extend(parent.map(|link| (link.parent, group)));
+            let mut is_certain = false;
+            if let Some((state, stored)) = self.live(group).and_then(|state| Some((state, self.lineage(state)?))) {
+                // The indexes of two epochs are not comparable.
+                let later = stored.children().iter().filter(|split| match state.bootstrap.epoch == export.epoch {
+                    true => split.index > export.index,
+                    false => !known.contains(&split.child) && !exported.children().contains(split),
+                });
+                let later: Vec<_> = later.map(|split| split.child).collect();
+                is_certain = later.is_empty() && state.start.index <= export.index;
+                splits.extend(survivors(&catalog, later).into_iter().map(|child| (group, child)));
+            }
+            if !is_certain {
+                oldest_uncertain = Some(oldest_uncertain.map_or(export.index, |index| index.min(export.index)));
+            }
+        }
+        for state in self.found.values().filter(|state| !state.removed && !self.exports.contains_key(&state.group)) {
+            let (group, lineage) = (state.group, self.lineage(state));
+            let is_unknown = !known.contains(&group);
+            let may_be_child = match lineage.as_ref().and_then(Lineage::parent) {
+                Some(link) if self.exports.contains_key(&link.parent) => {
+                    let is_later = self.precedes(link.parent, link.index) || (is_unknown && self.manifest.lineage);
+                    splits.extend(is_later.then_some((link.parent, group)));
+                    false
+                }
+                // A parent that is here is checked in its own turn.
+                Some(link) => {
+                    !known.contains(&link.parent) && self.live(link.parent).and_then(|p| self.lineage(p)).is_none()
+                }
+                None if lineage.is_some() && self.manifest.lineage && self.level >= LINEAGE_LEVEL => false,
+                // A factory starts a child from a snapshot, which continues its parent's indexes.
+                None => {
+                    let index = state.snapshot.as_ref().map(|snapshot| snapshot.meta.pos.index);
+                    self.level > 0
+                        && state.bootstrap.epoch == FIRST_EPOCH
+                        && state.bootstrap.membership.voters.is_empty()
+                        && oldest_uncertain.is_some_and(|oldest| index > Some(oldest))
+                }
+            };
+            unknown.extend((is_unknown && may_be_child).then_some(group));
+        }
+        if !splits.is_empty() {
+            return Err(BackupError::SplitSinceBackup(Vec::from_iter(splits)));
+        }
+        if unknown.is_empty() || allow_unknown_groups { Ok(()) } else { Err(BackupError::UnknownGroups(unknown)) }
+    }
+
+    /// Refuses replicas that have come here since the export of one of the `foreign` groups. The restored members do not
+    /// know them, and so would never supersede them.
+    pub(super) fn check_moves(&self, foreign: &[BackupGroup]) -> Result<(), BackupError> {
+        let is_here =
+            |export: &&BackupGroup| self.live(export.group).is_some_and(|s| s.bootstrap.epoch <= export.epoch);
+        let moved: Vec<_> = foreign.iter().filter(is_here).map(|export| export.group).collect();
+        if moved.is_empty() { Ok(()) } else { Err(BackupError::MovedSinceBackup(moved)) }
+    }
+
+    fn live(&self, group: GroupId) -> Option<&GroupState> {
+        self.found.get(&group).filter(|state| !state.removed)
+    }
+
+    /// Whether `parent` will continue from before its split at `index`: by this restore, or by one that it has not run
+    /// since. A replica that merely lags will get to the split.
+    fn precedes(&self, parent: GroupId, index: Index) -> bool {
+        let is_imported = |state: &&GroupState| {
+            state.bootstrap.epoch > FIRST_EPOCH && state.snapshot.as_ref().is_some_and(|s| s.meta.pos == state.last)
+        };
+        let imported = || self.live(parent).filter(is_imported).map(|state| state.last.index);
+        self.exports.get(&parent).map(|export| export.index).or_else(imported).is_some_and(|at| at < index)
+    }
+
+    /// The replica's lineage, if it has state that is readable. Corruption is a reason to restore, so it is no error.
+    fn lineage(&self, state: &GroupState) -> Option<Lineage> {
+        let members = state.snapshot.as_ref().map_or(&state.bootstrap.membership, |s| &s.meta.membership);
+        let is_blank = members.voters.is_empty() && state.last.index.is_zero();
+        if is_blank || state.quarantined.is_some() || members.is_witness(state.bootstrap.replica) {
+            return None;
+        }
+        let lineage = stored_lineage(self.store, self.reader, state);
+        lineage.inspect_err(|error| tracing::warn!(group = %state.group, %error, "cannot read the group's splits")).ok()
+    }
+}
+
+/// Replaces each deleted group by its descendants that are not.
+fn survivors(catalog: &PlacementFile, mut groups: Vec<GroupId>) -> BTreeSet<GroupId> {
+    let mut seen = BTreeSet::new();
+    while let Some(group) = groups.pop() {
+        let remains = catalog.remains(group).filter(|_| !seen.contains(&group));
+        groups.extend(remains.and_then(|bytes| Remains::decode(&bytes)).iter().flat_map(Remains::children));
+        seen.insert(group);
+    }
+    seen.retain(|group| !catalog.is_deleted(*group));
+    seen
+}

@@ -1,0 +1,280 @@
+//! Restores a backup into the data directory of a stopped host, as a series of imports.
+//!
+//! Invariant: from before the first import until the last is durable, the data directory holds a marker, an empty file
+//! named after a hash of the whole restore. It keeps hosts and other restores out.
+
+use super::directory::BackupDir;
+use super::overlap::Overlap;
+use super::progress::Reporter;
+use super::{
+    BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
+};
+use crate::ops::import::{self, Planned};
+use crate::{Import, ImportError, Imported, NodeHostConfig};
+use longboat_engine::PeerFile;
+use longboat_io::{NamedDisk, RealDisk, SharedDisk};
+use longboat_logdb::{LogDb, Opened, SharedLog, SharedLogConfig};
+use longboat_raft::{GroupEpoch, GroupId, HostId, stable_hash};
+use longboat_rsm::snapshot::SnapshotStore;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const MARKER_PREFIX: &str = "restoring-";
+/// A batch is committed once it has this many bytes. A crash loses at most one batch of work.
+const BATCH_BYTES: u64 = 256 << 20;
+
+/// Options for [`restore_backup`]. Hosts that share a group must use the same `placement` and `epoch`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The members of the restored groups. Default: those in the backup.
+    pub placement: RestorePlacement,
+    /// The groups' new epoch, at most [`Import::EPOCH_MAX`]. Default: each group's epoch in the backup plus one. Set a
+    /// higher one to restore over groups that have already been restored.
+    pub epoch: Option<GroupEpoch>,
+    /// The groups to restore. Default: all.
+    pub groups: Option<BTreeSet<GroupId>>,
+    /// Whether to restore a backup that [skipped](BackupManifest::skipped) some groups, or
+    /// [may lack](BackupManifest::unreachable) some. Implied by `groups`. Default: `false`.
+    pub allow_partial: bool,
+    /// Whether to keep groups that the backup does not know, even if the data directory cannot show that they were not
+    /// split off a restored group. A known child is refused regardless. Default: `false`.
+    pub allow_unknown_groups: bool,
+}
+
+/// The result of [`restore_backup`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// The backup's manifest.
+    pub manifest: BackupManifest,
+    /// The replicas on this host, sorted by group ID, including those that an earlier attempt restored.
+    pub restored: Vec<Imported>,
+    /// The selected groups that have no member on this host.
+    pub elsewhere: Vec<GroupId>,
+    /// The groups that this or an earlier backup knows and that have no replica here, sorted. The host
+    /// [refuses to bootstrap them](crate::NodeHost::unrestored_groups).
+    pub unrestored: Vec<GroupId>,
+}
+
+/// Restores the backup in `dir` into the data directory of a new or stopped host. Blocks until that is done.
+///
+/// Run this with the same backup and options on every member's host, then open the hosts and call
+/// [`resume_all`](crate::NodeHost::resume_all). The groups continue in a later epoch, and **writes acknowledged after
+/// the backup are lost**. Replicas restored from another backup are rejected as an
+/// [origin mismatch](crate::ReplicaEvent::OriginMismatch). Other groups in the data directory are left alone.
+///
+/// The restore is refused if a group has been [split since](BackupError::SplitSinceBackup), or has changed since an earlier
+/// restore in the same [epoch](RestoreOptions::epoch).
+///
+/// `progress` is called after each group, and cancels the restore by returning `Break`.
+///
+/// # Errors
+/// If the backup is corrupt or a group is rejected, nothing is restored. After a write failure, a cancellation or a
+/// crash, repeat the call to resume; until then the host [does not open](crate::OpenError::RestoreInterrupted).
+pub fn restore_backup(
+    config: &NodeHostConfig,
+    dir: impl AsRef<Path>,
+    options: RestoreOptions,
+    mut progress: impl FnMut(BackupProgress) -> ControlFlow<()>,
+) -> Result<RestoreReport, BackupError> {
+    restore_on(&(Arc::new(RealDisk) as SharedDisk), config, dir.as_ref(), &options, &mut progress)
+}
+
+/// Restores on `disk`. Crash tests pass their own.
+///
+/// # Errors
+/// See [`restore_backup`].
+pub fn restore_on(
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    path: &Path,
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
+) -> Result<RestoreReport, BackupError> {
+    restore_into(disk, config, config.log(), path, options, progress)
+}
+
+/// Restores into the log store that `log` describes. The simulator passes its own.
+///
+/// # Errors
+/// See [`restore_backup`].
+pub fn restore_into(
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    log: SharedLogConfig,
+    path: &Path,
+    options: &RestoreOptions,
+    progress: &mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
+) -> Result<RestoreReport, BackupError> {
+    let (disk, dir, reporter) = (NamedDisk::wrap(disk), BackupDir::new(disk, path), Reporter::new(progress));
+    let mut restore = Restore { disk, config, options, dir, reporter };
+    config.validate().map_err(|error| restore.failed(error))?;
+    let manifest = restore.dir.read_finished_manifest()?;
+    let selection = select(&restore.dir, &manifest, options, config.host_id)?;
+    let (restored, unrestored) = restore.run(log, &manifest, &selection)?;
+    tracing::info!(dir = %path.display(), groups = restored.len(), "backup restored");
+    let elsewhere = selection.elsewhere.iter().map(|export| export.group).collect();
+    Ok(RestoreReport { manifest, restored, elsewhere, unrestored })
+}
+
+/// Returns the marker of an interrupted restore in `data_dir`, if there is one.
+pub(crate) fn find_restore_marker(disk: &SharedDisk, data_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let mut names = NamedDisk::wrap(disk).list(data_dir)?.into_iter();
+    Ok(names.find(|name| name.to_string_lossy().starts_with(MARKER_PREFIX)).map(|name| data_dir.join(name)))
+}
+
+/// The groups to restore. `exports` and `imports` are parallel.
+#[derive(Default)]
+struct Selection {
+    exports: Vec<BackupGroup>,
+    imports: Vec<Import>,
+    elsewhere: Vec<BackupGroup>,
+    /// Those of `elsewhere` that had no member on this host at their export either.
+    foreign: Vec<BackupGroup>,
+}
+
+fn select(
+    dir: &BackupDir,
+    manifest: &BackupManifest,
+    options: &RestoreOptions,
+    host: HostId,
+) -> Result<Selection, BackupError> {
+    let is_absent = |group: &&GroupId| manifest.groups.binary_search_by_key(*group, |export| export.group).is_err();
+    if let Some(&group) = options.groups.iter().flatten().find(is_absent) {
+        return Err(BackupError::NoSuchGroup(group));
+    }
+    let allows_partial = options.allow_partial || options.groups.is_some();
+    if !allows_partial && !manifest.skipped.is_empty() {
+        return Err(BackupError::Partial(manifest.skipped.clone()));
+    }
+    // Whoever asked for stale exports has accepted that hosts are lost.
+    if !allows_partial && !manifest.unreachable.is_empty() && manifest.groups.iter().all(|export| !export.stale) {
+        return Err(BackupError::Unreachable(manifest.unreachable.clone()));
+    }
+    let is_selected = |export: &&BackupGroup| options.groups.as_ref().is_none_or(|only| only.contains(&export.group));
+    let mut selection = Selection::default();
+    for export in manifest.groups.iter().filter(is_selected) {
+        let exported = dir.open(export)?.header().meta.membership.clone();
+        let members = options.placement.members(&exported)?;
+        let Some((&replica, _)) = members.membership.hosts.iter().find(|(_, member)| member.host == host) else {
+            selection.elsewhere.push(*export);
+            selection.foreign.extend(exported.hosts.values().all(|member| member.host != host).then_some(*export));
+            continue;
+        };
+        let origin = stable_hash([manifest.id, export.group.0, export.index.0, export.bytes, export.checksum.into()]);
+        let import = Import::new(export.export_dir(dir.path()), replica, members).with_origin(origin);
+        selection.imports.push(options.epoch.into_iter().fold(import, Import::in_epoch));
+        selection.exports.push(*export);
+    }
+    // A host that had only groups which the backup lacks still needs the record of them.
+    let has_other_hosts = manifest.skipped.iter().any(|skipped| skipped.cause == SkipCause::Elsewhere);
+    if selection.imports.is_empty() && !(options.allow_partial && has_other_hosts) {
+        return Err(BackupError::NothingToRestore(host));
+    }
+    Ok(selection)
+}
+
+struct Restore<'a> {
+    disk: SharedDisk,
+    config: &'a NodeHostConfig,
+    options: &'a RestoreOptions,
+    dir: BackupDir,
+    reporter: Reporter<'a>,
+}
+
+impl Restore<'_> {
+    /// Returns the restored replicas and the unrestored groups.
+    fn run(
+        &mut self,
+        log: SharedLogConfig,
+        manifest: &BackupManifest,
+        Selection { exports, imports, elsewhere, foreign }: &Selection,
+    ) -> Result<(Vec<Imported>, Vec<GroupId>), BackupError> {
+        let (host, data_dir) = (self.config.host_id, &self.config.data_dir);
+        let is_new = !import::has_store(&self.disk, self.config).map_err(|error| self.failed(error))?;
+        if is_new {
+            // Before creating a store, which would bind the directory to a possibly mistaken host ID.
+            import::plan_all(&self.disk, host, &BTreeMap::new(), imports.clone())
+                .map_err(|error| self.failed(error))?;
+            self.verify(exports.iter().collect())?;
+        }
+        let opened = SharedLog::open(Arc::clone(&self.disk), log).map_err(|error| self.failed(error))?;
+        let Opened { mut log, groups, store, .. } = opened;
+        let marker = data_dir.join(format!("{MARKER_PREFIX}{:016x}", stable_hash(imports.iter().map(Import::digest))));
+        let found_marker = find_restore_marker(&self.disk, data_dir)?;
+        if let Some(other) = found_marker.as_ref().filter(|found| **found != marker) {
+            return Err(BackupError::OtherRestore(other.clone()));
+        }
+        let found = groups.into_iter().map(|state| (state.group, state)).collect();
+        let file = PeerFile::new(Arc::clone(&self.disk), data_dir);
+        if found_marker.is_none() {
+            let (store, reader) = (&self.snapshots(), &*log.reader());
+            let exports = exports.iter().chain(elsewhere).map(|export| (export.group, export)).collect();
+            let level = longboat_logdb::finalized_level(&self.disk, data_dir, host).map_err(|e| self.failed(e))?;
+            let overlap =
+                Overlap { dir: &self.dir, manifest, exports, found: &found, store, reader, file: &file, level };
+            overlap.check(self.options.allow_unknown_groups)?;
+            overlap.check_moves(foreign)?;
+        }
+        let level = import::storable_level(&self.disk, self.config, store).map_err(|error| self.failed(error))?;
+        let imports = imports.iter().map(|import| import.clone().at_level(level));
+        let planned = import::plan_all(&self.disk, host, &found, imports).map_err(|error| self.failed(error))?;
+        let mut unrestored = unrestored::read(&file)?;
+        unrestored.extend(manifest.known_groups());
+        unrestored.retain(|group| found.get(group).is_none_or(|state| state.removed));
+        unrestored.retain(|group| exports.binary_search_by_key(group, |export| export.group).is_err());
+        let restored: Vec<Imported> = planned.iter().map(Planned::done).collect();
+        let remaining: Vec<_> = exports.iter().zip(planned).filter(|(_, plan)| !plan.done().was_done).collect();
+        if !is_new {
+            self.verify(remaining.iter().map(|(export, _)| *export).collect())?;
+        }
+        if found_marker.is_none() {
+            self.disk.create(&marker)?.sync_data()?;
+        }
+        self.disk.sync_dir(data_dir)?;
+        unrestored::write(&file, &unrestored)?;
+        self.import(&mut log, remaining)?;
+        self.disk.remove_file(&marker)?;
+        self.disk.sync_dir(data_dir)?;
+        log.close().map_err(|error| self.failed(error))?;
+        Ok((restored, Vec::from_iter(unrestored)))
+    }
+
+    fn snapshots(&self) -> SnapshotStore {
+        SnapshotStore::new(Arc::clone(&self.disk), self.config.data_dir.join("snapshots"))
+    }
+
+    fn verify(&mut self, exports: Vec<&BackupGroup>) -> Result<(), BackupError> {
+        self.reporter.begin(BackupPhase::Verify, exports.len())?;
+        for export in exports {
+            self.dir.verify(export)?;
+            self.reporter.group_done(export.bytes)?;
+        }
+        Ok(())
+    }
+
+    fn import(&mut self, log: &mut SharedLog, remaining: Vec<(&BackupGroup, Planned)>) -> Result<(), BackupError> {
+        self.reporter.begin(BackupPhase::Import, remaining.len())?;
+        let store = self.snapshots();
+        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        for (export, mut plan) in remaining {
+            import::stage(&store, &self.disk, &mut plan).map_err(|error| self.failed(error))?;
+            batch.push(plan);
+            batch_bytes += export.bytes;
+            if batch.len() == import::BATCH_GROUPS || batch_bytes >= BATCH_BYTES {
+                import::write(log, &mut std::mem::take(&mut batch)).map_err(|error| self.failed(error))?;
+                batch_bytes = 0;
+            }
+            self.reporter.group_done(export.bytes)?;
+        }
+        import::write(log, &mut batch).map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: impl Into<ImportError>) -> BackupError {
+        BackupError::import(self.config, error)
+    }
+}

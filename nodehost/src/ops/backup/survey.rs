@@ -1,0 +1,181 @@
+//! Asks every known host for its groups.
+//!
+//! A host that does not answer proves nothing. But a group has replicas on a quorum of its voters, so silent hosts hide
+//! one only if they are a quorum. The survey takes the smallest quorum that it has seen as the bound, and assumes
+//! nothing about a silent host that is a member of no group that it has seen.
+
+use super::error::list;
+use super::wait::{TICK, Waiter, deadline};
+use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
+use longboat_cluster::placement::PlacementError;
+use longboat_engine::HostedReplica;
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The time for one page of a listing.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long hosts are asked again if they could hide a group, and if they could not.
+const RETRY_TIME: Duration = Duration::from_secs(10);
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The groups of the cluster, as far as its hosts have reported them.
+#[derive(Default)]
+pub(super) struct Survey {
+    groups: BTreeMap<GroupId, Location>,
+    /// The hosts that any membership names.
+    members: BTreeSet<HostId>,
+    smallest_quorum: Option<usize>,
+    /// The hosts that did not answer.
+    silent: BTreeSet<HostId>,
+    /// The members' hosts that have no address: removed and retired ones, or peers that are yet to be added.
+    unknown: BTreeSet<HostId>,
+}
+
+/// What the replicas of one group have reported.
+#[derive(Default)]
+struct Location {
+    applied: Index,
+    /// The age and the hosts of the newest membership.
+    age: Option<(GroupEpoch, Index)>,
+    hosts: BTreeSet<HostId>,
+}
+
+impl Survey {
+    pub(super) async fn run(
+        source: &BackupSource,
+        timeout: Duration,
+        waiter: &mut Waiter<'_>,
+    ) -> Result<Self, BackupError> {
+        let (host, mut survey) = (&source.host, Self::default());
+        let [retry_until, grace_until] = [RETRY_TIME, GRACE].map(|time| deadline(host, time.min(timeout)));
+        local_replicas(source).iter().for_each(|replica| survey.add(host.config.host, replica));
+        // A replica that has just started may not have recovered its snapshot yet.
+        for (group, location) in &mut survey.groups {
+            let snapshot = host.group(*group).map_or(0, |replica| replica.published.snapshot.load(Ordering::Relaxed));
+            location.applied = location.applied.max(Index(snapshot));
+        }
+        let mut answered = BTreeSet::from([host.config.host]);
+        loop {
+            let hosts: BTreeSet<_> = (source.hosts)().into_iter().chain(survey.members.iter().copied()).collect();
+            let ask = |&to| Box::pin(async move { (to, remote_replicas(source, to).await) });
+            let mut calls: Vec<_> = hosts.difference(&answered).map(ask).collect();
+            (survey.silent, survey.unknown) = Default::default();
+            let mut may_answer = false;
+            while !calls.is_empty() {
+                for (to, answer) in waiter.any(&mut calls).await? {
+                    match answer {
+                        Ok(replicas) => {
+                            replicas.iter().for_each(|replica| survey.add(to, replica));
+                            answered.insert(to);
+                        }
+                        Err(PlacementError::UnknownHost(_)) => survey.unknown.extend([to]),
+                        Err(error) => {
+                            may_answer |= !matches!(error, PlacementError::OlderBuild(_));
+                            survey.silent.insert(to);
+                        }
+                    }
+                }
+            }
+            let until = if survey.may_hide_groups(&survey.silent) { retry_until } else { grace_until };
+            if may_answer && host.clock.now() < until {
+                drop(waiter.one(host.calls.sleep(TICK)).await?);
+            } else if survey.members.is_subset(&hosts) {
+                return Ok(survey);
+            }
+        }
+    }
+
+    fn add(&mut self, host: HostId, replica: &HostedReplica) {
+        let members = &replica.membership;
+        let hosts: BTreeSet<_> = members.hosts.values().map(|member| member.host).collect();
+        self.members.extend(&hosts);
+        let location = self.groups.entry(replica.group).or_default();
+        location.applied = location.applied.max(replica.applied);
+        if members.voters.is_empty() {
+            // It is joining, and knows no members yet.
+            location.hosts.extend(location.age.is_none().then_some(host));
+            return;
+        }
+        let (age, quorum) = (Some((replica.epoch, members.change_id)), members.voters.len() / 2 + 1);
+        if age > location.age {
+            (location.age, location.hosts) = (age, hosts);
+        }
+        self.smallest_quorum = Some(self.smallest_quorum.map_or(quorum, |smallest| smallest.min(quorum)));
+    }
+
+    fn may_hide_groups(&self, hosts: &BTreeSet<HostId>) -> bool {
+        !hosts.is_subset(&self.members) || self.smallest_quorum.is_some_and(|quorum| hosts.len() >= quorum)
+    }
+
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.groups.keys().copied()
+    }
+
+    pub(super) fn has(&self, group: GroupId) -> bool {
+        self.groups.contains_key(&group)
+    }
+
+    pub(super) fn has_member_on(&self, group: GroupId, host: HostId) -> bool {
+        self.groups.get(&group).is_some_and(|location| location.hosts.contains(&host))
+    }
+
+    /// The splits of `group` up to this index happened before the survey.
+    pub(super) fn applied(&self, group: GroupId) -> Index {
+        self.groups.get(&group).map_or(Index::ZERO, |location| location.applied)
+    }
+
+    pub(super) fn silent(&self) -> Vec<HostId> {
+        self.silent.iter().copied().collect()
+    }
+
+    /// The silent hosts, if they could hide a group.
+    pub(super) fn unreachable(&self) -> Vec<HostId> {
+        if self.may_hide_groups(&self.silent) { self.silent() } else { Vec::new() }
+    }
+
+    /// Whether a group that the survey lacks is on no host.
+    pub(super) fn is_exhaustive(&self) -> bool {
+        self.silent.is_empty() && self.is_conclusive()
+    }
+
+    /// Whether another survey could not find an older group, even once more peers have addresses.
+    pub(super) fn is_conclusive(&self) -> bool {
+        !self.may_hide_groups(&(&self.silent | &(&self.unknown & &self.members)))
+    }
+
+    /// Explains a group that has no replica on `host`.
+    pub(super) fn explain(&self, group: GroupId, host: HostId) -> SkippedGroup {
+        let (cause, reason) = match self.groups.get(&group) {
+            Some(location) if location.hosts.contains(&host) => {
+                (SkipCause::Missing, "its member on this host has no replica; wait for one, or start it".to_owned())
+            }
+            Some(location) => {
+                (SkipCause::Elsewhere, format!("it is on hosts {}; back up one of them", list(location.hosts.iter())))
+            }
+            None if self.silent.is_empty() => {
+                (SkipCause::Missing, "no host has it; if it was deleted, repeat the backup".to_owned())
+            }
+            None => (SkipCause::Missing, format!("it may be on the unreachable hosts {}", list(self.silent.iter()))),
+        };
+        SkippedGroup::new(group, cause, reason)
+    }
+}
+
+fn local_replicas(source: &BackupSource) -> Vec<HostedReplica> {
+    let next = |page: &longboat_engine::ReplicaPage| Some(source.host.replica_page(Some(page.next?)));
+    std::iter::successors(Some(source.host.replica_page(None)), next).flat_map(|page| page.replicas).collect()
+}
+
+async fn remote_replicas(source: &BackupSource, host: HostId) -> Result<Vec<HostedReplica>, PlacementError> {
+    let (mut replicas, mut after) = (Vec::new(), None);
+    loop {
+        let page = source.placement.list_replicas(host, after, CALL_TIMEOUT).await?;
+        replicas.extend(page.replicas);
+        if page.next <= after {
+            return Ok(replicas);
+        }
+        after = page.next;
+    }
+}

@@ -1,0 +1,732 @@
+//! Offline recovery from quorum loss: an exported snapshot replaces a replica's entire state.
+//!
+//! Every new member imports the same export on its own host. The group continues in a later *epoch*, so replicas of the
+//! old membership are rejected and stop if they return.
+//!
+//! Invariants:
+//! - No group's stored state changes until every export of the call has been verified and staged.
+//! - A later crash leaves each replica unchanged, empty and without members, or fully imported. Repeating the call
+//!   completes the import, unless the host was opened in between.
+//! - An on-disk state machine's storage is marked stale before any record of the new epoch is written.
+
+use crate::config::{ConfigError, NodeHostConfig};
+use crate::group::members::{self, InitialMembers, MemberInfo};
+use longboat_engine::{PeerFile, STORE_NOT_KNOWN, stored_lineage};
+use longboat_io::{NamedDisk, RealDisk, SharedDisk};
+use longboat_logdb::{
+    Bootstrap, GroupState, LogDb, LogError, Opened, Record, SharedLog, SharedLogConfig, SnapshotRecord, Update,
+    created_level, finalized_level,
+};
+use longboat_raft::{
+    Fingerprint, GroupEpoch, GroupId, HardState, HostId, Index, Membership, ReplicaId, ReplicaKind, SnapshotMeta,
+    StoreId, stable_hash,
+};
+use longboat_rsm::lineage::{LINEAGE_LEVEL, SplitChild, SplitParent};
+use longboat_rsm::snapshot::{
+    Keep, SnapshotError, SnapshotHeader, SnapshotStore, StagedImport, export_digest, export_has_cursors,
+    export_lineage, inspect_export,
+};
+use longboat_transport::FEATURE_LEVEL;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The number of groups per journal batch.
+pub(crate) const BATCH_GROUPS: usize = 256;
+/// The last file written when a log store is created (docs/internals/log-format.md). Without it, there is no store.
+const STORE_FILE: &str = "store";
+
+/// A replica to restore with [`import_snapshots`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Import {
+    dir: PathBuf,
+    replica: ReplicaId,
+    members: InitialMembers,
+    epoch: Option<GroupEpoch>,
+    /// Stands for the export in the group's fingerprint, in place of its digest.
+    origin: Option<u64>,
+    /// The highest feature level whose formats the store may hold.
+    level: u32,
+}
+
+impl Import {
+    /// The highest group epoch, 65,535. Client session IDs contain the epoch and cannot hold a larger one.
+    pub const EPOCH_MAX: u64 = longboat_engine::EPOCH_MAX.0;
+
+    /// Creates an import of the export in `dir` as the local `replica`. Use the same export and `members` on all hosts.
+    pub fn new(dir: impl Into<PathBuf>, replica: ReplicaId, members: InitialMembers) -> Self {
+        Self { dir: dir.into(), replica, members, epoch: None, origin: None, level: FEATURE_LEVEL }
+    }
+
+    /// Sets the group's new epoch, which must be the same on all hosts and higher than any the group has used.
+    ///
+    /// The default is the export's epoch plus one. Set this if an earlier import has already used that epoch.
+    #[must_use]
+    pub fn in_epoch(self, epoch: GroupEpoch) -> Self {
+        Self { epoch: Some(epoch), ..self }
+    }
+
+    /// Identifies the export by `origin`. The caller must verify the export, since that of a witness is then not read.
+    pub(crate) fn with_origin(self, origin: u64) -> Self {
+        Self { origin: Some(origin), ..self }
+    }
+
+    /// Imports into a store with this [`storable_level`].
+    pub(crate) fn at_level(self, level: u32) -> Self {
+        Self { level, ..self }
+    }
+
+    /// A hash of everything but the export's location.
+    pub(crate) fn digest(&self) -> u64 {
+        let fingerprint = Fingerprint::of(&self.members.membership, self.origin);
+        stable_hash([fingerprint.bits(), self.replica.0, self.epoch.map_or(0, |epoch| epoch.0)])
+    }
+}
+
+/// A replica restored by [`import_snapshots`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Imported {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The local replica's ID.
+    pub replica: ReplicaId,
+    /// The log index of the imported snapshot.
+    pub index: Index,
+    /// The group's new epoch.
+    pub epoch: GroupEpoch,
+    /// Whether an earlier call had already imported this replica, whose group has taken no request since.
+    pub was_done: bool,
+    /// Whether the export's parent and children were left out, because the host has not finalized feature level 2 and may
+    /// be rolled back. The group's state and cursors are complete.
+    pub lineage_dropped: bool,
+    /// Whether the export has cursors, although the host has finalized no feature level. A build of level 0 cannot start
+    /// the group, so do not roll the host back.
+    pub prevents_rollback: bool,
+}
+
+/// The error returned by [`import_snapshots`]. See [`CutShort`](Self::CutShort) for partial imports.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImportError {
+    /// The host configuration is invalid.
+    #[error("invalid configuration: {0}")]
+    Config(#[from] ConfigError),
+    /// The data directory could not be opened, for example because its host is running.
+    #[error(transparent)]
+    Log(#[from] longboat_logdb::OpenError),
+    /// An export is corrupt, has an unsupported version, contains no state, or could not be copied.
+    #[error("cannot import {}: {source}", dir.display())]
+    Snapshot {
+        /// The export's directory.
+        dir: PathBuf,
+        /// The underlying error.
+        source: SnapshotError,
+    },
+    /// The member list does not place the replica on this host.
+    #[error("group {group}: the member list does not include replica {replica} on host {host}")]
+    NotAMember {
+        /// The group's ID.
+        group: GroupId,
+        /// The replica being imported.
+        replica: ReplicaId,
+        /// This host's ID.
+        host: HostId,
+    },
+    /// The member list is invalid or conflicts with the membership in the export.
+    #[error("group {group}: {why}")]
+    Members {
+        /// The group's ID.
+        group: GroupId,
+        /// A description of the problem.
+        why: String,
+    },
+    /// The replica was removed from its group, or its data was deleted from this host. Its ID cannot be reused.
+    #[error("replica {replica} of group {group} was removed; use a new replica ID")]
+    Removed {
+        /// The group's ID.
+        group: GroupId,
+        /// The removed replica.
+        replica: ReplicaId,
+    },
+    /// The group has already reached the requested epoch.
+    ///
+    /// If the group has been running since an earlier import, omit it. Importing it again in a later epoch loses all
+    /// writes acknowledged since then.
+    #[error(
+        "group {group} cannot be imported in epoch {asked}: it has already reached epoch {found}; \
+         omit it if it has run since an earlier import, or use a later epoch on every host{}",
+        also(others)
+    )]
+    EpochTaken {
+        /// The group's ID.
+        group: GroupId,
+        /// The epoch that the group has reached.
+        found: GroupEpoch,
+        /// The requested epoch.
+        asked: GroupEpoch,
+        /// Other groups in the call that have the same problem.
+        others: Vec<GroupId>,
+    },
+    /// The epoch is above [`Import::EPOCH_MAX`].
+    #[error("group {group} cannot be imported in epoch {asked}: the maximum is {}", Import::EPOCH_MAX)]
+    EpochTooHigh {
+        /// The group's ID.
+        group: GroupId,
+        /// The requested epoch.
+        asked: GroupEpoch,
+    },
+    /// The local replica is quarantined because its durable state is corrupt. Open the host, call
+    /// [`remove_data`](crate::NodeHost::remove_data), then import the group under a new replica ID.
+    #[error("group {0} is quarantined on this host; remove its data, then import it under a new replica ID")]
+    Quarantined(GroupId),
+    /// Two exports belong to the same group.
+    #[error("group {0} appears in more than one export; import only one of them")]
+    Twice(GroupId),
+    /// Writing to the log store failed.
+    #[error(transparent)]
+    Write(#[from] LogError),
+    /// A write failure interrupted the import after all exports were verified. Each group may be imported, unchanged or
+    /// empty. Repeat the same call before opening the host.
+    #[error("import interrupted: {0}; repeat the same import before opening the host")]
+    CutShort(#[source] Box<ImportError>),
+}
+
+fn also(others: &[GroupId]) -> String {
+    if others.is_empty() { String::new() } else { format!(" (other groups affected: {})", others.len()) }
+}
+
+/// A validated import.
+pub(crate) struct Planned {
+    dir: PathBuf,
+    record: SnapshotRecord,
+    bootstrap: Bootstrap,
+    /// The term and vote that the replica may have persisted after an interrupted import.
+    promised: HardState,
+    /// The copied snapshot file, which no record references yet.
+    staged: Option<StagedImport>,
+    group: GroupId,
+    witness: bool,
+    was_done: bool,
+    lineage_dropped: bool,
+    prevents_rollback: bool,
+    /// The local replica being replaced, if its ID differs.
+    former: Option<ReplicaId>,
+}
+
+/// Restores groups that have lost their quorum by importing snapshots into a stopped host's data directory.
+///
+/// This replaces all local state of those groups. **Writes acknowledged after the export are lost**, so clients must
+/// discard any results they received after that point.
+///
+/// The call blocks, and opens the store once for all imports. Afterwards, start the replicas with
+/// [`ReplicaStart::Restart`](crate::ReplicaStart::Restart) or [`NodeHost::resume_all`](crate::NodeHost::resume_all).
+///
+/// # Errors
+/// If any export, group or replica is rejected, nothing is imported. After a write failure, repeat the same call to
+/// complete the import.
+pub fn import_snapshots(
+    config: &NodeHostConfig,
+    imports: impl IntoIterator<Item = Import>,
+) -> Result<Vec<Imported>, ImportError> {
+    import_on(Arc::new(RealDisk), config, imports)
+}
+
+fn import_on(
+    disk: SharedDisk,
+    config: &NodeHostConfig,
+    imports: impl IntoIterator<Item = Import>,
+) -> Result<Vec<Imported>, ImportError> {
+    config.validate()?;
+    let disk = NamedDisk::wrap(&disk);
+    let imports: Vec<Import> = imports.into_iter().collect();
+    if !has_store(&disk, config)? {
+        // Validate before creating a store, which would bind the directory to a possibly mistaken host ID.
+        plan_all(&disk, config.host_id, &BTreeMap::new(), imports.iter().cloned())?;
+    }
+    let opened = open_store(config, &disk)?;
+    let store = SnapshotStore::new(Arc::clone(&disk), config.data_dir.join("snapshots"));
+    let level = storable_level(&disk, config, opened.store)?;
+    import_into(opened, &store, &disk, config.host_id, imports.into_iter().map(|import| import.at_level(level)))
+}
+
+/// The highest feature level whose formats a stopped host's store may hold: the one that it has finalized, or the one that
+/// it will finalize by itself because it has met no older store.
+pub(crate) fn storable_level(
+    disk: &SharedDisk,
+    config: &NodeHostConfig,
+    store: StoreId,
+) -> Result<u32, longboat_logdb::OpenError> {
+    let peers = PeerFile::new(Arc::clone(disk), &config.data_dir).stores()?;
+    let oldest = peers.into_iter().map(created_level).fold(created_level(store), u32::min);
+    Ok(oldest.max(finalized_level(disk, &config.data_dir, config.host_id)?))
+}
+
+/// Imports into an open store. The simulator calls this with its own stores and disks.
+///
+/// # Errors
+/// See [`import_snapshots`].
+pub fn import_into(
+    opened: Opened<SharedLog>,
+    store: &SnapshotStore,
+    disk: &SharedDisk,
+    host: HostId,
+    imports: impl IntoIterator<Item = Import>,
+) -> Result<Vec<Imported>, ImportError> {
+    let Opened { mut log, groups, .. } = opened;
+    let found: BTreeMap<GroupId, GroupState> = groups.into_iter().map(|s| (s.group, s)).collect();
+    let mut planned = plan_all(disk, host, &found, imports)?;
+    for plan in planned.iter_mut().filter(|p| !p.was_done) {
+        stage(store, disk, plan)?;
+    }
+    // Every export is verified and staged. Stored state changes from here on.
+    for plans in planned.chunks_mut(BATCH_GROUPS) {
+        write(&mut log, plans).map_err(|error| ImportError::CutShort(Box::new(error)))?;
+    }
+    log.close()?;
+    for p in &planned {
+        let (group, replica, index) = (p.group, p.bootstrap.replica, p.record.meta.pos.index);
+        tracing::info!(%group, %replica, %index, epoch = %p.bootstrap.epoch, "snapshot imported");
+    }
+    Ok(planned.iter().map(Planned::done).collect())
+}
+
+/// Validates the imports against their headers and the stored state.
+pub(crate) fn plan_all(
+    disk: &SharedDisk,
+    host: HostId,
+    found: &BTreeMap<GroupId, GroupState>,
+    imports: impl IntoIterator<Item = Import>,
+) -> Result<Vec<Planned>, ImportError> {
+    let mut planned: Vec<Planned> = Vec::new();
+    let (mut asked, mut taken) = (BTreeSet::new(), None);
+    for import in imports {
+        let header = read_header(disk, &import.dir)?;
+        if !asked.insert(header.group) {
+            return Err(ImportError::Twice(header.group));
+        }
+        let level = import.level;
+        match plan(import, &header, host, found.get(&header.group)) {
+            Err(error @ ImportError::EpochTaken { .. }) => match &mut taken {
+                Some(ImportError::EpochTaken { others, .. }) => others.push(header.group),
+                _ => taken = Some(error),
+            },
+            plan => planned.push(fit_to_level(plan?, disk, level)?),
+        }
+    }
+    taken.map_or(Ok(planned), Err)
+}
+
+/// Notes what the export has beyond the store's feature `level`.
+///
+/// Replicas may differ in their lineage, so that is dropped. Cursors are kept: a member with a newer store would keep
+/// them, and a consumer that changed replicas could then miss changes.
+fn fit_to_level(mut plan: Planned, disk: &SharedDisk, level: u32) -> Result<Planned, ImportError> {
+    if level >= LINEAGE_LEVEL || plan.witness {
+        return Ok(plan);
+    }
+    let (group, failed) = (plan.group, |source| ImportError::Snapshot { dir: plan.dir.clone(), source });
+    plan.lineage_dropped = !export_lineage(disk, &plan.dir).map_err(failed)?.is_empty();
+    plan.prevents_rollback = level == 0 && export_has_cursors(disk, &plan.dir).map_err(failed)?;
+    if plan.lineage_dropped {
+        tracing::warn!(%group, "the upgrade is not finalized, so the import omits the group's parent and children");
+    }
+    if plan.prevents_rollback {
+        tracing::warn!(%group, "the export has cursors, which release 0.1.0 cannot read; do not roll this host back");
+    }
+    Ok(plan)
+}
+
+/// Returns whether the data directory has a log store. Opening it to find out would create one.
+pub(crate) fn has_store(disk: &SharedDisk, config: &NodeHostConfig) -> Result<bool, longboat_logdb::OpenError> {
+    Ok(disk.exists(&config.data_dir.join(STORE_FILE))?)
+}
+
+pub(crate) fn open_store(
+    config: &NodeHostConfig,
+    disk: &SharedDisk,
+) -> Result<Opened<SharedLog>, longboat_logdb::OpenError> {
+    SharedLog::open(Arc::clone(disk), config.log())
+}
+
+/// Reads an export's header. The body is verified during staging, before anything is replaced.
+fn read_header(disk: &SharedDisk, dir: &Path) -> Result<SnapshotHeader, ImportError> {
+    let opened = longboat_rsm::snapshot::open_export(disk, dir);
+    let reader = opened.map_err(|source| ImportError::Snapshot { dir: dir.to_owned(), source })?;
+    Ok(reader.header().clone())
+}
+
+/// Validates one import.
+fn plan(
+    import: Import,
+    header: &SnapshotHeader,
+    host: HostId,
+    found: Option<&GroupState>,
+) -> Result<Planned, ImportError> {
+    let Import { dir, replica, members, epoch, origin, .. } = import;
+    let group = header.group;
+    let membership = new_membership(group, &members.membership, &header.meta.membership)?;
+    if membership.host_of(replica) != Some(host) {
+        return Err(ImportError::NotAMember { group, replica, host });
+    }
+    if found.is_some_and(|s| s.quarantined.is_some()) {
+        return Err(ImportError::Quarantined(group));
+    }
+    let (mut former, mut promised) = (None, HardState::default());
+    let mut gone = found.map(|s| s.bootstrap.gone.clone()).unwrap_or_default();
+    if gone.contains(&replica) {
+        return Err(ImportError::Removed { group, replica });
+    }
+    let epoch = epoch.unwrap_or_else(|| GroupEpoch(header.epoch.0.saturating_add(1)));
+    if epoch.0 > Import::EPOCH_MAX {
+        return Err(ImportError::EpochTooHigh { group, asked: epoch });
+    }
+    let witness = membership.kind(replica) == Some(ReplicaKind::Witness);
+    // Without an origin, staging computes the fingerprint.
+    let fingerprint = origin.map(|origin| Fingerprint::of(&membership, Some(origin)));
+    let meta = SnapshotMeta { pos: header.meta.pos, membership };
+    let was_done = found.is_some_and(|s| {
+        s.bootstrap.replica == replica
+            && s.bootstrap.epoch == epoch
+            && fingerprint.is_none_or(|fingerprint| fingerprint == s.bootstrap.fingerprint)
+            && s.snapshot.as_ref().map(|s| &s.meta) == Some(&meta)
+            // Each leader begins its term with an empty entry. Any other entry may have changed the state.
+            && s.last.index.0 - meta.pos.index.0 == s.terms.iter().filter(|first| first.index > meta.pos.index).count() as u64
+    });
+    if let Some(state) = found.filter(|s| !s.removed && !was_done) {
+        // An empty replica in this epoch is left over from an interrupted import.
+        let begun = state.bootstrap.replica == replica && state.snapshot.is_none() && state.last.index.is_zero();
+        let taken = state.bootstrap.epoch > epoch || (state.bootstrap.epoch == epoch && !begun);
+        if taken {
+            return Err(ImportError::EpochTaken {
+                group,
+                found: state.bootstrap.epoch,
+                asked: epoch,
+                others: Vec::new(),
+            });
+        }
+        if begun {
+            promised = HardState { commit: Index::ZERO, ..state.hard_state };
+        }
+        if state.bootstrap.replica != replica {
+            gone.insert(state.bootstrap.replica);
+            former = Some(state.bootstrap.replica);
+        }
+    }
+    if epoch <= header.epoch {
+        return Err(ImportError::EpochTaken { group, found: header.epoch, asked: epoch, others: Vec::new() });
+    }
+    // With no members, the replica cannot elect a leader or commit before its snapshot record is written.
+    let bootstrap = Bootstrap {
+        replica,
+        epoch,
+        fingerprint: fingerprint.unwrap_or(Fingerprint::UNKNOWN),
+        gone,
+        ..Bootstrap::default()
+    };
+    let record = SnapshotRecord { meta, bytes: 0, resets_log: true };
+    Ok(Planned {
+        dir,
+        record,
+        bootstrap,
+        promised,
+        staged: None,
+        group,
+        witness,
+        was_done,
+        lineage_dropped: false,
+        prevents_rollback: false,
+        former,
+    })
+}
+
+/// Builds the new membership. Old members that it omits are removed permanently.
+fn new_membership(group: GroupId, new: &Membership, old: &Membership) -> Result<Membership, ImportError> {
+    let wrong = |why: String| ImportError::Members { group, why };
+    let mut membership = new.clone();
+    membership.change_id = old.change_id;
+    membership.removed = old.removed.clone();
+    // The members' stores may be new, or not yet known to their peers.
+    membership.hosts.values_mut().for_each(|member| member.store = STORE_NOT_KNOWN);
+    if let Some(replica) = new.replicas().find(|r| old.removed.contains(r)) {
+        return Err(ImportError::Removed { group, replica });
+    }
+    for replica in old.replicas() {
+        if !new.contains(replica) {
+            membership.removed.insert(replica);
+            continue;
+        }
+        let (was, is) = (old.host_of(replica), new.host_of(replica));
+        if was != is {
+            let on = |host: Option<HostId>| host.unwrap_or_default();
+            let why =
+                format!("replica {replica} cannot move from host {} to host {}; use a new replica ID", on(was), on(is));
+            return Err(wrong(why));
+        }
+        if old.is_witness(replica) != new.is_witness(replica) {
+            return Err(wrong(format!("replica {replica} cannot change to or from a witness; use a new replica ID")));
+        }
+    }
+    if membership.hosts.values().any(|m| m.host.is_zero()) || !membership.is_consistent() {
+        return Err(wrong("members must include a voter and use nonzero replica and host IDs".to_owned()));
+    }
+    if membership.voters.is_subset(&membership.witnesses) {
+        return Err(wrong("all voters are witnesses, which cannot lead; add a full voter".to_owned()));
+    }
+    membership.check_distinct_hosts().map_err(wrong)?;
+    Ok(membership)
+}
+
+/// Verifies and copies the snapshot file without publishing it.
+pub(crate) fn stage(store: &SnapshotStore, disk: &SharedDisk, plan: &mut Planned) -> Result<(), ImportError> {
+    let failed = |source| ImportError::Snapshot { dir: plan.dir.clone(), source };
+    if plan.bootstrap.fingerprint == Fingerprint::UNKNOWN {
+        // This also verifies the export for a witness, which stores only the log position.
+        let digest = export_digest(disk, &plan.dir).map_err(failed)?;
+        plan.bootstrap.fingerprint = Fingerprint::of(&plan.record.meta.membership, Some(digest));
+    }
+    if plan.witness {
+        return Ok(());
+    }
+    let (epoch, membership) = (plan.bootstrap.epoch, plan.record.meta.membership.clone());
+    let change = |header: &mut SnapshotHeader| {
+        header.epoch = epoch;
+        header.meta.membership = membership;
+    };
+    let keep = if plan.lineage_dropped { Keep::Tables } else { Keep::All };
+    plan.staged = Some(store.import_keeping(keep, &plan.dir, plan.bootstrap.replica, change).map_err(failed)?);
+    Ok(())
+}
+
+/// Marks on-disk state as stale, resets each replica, then publishes and records its snapshot. In this order, a file
+/// replaces an older one of the same name only after no record references the older one.
+pub(crate) fn write(log: &mut SharedLog, planned: &mut [Planned]) -> Result<(), ImportError> {
+    for plan in planned.iter() {
+        let marked = plan.staged.as_ref().map_or(Ok(()), StagedImport::distrust_storage);
+        marked.map_err(|source| ImportError::Snapshot { dir: plan.dir.clone(), source })?;
+    }
+    let plans = || planned.iter().filter(|p| !p.was_done);
+    let update = |p: &Planned, record| Update { group: p.group, record: Some(Box::new(record)), ..Update::default() };
+    // Tombstone the previous replica explicitly. Otherwise, if the group's only new frame is corrupt, the store
+    // attributes the group to that replica.
+    let removed = plans().filter_map(|p| Some(update(p, Record::Removed { replica: p.former? })));
+    let begun = plans().map(|p| Update { hard_state: p.promised, ..update(p, Record::Bootstrap(p.bootstrap.clone())) });
+    submit(log, removed.chain(begun).collect())?;
+    for plan in planned.iter_mut() {
+        let Some(staged) = plan.staged.take() else { continue };
+        let published = staged.publish();
+        plan.record.bytes = published.map_err(|source| ImportError::Snapshot { dir: plan.dir.clone(), source })?.bytes;
+    }
+    let plans = || planned.iter().filter(|p| !p.was_done);
+    let stands = plans().map(|p| {
+        let pos = p.record.meta.pos;
+        let known = if p.promised.term < pos.term { HardState::default() } else { p.promised };
+        let hard_state = HardState { term: known.term.max(pos.term), commit: pos.index, ..known };
+        Update {
+            group: p.group,
+            hard_state,
+            record: Some(Box::new(Record::Snapshot(p.record.clone()))),
+            ..Update::default()
+        }
+    });
+    Ok(submit(log, stands.collect())?)
+}
+
+/// Writes `batch` and blocks until it is durable.
+fn submit(log: &mut SharedLog, batch: Vec<Update>) -> Result<(), LogError> {
+    if batch.is_empty() {
+        return Ok(());
+    }
+    let seq = log.submit(batch);
+    while log.poll()?.durable_through < seq {}
+    // Run checkpoints inline: no host is driving this store.
+    while let Some(mut job) = log.background_job() {
+        loop {
+            match job.step(longboat_io::STEP_BYTES) {
+                longboat_io::JobState::Again => {}
+                longboat_io::JobState::Done => break,
+                // The batch is durable, and the next host repeats the checkpoint.
+                longboat_io::JobState::Blocked => return Ok(()),
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Planned {
+    pub(crate) fn done(&self) -> Imported {
+        Imported {
+            group: self.group,
+            replica: self.bootstrap.replica,
+            index: self.record.meta.pos.index,
+            epoch: self.bootstrap.epoch,
+            was_done: self.was_done,
+            lineage_dropped: self.lineage_dropped,
+            prevents_rollback: self.prevents_rollback,
+        }
+    }
+}
+
+impl NodeHostConfig {
+    /// Returns the log store's configuration.
+    pub(crate) fn log(&self) -> SharedLogConfig {
+        SharedLogConfig {
+            journal_dir: self.journal_dir.clone(),
+            segment_bytes: self.journal_segment_bytes,
+            journal_bytes_max: self.journal_bytes_max,
+            ballast_bytes: if self.disk_reserve_bytes == 0 { 0 } else { self.journal_segment_bytes / 4 },
+            ..SharedLogConfig::new(&self.data_dir, self.host_id)
+        }
+    }
+}
+
+/// A description of an exported snapshot, returned by [`inspect_snapshot`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SnapshotInfo {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The group's epoch when the snapshot was taken.
+    pub epoch: GroupEpoch,
+    /// The snapshot's log position and the membership at that position.
+    pub meta: SnapshotMeta,
+    /// The kind of state machine that wrote the snapshot.
+    pub kind: longboat_rsm::MachineKind,
+    /// The block compression: `none`, `lz4` or `zstd`.
+    pub compression: &'static str,
+    /// The size of the snapshot file.
+    pub file_bytes: u64,
+    /// The uncompressed size of the state.
+    pub state_bytes: u64,
+    /// The number of client sessions.
+    pub sessions: usize,
+    /// The ID and size in bytes of each file that the state machine attached.
+    pub files: Vec<(u64, u64)>,
+    /// The group that this one split off. Recorded from feature level 2 on.
+    pub parent: Option<SplitParent>,
+    /// The groups that had split off this one, and whose parts the snapshot lacks. Recorded from feature level 2 on.
+    pub children: Vec<SplitChild>,
+}
+
+impl SnapshotInfo {
+    /// Returns the group's members at the snapshot's index, sorted by replica ID.
+    pub fn members(&self) -> Vec<MemberInfo> {
+        members::infos(&self.meta.membership)
+    }
+}
+
+/// Verifies and describes the exported snapshot in `dir`. Blocks while it reads the entire snapshot.
+///
+/// # Errors
+/// Fails if the export is unreadable, is corrupt or has an unsupported version.
+pub fn inspect_snapshot(dir: &Path) -> Result<SnapshotInfo, SnapshotError> {
+    let disk: SharedDisk = Arc::new(RealDisk);
+    let found = inspect_export(&disk, dir)?;
+    let header = found.header;
+    Ok(SnapshotInfo {
+        group: header.group,
+        epoch: header.epoch,
+        meta: header.meta,
+        kind: header.kind,
+        compression: match header.compression {
+            longboat_rsm::snapshot::Compression::None => "none",
+            longboat_rsm::snapshot::Compression::Lz4 => "lz4",
+            longboat_rsm::snapshot::Compression::Zstd => "zstd",
+        },
+        file_bytes: found.file_bytes,
+        state_bytes: found.state_bytes,
+        sessions: found.sessions,
+        parent: found.lineage.parent(),
+        children: found.lineage.children().to_vec(),
+        files: found.files.into_iter().map(|f| (f.id, f.bytes)).collect(),
+    })
+}
+
+/// The error returned by [`export_snapshot`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExportError {
+    /// The host configuration is invalid.
+    #[error("invalid configuration: {0}")]
+    Config(#[from] ConfigError),
+    /// The data directory could not be opened. If its host is running, export through the host instead.
+    #[error(transparent)]
+    Log(#[from] longboat_logdb::OpenError),
+    /// The directory does not exist or contains no log store.
+    #[error("{} is not a Longboat data directory: no log store found; check the path", dir.display())]
+    NoStore {
+        /// The configured data directory.
+        dir: PathBuf,
+    },
+    /// The host has no replica of the group, or the replica has no snapshot.
+    #[error("group {0} has no snapshot in this data directory")]
+    NoSnapshot(GroupId),
+    /// The snapshot is corrupt or contains no state, or the export could not be written.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+}
+
+/// An export from a stopped host, returned by [`export_latest_snapshot`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The export's directory.
+    pub dir: PathBuf,
+    /// The log index of the snapshot.
+    pub index: Index,
+    /// The last index in the replica's log. The export lacks the entries after `index`, which may be acknowledged writes.
+    pub last_index: Index,
+    /// The splits among those entries. The export still has these children's parts, so do not import it beside them.
+    /// To export both halves, start the host and take a backup with [`allow_stale`](crate::BackupOptions::allow_stale).
+    pub later_splits: Vec<SplitChild>,
+}
+
+/// Exports a group's latest snapshot from a stopped host to a new subdirectory of `to`, and returns its path.
+///
+/// The call blocks. Log entries after the snapshot are not included: if there are any, a warning is logged, and
+/// [`export_latest_snapshot`] reports them. To include them, call [`NodeHost::backup`](crate::NodeHost::backup) or
+/// [`request_snapshot`](crate::Replica::request_snapshot) on the running host.
+///
+/// # Errors
+/// Fails if the data directory cannot be opened, the group has no usable snapshot, or the export cannot be written.
+pub fn export_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<PathBuf, ExportError> {
+    export_latest_snapshot(config, group, to).map(|exported| exported.dir)
+}
+
+/// Exports like [`export_snapshot`], and also returns how far the log goes past the snapshot.
+///
+/// # Errors
+/// See [`export_snapshot`].
+pub fn export_latest_snapshot(config: &NodeHostConfig, group: GroupId, to: &Path) -> Result<Exported, ExportError> {
+    config.validate()?;
+    let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
+    if !has_store(&disk, config)? {
+        return Err(ExportError::NoStore { dir: config.data_dir.clone() });
+    }
+    let Opened { mut log, groups, .. } = open_store(config, &disk)?;
+    let store = SnapshotStore::new(disk, config.data_dir.join("snapshots"));
+    let state = groups.into_iter().find(|s| s.group == group && !s.removed);
+    let newest = state.and_then(|state| Some((state.snapshot.as_ref()?.meta.pos.index, state)));
+    let (index, state) = newest.ok_or(ExportError::NoSnapshot(group))?;
+    let (dir, last_index) = (store.export((group, state.bootstrap.replica), index, to)?, state.last.index);
+    // An intact snapshot must remain exportable from a store whose log is corrupt.
+    let lineage = stored_lineage(&store, &*log.reader(), &state).unwrap_or_else(|error| {
+        tracing::warn!(%error, "the group may have split after the exported snapshot");
+        Default::default()
+    });
+    let later_splits: Vec<_> = lineage.children().iter().copied().filter(|split| split.index > index).collect();
+    for SplitChild { child, .. } in &later_splits {
+        tracing::warn!(%group, %child, "the group split after the exported snapshot, which still has the child's part");
+    }
+    if last_index > index {
+        tracing::warn!(%group, %index, %last_index, "the log goes past the snapshot; the export lacks the later entries");
+    }
+    // The export wrote nothing to the store, so a failure to seal it does not fail the export.
+    if let Err(error) = log.close() {
+        tracing::warn!(%error, "failed to seal the log store after the export");
+    }
+    Ok(Exported { dir, index, last_index: last_index.max(index), later_splits })
+}
+
+#[cfg(test)]
+mod tests;

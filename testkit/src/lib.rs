@@ -1,0 +1,1 @@
+//! Clusters, child processes, relays and state machines for Longboat's own tests.
