@@ -34,6 +34,7 @@ pub mod tls;
 mod token;
 pub(crate) mod upgrade;
 mod wake;
+mod warnings;
 
 pub use peer_stats::PeerStats;
 pub use upgrade::UpgradeError;
@@ -184,6 +185,7 @@ struct Shared {
     /// A sender or the registry wants the polling thread to look after connections.
     attention: AtomicBool,
     closed: AtomicBool,
+    warnings: warnings::Warnings,
 }
 
 #[derive(Default)]
@@ -294,6 +296,7 @@ impl TcpTransport {
             failed_attempts: Mutex::default(),
             attention: AtomicBool::new(false),
             closed: AtomicBool::new(false),
+            warnings: warnings::Warnings::default(),
         });
         let watching = Arc::downgrade(&shared);
         shared.registry.watch(Box::new(move |host| {

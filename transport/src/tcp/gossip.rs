@@ -111,6 +111,10 @@ pub(super) struct Gossip {
     inbox: Mutex<Inbox>,
     /// The table differs from the file.
     is_dirty: AtomicBool,
+    /// A peer has refused this host as retired. It is not stored, because the peers say so at every handshake.
+    is_refused_as_retired: AtomicBool,
+    /// One of the seeds is this host, which may therefore be the cluster's first.
+    is_own_seed: AtomicBool,
     /// Serializes writes, so that the newest table is written last.
     saving: Mutex<()>,
     /// Held by the gossip thread while it runs.
@@ -156,6 +160,8 @@ impl TcpTransport {
             directory.set_gossiped(record.host, record.address.clone());
         }
         let gossip = Gossip {
+            is_refused_as_retired: AtomicBool::new(false),
+            is_own_seed: AtomicBool::new(config.seeds.contains(&config.address)),
             config,
             directory,
             store: Box::new(store),
@@ -178,6 +184,20 @@ impl TcpTransport {
         let state = gossip.state.lock();
         let recent = state.conflicts.values().filter(|(_, at)| at.elapsed() < CONFLICT_LIFETIME);
         (state.table.clone(), recent.map(|(claim, _)| claim.clone()).collect())
+    }
+
+    /// Whether this host has learned that it is retired.
+    pub fn is_retired(&self) -> bool {
+        let is_listed = |gossip: &Gossip| gossip.state.lock().table.retired().contains(&self.shared.config.host_id);
+        self.gossip().is_ok_and(|gossip| gossip.is_refused_as_retired.load(SeqCst) || is_listed(gossip))
+    }
+
+    /// Whether this host has seeds, is none of them, and has never heard of another host by gossip.
+    pub fn awaits_seed(&self) -> bool {
+        let Ok(gossip) = self.gossip() else { return false };
+        let table = &gossip.state.lock().table;
+        let is_alone = table.retired().is_empty() && table.records().all(|r| r.host == self.shared.config.host_id);
+        is_alone && !gossip.config.seeds.is_empty() && !gossip.is_own_seed.load(SeqCst)
     }
 
     /// Whether the control lane to `host` is connected and not stalled.
@@ -260,6 +280,12 @@ impl Shared {
 impl Gossip {
     pub(super) fn address(&self) -> &Address {
         &self.config.address
+    }
+
+    pub(super) fn learn_of_retirement(&self) {
+        if !self.is_refused_as_retired.swap(true, SeqCst) {
+            tracing::error!("this host is retired; stop it, or start it with a new host ID and an empty directory");
+        }
     }
 
     /// Registers the address in an authenticated inbound handshake, or refuses its sender.

@@ -151,6 +151,11 @@ impl Hello {
         !self.advertised_address.is_empty()
     }
 
+    /// Whether this answer refuses the local host because it is retired. Released builds say so only in these words.
+    pub(super) fn reports_retirement(&self, config: &TcpConfig) -> bool {
+        self.refusal.starts_with(&format!("host {} is refused: it is retired", config.host_id))
+    }
+
     /// What a sender that offers gossip says about itself.
     pub(super) fn claim(&self) -> Result<Record, HelloError> {
         let address = self.advertised_address.parse().map_err(|_| HelloError::Malformed)?;

@@ -419,7 +419,7 @@ impl Outbound {
         if let Err(error) = shared.tls.policy().check(&**socket, Direction::Outbound, self.host) {
             return self.handshake_failed(shared, now, &error);
         }
-        let may_gossip = shared.gossip_over(&**socket).is_some();
+        let gossip = shared.gossip_over(&**socket);
         let greeting = match Hello::take(&mut self.received) {
             Ok(None) => return Change::None,
             Ok(Some(_)) if !self.received.is_empty() => Err(HelloError::Trailing(self.received.len())),
@@ -427,9 +427,13 @@ impl Outbound {
                 self.close();
                 return Change::Probed(answer.process());
             }
-            Ok(Some(answer)) => answer
-                .check_answer(&shared.config, self.host, self.lane)
-                .map(|greeting| Greeting { gossips: may_gossip && answer.offers_gossip(), ..greeting }),
+            Ok(Some(answer)) => {
+                if let Some(gossip) = gossip.filter(|_| answer.reports_retirement(&shared.config)) {
+                    gossip.learn_of_retirement();
+                }
+                let greeting = answer.check_answer(&shared.config, self.host, self.lane);
+                greeting.map(|greeting| Greeting { gossips: gossip.is_some() && answer.offers_gossip(), ..greeting })
+            }
             Err(error) => Err(error),
         };
         match greeting.and_then(|greeting| shared.upgrade.admit(greeting)) {
@@ -458,7 +462,9 @@ impl Outbound {
 
     fn handshake_failed(&mut self, shared: &Shared, now: Instant, error: &dyn std::error::Error) -> Change {
         bump(&shared.counters.closed_bad);
-        tracing::warn!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
+        if shared.warnings.is_due(now, format!("{}: {error}", self.host)) {
+            tracing::warn!(host = self.host.0, lane = ?self.lane, address = ?self.address, %error, "handshake failed");
+        }
         self.attempt_failed(shared, now, &format!("handshake failed: {error}"))
     }
 

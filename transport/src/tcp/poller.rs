@@ -354,7 +354,9 @@ impl Poller {
         );
         if why.is_bad() {
             bump(&shared.counters.closed_bad);
-            tracing::warn!(host, ?address, %why, "connection closed");
+            if !matches!(why, CloseReason::Hello(_)) || shared.warnings.is_due(shared.sockets.now(), why.to_string()) {
+                tracing::warn!(host, ?address, %why, "connection closed");
+            }
         } else {
             tracing::info!(host, ?address, %why, "connection closed");
         }

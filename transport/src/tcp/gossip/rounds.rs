@@ -158,6 +158,9 @@ impl Rounds<'_> {
     fn query_seeds(&mut self) {
         let mut known = self.addresses(true);
         known.push(self.transport.local_address);
+        if self.seeds.iter().any(|seed| seed.all().contains(&self.transport.local_address)) {
+            self.gossip.is_own_seed.store(true, SeqCst);
+        }
         let mut seeds: Vec<_> = self.seeds.iter().flat_map(|seed| seed.all()).filter(|a| !known.contains(a)).collect();
         // They may exceed the limit of queries.
         let first = self.rng.below(seeds.len() as u64 + 1);
@@ -196,6 +199,8 @@ impl Rounds<'_> {
             }
         } else if (claim.store, claim.incarnation) != (local.store_id, local.incarnation) {
             self.failed(address, "another process has this host's ID");
+        } else {
+            self.gossip.is_own_seed.store(true, SeqCst);
         }
     }
 
