@@ -66,7 +66,9 @@ pub enum TransferError {
     #[error("a leader transfer to replica {0} is already in progress")]
     Busy(ReplicaId),
     /// The target's host is draining.
-    #[error("the host of replica {0} is draining and takes no leaders; choose another target or undrain it")]
+    #[error(
+        "the host of replica {0} is draining and takes no leaders; choose another target, or run `longboat drain --undo` there"
+    )]
     Draining(ReplicaId),
 }
 
@@ -332,7 +334,7 @@ pub enum RequestError {
 fn finalization_remedy(waiting_for: Option<HostId>) -> String {
     match waiting_for {
         Some(host) => format!("retry once host {host} is connected"),
-        None => "upgrade every host, then call finalize_upgrade".to_owned(),
+        None => "upgrade every host, then run `longboat upgrade finalize`".to_owned(),
     }
 }
 

@@ -49,7 +49,7 @@ pub enum StreamError {
         source: CodecError,
     },
     /// Older builds cannot read cursors, and the cluster's upgrade is not finalized.
-    #[error("cursors need a finalized upgrade; upgrade every host, then call finalize_upgrade")]
+    #[error("cursors need a finalized upgrade; upgrade every host, then run `longboat upgrade finalize`")]
     NotFinalized,
     /// No replica served the request in time. An update may still take effect, and is safe to repeat.
     #[error("no replica of group {group} responded in time; the last attempt failed with: {reason}")]

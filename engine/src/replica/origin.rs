@@ -114,7 +114,7 @@ impl Replica {
         if is_new {
             let remedy = "create a group with the same members and the same export on every host; if the group has \
                 already added the mismatched replica and that never had a log entry or snapshot, do not remove its \
-                data: stop it and start it with Join under the same replica ID; otherwise, to grow a group or \
+                data: stop it and start it as a joining replica under the same replica ID; otherwise, to grow a group or \
                 replace a mismatched replica, stop that replica, remove its data, start it with Join under a new replica \
                 ID, and call add_voter or replace_replica";
             let (group, replica) = (self.config.group, self.config.replica);

@@ -279,7 +279,7 @@ impl Replica {
                 let voters = members.all_voters().count();
                 format!("{} of {voters} voters are unavailable: {}", missing.len(), missing.join("; "))
             }
-            Problem::NotJoined => "it was started with Join, and no leader has contacted it".to_owned(),
+            Problem::NotJoined => "it was started to join, and no leader has contacted it".to_owned(),
             Problem::NoLeader if core.role() != Role::Follower => format!("it is campaigning in term {}", core.term()),
             Problem::NoLeader => format!("it has not heard from a leader in term {}", core.term()),
             Problem::MachineStalled => {
@@ -351,10 +351,11 @@ impl Replica {
                 format!("a follower is catching up from the snapshot at index {index}"),
                 "wait for the follower, and check its link and the snapshot rate limits",
             ),
-            _ if !self.config.auto_compaction => {
-                ("disable_auto_compaction is set".into(), "call request_compaction, or clear disable_auto_compaction")
-            }
-            _ => ("the last snapshot request kept them".to_owned(), "call request_compaction"),
+            _ if !self.config.auto_compaction => (
+                "disable_auto_compaction is set".into(),
+                "run `longboat compact GROUP`, or clear disable_auto_compaction",
+            ),
+            _ => ("the last snapshot request kept them".to_owned(), "run `longboat compact GROUP`"),
         };
         let cause = format!("the log holds {} entries, because {why}", last.saturating_sub(start));
         Diagnosis { remedy, ..Diagnosis::new(Problem::LogNotCompacted, cause) }

@@ -92,7 +92,7 @@ impl HostShared {
     pub(crate) fn log_suspicion(&self, host: HostId, has_address: bool) {
         let link = self.links.get(host);
         if !has_address {
-            tracing::warn!(%host, "peer has no address; add it to peers or call set_peer_address");
+            tracing::warn!(%host, "peer has no address; add it to the `peers` setting, or check the seeds");
         } else if link.is_idle() {
             tracing::warn!(%host, "peer is connected but runs no replicas; start its members");
         } else {

@@ -74,40 +74,51 @@ impl Problem {
     /// The usual remedy. A [`Diagnosis`] may have a more specific one.
     pub const fn remedy(self) -> &'static str {
         match self {
-            Self::HostFailed => "close the host, repair the cause and open it again",
-            Self::Quarantined => "keep the data for a bug report, and replace the replica under a new replica ID",
-            Self::MachineFailed => "fix the state machine, then start the replica again with ReplicaStart::Restart",
-            Self::OriginMismatch => {
-                "if the group has added the replica and it is empty, start it with ReplicaStart::Join; otherwise \
-                 remove its data and join under a new replica ID"
+            Self::HostFailed => "stop the host, run `longboat store verify`, repair the cause and start it again",
+            Self::Quarantined => {
+                "keep a copy of the data for a bug report; then run `longboat remove-data GROUP` on its host, and \
+                 `longboat repair HOST`"
             }
-            Self::Superseded => "use the group's new members, and call remove_data here",
-            Self::WorkerStalled => "look for stalled state machines on this host, and restart it if they do not resume",
+            Self::MachineFailed => "fix the state machine, then restart the application on its host",
+            Self::OriginMismatch => {
+                "if the group has added the replica and it is empty, have the application start it as a joining \
+                 replica; otherwise run `longboat remove-data GROUP` on its host, and `longboat repair HOST`"
+            }
+            Self::Superseded => {
+                "use the group's new members, and run `longboat remove-data GROUP` on this replica's host"
+            }
+            Self::WorkerStalled => {
+                "look for stalled state machines with `longboat status`, and restart the host if they do not resume"
+            }
             Self::NoQuorum => {
-                "start or reconnect the missing voters; if a majority is lost for good, restore the group from an export"
+                "start or reconnect the missing voters; if a majority is lost for good, run `longboat cluster recover \
+                 --lost HOSTS`"
             }
             Self::NotJoined => {
-                "add the replica to its group with add_voter, add_non_voting, add_witness or replace_replica, and \
-                 check that the group has a leader that knows this host's address"
+                "have the application add the replica to its group, and check with `longboat cluster health` that the \
+                 group has a leader that reaches this host"
             }
-            Self::NoLeader => "wait for the election; if none succeeds, check the status of the group's voters",
+            Self::NoLeader => {
+                "wait for the election; if none succeeds, run `longboat group GROUP` on the voters' hosts"
+            }
             Self::MachineStalled => "find out what blocks the state machine, and restart the process if it persists",
-            Self::StateLost => "none while a leader can send a snapshot; otherwise restore the group from an export",
-            Self::DiskFull => "add disk space, or take snapshots and compact the logs",
-            Self::NoAddress => "add the host to peers or call set_peer_address; with discovery, check the seeds",
-            Self::MemberFenced => "replace the member under a new replica ID with replace_replica",
+            Self::StateLost => {
+                "none while a leader can send a snapshot; otherwise run `longboat restore` with a backup"
+            }
+            Self::DiskFull => "add disk space, or run `longboat compact GROUP` for the groups with long logs",
+            Self::NoAddress => {
+                "add the host to the `peers` setting, or check the seeds; `longboat cluster hosts` lists the addresses"
+            }
+            Self::MemberFenced => "run `longboat repair HOST` to replace the member",
             Self::MemberNotStarted => {
-                "start the replica on its host (with ReplicaStart::Join if it was added to a running group), or remove it"
+                "have the application start the replica on its host; `longboat group GROUP` there shows its state"
             }
-            Self::MemberStopped => {
-                "check the replica's status on its host and start it there (with ReplicaStart::Join if it never ran), \
-                 or replace it"
-            }
+            Self::MemberStopped => "run `longboat group GROUP` on the member's host, and restart the application there",
             Self::MemberUnreachable => {
                 "check that the host and the replica run and that the network works; if the host is lost for good, \
-                 call replace_replica"
+                 run `longboat decommission HOST`"
             }
-            Self::LogNotCompacted => "set snapshot_entries, or call request_snapshot regularly",
+            Self::LogNotCompacted => "set the group's `snapshot_entries`, or run `longboat compact GROUP` regularly",
         }
     }
 }

@@ -78,7 +78,7 @@ fn peer_without_an_address_is_not_called_suspected() {
     }
     for node in [&a, &b] {
         let diagnosis = node.expect(Problem::NoAddress, "no address is known");
-        assert!(diagnosis.host == Some(c.id) && diagnosis.remedy.contains("set_peer_address"), "{diagnosis}");
+        assert!(diagnosis.host == Some(c.id) && diagnosis.remedy.contains("`peers` setting"), "{diagnosis}");
         let about = format!("host={}", c.id);
         until("the peer's warning", || node.lines("peer has no address").into_iter().find(|l| l.contains(&about)));
         assert!(!node.lines("suspected").iter().any(|line| line.contains(&about)));
