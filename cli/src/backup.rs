@@ -22,7 +22,7 @@ pub(crate) struct Backup {
     #[command(subcommand)]
     command: Option<Command>,
     /// The running host's data directory.
-    #[arg(long, value_name = "DIR", required = true)]
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE, required = true)]
     data_dir: Option<PathBuf>,
     /// A new or empty directory, or an interrupted or incomplete backup to resume. The host's process writes it.
     #[arg(long, value_name = "DIR", required = true)]

@@ -14,7 +14,13 @@ const GRACE: Duration = Duration::from_secs(15);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Live {
     /// Show the state of a running host.
-    Status(Running),
+    Status {
+        /// Fail unless the host is serving, and all its groups have a quorum and a leader.
+        #[arg(long)]
+        check: bool,
+        #[command(flatten)]
+        host: Running,
+    },
     /// List a running host's replicas.
     Groups {
         /// List only those with a problem, without a leader or under-replicated.
@@ -54,6 +60,23 @@ pub(crate) enum Live {
         #[command(flatten)]
         host: Running,
     },
+    /// Save a snapshot of this host's replica of a group, and compact its log.
+    Compact {
+        /// The group's ID.
+        group: u64,
+        #[command(flatten)]
+        host: Running,
+    },
+    /// Delete the data of a replica that is stopped, quarantined, superseded or removed. This cannot be undone.
+    RemoveData {
+        /// The group's ID.
+        group: u64,
+        /// Confirm the deletion.
+        #[arg(long, required = true)]
+        yes: bool,
+        #[command(flatten)]
+        host: Running,
+    },
     /// Manage a rolling upgrade.
     #[command(subcommand)]
     Upgrade(Upgrade),
@@ -71,7 +94,7 @@ pub(crate) enum Upgrade {
 #[derive(Debug, Args)]
 pub(crate) struct Running {
     /// The host's data directory, which contains its admin socket.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
     data_dir: PathBuf,
     /// How long to wait, up to 1h.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = crate::time_within(1, 3_600_000))]
@@ -102,7 +125,20 @@ impl Running {
 /// Runs a command and returns whether it achieved all that was asked.
 pub(crate) fn run(command: Live) -> Outcome<bool> {
     match command {
-        Live::Status(host) => host.show(&json!({ "command": "status" }), report::status)?,
+        Live::Status { check, host } => {
+            let status = host.show(&json!({ "command": "status" }), report::status)?;
+            return Ok(!check || report::state(&status) == report::SERVING);
+        }
+        Live::Compact { group, host } => {
+            let request = json!({ "command": "compact", "group": group, "timeout_ms": host.timeout_ms() });
+            host.show(&request, |out, done| {
+                out.line(format!("group {group}: the log begins at index {}", done["first_index"]))
+            })?
+        }
+        Live::RemoveData { group, yes: _, host } => {
+            let request = json!({ "command": "remove_data", "group": group, "timeout_ms": host.timeout_ms() });
+            host.show(&request, |out, _| out.line(format!("group {group}: the data on this host is deleted")))?
+        }
         Live::Groups { unhealthy, host } => return groups(&host, unhealthy).map(|()| true),
         Live::Group { id, host } => {
             host.show(&json!({ "command": "group", "group": id, "timeout_ms": host.timeout_ms() }), report::group)?

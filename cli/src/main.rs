@@ -10,9 +10,11 @@
 mod backup;
 mod cert;
 mod checkdisk;
+mod cluster;
 mod config;
 mod live;
 mod members;
+mod progress;
 mod rebalance;
 mod report;
 mod show;
@@ -20,7 +22,7 @@ mod store;
 mod text;
 mod top;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use longboat::{
     GroupEpoch, GroupId, HostId, Import, ImportError, InitialMembers, NodeHostConfig, ReplicaId, SnapshotInfo,
 };
@@ -29,6 +31,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 use text::Out;
+
+/// The environment variable that stands in for `--data-dir`.
+const DATA_DIR_VARIABLE: &str = "LONGBOAT_DATA_DIR";
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -46,6 +51,8 @@ enum Tool {
     Live(live::Live),
     #[command(flatten)]
     Rebalance(rebalance::Command),
+    /// Inspect and operate the whole cluster, through any running host.
+    Cluster(cluster::Cluster),
     /// Watch a running host: rates, latencies, hottest and lagging groups, peers and snapshot transfers.
     Top(top::Top),
     /// Inspect and verify a stopped host's data directory, without changing it.
@@ -75,6 +82,11 @@ enum Tool {
     /// Create certificates for mutual TLS, or make a running host reload its own.
     #[command(subcommand)]
     Cert(cert::Cert),
+    /// Print a script that completes this command's arguments in a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -146,7 +158,7 @@ enum Snapshot {
 #[derive(Debug, Args)]
 struct Host {
     /// The host's data directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
     data_dir: PathBuf,
     /// The host's journal directory, if it is outside the data directory.
     #[arg(long, value_name = "DIR")]
@@ -171,6 +183,8 @@ fn main() -> ExitCode {
     let outcome = match parse_options().tool {
         Tool::Live(command) => live::run(command),
         Tool::Rebalance(command) => rebalance::run(command),
+        Tool::Cluster(command) => return cluster::run(command),
+        Tool::Completions { shell } => print_completions(shell).map(|()| true),
         Tool::Top(options) => top::run(options).map(|()| true),
         Tool::Store(command) => store::run(command),
         Tool::Log(command) => store::dump(command).map(|()| true),
@@ -181,6 +195,18 @@ fn main() -> ExitCode {
         Tool::Config(config) => config::run(config).map(|()| true),
         Tool::Cert(cert) => cert::run(cert).map(|()| true),
     };
+    exit_code(outcome)
+}
+
+fn print_completions(shell: clap_complete::Shell) -> Outcome<()> {
+    // Not straight to stdout, because the generator panics on a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Options::command(), "longboat", &mut script);
+    Out::with(|out| String::from_utf8_lossy(&script).lines().try_for_each(|line| out.line(line)))
+}
+
+/// Prints the error of a command, if it has one.
+fn exit_code(outcome: Outcome<bool>) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -195,7 +221,7 @@ fn main() -> ExitCode {
 fn parse_options() -> Options {
     Options::try_parse().unwrap_or_else(|error| {
         let escaped = std::env::args_os().map(|argument| text::printable(&argument.to_string_lossy()));
-        Options::try_parse_from(escaped).err().unwrap_or(error).exit()
+        cluster::exit_with_usage(&Options::try_parse_from(escaped).err().unwrap_or(error))
     })
 }
 

@@ -1,18 +1,16 @@
 //! `longboat rebalance`, `decommission` and `repair`: move replicas through the admin socket of any host.
 
-use crate::text::{Out, cell, items, note, printable};
+use crate::progress::Progress;
+use crate::text::{Out, cell, items, note};
 use crate::{Outcome, time_within};
 use clap::{Args, Subcommand, value_parser};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use longboat::AdminClient;
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the host may send nothing. It reports several times per second, except while it surveys the cluster.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
-/// The time between progress lines if stderr is not a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// The most groups that a warning names. The JSON has all.
 const LISTED_MAX: usize = 20;
 
@@ -72,7 +70,7 @@ pub(crate) struct Aims {
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     /// The data directory of the running host that coordinates the moves.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
     data_dir: PathBuf,
     /// Print the plan, and change nothing.
     #[arg(long)]
@@ -132,7 +130,7 @@ impl Run {
         let (mut steps, mut progress) = (Vec::new(), Progress::default());
         let mut report = AdminClient::new(&self.data_dir).request(&request, SILENCE_MAX, |line| match line {
             Value::Array(page) => steps.extend(page),
-            line => progress.show(&line),
+            line => show(&mut progress, &line),
         })?;
         drop(progress);
         report["steps"] = steps.into();
@@ -142,34 +140,11 @@ impl Run {
     }
 }
 
-/// Shows progress on stderr: as a bar on a terminal, and otherwise as an occasional line.
-#[derive(Default)]
-struct Progress {
-    bar: Option<ProgressBar>,
-    last_line: Option<(Instant, String)>,
-}
-
-impl Progress {
-    fn show(&mut self, progress: &Value) {
-        let [done, running, remaining] =
-            ["done", "running", "remaining"].map(|name| progress[name].as_u64().unwrap_or(0));
-        let total = done + running + remaining;
-        let problem = progress["problem"].as_str().map(|text| format!("; {}", printable(text))).unwrap_or_default();
-        let bar = self.bar.get_or_insert_with(|| {
-            let style = ProgressStyle::with_template("[{bar:30}] {wide_msg}").expect("the template is valid");
-            ProgressBar::new(total).with_style(style.progress_chars("=> ")).with_finish(ProgressFinish::AndClear)
-        });
-        let text = format!("{done}/{total} steps done, {running} under way{problem}");
-        let is_due = self.last_line.as_ref().is_none_or(|(at, last)| at.elapsed() >= LINE_INTERVAL && *last != text);
-        if !bar.is_hidden() {
-            bar.set_length(total);
-            bar.set_position(done);
-            bar.set_message(text);
-        } else if is_due && total > 0 {
-            note(&text);
-            self.last_line = Some((Instant::now(), text));
-        }
-    }
+fn show(progress: &mut Progress, line: &Value) {
+    let [done, running, remaining] = ["done", "running", "remaining"].map(|name| line[name].as_u64().unwrap_or(0));
+    let total = done + running + remaining;
+    let problem = line["problem"].as_str().map(|text| format!("; {text}")).unwrap_or_default();
+    progress.show(done, total, &format!("{done}/{total} steps done, {running} under way{problem}"));
 }
 
 fn print(out: &mut Out, report: &Value) -> Outcome<()> {

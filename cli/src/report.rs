@@ -20,6 +20,9 @@ pub(crate) fn status(out: &mut Out, status: &Value) -> Outcome<()> {
     out.field("version", format!("{}{level}, upgrade {}", cell(&status["version"]), upgrade(status)))?;
     out.field("store", cell(&status["store"]))?;
     out.field("groups", groups(status))?;
+    if number(&status["unhealthy"]) > 0.0 {
+        out.field("", "`longboat cluster health` names the causes")?;
+    }
     let (stored, cached) = (size(number(&log["bytes"])), size(number(&log["memory_bytes"])));
     out.field("log", format!("{stored} on disk, {cached} in memory, journal {}% full", log["journal_percent"]))?;
     tls(out, &status["tls"])?;
@@ -113,6 +116,12 @@ fn section<const N: usize>(
 pub(crate) fn state(status: &Value) -> String {
     if !status["failed"].is_null() {
         format!("failed: {}", cell(&status["failed"]))
+    } else if !status["excluded"].is_null() {
+        cell(&status["excluded"])
+    } else if number(&status["no_quorum"]) > 0.0 {
+        format!("no quorum in {} of {} groups", status["no_quorum"], status["groups"])
+    } else if number(&status["leaderless"]) > 0.0 {
+        format!("no leader in {} of {} groups", status["leaderless"], status["groups"])
     } else if status["draining"] == true {
         "draining".to_owned()
     } else if status["caught_up"] == false {

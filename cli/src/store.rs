@@ -50,7 +50,7 @@ pub(crate) enum Log {
 #[derive(Debug, Args)]
 pub(crate) struct Stopped {
     /// The host's data directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
     data_dir: PathBuf,
     /// The host's journal directory, if it is outside the data directory.
     #[arg(long, value_name = "DIR")]

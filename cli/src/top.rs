@@ -3,6 +3,7 @@
 //! Invariant: the terminal is restored on every exit that the process can see: a key, an error, a panic or a signal.
 //! Sampling has its own thread, so a host that does not answer delays no key.
 
+mod cluster_page;
 mod screen;
 
 use crate::Outcome;
@@ -21,6 +22,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGWINCH};
 use signal_hook::iterator::Signals;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
@@ -35,7 +38,7 @@ const BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Top {
     /// The host's data directory, which contains its admin socket.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE)]
     data_dir: PathBuf,
     /// The time that each sample covers, from 100ms to 1m.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = crate::time_within(100, 60_000))]
@@ -43,6 +46,9 @@ pub(crate) struct Top {
     /// The most groups in each list, up to 1000.
     #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
     rows: u16,
+    /// Start on the cluster page. `c` switches pages.
+    #[arg(long, conflicts_with = "json")]
+    cluster: bool,
     /// Print one sample as JSON and exit.
     #[arg(long)]
     json: bool,
@@ -50,6 +56,8 @@ pub(crate) struct Top {
 
 enum Event {
     Sample(Result<Value, AdminError>),
+    Health(Result<Value, AdminError>),
+    TogglePage,
     TogglePause,
     Resize,
     Quit,
@@ -73,6 +81,20 @@ impl Top {
     }
 }
 
+/// Asks for the cluster's health while its page is shown, because that costs every host something.
+fn keep_checking(client: &AdminClient, interval: Duration, is_shown: &AtomicBool, events: &SyncSender<Event>) {
+    let request = json!({ "command": "cluster", "name": "health" });
+    loop {
+        while !is_shown.load(Ordering::SeqCst) {
+            thread::park();
+        }
+        if events.send(Event::Health(client.request(&request, GRACE, drop))).is_err() {
+            return;
+        }
+        thread::park_timeout(interval.max(BACKOFF));
+    }
+}
+
 pub(crate) fn run(top: Top) -> Outcome<()> {
     if top.json {
         return Out::with(|out| out.json(&top.sample(top.interval)?));
@@ -86,7 +108,11 @@ pub(crate) fn run(top: Top) -> Outcome<()> {
     let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
 
     let (sender, events) = sync_channel(16);
-    let [samples, keys] = [sender.clone(), sender.clone()];
+    let [samples, checks, keys] = [(); 3].map(|()| sender.clone());
+    let (client, interval) = (AdminClient::new(&top.data_dir), top.interval);
+    let shows_cluster = Arc::new(AtomicBool::new(top.cluster));
+    let is_shown = Arc::clone(&shows_cluster);
+    let checker = thread::Builder::new().spawn(move || keep_checking(&client, interval, &is_shown, &checks))?;
     thread::Builder::new().spawn(move || top.keep_sampling(&samples))?;
     thread::Builder::new().spawn(move || read_keys(&keys))?;
     thread::Builder::new().spawn(move || {
@@ -95,9 +121,15 @@ pub(crate) fn run(top: Top) -> Outcome<()> {
             .try_for_each(|signal| sender.send(if signal == SIGWINCH { Event::Resize } else { Event::Quit }))
     })?;
     loop {
-        terminal.draw(|frame| screen.draw(frame))?;
+        let draw = if shows_cluster.load(Ordering::SeqCst) { Screen::draw_cluster } else { Screen::draw };
+        terminal.draw(|frame| draw(&screen, frame))?;
         match events.recv()? {
             Event::Sample(sample) => screen.update(sample),
+            Event::Health(health) => screen.update_health(health),
+            Event::TogglePage => {
+                shows_cluster.fetch_not(Ordering::SeqCst);
+                checker.thread().unpark();
+            }
             Event::TogglePause => screen.toggle_pause(),
             Event::Resize => {}
             Event::Quit => return Ok(()),
@@ -109,7 +141,11 @@ pub(crate) fn run(top: Top) -> Outcome<()> {
 fn read_keys(events: &SyncSender<Event>) {
     let quits = |key: &Key| matches!(key, Key::Char('q') | Key::Esc | Key::Ctrl('c'));
     let keys = io::stdin().keys().map_while(Result::ok).take_while(|key| !quits(key));
-    let pauses = keys.filter(|key| matches!(key, Key::Char('p' | ' '))).map(|_| Event::TogglePause);
+    let toggles = keys.filter_map(|key| match key {
+        Key::Char('p' | ' ') => Some(Event::TogglePause),
+        Key::Char('c' | '\t') => Some(Event::TogglePage),
+        _ => None,
+    });
     // The receiver is gone only when the process is exiting.
-    let _ = pauses.chain([Event::Quit]).try_for_each(|event| events.send(event));
+    let _ = toggles.chain([Event::Quit]).try_for_each(|event| events.send(event));
 }

@@ -9,6 +9,7 @@
 //! - [`split`]: requests a split. Its rules for the log are in the engine.
 //! - [`stream`]: change streams.
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
+//! - [`view`]: the health, hosts and groups of the whole cluster.
 #![forbid(unsafe_code)]
 
 pub mod client;
@@ -22,6 +23,7 @@ pub mod rebalance;
 pub mod rpc;
 pub mod split;
 pub mod stream;
+pub mod view;
 
 pub use error::ClusterError;
 pub use handle::{Cluster, PendingCluster};

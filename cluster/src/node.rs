@@ -39,6 +39,7 @@ impl Node {
                 None => request.refuse(CallError::NoService),
             }
         });
+        crate::view::serve(&node);
         node
     }
 

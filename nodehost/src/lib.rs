@@ -146,6 +146,7 @@ pub use longboat_cluster::rebalance::{
 pub use longboat_cluster::stream::{
     Change, ChangePage, ChangeStream, Cursor, CursorCall, CursorOptions, Gap, StreamError,
 };
+pub use longboat_cluster::view;
 pub use longboat_cluster::{Cluster, ClusterError, PendingCluster};
 pub use longboat_engine::calls::CallError;
 pub use longboat_engine::events::{Direction, TransferInfo};

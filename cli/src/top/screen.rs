@@ -24,12 +24,15 @@ pub(super) struct Screen {
     history: VecDeque<u64>,
     /// Why `sample` is out of date.
     error: Option<String>,
+    /// The last health of the cluster, or why there is none.
+    health: Result<Value, String>,
     paused: bool,
 }
 
 impl Screen {
     pub(super) fn new(sample: Value) -> Self {
-        let mut screen = Self { sample: Value::Null, history: VecDeque::new(), error: None, paused: false };
+        let health = Err("asking the hosts".to_owned());
+        let mut screen = Self { sample: Value::Null, history: VecDeque::new(), error: None, health, paused: false };
         screen.update(Ok(sample));
         screen
     }
@@ -44,6 +47,18 @@ impl Screen {
             }
             Err(error) => self.error = Some(printable(&error.to_string())),
         }
+    }
+
+    pub(super) fn update_health(&mut self, health: Result<Value, AdminError>) {
+        if !self.paused {
+            self.health = health.map_err(|error| printable(&error.to_string()));
+        }
+    }
+
+    pub(super) fn draw_cluster(&self, frame: &mut Frame<'_>) {
+        let [page, footer] = Layout::vertical([Fill(1), Length(1)]).areas(frame.area());
+        super::cluster_page::draw(frame, page, self.health.as_ref().map_err(String::as_str));
+        frame.render_widget(self.footer(), footer);
     }
 
     pub(super) fn toggle_pause(&mut self) {
@@ -110,17 +125,17 @@ impl Screen {
         match &self.error {
             _ if self.paused => "q quit  p resume  PAUSED".yellow().into(),
             Some(error) => format!("q quit  retrying: {error}").red().into(),
-            None => "q quit  p pause".into(),
+            None => "q quit  p pause  c host or cluster".into(),
         }
     }
 }
 
-fn panel(title: &str) -> Block<'static> {
+pub(super) fn panel(title: &str) -> Block<'static> {
     Block::bordered().border_style(Color::DarkGray).title(format!(" {title} ").cyan().bold())
 }
 
 /// Draws rows, in red if their flag is set. Each column gets the width of its contents; the last one is cut first.
-fn table<const N: usize>(
+pub(super) fn table<const N: usize>(
     frame: &mut Frame<'_>,
     area: Rect,
     title: &str,

@@ -110,6 +110,8 @@ pub struct FollowerStatus {
 }
 
 /// Defines an enum whose variants display and serialize as stable names.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! named_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*

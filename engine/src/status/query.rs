@@ -11,8 +11,10 @@ use crate::status::{GroupSummary, ReplicaStatus};
 use crate::util::NEVER;
 use longboat_raft::GroupId;
 use longboat_rsm::{Pending, RequestError};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 
 /// The most requests of one replica that may be queued when its status is requested.
@@ -71,6 +73,35 @@ impl HostShared {
     pub fn group_summaries(&self, timeout: Option<Duration>) -> Vec<GroupSummary> {
         let mut rows = Vec::with_capacity(self.registry.running_count());
         let stalled = timeout.map_or_else(Vec::new, |timeout| self.ask_workers(timeout, &mut rows));
+        self.complete(rows, &stalled)
+    }
+
+    /// Like [`Self::group_summaries`], for a task on the poller. The workers have `budget` for all their pages, and
+    /// only one that sends none counts as stalled. Also returns the number of replicas that they did not get to.
+    pub async fn summarize(&self, budget: Duration) -> (Vec<GroupSummary>, usize) {
+        let mut asked: Vec<_> = (0..self.workers.len()).map(|worker| (worker, 0, self.ask(worker, 0))).collect();
+        let (mut rows, mut timer) = (Vec::with_capacity(self.registry.running_count()), self.calls.sleep(budget));
+        std::future::poll_fn(|cx| {
+            asked.retain_mut(|(worker, slot, pending)| {
+                while let Poll::Ready(page) = Pin::new(&mut *pending).poll(cx) {
+                    // After an error, the host has failed or closed.
+                    let (page, next_slot) = page.unwrap_or_default();
+                    rows.extend(page);
+                    let Some(next_slot) = next_slot else { return false };
+                    (*slot, *pending) = (next_slot, self.ask(*worker, next_slot));
+                }
+                true
+            });
+            if asked.is_empty() { Poll::Ready(()) } else { Pin::new(&mut timer).poll(cx).map(drop) }
+        })
+        .await;
+        let unexamined = if asked.is_empty() { 0 } else { self.registry.running_count().saturating_sub(rows.len()) };
+        let stalled: Vec<_> = asked.iter().filter(|(_, slot, _)| *slot == 0).map(|(worker, ..)| *worker).collect();
+        (self.complete(rows, &stalled), unexamined)
+    }
+
+    /// Adds the replicas that no worker has reported, and sorts all.
+    fn complete(&self, mut rows: Vec<GroupSummary>, stalled: &[usize]) -> Vec<GroupSummary> {
         rows.sort_unstable_by_key(|row| row.group);
         let mut others = Vec::new();
         if rows.len() != self.registry.running_count() {
@@ -93,13 +124,16 @@ impl HostShared {
         rows
     }
 
+    /// Requests the page of a worker's summaries that begins at `first_slot`, and the first slot of the next.
+    fn ask(&self, worker: usize, first_slot: u32) -> Pending<(Vec<GroupSummary>, Option<u32>)> {
+        let (pending, reply) = Reply::new(NEVER);
+        self.command(worker, Command::Summarize(first_slot, reply));
+        pending
+    }
+
     /// Collects the pages of all workers, which build them in parallel. Returns the workers that timed out.
     fn ask_workers(&self, timeout: Duration, rows: &mut Vec<GroupSummary>) -> Vec<usize> {
-        let ask = |worker, first_slot| {
-            let (pending, reply) = Reply::new(NEVER);
-            self.command(worker, Command::Summarize(first_slot, reply));
-            (worker, pending)
-        };
+        let ask = |worker, first_slot| (worker, self.ask(worker, first_slot));
         let mut asked: std::collections::VecDeque<_> = (0..self.workers.len()).map(|worker| ask(worker, 0)).collect();
         let mut stalled = Vec::new();
         while let Some((worker, pending)) = asked.pop_front() {

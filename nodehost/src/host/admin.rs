@@ -18,6 +18,14 @@ impl NodeHost {
         Ok(self)
     }
 
+    /// Answers other hosts' requests for a debug bundle, whether or not this one has an admin socket.
+    pub(super) fn with_diagnostics(self, settings: serde_json::Value) -> Self {
+        let inner = std::sync::Arc::downgrade(&self.inner);
+        let handle = move || Some(Self { inner: inner.upgrade()?, owner: None });
+        crate::ops::diagnostics::serve(&self.inner.node, handle, settings);
+        self
+    }
+
     pub(crate) fn id(&self) -> HostId {
         self.inner.shared.config.host
     }

@@ -119,7 +119,9 @@ impl NodeHostBuilder {
         let (dir, admin) = (self.config.data_dir.clone(), self.options.admin.clone());
         let (file, zone) = (PeerFile::new(self.storage.disk(&self.config), &dir), self.options.discovery.zone.clone());
         let metrics = super::metrics::bind(&self.options.metrics)?;
+        let settings = crate::ops::diagnostics::settings(&self.config, &self.options);
         NodeHost::assemble(self.config, self.options, self.listeners, &self.storage, self.network, &self.factories)?
+            .with_diagnostics(settings)
             .with_metrics(metrics)?
             .with_planner(file, zone)?
             .with_admin(&dir, admin)

@@ -12,10 +12,13 @@ impl NodeHost {
     /// The number of series does not depend on the number of groups, and no group is woken. Blocks like
     /// [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.
     pub fn metrics(&self) -> String {
+        let groups = self.group_summaries();
+        let hottest = self.inner.hottest.lock().update(std::time::Instant::now(), &groups);
         let sample = Sample {
             shared: &self.inner.shared,
             info: self.info(),
-            groups: self.group_summaries(),
+            groups,
+            hottest,
             peers: self.inner.transport.tcp().map(|tcp| tcp.peer_stats()).unwrap_or_default(),
             tls: self.tls_status(),
             is_draining: self.is_draining(),
@@ -32,6 +35,18 @@ impl NodeHost {
     /// of groups.
     pub fn activity(&self) -> Activity {
         Activity::of(&self.inner.shared)
+    }
+
+    /// Why this host is not part of its cluster, if it is not.
+    pub(crate) fn exclusion(&self) -> Option<&'static str> {
+        let (tcp, shared) = (self.inner.transport.tcp(), &self.inner.shared);
+        // Without gossip, a decommission ends with a host that takes no replicas and runs none.
+        let has_left = shared.factories.refuses_new_replicas() && shared.registry.running_count() == 0;
+        if has_left || tcp.is_some_and(|tcp| tcp.is_retired()) {
+            Some("retired")
+        } else {
+            tcp.is_some_and(|tcp| tcp.awaits_seed()).then_some("seed not reached")
+        }
     }
 
     /// Serves the socket from [`bind`].
@@ -66,6 +81,8 @@ impl Source for NodeHost {
         self.health()?;
         if self.inner.shared.health.is_closing() {
             Err("closing")
+        } else if let Some(reason) = self.exclusion() {
+            Err(reason)
         } else if self.is_draining() {
             Err("draining")
         } else if !self.is_caught_up() {

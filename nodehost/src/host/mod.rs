@@ -196,6 +196,7 @@ struct Inner {
     threads: Mutex<Option<Threads>>,
     listener: Mutex<Option<JoinHandle<()>>>,
     metrics_listener: Mutex<Option<crate::ops::metrics::Listener>>,
+    hottest: Mutex<crate::ops::metrics::Hottest>,
     catch_up: catch_up::CatchUp,
     /// The longest that closing spends moving leaders away.
     close_drain: Duration,
@@ -331,6 +332,7 @@ impl NodeHost {
             owner: None,
             inner: Arc::new(Inner {
                 admin: Mutex::new(None),
+                hottest: Mutex::default(),
                 shared,
                 starter,
                 node,

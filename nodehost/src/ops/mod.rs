@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+pub(crate) mod diagnostics;
 pub(crate) mod disk_check;
 pub(crate) mod import;
 pub(crate) mod metrics;

@@ -72,7 +72,8 @@ impl ReplicaRegistry {
         stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
     }
 
-    pub(crate) fn running_count(&self) -> usize {
+    /// The number of running replicas.
+    pub fn running_count(&self) -> usize {
         self.running.read().len()
     }
 
@@ -159,7 +160,7 @@ impl ReplicaRegistry {
     }
 
     /// The membership of one group, whatever its state.
-    pub(super) fn membership(&self, group: GroupId) -> Option<(GroupEpoch, Arc<Membership>)> {
+    pub fn membership(&self, group: GroupId) -> Option<(GroupEpoch, Arc<Membership>)> {
         let stopped = self.stopped.lock();
         if let Some(shared) = self.running.read().get(&group) {
             return Some((shared.epoch(), Arc::clone(&shared.membership.lock())));

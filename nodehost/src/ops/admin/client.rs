@@ -2,6 +2,7 @@
 
 use super::SOCKET_NAME;
 use super::address::with_address;
+use super::cluster::Failure;
 use super::wire::{Lines, Response};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
@@ -70,6 +71,17 @@ pub enum AdminError {
     /// The host rejected the request, or the request failed. The message may contain text from a state machine.
     #[error("{0}")]
     Failed(String),
+    /// A `cluster` request failed.
+    #[error("{message}")]
+    #[non_exhaustive]
+    Cluster {
+        /// The cause as a stable name, such as the variant of a [`ClusterError`](crate::ClusterError) in snake case.
+        kind: String,
+        /// The cause for people.
+        message: String,
+        /// The fields of the error, or null.
+        details: Value,
+    },
 }
 
 impl AdminClient {
@@ -102,6 +114,9 @@ impl AdminClient {
                 Ok(Response::Progress(value)) => progress(value),
                 Ok(Response::Result(value)) => return Ok(value),
                 Ok(Response::Error(message)) => return Err(AdminError::Failed(message)),
+                Ok(Response::Failure(Failure { kind, message, details })) => {
+                    return Err(AdminError::Cluster { kind, message, details });
+                }
                 Err(error) => return Err(AdminError::NoResult { path: path(), source: unsent.unwrap_or(error) }),
             }
         }

@@ -2,21 +2,19 @@
 
 use super::request::{Request, Target};
 use super::server::Reply;
-use super::{rebalance, status, top};
+use super::{cluster, rebalance, status, top};
 use crate::{GroupId, HostId, NodeHost, ReplicaId, ReplicaKind};
 use longboat_cluster::planner::Goal;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Groups per progress line: about 200 KB.
-const PAGE_GROUPS: usize = 1000;
-
 /// A request's result. The client receives an error as its message.
 pub(super) type Outcome = Result<Value, Box<dyn std::error::Error>>;
 
 /// Runs a request on its connection's thread, which it may block.
-pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> Outcome {
+pub(super) fn execute(host: &NodeHost, request: Request, line: &[u8], reply: &mut Reply) -> Outcome {
     match request {
+        Request::Cluster { name, .. } => Ok(cluster::execute(host, &name, line, reply)?),
         Request::Status {} => Ok(status::of(host, &host.info(), &host.group_summaries())),
         Request::Groups { unhealthy } => groups(host, unhealthy, reply),
         Request::Group { group, timeout_ms } => describe_group(host, GroupId(group), timeout_ms.millis()),
@@ -29,6 +27,19 @@ pub(super) fn execute(host: &NodeHost, request: Request, reply: &mut Reply) -> O
             let draining = host.is_draining();
             (result["draining"], result["safe"]) = (draining.into(), (draining && report.is_safe()).into());
             Ok(result)
+        }
+        Request::Compact { group, timeout_ms } => {
+            tracing::info!(group, "admin request: compact the log");
+            let (replica, timeout) = (host.replica(GroupId(group))?, timeout_ms.millis());
+            replica.request_snapshot(crate::SnapshotOptions::default(), timeout)?.wait()?;
+            replica.request_compaction(None, timeout)?.wait()?;
+            Ok(json!({ "group": group, "first_index": describe_group(host, GroupId(group), timeout)?["first_index"] }))
+        }
+        Request::RemoveData { group, timeout_ms } => {
+            tracing::info!(group, "admin request: remove a replica's data");
+            let removed = host.remove_data(GroupId(group))?.wait_timeout(timeout_ms.millis());
+            removed.map_err(|_| format!("the data of group {group} is still being removed"))??;
+            Ok(json!({ "group": group }))
         }
         Request::Undrain {} => {
             tracing::info!(host = %host.id(), "admin request: end the drain");
@@ -68,7 +79,7 @@ fn groups(host: &NodeHost, only_unhealthy: bool, reply: &mut Reply) -> Outcome {
     let mut rows = host.group_summaries();
     let total = rows.len();
     rows.retain(|row| !only_unhealthy || status::is_unhealthy(row));
-    rows.chunks(PAGE_GROUPS).try_for_each(|page| reply.progress(&page))?;
+    reply.rows(&rows)?;
     Ok(json!({ "listed": rows.len(), "total": total }))
 }
 

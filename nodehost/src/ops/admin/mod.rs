@@ -6,6 +6,7 @@
 mod address;
 mod backup;
 mod client;
+mod cluster;
 mod commands;
 mod rebalance;
 mod request;
@@ -16,6 +17,8 @@ mod wire;
 
 pub use client::{AdminClient, AdminError};
 pub(crate) use server::Server;
+pub(crate) use status::{is_unhealthy, of as status_of};
+pub(crate) use top::first;
 
 /// The socket's name in the data directory.
 pub(crate) const SOCKET_NAME: &str = "admin.sock";

@@ -8,9 +8,6 @@ use longboat_cluster::planner::Goal;
 use serde_json::json;
 use std::ops::ControlFlow;
 
-/// Steps per progress line: about 100 KB.
-const PAGE_STEPS: usize = 1000;
-
 pub(super) fn run(host: &NodeHost, goal: Goal, moves: &Moves, reply: &mut Reply) -> Outcome {
     tracing::info!(?goal, dry_run = moves.dry_run, "admin request: move replicas");
     let options = options(moves);
@@ -24,7 +21,7 @@ pub(super) fn run(host: &NodeHost, goal: Goal, moves: &Moves, reply: &mut Reply)
         Goal::Repair(target) => host.repair(target, &options, progress),
     }?;
     let steps = std::mem::take(&mut report.steps);
-    steps.chunks(PAGE_STEPS).try_for_each(|page| reply.progress(&page))?;
+    reply.rows(&steps)?;
     let mut result = serde_json::to_value(&report)?;
     result["steps"] = steps.len().into();
     result["skipped"] = report

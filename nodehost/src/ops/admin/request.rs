@@ -40,7 +40,20 @@ pub(crate) enum Request {
         to: Target,
         timeout_ms: Timeout,
     },
+    Compact {
+        group: u64,
+        timeout_ms: Timeout,
+    },
+    RemoveData {
+        group: u64,
+        timeout_ms: Timeout,
+    },
     FinalizeUpgrade {},
+    Cluster {
+        name: String,
+        #[serde(default, skip_serializing)]
+        args: Unparsed,
+    },
     ReloadTls {},
     Backup {
         dir: String,
@@ -80,6 +93,16 @@ pub(crate) struct Moves {
     pub(crate) rate: Option<u32>,
     pub(crate) stall_timeout_ms: Option<ExportTimeout>,
     pub(crate) accept_data_loss: bool,
+}
+
+/// The arguments of a `cluster` request, which its handler parses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unparsed;
+
+impl<'de> Deserialize<'de> for Unparsed {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde::de::IgnoredAny::deserialize(deserializer).map(|_| Self)
+    }
 }
 
 /// The member that is to lead.

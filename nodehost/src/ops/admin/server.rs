@@ -6,6 +6,7 @@
 //! - An idle server does not wake up.
 
 use super::address::with_address;
+use super::cluster::Failure;
 use super::request::{REQUEST_BYTES_MAX, Request};
 use super::wire::{Lines, Response};
 use super::{SOCKET_NAME, commands};
@@ -29,6 +30,9 @@ use std::time::Duration;
 const BACKLOG: i32 = 64;
 /// The pause after a failed accept, which usually means that the process has no free descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Rows per progress line: a few hundred kilobytes.
+const PAGE_ROWS: usize = 1000;
 
 /// A listening socket. Dropping it removes the socket, but does not wait for the requests in progress.
 pub(crate) struct Server {
@@ -138,6 +142,11 @@ impl Reply {
         self.lines.write(&Response::Progress(progress))
     }
 
+    /// Sends a long list as progress lines, each an array. Fails like [`Self::progress`].
+    pub(crate) fn rows(&mut self, rows: &[impl Serialize]) -> io::Result<()> {
+        rows.chunks(PAGE_ROWS).try_for_each(|page| self.progress(&page))
+    }
+
     /// Sleeps.
     ///
     /// # Errors
@@ -150,7 +159,11 @@ impl Reply {
     }
 
     fn serve(mut self) {
-        let response = self.execute().map_or_else(|error| Response::Error(error.to_string()), Response::Result);
+        let response = match self.execute().map_err(|error| error.downcast::<Failure>()) {
+            Ok(result) => Response::Result(result),
+            Err(Ok(failure)) => Response::Failure(*failure),
+            Err(Err(error)) => Response::Error(error.to_string()),
+        };
         if let Err(error) = self.lines.write(&response) {
             tracing::debug!(%error, "failed to answer an admin request");
         }
@@ -161,7 +174,7 @@ impl Reply {
         let request = Request::parse(&line)?;
         self.pause(Duration::ZERO)?;
         let host = self.permit.0.host.clone();
-        commands::execute(&host, request, self)
+        commands::execute(&host, request, &line, self)
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::{Direction, GroupSummary, HostInfo, NodeHost, ReplicaRole, StalledMachine, TransferInfo};
 use serde_json::{Value, json};
 
-pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
+pub(crate) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> Value {
     let log = json!({
         "bytes": info.log.log_bytes,
         "memory_bytes": info.log_memory_bytes,
@@ -35,6 +35,9 @@ pub(super) fn of(host: &NodeHost, info: &HostInfo, groups: &[GroupSummary]) -> V
         "quiesced": info.silent,
         "stopped": groups.iter().filter(|row| row.role == ReplicaRole::Stopped).count(),
         "unhealthy": groups.iter().filter(|row| is_unhealthy(row)).count(),
+        "no_quorum": groups.iter().filter(|row| row.problem == Some(crate::Problem::NoQuorum)).count(),
+        "leaderless": groups.iter().filter(|row| row.leaderless).count(),
+        "excluded": host.exclusion(),
         "quarantined": info.quarantined.len(),
         "log": log,
         "transport": transport,
@@ -56,7 +59,7 @@ pub(super) fn tls(host: &NodeHost) -> Option<Value> {
     })
 }
 
-pub(super) fn is_unhealthy(row: &GroupSummary) -> bool {
+pub(crate) fn is_unhealthy(row: &GroupSummary) -> bool {
     row.problem.is_some() || row.leaderless || row.under_replicated
 }
 

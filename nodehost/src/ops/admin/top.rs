@@ -90,7 +90,7 @@ pub(super) fn measure(host: &NodeHost, interval: Duration, rows: usize, reply: &
 }
 
 /// Returns the `count` items with the smallest keys, in order, without sorting the others.
-fn first<T, K: Ord>(items: impl Iterator<Item = T>, count: usize, key: impl Fn(&T) -> K) -> Vec<T> {
+pub(crate) fn first<T, K: Ord>(items: impl Iterator<Item = T>, count: usize, key: impl Fn(&T) -> K) -> Vec<T> {
     let mut items: Vec<T> = items.collect();
     if items.len() > count {
         items.select_nth_unstable_by_key(count, &key);

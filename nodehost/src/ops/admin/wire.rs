@@ -13,6 +13,8 @@ pub(super) enum Response<T> {
     Progress(T),
     Result(T),
     Error(String),
+    /// The error of a `cluster` request.
+    Failure(super::cluster::Failure),
 }
 
 /// One end of a connection.

@@ -1,7 +1,9 @@
 //! The name, help text and value of every metric. A test compares the names with `docs/reference/metrics.md`.
 
 use super::Activity;
+use super::hottest::NAMED_GROUPS;
 use super::text::Exposition;
+use crate::ops::admin;
 use crate::{Direction, GroupSummary, HostInfo, Problem, ReplicaRole, TlsStatus};
 use longboat_engine::{Counted, HostShared, Operation};
 use longboat_raft::Time;
@@ -15,6 +17,8 @@ pub(crate) struct Sample<'a> {
     pub(crate) shared: &'a HostShared,
     pub(crate) info: HostInfo,
     pub(crate) groups: Vec<GroupSummary>,
+    /// The hottest groups, with their commits per second.
+    pub(crate) hottest: Vec<(crate::GroupId, f64)>,
     pub(crate) peers: Vec<PeerStats>,
     pub(crate) tls: Option<TlsStatus>,
     pub(crate) is_draining: bool,
@@ -28,6 +32,7 @@ impl Sample<'_> {
             self.requests(&mut out);
         }
         self.groups(&mut out);
+        self.named_groups(&mut out);
         self.elections(&mut out);
         self.queues(&mut out);
         self.snapshots(&mut out);
@@ -96,6 +101,27 @@ impl Sample<'_> {
             .value(self.info.stalled.len() as u64);
         out.counter("replica_failures_total", "Replicas stopped by a failure.")
             .by("cause", [("invariant", self.info.violations), ("state_machine", self.info.machine_failures)]);
+    }
+
+    /// An empty list has one series without labels, so that its metric always exists.
+    fn named_groups(&self, out: &mut Exposition) {
+        let mut hottest = out.gauge("hottest_group_commits_per_second", "The ten groups that commit the most entries.");
+        self.hottest.iter().for_each(|(group, rate)| hottest.series(&[("group", &group.to_string())], *rate));
+        if self.hottest.is_empty() {
+            hottest.value(0);
+        }
+        let rows = self.groups.iter().filter(|row| admin::is_unhealthy(row));
+        let rows = admin::first(rows, NAMED_GROUPS, |row| (row.problem.is_none(), row.problem, row.group));
+        let mut unhealthy =
+            out.gauge("unhealthy_group", "The ten groups whose local replicas have the worst problems.");
+        for row in &rows {
+            let condition = if row.leaderless { "leaderless" } else { "under_replicated" };
+            let problem = row.problem.map_or(condition, Problem::name);
+            unhealthy.series(&[("group", &row.group.to_string()), ("problem", problem)], 1.0);
+        }
+        if rows.is_empty() {
+            unhealthy.value(0);
+        }
     }
 
     fn elections(&self, out: &mut Exposition) {

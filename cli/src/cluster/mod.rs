@@ -1,0 +1,81 @@
+//! `longboat cluster`: the commands that act on the whole cluster, through the admin socket of any one host.
+//!
+//! Each subcommand has a file with its arguments and a `run` method, and a line in the list below.
+
+mod debug_bundle;
+mod groups;
+pub(crate) mod health;
+pub(crate) mod hosts;
+mod session;
+
+use crate::Outcome;
+use clap::error::ErrorKind;
+use clap::{Args, Subcommand};
+use session::Session;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+macro_rules! subcommands {
+    ($($(#[$($help:tt)*])* $name:ident($arguments:ty),)*) => {
+        #[derive(Debug, Subcommand)]
+        enum Command {
+            $($(#[$($help)*])* $name($arguments),)*
+        }
+
+        impl Command {
+            /// Returns whether the command achieved all that was asked.
+            fn run(self, host: &Session) -> Outcome<bool> {
+                match self {
+                    $(Self::$name(command) => command.run(host),)*
+                }
+            }
+        }
+    };
+}
+
+subcommands! {
+    /// Collect the status, metrics and settings of all hosts in one archive, without keys or user data.
+    DebugBundle(debug_bundle::DebugBundle),
+    /// List the groups of the cluster, with their leaders and members.
+    Groups(groups::Groups),
+    /// Check the cluster; fail, and name the groups and causes, if anything lacks a quorum, a replica or a host.
+    Health(health::Health),
+    /// List the hosts of the cluster.
+    Hosts(hosts::Hosts),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Cluster {
+    /// The data directory of any running host, which contains its admin socket.
+    #[arg(long, value_name = "DIR", env = crate::DATA_DIR_VARIABLE, global = true)]
+    data_dir: Option<PathBuf>,
+    /// Print the result or the error as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+pub(crate) fn run(Cluster { data_dir, json, command }: Cluster) -> ExitCode {
+    let Some(data_dir) = data_dir else {
+        let message = format!("name a running host with --data-dir <DIR> or {}\n", crate::DATA_DIR_VARIABLE);
+        exit_with_usage(&clap::Error::raw(ErrorKind::MissingRequiredArgument, message))
+    };
+    match command.run(&Session::new(data_dir, json)) {
+        Err(error) if json => {
+            session::print_error(&*error);
+            ExitCode::FAILURE
+        }
+        outcome => crate::exit_code(outcome),
+    }
+}
+
+/// Reports invalid arguments of any command. Those of `cluster --json` are reported as JSON.
+pub(crate) fn exit_with_usage(error: &clap::Error) -> ! {
+    let is_cluster = std::env::args_os().nth(1).is_some_and(|command| command == "cluster");
+    if is_cluster && error.use_stderr() && std::env::args_os().any(|argument| argument == "--json") {
+        session::print_error(error);
+        std::process::exit(error.exit_code());
+    }
+    error.exit()
+}

@@ -1,0 +1,102 @@
+//! What every `cluster` subcommand needs: requests with progress, output as text or JSON, and confirmation.
+
+use crate::Outcome;
+use crate::progress::Progress;
+use crate::text::{Out, cell};
+use longboat::{AdminClient, AdminError};
+use serde_json::{Value, json};
+use std::error::Error;
+use std::fmt::{self, Display};
+use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// How long the host may send nothing. It sends ten lines a second while it waits for the cluster.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// The host through which a command acts, and the format of its output.
+pub(super) struct Session {
+    client: AdminClient,
+    json: bool,
+}
+
+impl Session {
+    pub(super) fn new(data_dir: PathBuf, json: bool) -> Self {
+        Self { client: AdminClient::new(data_dir), json }
+    }
+
+    pub(super) fn is_json(&self) -> bool {
+        self.json
+    }
+
+    /// Sends a request, shows its progress, and returns its result.
+    pub(super) fn request(&self, name: &str, args: Value) -> Outcome<Value> {
+        Ok(self.request_rows(name, args)?.1)
+    }
+
+    /// Like [`Self::request`], and also returns the rows that the host sent in pages.
+    pub(super) fn request_rows(&self, name: &str, args: Value) -> Outcome<(Vec<Value>, Value)> {
+        let (mut rows, mut progress) = (Vec::new(), Progress::default());
+        let mut request = json!({ "command": "cluster", "name": name });
+        request["args"] = args;
+        let result = self.client.request(&request, SILENCE_MAX, |line| match line {
+            Value::Array(page) => rows.extend(page),
+            Value::Null => {}
+            line => {
+                let [done, total] = ["done", "total"].map(|name| line[name].as_u64().unwrap_or(0));
+                let note = line["note"].as_str().filter(|note| !note.is_empty()).map(|note| format!(", {note}"));
+                let text = format!("{}: {done}/{total}{}", cell(&line["phase"]), note.unwrap_or_default());
+                progress.show(done, total, &text);
+            }
+        });
+        match result {
+            Err(AdminError::Failed(message)) if message.contains("unknown variant `cluster`") => {
+                Err("the host runs a release without cluster commands; upgrade it".into())
+            }
+            result => Ok((rows, result?)),
+        }
+    }
+
+    /// Prints a result as JSON, or with `text`.
+    pub(super) fn print(&self, result: &Value, text: impl FnOnce(&mut Out) -> Outcome<()>) -> Outcome<()> {
+        Out::with(|out| if self.json { out.json(result) } else { text(out) })
+    }
+
+    /// Asks a question on the terminal. Fails unless there is one, and the answer is yes.
+    pub(super) fn confirm(&self, question: &str) -> Outcome<()> {
+        let mut answer = String::new();
+        if !self.json && io::stdin().is_terminal() {
+            write!(io::stderr(), "{} [y/N] ", crate::text::printable(question))?;
+            io::stdin().read_line(&mut answer)?;
+        }
+        if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") { Ok(()) } else { Err(NotConfirmed.into()) }
+    }
+}
+
+#[derive(Debug)]
+struct NotConfirmed;
+
+impl Display for NotConfirmed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("not confirmed, so nothing was changed; to go ahead without a question, add --yes")
+    }
+}
+
+impl Error for NotConfirmed {}
+
+/// Prints an error as a line of JSON on stdout.
+pub(super) fn print_error(error: &(dyn Error + 'static)) {
+    let (kind, details) = match error.downcast_ref() {
+        Some(AdminError::Cluster { kind, details, .. }) => (kind.as_str(), details),
+        Some(AdminError::NotListening { .. }) => ("not_listening", &Value::Null),
+        Some(AdminError::Connect { .. }) => ("cannot_connect", &Value::Null),
+        Some(AdminError::NoResult { .. }) => ("no_result", &Value::Null),
+        _ if error.is::<NotConfirmed>() => ("not_confirmed", &Value::Null),
+        _ if error.is::<clap::Error>() => ("usage", &Value::Null),
+        _ if error.is::<io::Error>() => ("io", &Value::Null),
+        _ => ("failed", &Value::Null),
+    };
+    let line = json!({ "error": { "kind": kind, "message": error.to_string().trim_end(), "details": details } });
+    // The exit code still tells of the error.
+    let _ = Out::with(|out| out.json(&line));
+}

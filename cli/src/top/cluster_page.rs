@@ -1,0 +1,50 @@
+//! Lays out the cluster page of `longboat top`. It fits 80 columns.
+
+use super::screen::{panel, table};
+use crate::cluster::{health, hosts};
+use crate::text::{cell, items};
+use ratatui::Frame;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::{Color, Stylize};
+use ratatui::text::Line;
+use ratatui::widgets::{Paragraph, Wrap};
+use serde_json::Value;
+
+/// Draws the result of a `health` request, or its error.
+pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, health: Result<&Value, &str>) {
+    let health = match health {
+        Ok(health) => health,
+        Err(text) => {
+            return frame.render_widget(Paragraph::new(format!("cluster: {text}")).wrap(Wrap { trim: false }), area);
+        }
+    };
+    let color = if health["healthy"] == true { Color::Green } else { Color::Red };
+    let mut lines = vec![Line::from(health::headline(health).fg(color).bold())];
+    lines.extend(health::summary(health).into_iter().map(|(name, value)| format!("{name}: {value}").into()));
+    let (hosts, findings) = (items(&health["hosts"]), items(&health["findings"]));
+    let host_rows = (hosts.len() + 3).min(usize::from(area.height / 2)) as u16;
+    let [header, upper, lower] = Layout::vertical([Length(lines.len() as u16), Length(host_rows), Fill(1)]).areas(area);
+    frame.render_widget(Paragraph::new(lines), header);
+
+    let is_alarming = |host: &Value| !matches!(host["condition"].as_str(), Some("up" | "retired"));
+    let mut rows: Vec<_> = hosts.iter().map(|host| (hosts::row(host), is_alarming(host))).collect();
+    rows.sort_by_key(|(row, is_alarming)| (!is_alarming, row[1] == "retired"));
+    let columns = ["HOST", "STATE", "MEMBERS", "RUNNING", "LEADERS", "FREE", "VERSION", "ZONE"];
+    table(frame, upper, &format!("Hosts ({})", hosts.len()), columns, rows);
+
+    let lines = findings.iter().flat_map(|finding| {
+        let color = if finding["severity"] == "error" { Color::Red } else { Color::Yellow };
+        let groups =
+            if finding["group_count"] == 0 { String::new() } else { format!(" groups: {}", health::groups(finding)) };
+        [
+            Line::from(vec![cell(&finding["kind"]).fg(color).bold(), groups.into()]),
+            format!("  {}", cell(&finding["cause"])).into(),
+        ]
+    });
+    let findings_panel = panel(&format!("Findings ({})", findings.len()));
+    frame.render_widget(
+        Paragraph::new(lines.collect::<Vec<_>>()).wrap(Wrap { trim: false }).block(findings_panel),
+        lower,
+    );
+}

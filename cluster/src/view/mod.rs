@@ -1,0 +1,147 @@
+//! One view of the cluster: its health, hosts and groups, from any host.
+//!
+//! All hosts and the catalog are asked at once, and none is waited for beyond the timeout. A view needs neither a
+//! catalog nor any quorum, and its [`Coverage`] says what it lacks. It is not from one instant, so an election or a
+//! change of members can appear in it.
+//!
+//! Invariant: a host that does not answer never makes a group look healthy.
+
+mod group;
+mod health;
+mod host;
+mod report;
+mod sources;
+mod survey;
+
+pub use group::{Condition, GroupView, MemberCondition, MemberView};
+pub use health::{Finding, FindingKind, Health, Severity};
+pub use host::{HostCondition, HostView};
+pub(crate) use report::serve;
+pub use survey::{CatalogAccess, Coverage};
+
+use crate::{Cluster, ClusterError, PendingCluster};
+use longboat_raft::{GroupId, HostId};
+use serde::Serialize;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use survey::Survey;
+
+/// A timeout with which a view takes less than 2 seconds, even if a host is paused.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(1200);
+/// The groups that are handled before the poller gets its thread back.
+const SLICE_GROUPS: usize = 2048;
+
+/// The result of [`Cluster::hosts`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Hosts {
+    /// What the view is based on.
+    pub coverage: Coverage,
+    /// All hosts, including retired ones, sorted by ID.
+    pub hosts: Vec<HostView>,
+}
+
+/// Selects the groups that [`Cluster::groups`] lists. By default, the first 1,000.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupFilter {
+    /// Only groups with a higher ID. Pass [`Groups::next`] for the next page.
+    pub after: Option<GroupId>,
+    /// Only groups that are [unhealthy](Condition::is_unhealthy).
+    pub unhealthy: bool,
+    /// Only groups with a member on this host.
+    pub host: Option<HostId>,
+    /// The most groups to list, from 1 to [`Self::LIMIT_MAX`].
+    pub limit: usize,
+}
+
+impl GroupFilter {
+    /// The highest `limit`.
+    pub const LIMIT_MAX: usize = 1_000_000;
+}
+
+impl Default for GroupFilter {
+    fn default() -> Self {
+        Self { after: None, unhealthy: false, host: None, limit: 1000 }
+    }
+}
+
+/// The result of [`Cluster::groups`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Groups {
+    /// What the view is based on.
+    pub coverage: Coverage,
+    /// The selected groups, sorted by ID.
+    pub groups: Vec<GroupView>,
+    /// The number of further groups that the limit has left out.
+    pub remaining: u64,
+    /// The group after which they begin, if there are any.
+    pub next: Option<GroupId>,
+}
+
+impl Cluster {
+    /// Checks every host and group, and names the causes and remedies of what is wrong. This wakes no quiesced group,
+    /// except the catalog's.
+    ///
+    /// `timeout` is how long each host and the catalog may take to answer, from 1 ms to an hour. [`DEFAULT_TIMEOUT`]
+    /// suits most clusters. A host that does not answer is a finding, not an error.
+    ///
+    /// # Errors
+    /// Fails if `timeout` is out of range, or this host closes.
+    pub fn health(&self, timeout: Duration) -> PendingCluster<Health> {
+        let node = Arc::clone(&self.node);
+        self.node.run(async move { Ok(Health::of(&Survey::take(&node, timeout).await?).await) })
+    }
+
+    /// Lists the hosts, with their condition and the replicas that they hold.
+    ///
+    /// # Errors
+    /// See [`health`](Self::health), also for `timeout`.
+    pub fn hosts(&self, timeout: Duration) -> PendingCluster<Hosts> {
+        let health = self.health(timeout);
+        self.node.run(async move { health.await.map(|Health { coverage, hosts, .. }| Hosts { coverage, hosts }) })
+    }
+
+    /// Lists groups with their condition, leader and members. Without a catalog, a group that exists only on hosts
+    /// that do not answer is not listed.
+    ///
+    /// # Errors
+    /// Fails if the filter's limit is out of range. See also [`health`](Self::health), and there for `timeout`.
+    pub fn groups(&self, filter: GroupFilter, timeout: Duration) -> PendingCluster<Groups> {
+        let node = Arc::clone(&self.node);
+        self.node.run(async move {
+            if !(1..=GroupFilter::LIMIT_MAX).contains(&filter.limit) {
+                return Err(ClusterError::Invalid(format!("the limit must be from 1 to {}", GroupFilter::LIMIT_MAX)));
+            }
+            let (survey, mut groups, mut remaining) = (Survey::take(&node, timeout).await?, Vec::new(), 0);
+            let listing = survey.each_group(|group| {
+                let is_selected = Some(group.group) > filter.after
+                    && (!filter.unhealthy || group.condition.is_unhealthy())
+                    && filter.host.is_none_or(|host| group.members.iter().any(|member| member.host == host));
+                if is_selected && groups.len() < filter.limit {
+                    groups.push(group.into_view());
+                } else if is_selected {
+                    remaining += 1;
+                }
+            });
+            listing.await;
+            let next = groups.last().map(|last| last.group).filter(|_| remaining > 0);
+            Ok(Groups { coverage: survey.coverage(), groups, remaining, next })
+        })
+    }
+}
+
+/// Lets the poller run a round.
+async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}

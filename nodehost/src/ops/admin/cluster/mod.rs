@@ -1,0 +1,55 @@
+//! The `cluster` requests, which act on the whole cluster through any host.
+//!
+//! To add one, write a function that takes the host, its own arguments and the reply, and name it in [`execute`].
+
+mod failure;
+mod progress;
+mod view;
+
+pub(super) use failure::Failure;
+pub(super) use progress::Progress;
+
+use super::server::Reply;
+use crate::NodeHost;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The arguments of a request that has none.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NoArgs {}
+
+/// Runs the request in `line` on its connection's thread, which it may block.
+pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Reply) -> Result<Value, Failure> {
+    let call = Call { host, line, reply };
+    match name {
+        "debug_bundle" => call.run(view::debug_bundle),
+        "groups" => call.run(view::groups),
+        "health" => call.run(view::health),
+        "hosts" => call.run(view::hosts),
+        _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),
+    }
+}
+
+struct Call<'a> {
+    host: &'a NodeHost,
+    line: &'a [u8],
+    reply: &'a mut Reply,
+}
+
+impl Call<'_> {
+    fn run<A: DeserializeOwned, T: Serialize>(
+        self,
+        handler: fn(&NodeHost, A, &mut Reply) -> Result<T, Failure>,
+    ) -> Result<Value, Failure> {
+        #[derive(Deserialize)]
+        struct Line<A> {
+            args: Option<A>,
+        }
+        let args = serde_json::from_slice(self.line)
+            .and_then(|line: Line<A>| line.args.map_or_else(|| serde_json::from_str("{}"), Ok))
+            .map_err(Failure::invalid)?;
+        Ok(serde_json::to_value(handler(self.host, args, self.reply)?)?)
+    }
+}

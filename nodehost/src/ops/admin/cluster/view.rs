@@ -1,0 +1,74 @@
+//! The `health`, `hosts`, `groups` and `debug_bundle` requests.
+
+use super::super::request::Timeout;
+use super::{Failure, Progress, Reply};
+use crate::view::{DEFAULT_TIMEOUT, GroupFilter, Health, Hosts};
+use crate::{GroupId, HostId, NodeHost};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Wait {
+    timeout_ms: Option<Timeout>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Selection {
+    after: Option<GroupId>,
+    #[serde(default)]
+    unhealthy: bool,
+    host: Option<HostId>,
+    limit: Option<usize>,
+    timeout_ms: Option<Timeout>,
+}
+
+fn timeout(timeout_ms: Option<Timeout>) -> Duration {
+    timeout_ms.map_or(DEFAULT_TIMEOUT, Timeout::millis)
+}
+
+pub(super) fn health(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Health, Failure> {
+    reply.wait(host.cluster().health(timeout(args.timeout_ms)))
+}
+
+/// Adds the addresses, which the cluster layer does not know.
+pub(super) fn hosts(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
+    let Hosts { coverage, hosts, .. } = reply.wait(host.cluster().hosts(timeout(args.timeout_ms)))?;
+    let (known, mut rows) = (host.hosts(), Vec::new());
+    for view in hosts {
+        let mut row = serde_json::to_value(&view)?;
+        row["address"] = json!(known.iter().find(|known| known.host == view.host).map(|known| &known.address));
+        rows.push(row);
+    }
+    Ok(json!({ "coverage": coverage, "hosts": rows }))
+}
+
+pub(super) fn groups(host: &NodeHost, args: Selection, reply: &mut Reply) -> Result<Value, Failure> {
+    let mut filter = GroupFilter::default();
+    (filter.after, filter.unhealthy, filter.host) = (args.after, args.unhealthy, args.host);
+    filter.limit = args.limit.unwrap_or(filter.limit);
+    let listed = reply.wait(host.cluster().groups(filter, timeout(args.timeout_ms)))?;
+    reply.rows(&listed.groups)?;
+    Ok(json!({ "coverage": listed.coverage, "remaining": listed.remaining, "next": listed.next }))
+}
+
+/// Sends one row per host: its files, or why it has sent none.
+pub(super) fn debug_bundle(host: &NodeHost, args: Wait, reply: &mut Reply) -> Result<Value, Failure> {
+    let (cluster, done) = (host.cluster(), AtomicU64::new(0));
+    let (node, timeout) = (cluster.node(), timeout(args.timeout_ms));
+    let hosts = node.hosts();
+    let total = hosts.len() as u64;
+    let mut answers = node.rpc().call_all(hosts, &crate::ops::diagnostics::Collect, timeout);
+    let progress = || Some(Progress::new("collecting hosts", done.load(Ordering::Relaxed), total));
+    while let Some((id, answer)) = reply.wait_with(async { Ok::<_, Failure>(answers.next().await) }, progress)? {
+        done.fetch_add(1, Ordering::Relaxed);
+        reply.rows(&[match answer {
+            Ok(files) => json!({ "host": id, "files": files }),
+            Err(error) => json!({ "host": id, "error": error.to_string() }),
+        }])?;
+    }
+    Ok(json!({ "hosts": total }))
+}
