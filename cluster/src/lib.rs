@@ -8,10 +8,12 @@
 //! - [`placement`]: creates, moves and deletes replicas.
 //! - [`split`]: requests a split. Its rules for the log are in the engine.
 //! - [`stream`]: change streams.
+//! - [`backup`]: backups of a host or of the cluster.
 //! - [`planner`], [`rebalance`]: decide where replicas belong, and move them there.
 //! - [`view`]: the health, hosts and groups of the whole cluster.
 #![forbid(unsafe_code)]
 
+pub mod backup;
 pub mod client;
 mod error;
 mod handle;

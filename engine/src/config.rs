@@ -148,3 +148,15 @@ pub const FIRST_EPOCH: GroupEpoch = GroupEpoch(1);
 
 /// The last possible epoch: session IDs encode it in 16 bits.
 pub const EPOCH_MAX: GroupEpoch = GroupEpoch(u16::MAX as u64);
+
+/// The error returned when a configuration field has an invalid value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{field} is {value}: {limit}")]
+pub struct ConfigError {
+    /// The name of the field.
+    pub field: &'static str,
+    /// The rejected value.
+    pub value: String,
+    /// The constraint that the value violates.
+    pub limit: String,
+}

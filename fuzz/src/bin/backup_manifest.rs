@@ -5,9 +5,9 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub)]
 
-#[path = "../../../nodehost/src/ops/backup/envelope.rs"]
+#[path = "../../../cluster/src/backup/envelope.rs"]
 mod envelope;
-#[path = "../../../nodehost/src/ops/backup/manifest.rs"]
+#[path = "../../../cluster/src/backup/manifest.rs"]
 mod manifest;
 #[path = "../../../nodehost/src/ops/backup/unrestored_format.rs"]
 mod unrestored;

@@ -16,17 +16,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-/// The error returned when a configuration field has an invalid value.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field} is {value}: {limit}")]
-pub struct ConfigError {
-    /// The name of the field.
-    pub field: &'static str,
-    /// The rejected value.
-    pub value: String,
-    /// The constraint that the value violates.
-    pub limit: String,
-}
+pub use longboat_engine::config::ConfigError;
 
 fn check(ok: bool, field: &'static str, value: impl ToString, limit: impl ToString) -> Result<(), ConfigError> {
     if ok { Ok(()) } else { Err(ConfigError { field, value: value.to_string(), limit: limit.to_string() }) }

@@ -4,7 +4,7 @@
 //! A stored parent names its children, wherever they are, and a child names its parent. Where a split may predate
 //! lineage, or a link of the chain is not in this directory, every group that could be such a child is refused.
 
-use super::directory::BackupDir;
+use super::BackupDir;
 use super::{BackupError, BackupGroup, BackupManifest, LINEAGE_LEVEL};
 use longboat_engine::{PeerFile, PlacementFile, stored_lineage};
 use longboat_logdb::{GroupState, LogReader};

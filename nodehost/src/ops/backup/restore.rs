@@ -3,9 +3,9 @@
 //! Invariant: from before the first import until the last is durable, the data directory holds a marker, an empty file
 //! named after a hash of the whole restore. It keeps hosts and other restores out.
 
-use super::directory::BackupDir;
+use super::BackupDir;
+use super::Reporter;
 use super::overlap::Overlap;
-use super::progress::Reporter;
 use super::{
     BackupError, BackupGroup, BackupManifest, BackupPhase, BackupProgress, RestorePlacement, SkipCause, unrestored,
 };
@@ -275,6 +275,6 @@ impl Restore<'_> {
     }
 
     fn failed(&self, error: impl Into<ImportError>) -> BackupError {
-        BackupError::import(self.config, error)
+        super::import_failed(self.config, error)
     }
 }

@@ -27,7 +27,7 @@ pub fn abandon_groups(
     config: &NodeHostConfig,
     groups: impl IntoIterator<Item = GroupId>,
 ) -> Result<Vec<GroupId>, BackupError> {
-    config.validate().map_err(|error| BackupError::import(config, error))?;
+    config.validate().map_err(|error| super::import_failed(config, error))?;
     let disk = NamedDisk::wrap(&(Arc::new(RealDisk) as SharedDisk));
     let (file, groups) = (PeerFile::new(Arc::clone(&disk), &config.data_dir), BTreeSet::from_iter(groups));
     let recorded = read(&file)?;
@@ -38,11 +38,11 @@ pub fn abandon_groups(
     if groups.is_empty() {
         return Ok(Vec::from_iter(recorded));
     }
-    let mut log = import::open_store(config, &disk).map_err(|error| BackupError::import(config, error))?.log;
+    let mut log = import::open_store(config, &disk).map_err(|error| super::import_failed(config, error))?.log;
     // Read again under the directory's lock.
     let remaining = &read(&file)? - &groups;
     write(&file, &remaining)?;
-    log.close().map_err(|error| BackupError::import(config, error))?;
+    log.close().map_err(|error| super::import_failed(config, error))?;
     Ok(Vec::from_iter(remaining))
 }
 

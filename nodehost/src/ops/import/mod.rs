@@ -11,6 +11,7 @@
 
 use crate::config::{ConfigError, NodeHostConfig};
 use crate::group::members::{self, InitialMembers, MemberInfo};
+pub use longboat_cluster::backup::ImportError;
 use longboat_engine::{PeerFile, STORE_NOT_KNOWN, stored_lineage};
 use longboat_io::{NamedDisk, RealDisk, SharedDisk};
 use longboat_logdb::{
@@ -103,97 +104,6 @@ pub struct Imported {
     /// Whether the export has cursors, although the host has finalized no feature level. A build of level 0 cannot start
     /// the group, so do not roll the host back.
     pub prevents_rollback: bool,
-}
-
-/// The error returned by [`import_snapshots`]. See [`CutShort`](Self::CutShort) for partial imports.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ImportError {
-    /// The host configuration is invalid.
-    #[error("invalid configuration: {0}")]
-    Config(#[from] ConfigError),
-    /// The data directory could not be opened, for example because its host is running.
-    #[error(transparent)]
-    Log(#[from] longboat_logdb::OpenError),
-    /// An export is corrupt, has an unsupported version, contains no state, or could not be copied.
-    #[error("cannot import {}: {source}", dir.display())]
-    Snapshot {
-        /// The export's directory.
-        dir: PathBuf,
-        /// The underlying error.
-        source: SnapshotError,
-    },
-    /// The member list does not place the replica on this host.
-    #[error("group {group}: the member list does not include replica {replica} on host {host}")]
-    NotAMember {
-        /// The group's ID.
-        group: GroupId,
-        /// The replica being imported.
-        replica: ReplicaId,
-        /// This host's ID.
-        host: HostId,
-    },
-    /// The member list is invalid or conflicts with the membership in the export.
-    #[error("group {group}: {why}")]
-    Members {
-        /// The group's ID.
-        group: GroupId,
-        /// A description of the problem.
-        why: String,
-    },
-    /// The replica was removed from its group, or its data was deleted from this host. Its ID cannot be reused.
-    #[error("replica {replica} of group {group} was removed; use a new replica ID")]
-    Removed {
-        /// The group's ID.
-        group: GroupId,
-        /// The removed replica.
-        replica: ReplicaId,
-    },
-    /// The group has already reached the requested epoch.
-    ///
-    /// If the group has been running since an earlier import, omit it. Importing it again in a later epoch loses all
-    /// writes acknowledged since then.
-    #[error(
-        "group {group} cannot be imported in epoch {asked}: it has already reached epoch {found}; \
-         omit it if it has run since an earlier import, or use a later epoch on every host{}",
-        also(others)
-    )]
-    EpochTaken {
-        /// The group's ID.
-        group: GroupId,
-        /// The epoch that the group has reached.
-        found: GroupEpoch,
-        /// The requested epoch.
-        asked: GroupEpoch,
-        /// Other groups in the call that have the same problem.
-        others: Vec<GroupId>,
-    },
-    /// The epoch is above [`Import::EPOCH_MAX`].
-    #[error("group {group} cannot be imported in epoch {asked}: the maximum is {}", Import::EPOCH_MAX)]
-    EpochTooHigh {
-        /// The group's ID.
-        group: GroupId,
-        /// The requested epoch.
-        asked: GroupEpoch,
-    },
-    /// The local replica is quarantined because its durable state is corrupt. Open the host, call
-    /// [`remove_data`](crate::NodeHost::remove_data), then import the group under a new replica ID.
-    #[error("group {0} is quarantined on this host; remove its data, then import it under a new replica ID")]
-    Quarantined(GroupId),
-    /// Two exports belong to the same group.
-    #[error("group {0} appears in more than one export; import only one of them")]
-    Twice(GroupId),
-    /// Writing to the log store failed.
-    #[error(transparent)]
-    Write(#[from] LogError),
-    /// A write failure interrupted the import after all exports were verified. Each group may be imported, unchanged or
-    /// empty. Repeat the same call before opening the host.
-    #[error("import interrupted: {0}; repeat the same import before opening the host")]
-    CutShort(#[source] Box<ImportError>),
-}
-
-fn also(others: &[GroupId]) -> String {
-    if others.is_empty() { String::new() } else { format!(" (other groups affected: {})", others.len()) }
 }
 
 /// A validated import.

@@ -14,7 +14,7 @@ use super::wait::{TICK, Waiter, check_running, deadline};
 use super::{
     BackupError, BackupManifest, BackupPhase, BackupProgress, LINEAGE_LEVEL, SkipCause, SkippedGroup, barrier,
 };
-use longboat_cluster::placement::Placement;
+use crate::placement::Placement;
 use longboat_engine::{GroupShared, HostShared, HostedState};
 use longboat_io::SharedDisk;
 use longboat_raft::{GroupId, HostId, StoreId};
@@ -27,7 +27,7 @@ use std::time::Duration;
 /// The most passes of one attempt. Groups that appear after the last are skipped.
 const PASSES_MAX: usize = 3;
 
-/// Options for [`NodeHost::backup`](crate::NodeHost::backup).
+/// Options for `NodeHost::backup`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupOptions {
@@ -48,7 +48,7 @@ impl Default for BackupOptions {
     }
 }
 
-/// The result of [`NodeHost::backup`](crate::NodeHost::backup).
+/// The result of `NodeHost::backup`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use = "groups may have been skipped; check `manifest.is_complete()`"]
@@ -86,7 +86,7 @@ impl BackupSource {
     /// Runs one attempt.
     ///
     /// # Errors
-    /// See [`NodeHost::backup`](crate::NodeHost::backup).
+    /// See `NodeHost::backup`.
     pub async fn back_up(
         &self,
         path: &Path,

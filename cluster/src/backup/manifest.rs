@@ -40,7 +40,8 @@ pub struct BackupManifest {
     pub unreachable: Vec<HostId>,
     /// Whether the backup began at feature level 2, so that snapshots name the child of every later split.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) lineage: bool,
+    #[doc(hidden)]
+    pub lineage: bool,
 }
 
 /// A group in a backup.
@@ -137,7 +138,8 @@ impl BackupManifest {
     }
 
     /// The groups that the exports account for: no export holds what was split off into one of them.
-    pub(crate) fn known_groups(&self) -> BTreeSet<GroupId> {
+    #[doc(hidden)]
+    pub fn known_groups(&self) -> BTreeSet<GroupId> {
         let skipped = self.skipped.iter().filter(|skipped| skipped.cause != SkipCause::Added);
         self.groups.iter().map(|export| export.group).chain(skipped.map(|skipped| skipped.group)).collect()
     }

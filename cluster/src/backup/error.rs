@@ -1,7 +1,6 @@
 //! The errors of backup, verification and restore.
 
-use super::SkippedGroup;
-use crate::{ImportError, NodeHostConfig};
+use super::{ImportError, SkippedGroup};
 use longboat_raft::{GroupId, HostId};
 use longboat_rsm::snapshot::SnapshotError;
 use std::path::PathBuf;
@@ -58,14 +57,14 @@ pub enum BackupError {
         /// The underlying error.
         source: SnapshotError,
     },
-    /// The backup lacks some groups, and [`allow_partial`](super::RestoreOptions::allow_partial) is not set.
+    /// The backup lacks some groups, and `allow_partial` is not set.
     #[error(
         "the backup lacks these groups: {}{}; allow a partial restore to continue without them",
         list(.0.iter().map(|skipped| skipped.group)), first(.0)
     )]
     Partial(Vec<SkippedGroup>),
     /// The backup [may lack](super::BackupManifest::unreachable) groups of these hosts, and
-    /// [`allow_partial`](super::RestoreOptions::allow_partial) is not set.
+    /// `allow_partial` is not set.
     #[error(
         "the backup may lack groups of these hosts, which did not answer: {}; allow a partial restore to continue",
         list(.0.iter())
@@ -86,14 +85,14 @@ pub enum BackupError {
     )]
     MovedSinceBackup(Vec<GroupId>),
     /// The data directory has groups that may have been split off a group after its export, and
-    /// [`allow_unknown_groups`](super::RestoreOptions::allow_unknown_groups) is not set.
+    /// `allow_unknown_groups` is not set.
     #[error(
         "these groups are not in the backup and may have been split off one that is: {}; restore into empty data \
          directories on all hosts or, if none of them was, allow unknown groups",
         list(.0.iter())
     )]
     UnknownGroups(Vec<GroupId>),
-    /// A group to [abandon](super::abandon_groups) is not among the data directory's unrestored groups.
+    /// A group to abandon is not among the data directory's unrestored groups.
     #[error("group {0} is not recorded as unrestored in this data directory; check the group and the directory")]
     NotUnrestored(GroupId),
     /// A group that was selected for the restore is not in the backup.
@@ -128,12 +127,6 @@ pub enum BackupError {
     /// The progress callback cancelled the operation. Repeat the call to resume.
     #[error("the operation was cancelled; run it again to resume")]
     Cancelled,
-}
-
-impl BackupError {
-    pub(super) fn import(config: &NodeHostConfig, error: impl Into<ImportError>) -> Self {
-        Self::Import { data_dir: config.data_dir.clone(), source: Box::new(error.into()) }
-    }
 }
 
 fn first(skipped: &[SkippedGroup]) -> String {

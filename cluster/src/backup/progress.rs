@@ -34,18 +34,26 @@ pub struct BackupProgress {
 }
 
 /// Counts progress and calls the user's callback. Every method fails if the callback cancels.
-pub(super) struct Reporter<'a> {
+pub struct Reporter<'a> {
     callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>,
     progress: BackupProgress,
 }
 
+impl std::fmt::Debug for Reporter<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.progress.fmt(f)
+    }
+}
+
 impl<'a> Reporter<'a> {
-    pub(super) fn new(callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>) -> Self {
+    /// Reports to `callback`.
+    pub fn new(callback: &'a mut dyn FnMut(BackupProgress) -> ControlFlow<()>) -> Self {
         let progress = BackupProgress { phase: BackupPhase::Verify, groups_done: 0, groups_total: 0, bytes_done: 0 };
         Self { callback, progress }
     }
 
-    pub(super) fn begin(&mut self, phase: BackupPhase, groups_total: usize) -> Result<(), BackupError> {
+    /// Begins a phase.
+    pub fn begin(&mut self, phase: BackupPhase, groups_total: usize) -> Result<(), BackupError> {
         self.expect(phase, groups_total);
         if groups_total == 0 { Ok(()) } else { self.tick() }
     }
@@ -57,7 +65,8 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    pub(super) fn group_done(&mut self, bytes: u64) -> Result<(), BackupError> {
+    /// Counts a group.
+    pub fn group_done(&mut self, bytes: u64) -> Result<(), BackupError> {
         self.progress.groups_done += 1;
         self.progress.bytes_done = self.progress.bytes_done.saturating_add(bytes);
         self.tick()

@@ -7,7 +7,7 @@
 use super::error::list;
 use super::wait::{TICK, Waiter, deadline};
 use super::{BackupError, BackupSource, SkipCause, SkippedGroup};
-use longboat_cluster::placement::PlacementError;
+use crate::placement::PlacementError;
 use longboat_engine::HostedReplica;
 use longboat_raft::{GroupEpoch, GroupId, HostId, Index};
 use std::collections::{BTreeMap, BTreeSet};

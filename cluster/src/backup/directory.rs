@@ -20,14 +20,15 @@ const LEFTOVERS: [&str; 3] = ["LOCK", MANIFEST_NEXT, "lost+found"];
 
 /// The name of an export within a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ExportName {
+pub struct ExportName {
     pub(super) group: GroupId,
     pub(super) index: Index,
     pub(super) stale: bool,
 }
 
 impl BackupGroup {
-    pub(super) fn name(&self) -> ExportName {
+    #[doc(hidden)]
+    pub fn name(&self) -> ExportName {
         ExportName { group: self.group, index: self.index, stale: self.stale }
     }
 
@@ -42,17 +43,20 @@ fn parent_of_exports(backup_dir: &Path, stale: bool) -> PathBuf {
 }
 
 /// A backup directory.
-pub(super) struct BackupDir {
+#[derive(Debug)]
+pub struct BackupDir {
     disk: SharedDisk,
     path: PathBuf,
 }
 
 impl BackupDir {
-    pub(super) fn new(disk: &SharedDisk, path: &Path) -> Self {
+    /// Touches no file.
+    pub fn new(disk: &SharedDisk, path: &Path) -> Self {
         Self { disk: NamedDisk::wrap(disk), path: path.to_owned() }
     }
 
-    pub(super) fn path(&self) -> &Path {
+    /// The directory.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
@@ -97,7 +101,8 @@ impl BackupDir {
         BackupManifest::decode(&bytes).map_err(|reason| self.invalid(reason))
     }
 
-    pub(super) fn read_finished_manifest(&self) -> Result<BackupManifest, BackupError> {
+    /// Reads the manifest, which must be finished.
+    pub fn read_finished_manifest(&self) -> Result<BackupManifest, BackupError> {
         let manifest = self.read_manifest()?;
         manifest.finished_unix_s.map(|_| manifest).ok_or_else(|| BackupError::Unfinished(self.path.clone()))
     }
@@ -168,12 +173,12 @@ impl BackupDir {
     }
 
     /// The parent and the children that an export names.
-    pub(super) fn lineage(&self, name: ExportName) -> Result<Lineage, SnapshotError> {
+    pub fn lineage(&self, name: ExportName) -> Result<Lineage, SnapshotError> {
         export_lineage(&self.disk, &self.export(name))
     }
 
     /// Opens an export, and checks by its header and footer that it is the one in the manifest.
-    pub(super) fn open(&self, listed: &BackupGroup) -> Result<SnapshotReader, BackupError> {
+    pub fn open(&self, listed: &BackupGroup) -> Result<SnapshotReader, BackupError> {
         match self.open_named(listed.name()) {
             Ok((reader, found)) if found == *listed => Ok(reader),
             Ok(_) => Err(SnapshotError::Corrupt("it is not the export that the manifest lists".to_owned())),
@@ -183,11 +188,12 @@ impl BackupDir {
     }
 
     /// Verifies every byte of an export against the manifest.
-    pub(super) fn verify(&self, listed: &BackupGroup) -> Result<(), BackupError> {
+    pub fn verify(&self, listed: &BackupGroup) -> Result<(), BackupError> {
         self.open(listed)?.drain().map_err(|source| self.unusable(listed.name(), source))
     }
 
-    pub(super) fn unusable(&self, name: ExportName, source: SnapshotError) -> BackupError {
+    /// The error for an export that cannot be read.
+    pub fn unusable(&self, name: ExportName, source: SnapshotError) -> BackupError {
         BackupError::Export { group: name.group, dir: self.export(name), source }
     }
 

@@ -8,11 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The maximum size of a file: about two million groups in a manifest.
-pub(crate) const FILE_BYTES_MAX: u64 = 256 << 20;
+pub const FILE_BYTES_MAX: u64 = 256 << 20;
 /// The maximum length of the reason for a skipped group, and of a quoted parser message.
 const TEXT_CHARS_MAX: usize = 1024;
 
-pub(crate) fn encode(magic: &str, version: u32, body: &impl Serialize) -> Result<Vec<u8>, String> {
+/// Frames `body`, unless it is too large.
+pub fn encode(magic: &str, version: u32, body: &impl Serialize) -> Result<Vec<u8>, String> {
     let body = serde_json::to_string(body).expect("plain data with string keys") + "\n";
     let bytes = format!("{magic} {version} {:08x}\n{body}", crc32c(0, body.as_bytes())).into_bytes();
     check_size(bytes.len() as u64)?;
@@ -20,7 +21,7 @@ pub(crate) fn encode(magic: &str, version: u32, body: &impl Serialize) -> Result
 }
 
 /// Returns the version, from 1 to `newest`, and the body.
-pub(crate) fn decode<T: DeserializeOwned>(magic: &str, newest: u32, bytes: &[u8]) -> Result<(u32, T), String> {
+pub fn decode<T: DeserializeOwned>(magic: &str, newest: u32, bytes: &[u8]) -> Result<(u32, T), String> {
     check_size(bytes.len() as u64)?;
     let foreign = || format!("not a {magic} file");
     let end = bytes.iter().take(64).position(|byte| *byte == b'\n').ok_or_else(foreign)?;

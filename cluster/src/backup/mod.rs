@@ -1,0 +1,32 @@
+//! Takes and verifies backups: directories with one export per group and a manifest. See `docs/operate/backup.md`.
+//! A restore works on a stopped host, and so is not in this crate.
+//!
+//! Invariants:
+//! - A finished manifest lists every group that a host or an export names, as exported or as skipped. It lists only
+//!   exports that are durable and were read back, and it is replaced atomically.
+//! - A backup never holds a split's child beside its parent from before the split.
+//! - The number of open files does not depend on the number of groups.
+
+mod barrier;
+mod contents;
+mod create;
+mod directory;
+pub mod envelope;
+mod error;
+mod exports;
+mod import_error;
+mod manifest;
+mod progress;
+mod survey;
+mod verify;
+mod wait;
+
+pub use create::{BackupOptions, BackupReport, BackupSource};
+pub use directory::{BackupDir, ExportName};
+pub use error::BackupError;
+pub use import_error::ImportError;
+pub use manifest::{BackupGroup, BackupManifest, SkipCause, SkippedGroup};
+pub use progress::{BackupPhase, BackupProgress, Reporter};
+pub use verify::{BackupVerification, inspect_backup, verify_backup};
+
+use longboat_rsm::lineage::LINEAGE_LEVEL;
