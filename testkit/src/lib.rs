@@ -1,1 +1,29 @@
-//! Clusters, child processes, relays and state machines for Longboat's own tests.
+//! Clusters, state machines and other fixtures for the tests of `longboat` and of the crates above it.
+//!
+//! Host IDs are plain numbers from 1, and every helper panics if it fails. The crates below `longboat` do not use this
+//! one, so that their tests compile without waiting for it.
+#![allow(clippy::unwrap_used)]
+
+mod config;
+mod events;
+mod groups;
+mod hosts;
+mod machines;
+mod network;
+mod probe;
+mod requests;
+mod states;
+mod system;
+mod wait;
+
+pub use config::{bootstrap, group_config, host_config, members, voters};
+pub use events::Events;
+pub use groups::{Groups, nth_after};
+pub use hosts::{Hosts, Setup, add_absent_peer, connect};
+pub use machines::{Filed, InFile, InMemory, Sink, State, TestMachine, Viewed};
+pub use network::Network;
+pub use probe::{Call, Probe};
+pub use requests::{export, put, put_batch, read, read_once, snapshot, start_alone, write};
+pub use states::{Counters, KEYS, List, Shard, Sum};
+pub use system::{Process, copy_dir, count_files, flip_a_bit, relay, temp_dir, tunnel};
+pub use wait::{TIMEOUT, assert_has, until, wait_for};

@@ -1,0 +1,90 @@
+//! Files, child processes and TCP relays.
+
+use std::fs;
+use std::io::{self, BufRead, BufReader};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command};
+use tempfile::TempDir;
+
+/// Creates a directory that is deleted on drop.
+pub fn temp_dir() -> TempDir {
+    TempDir::new().unwrap()
+}
+
+/// The number of entries in a directory.
+pub fn count_files(dir: impl AsRef<Path>) -> usize {
+    fs::read_dir(dir).unwrap().count()
+}
+
+/// Copies the contents of a directory.
+pub fn copy_dir(from: &Path, to: &Path) {
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            fs::create_dir(&target).unwrap();
+            copy_dir(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), target).unwrap();
+        }
+    }
+}
+
+/// Corrupts the middle of a file.
+pub fn flip_a_bit(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+/// A child process that is killed on drop.
+#[derive(Debug)]
+pub struct Process(pub Child);
+
+impl Process {
+    /// Starts `command`.
+    #[track_caller]
+    pub fn spawn(command: &mut Command) -> Self {
+        Self(command.spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")))
+    }
+
+    /// Reads a line from the piped standard output, or returns `None` at its end.
+    pub fn read_line(&mut self) -> Option<String> {
+        // Unbuffered, so that the next call finds the next line.
+        BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).lines().next().map(Result::unwrap)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+/// Listens on a free port, and calls `serve` on a new thread with each accepted connection and a new one to `target`.
+/// It ends at the first connection that `target` refuses.
+pub fn tunnel(
+    target: SocketAddr,
+    serve: impl Fn(TcpStream, TcpStream) -> io::Result<()> + Clone + Send + 'static,
+) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let (Ok(far), serve) = (TcpStream::connect(target), serve.clone()) else { return };
+            std::thread::spawn(move || serve(near, far));
+        }
+    });
+    address
+}
+
+/// A [`tunnel`] that calls `pump` with the source and the destination of each direction of a connection.
+pub fn relay(target: SocketAddr, pump: impl Fn(TcpStream, TcpStream) + Clone + Send + 'static) -> SocketAddr {
+    tunnel(target, move |near, far| {
+        let (back, from, to) = (pump.clone(), far.try_clone()?, near.try_clone()?);
+        std::thread::spawn(move || back(from, to));
+        pump(near, far);
+        Ok(())
+    })
+}
