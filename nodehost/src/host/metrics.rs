@@ -9,7 +9,7 @@ use std::sync::Arc;
 impl NodeHost {
     /// Returns the host's metrics in the Prometheus text format, version 0.0.4. `docs/reference/metrics.md` lists them.
     ///
-    /// The number of series does not depend on the number of groups, and no group is woken. Blocks like
+    /// At most twenty series name a group, and no group is woken. Blocks like
     /// [`group_summaries`](Self::group_summaries), so an async server should call it on a blocking thread.
     pub fn metrics(&self) -> String {
         let groups = self.group_summaries();

@@ -129,7 +129,11 @@ fn series_do_not_grow_with_groups_and_a_scrape_wakes_none() {
             cluster.host(i).start_replicas(groups.clone().map(spec)).unwrap();
         }
         (0..3).for_each(|i| await_value(cluster.host(i), "quiesced_replicas", *groups.end()));
-        series(cluster.host(0)).into_keys().collect::<Vec<_>>()
+        let (named, others): (Vec<_>, Vec<_>) = series(cluster.host(0))
+            .into_keys()
+            .partition(|name| name.starts_with("hottest_group") || name.starts_with("unhealthy_group"));
+        assert!(named.len() <= 20, "{named:?}");
+        others
     };
     assert_eq!(start(&mut cluster, 1..=1), start(&mut cluster, 2..=GROUPS));
 
