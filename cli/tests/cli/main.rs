@@ -14,6 +14,7 @@ mod splits;
 mod store;
 mod terminal;
 mod top;
+mod view;
 
 use longboat::*;
 use std::path::{Path, PathBuf};

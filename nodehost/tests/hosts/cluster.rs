@@ -1,5 +1,7 @@
 //! Three hosts in one process, on free ports and temporary directories.
 
+mod view;
+
 use crate::machine::List;
 use longboat::*;
 use std::collections::BTreeMap;

@@ -1,0 +1,185 @@
+//! The view of a cluster, and what hosts that are not part of it say about themselves.
+
+use longboat::view::*;
+use longboat::*;
+use std::io::{Read, Write};
+use std::time::{Duration, Instant};
+use testkit::{Hosts, Sum, TIMEOUT, assert_has, group_config, host_config, members, temp_dir, until, wait_for};
+
+/// Three hosts, and groups 1 to `groups` on all of them.
+fn start(groups: u64) -> Hosts {
+    let hosts = Hosts::in_memory(3, |_| {});
+    (1..=3).for_each(|id| start_groups(&hosts[id], id, groups, group_config));
+    hosts
+}
+
+fn start_groups(host: &NodeHost, id: u64, groups: u64, config: fn(u64, u64) -> GroupConfig) {
+    let spec = |group| (ReplicaStart::bootstrap(members(3)), config(group, id), Sum::default());
+    host.start_replicas((1..=groups).map(spec)).unwrap();
+}
+
+/// Waits until the findings have exactly these kinds.
+#[track_caller]
+fn health(host: &NodeHost, kinds: &[FindingKind]) -> Health {
+    until(&format!("findings {kinds:?}"), || {
+        let health = host.cluster().health(DEFAULT_TIMEOUT).wait().unwrap();
+        health.findings.iter().map(|finding| &finding.kind).eq(kinds).then_some(health)
+    })
+}
+
+fn groups(host: &NodeHost, select: impl FnOnce(&mut GroupFilter)) -> Groups {
+    let mut filter = GroupFilter::default();
+    select(&mut filter);
+    host.cluster().groups(filter, TIMEOUT).wait().unwrap()
+}
+
+#[test]
+fn health_names_a_lost_host_and_then_the_lost_quorum() {
+    let mut hosts = start(3);
+    let healthy = health(&hosts[1], &[]);
+    assert!(healthy.healthy && healthy.groups[&Condition::Healthy] == 3, "{healthy:?}");
+    assert_eq!(healthy.coverage.catalog, CatalogAccess::Absent);
+    assert!(healthy.hosts.iter().all(|host| (host.members, host.running) == (3, Some(3))), "{healthy:?}");
+
+    hosts.abort(3);
+    let degraded = health(&hosts[1], &[FindingKind::HostDown, FindingKind::UnderReplicated]);
+    assert!(!degraded.healthy && degraded.coverage.unanswered == [HostId(3)], "{degraded:?}");
+    assert_eq!(degraded.findings[1].groups, [1, 2, 3].map(GroupId));
+    assert_has(&degraded.findings[1].cause, "host 3 does not answer");
+    let lost = &degraded.hosts[2];
+    assert_eq!((lost.condition, lost.members, lost.running), (HostCondition::Down, 3, None));
+
+    hosts.abort(2);
+    let down = health(&hosts[1], &[FindingKind::NoQuorum, FindingKind::HostDown, FindingKind::HostDown]);
+    assert_eq!(down.findings[0].group_count, 3);
+    assert_has(&down.findings[0].remedy, "`longboat cluster recover --lost 2,3`");
+}
+
+#[test]
+fn a_group_that_is_stopped_everywhere_is_found_although_no_replica_complains() {
+    let hosts = start(2);
+    health(&hosts[1], &[]);
+    hosts[3].stop_replica(GroupId(2)).unwrap();
+    let found = health(&hosts[1], &[FindingKind::UnderReplicated]);
+    assert_has(&found.findings[0].cause, "the replica on host 3 is stopped");
+    (1..=2).for_each(|id| hosts[id].stop_replica(GroupId(2)).unwrap());
+    assert_eq!(health(&hosts[1], &[FindingKind::NoQuorum]).findings[0].groups, [GroupId(2)]);
+    until("one unhealthy group", || {
+        let listed = groups(&hosts[2], |filter| filter.unhealthy = true).groups;
+        (listed.len() == 1 && listed[0].members.iter().all(|m| m.condition == MemberCondition::Stopped)).then_some(())
+    });
+}
+
+#[test]
+fn two_groups_with_one_id_clash() {
+    let hosts = Hosts::in_memory(2, |_| {});
+    for id in 1..=2 {
+        let alone = ReplicaStart::bootstrap([(ReplicaId(id), HostId(id))]);
+        hosts[id].start_replica(alone, group_config(7, id), Sum::default).unwrap();
+    }
+    assert_eq!(health(&hosts[1], &[FindingKind::Clash]).findings[0].groups, [GroupId(7)]);
+}
+
+#[test]
+fn groups_are_paged_and_filtered_and_bad_arguments_are_refused() {
+    let hosts = start(5);
+    health(&hosts[1], &[]);
+    let ids = |page: &Groups| page.groups.iter().map(|group| group.group.0).collect::<Vec<_>>();
+    let first = groups(&hosts[1], |filter| filter.limit = 3);
+    assert_eq!((ids(&first), first.remaining), (vec![1, 2, 3], 2));
+    let second = groups(&hosts[2], |filter| filter.after = first.next);
+    assert_eq!((ids(&second), second.next), (vec![4, 5], None));
+    assert!(groups(&hosts[1], |filter| filter.host = Some(HostId(9))).groups.is_empty());
+
+    let (cluster, mut filter) = (hosts[1].cluster(), GroupFilter::default());
+    filter.limit = 0;
+    assert!(matches!(cluster.groups(filter, TIMEOUT).wait(), Err(ClusterError::Invalid(_))));
+    assert!(matches!(cluster.hosts(Duration::ZERO).wait(), Err(ClusterError::Invalid(_))));
+}
+
+#[test]
+fn metrics_name_the_ten_hottest_and_ten_unhealthy_groups() {
+    let mut hosts = start(12);
+    let named = |host: &NodeHost, name: &str| {
+        let prefix = format!("longboat_{name}{{group=");
+        host.metrics().lines().filter(|line| line.starts_with(&prefix)).map(str::to_owned).collect::<Vec<_>>()
+    };
+    until("the hottest groups", || {
+        (1..=12).chain([12; 5]).for_each(|group| _ = hosts.put::<Sum>(1, GroupId(group), 1));
+        let hottest = named(&hosts[1], "hottest_group_commits_per_second");
+        (hottest.len() == 10 && hottest[0].contains("\"12\"")).then_some(())
+    });
+    (2..=3).for_each(|id| hosts.abort(id));
+    wait_for("ten unhealthy groups", || {
+        let unhealthy = named(&hosts[1], "unhealthy_group");
+        unhealthy.len() == 10 && unhealthy.iter().all(|line| line.contains("problem=\"no_quorum\""))
+    });
+}
+
+#[test]
+fn no_remedy_names_a_rust_item() {
+    for remedy in Problem::ALL.iter().map(|problem| problem.remedy()) {
+        let prose: String = remedy.split('`').step_by(2).collect();
+        assert!(!prose.contains('_') && !remedy.contains("::"), "{remedy}");
+    }
+}
+
+/// Opens a gossiping host that serves probes.
+fn gossiping(dir: &std::path::Path, id: u64, seed: Option<std::net::SocketAddr>) -> NodeHost {
+    let mut options = HostOptions::default();
+    options.metrics.listen_address = Some(([127, 0, 0, 1], 0).into());
+    (options.discovery.gossip, options.discovery.insecure) = (true, true);
+    options.discovery.seeds = seed.into_iter().map(Into::into).collect();
+    NodeHost::builder(host_config(dir, id)).options(options).open().unwrap()
+}
+
+fn readiness(host: &NodeHost) -> String {
+    let mut socket = std::net::TcpStream::connect(host.metrics_address().unwrap()).unwrap();
+    socket.write_all(b"GET /readyz HTTP/1.1\r\n\r\n").unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    format!("{} {}", &response[9..12], response.lines().last().unwrap())
+}
+
+#[test]
+fn a_host_is_not_ready_before_it_reaches_a_seed_or_after_it_is_retired() {
+    let dirs = [(); 3].map(|()| temp_dir());
+    let mute = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    assert_eq!(readiness(&gossiping(dirs[2].path(), 3, mute.local_addr().ok())), "503 seed not reached");
+
+    let first = gossiping(dirs[0].path(), 1, None);
+    let second = gossiping(dirs[1].path(), 2, Some(first.local_address()));
+    wait_for("readiness", || readiness(&second) == "200 ok" && first.hosts().len() == 2);
+    first.retire_host(HostId(2)).unwrap();
+    wait_for("the retired host to learn it", || readiness(&second) == "503 retired");
+    assert_eq!(readiness(&first), "200 ok");
+    assert_eq!(health(&first, &[]).hosts[1].condition, HostCondition::Retired);
+}
+
+/// Prints the time of each view while one of three hosts receives nothing. `LONGBOAT_VIEW_GROUPS` sets the size.
+#[test]
+#[ignore = "a measurement, which needs an optimized build and an idle machine"]
+fn views_answer_within_two_seconds_with_a_host_cut_off() {
+    let count = std::env::var("LONGBOAT_VIEW_GROUPS").map_or(100_000, |groups| groups.parse().unwrap());
+    let hosts =
+        Hosts::in_memory(3, |setup| setup.config.journal_bytes_max = NodeHostConfig::default().journal_bytes_max);
+    let config = |group, id| GroupConfig { group: GroupId(group), replica: ReplicaId(id), ..GroupConfig::default() };
+    (1..=3).for_each(|id| start_groups(&hosts[id], id, count, config));
+    (1..=3).for_each(|id| hosts[id].wait_ready(10 * TIMEOUT).unwrap());
+    health(&hosts[1], &[]);
+    hosts.partition(&[3]);
+    let (cluster, mut slowest) = (hosts[1].cluster(), Duration::ZERO);
+    let mut timed = |name: &str, view: &dyn Fn() -> Coverage| {
+        let start = Instant::now();
+        let unanswered = view().unanswered;
+        println!("{name}: {:?}, no answer from {unanswered:?}", start.elapsed());
+        assert_eq!(unanswered, [HostId(3)]);
+        slowest = slowest.max(start.elapsed());
+    };
+    for _ in 0..3 {
+        timed("health", &|| cluster.health(DEFAULT_TIMEOUT).wait().unwrap().coverage);
+        timed("hosts", &|| cluster.hosts(DEFAULT_TIMEOUT).wait().unwrap().coverage);
+        timed("groups", &|| cluster.groups(GroupFilter::default(), DEFAULT_TIMEOUT).wait().unwrap().coverage);
+    }
+    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
+}
