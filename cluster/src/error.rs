@@ -39,6 +39,42 @@ pub enum ClusterError {
     /// A step that creates, moves or deletes a replica failed.
     #[error(transparent)]
     Placement(PlacementError),
+    /// No host that answers knows of a catalog.
+    #[error("the cluster has no catalog; run `longboat cluster init`")]
+    NoCatalog,
+    /// The catalog has no quorum. Nothing was changed.
+    #[error(
+        "the cluster's catalog is unavailable: {reason}; start its hosts or, if they are lost, run `longboat cluster init --rebuild`"
+    )]
+    CatalogUnavailable {
+        /// Why the last request failed.
+        reason: String,
+    },
+    /// The operation needs an answer from every host, and these gave none.
+    #[error("every host must answer, and hosts {hosts:?} do not; start them, or run `longboat decommission`")]
+    HostsUnreachable {
+        /// The hosts.
+        hosts: Vec<HostId>,
+    },
+    /// Two hosts were initialized as parts of different clusters.
+    #[error("hosts {host} and {other} belong to different clusters; check their peers and data directories")]
+    ClusterMismatch {
+        /// One host.
+        host: HostId,
+        /// The other.
+        other: HostId,
+    },
+    /// The catalog's lock did not become free in time.
+    #[error("{holder:?} on host {host} holds the catalog's lock; try again when it has finished")]
+    Locked {
+        /// The holder's description of itself.
+        holder: String,
+        /// Its host.
+        host: HostId,
+    },
+    /// The catalog's lock was lost, so what it excluded may have run.
+    #[error("the catalog's lock expired, because this host could not renew it in time")]
+    LockLost,
 }
 
 impl ClusterError {
@@ -50,6 +86,18 @@ impl ClusterError {
             CallError::OlderBuild | CallError::NoService => Self::OlderBuild(host),
             error if error.is_transient() => Self::Unreachable(host),
             error => Self::Failed { host, reason: error.to_string() },
+        }
+    }
+}
+
+impl From<ClusterError> for PlacementError {
+    fn from(error: ClusterError) -> Self {
+        match error {
+            ClusterError::Closed => Self::Closed,
+            ClusterError::Timeout(reason) => Self::Timeout(reason),
+            ClusterError::Placement(error) => error,
+            ClusterError::CatalogUnavailable { reason } => Self::CatalogUnavailable(reason),
+            error => Self::CatalogUnavailable(error.to_string()),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! and calls, so they need no threads and the simulator can drive them.
 //!
 //! - [`rpc`]: the known hosts, and typed calls to them.
+//! - [`catalog`]: the record of the cluster's groups, hosts and policy.
 //! - [`client`]: proposals and reads for groups on any host.
 //! - [`placement`]: creates, moves and deletes replicas.
 //! - [`split`]: requests a split. Its rules for the log are in the engine.
@@ -14,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod catalog;
 pub mod client;
 mod error;
 mod handle;

@@ -21,6 +21,7 @@ pub struct Node {
     placement: Arc<Placement>,
     clients: OnceLock<Clients>,
     methods: Mutex<BTreeMap<u8, Handler>>,
+    pub(crate) catalog: OnceLock<crate::catalog::Local>,
 }
 
 impl Node {
@@ -30,7 +31,13 @@ impl Node {
         crate::stream::serve(&host.shared);
         crate::split::serve(&host.shared);
         let placement = Placement::new(rpc.clone(), &host.starter, Arc::clone(&host.snapshots.spawner));
-        let node = Arc::new(Self { rpc, placement, clients: OnceLock::new(), methods: Mutex::default() });
+        let node = Arc::new(Self {
+            rpc,
+            placement,
+            clients: OnceLock::new(),
+            methods: Mutex::default(),
+            catalog: OnceLock::new(),
+        });
         let serving = Arc::clone(&node);
         host.shared.calls.serve(Service::Cluster, move |request| {
             let handler = request.payload().first().and_then(|id| serving.methods.lock().get(id).cloned());

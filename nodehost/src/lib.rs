@@ -136,6 +136,11 @@ pub use group::replica::{GroupInfo, Leader, Replica};
 pub use group::retrying::{RetryError, RetryingClient};
 pub use group::session::PendingSession;
 pub use host::lifecycle::{ReplicaInfo, Resumed};
+pub use longboat_cluster::catalog::{
+    CatalogLock, ClusterId, ClusterRecord, Contents as CatalogContents, GroupRecord, GroupState, HostRecord,
+    HostState as HostStanding, InitOptions, InitReport, LockInfo, LockKind, Policy, PolicyChange, StrayReason,
+    StrayReplica, StrayReport, Summary as CatalogSummary,
+};
 pub use longboat_cluster::client::{
     Client, ClientError, ClientErrorKind, PendingRequest, PendingRequests, RemoteMachine,
 };

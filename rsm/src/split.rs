@@ -121,12 +121,22 @@ pub enum SplitError {
     /// Fewer than a majority of the voters' hosts answered. This is one of those that did not.
     #[error("a majority of the voters must be reachable, and host {0} is not")]
     Unreachable(HostId),
+    /// The cluster's catalog, which decides the child's ID, has no quorum.
+    #[error("the cluster's catalog is unavailable: {0}; see `longboat cluster health`")]
+    CatalogUnavailable(String),
 }
 
 impl SplitError {
     /// Returns whether the same request may succeed later.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::InProgress | Self::MembershipChanging | Self::DiskFull(_) | Self::Unreachable(_))
+        matches!(
+            self,
+            Self::InProgress
+                | Self::MembershipChanging
+                | Self::DiskFull(_)
+                | Self::Unreachable(_)
+                | Self::CatalogUnavailable(_)
+        )
     }
 }
 

@@ -6,8 +6,8 @@
 //!
 //! Invariant: the intent is durable before the tombstone, and the tombstone before the storage is deleted.
 
-use super::operation::Search;
-use super::protocol::{Notice, Receipt};
+use super::operation::{PendingPlacement, Search};
+use super::protocol::{Notice, Receipt, View};
 use super::{LOCAL_POLL, Placement, PlacementError, Result};
 use longboat_engine::calls::nanos;
 use longboat_engine::group::GroupShared;
@@ -15,9 +15,9 @@ use longboat_engine::group::admin::Reply;
 use longboat_engine::mailbox::Command;
 use longboat_engine::mailbox::deletion::{LastState, StoppedForDeletion};
 use longboat_engine::state::registry::hosted::{HostedReplica, HostedState};
-use longboat_engine::state::registry::placement_file::{Managed, PlacementFile, Remains};
+use longboat_engine::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile, Remains};
 use longboat_engine::util::NEVER;
-use longboat_raft::{GroupId, History, ReplicaId, Time};
+use longboat_raft::{GroupEpoch, GroupId, History, ReplicaId, Time};
 use longboat_rsm::RequestError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(super) struct Unsettled {
 
 impl Placement {
     /// Deletes a replica that is known to be removed, in the background.
-    pub(super) fn delete_removed(self: &Arc<Self>, group: GroupId, replica: ReplicaId) {
+    pub(crate) fn delete_removed(self: &Arc<Self>, group: GroupId, replica: ReplicaId) {
         if self.host.factories.machine_of(group, replica).is_none() {
             return;
         }
@@ -95,6 +95,35 @@ impl Placement {
         self.purge(group, hosted).await.map(|()| false)
     }
 
+    /// Deletes this replica's data, whether or not a factory manages it.
+    pub(crate) async fn remove_obsolete(
+        self: &Arc<Self>,
+        group: GroupId,
+        replica: ReplicaId,
+        epoch: GroupEpoch,
+    ) -> Result<()> {
+        let _claim = self.claim(group, self.rpc.after(SEARCH_TIMEOUT)).await?;
+        let hosted = self.host.hosted_replica(group).filter(|own| (own.replica, own.epoch) == (replica, epoch));
+        self.purge(group, hosted).await
+    }
+
+    /// Deletes a replica whose history the catalog records as deleted. The caller repeats this while the replica exists.
+    pub(crate) async fn delete_recorded(self: &Arc<Self>, hosted: &HostedReplica) {
+        let (group, deleted) = (hosted.group, DeletedGroup::new(hosted.history()));
+        let notice = Notice { group, deleted, remains: Remains::default(), exact: true };
+        if let Err(error) = self.delete_here(notice, self.rpc.now()).await {
+            tracing::debug!(%group, %error, "cannot delete the replica of a deleted group yet");
+        }
+    }
+
+    /// Resolves to the local replica if its group's leader confirms its removal.
+    pub(crate) fn find_if_removed(self: &Arc<Self>, group: GroupId) -> PendingPlacement<Option<HostedReplica>> {
+        self.run(SEARCH_TIMEOUT, move |mut op| async move {
+            let Search::Found(_, view) = op.search(group).await else { return Ok(None) };
+            Ok(op.placement.host.hosted_replica(group).filter(|own| is_removed(own, &view)))
+        })
+    }
+
     /// Records that a group is deleted, and deletes its replica.
     pub(super) async fn delete_here(self: &Arc<Self>, notice: Notice, deadline: Time) -> Result<Receipt> {
         let (group, history) = (notice.group, notice.deleted.history());
@@ -105,7 +134,12 @@ impl Placement {
         if hosted.as_ref().is_some_and(|hosted| !is_spared(hosted) && hosted.machine.is_none()) {
             return Err(PlacementError::NoFactory { host: self.id(), machine: None });
         }
-        let Some(catalog) = self.host.factories.catalog().filter(|_| !hosted.as_ref().is_some_and(is_spared)) else {
+        let Some(catalog) = self
+            .host
+            .factories
+            .catalog()
+            .filter(|_| self.host.factories.may_manage(group) && !hosted.as_ref().is_some_and(is_spared))
+        else {
             return Ok(Receipt::Done { last_state: None, remains: Remains::default(), known });
         };
         self.record(catalog, &notice);
@@ -237,10 +271,7 @@ impl Placement {
         let search = self.operation(SEARCH_TIMEOUT).search(group).await;
         let Some(own) = self.host.hosted_replica(group) else { return };
         let is_abandoned = match search {
-            Search::Found(_, view) => {
-                let is_removed = view.removals_confirmed && view.leader.membership.removed.contains(&own.replica);
-                is_removed && own.may_share(view.leader.history())
-            }
+            Search::Found(_, view) => is_removed(&own, &view),
             Search::NotFound { deleted, .. } => {
                 deleted.is_some_and(|history| own.is_blank() || history == own.history())
             }
@@ -249,6 +280,10 @@ impl Placement {
             self.delete_removed(group, own.replica);
         }
     }
+}
+
+fn is_removed(own: &HostedReplica, View { leader, removals_confirmed }: &View) -> bool {
+    *removals_confirmed && leader.membership.removed.contains(&own.replica) && own.may_share(leader.history())
 }
 
 /// What must outlive a deleted group's replica, which has stopped.

@@ -7,6 +7,7 @@ use super::invitation::first_history;
 use super::operation::{GroupLocation, Operation, PendingPlacement, Survey};
 use super::protocol::{Ask, Inspection, Invitation};
 use super::{Placement, PlacementError, Result};
+use crate::catalog::{self, Catalog, Command, GroupRecord, GroupState, Intent};
 use longboat_raft::{GroupId, History, HostId, Member, Membership, ReplicaId, ReplicaKind, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,15 @@ pub struct NewGroup {
     machine: String,
     members: Vec<(HostId, ReplicaKind)>,
     unreachable_hosts_max: Option<usize>,
+}
+
+/// What the attempts of one creation have learned from the catalog.
+#[derive(Default)]
+struct Decision {
+    /// The catalog that has committed the intent, and the group's history.
+    intent: Option<(Catalog, History)>,
+    /// The group was recorded as live before the latest survey.
+    was_live: bool,
 }
 
 impl NewGroup {
@@ -62,6 +72,8 @@ impl NewGroup {
         let count = |kind| self.members.iter().filter(|member| member.1 == kind).count();
         let problem = if self.group.is_zero() {
             "the group ID must not be zero".to_owned()
+        } else if catalog::is_catalog_group(self.group) || self.machine == catalog::FACTORY {
+            "that group ID or factory is reserved for the cluster's catalog".to_owned()
         } else if !(1..=NAME_BYTES_MAX).contains(&self.machine.len()) {
             format!("the factory's name must have 1 to {NAME_BYTES_MAX} bytes")
         } else if self.members.len() > MEMBERS_MAX {
@@ -147,7 +159,34 @@ impl NewGroup {
         Ok(membership)
     }
 
-    async fn start_members(&self, op: &mut Operation) -> Result<()> {
+    /// Has the catalog give the ID to this group. `has_replica` says whether the survey has found one.
+    async fn decide(
+        &self,
+        op: &Operation,
+        catalog: &Catalog,
+        has_replica: bool,
+        decision: &mut Decision,
+    ) -> Result<()> {
+        let history = first_history(&self.first_members(|_| Ok(StoreId::default()))?);
+        let mut record = GroupRecord::new(GroupState::Creating, Some(self.machine.clone()), history);
+        record.hosts = self.members.iter().map(|(host, _)| *host).collect();
+        let (group, first, intent) = (self.group, self.members[0].0, Intent::Create(self.members.clone()));
+        match catalog.begin(group, record, intent, op.remaining()).await? {
+            None => decision.intent = Some((catalog.clone(), history)),
+            Some(other) if other.is_deleted() => return Err(PlacementError::GroupDeleted(group)),
+            Some(same) if same.history() == history && has_replica => {}
+            // A concurrent call may have finished since the survey. Otherwise its data is lost, and it must not start empty.
+            Some(same) if same.history() == history && !std::mem::replace(&mut decision.was_live, true) => {
+                return Err(PlacementError::Busy(first));
+            }
+            Some(other) => {
+                return Err(PlacementError::GroupExists { group, host: other.hosts.first().copied().unwrap_or(first) });
+            }
+        }
+        Ok(())
+    }
+
+    async fn start_members(&self, op: &mut Operation, decision: &mut Decision) -> Result<()> {
         let hosts: Vec<_> = self.members.iter().map(|(host, _)| *host).collect();
         let survey = op.survey(self.group, Some(self.machine.clone()), &hosts).await;
         // A host that is resuming its replicas may have the group.
@@ -157,6 +196,12 @@ impl NewGroup {
         }
         let (membership, missing) = self.plan(&survey)?;
         let (group, history) = (self.group, first_history(&membership).0);
+        if !missing.is_empty()
+            && let Some(catalog) = op.placement.catalog_after(&survey, op.remaining() / 4).await?
+        {
+            let has_replica = survey.values().flatten().any(|answer| answer.replica.is_some());
+            self.decide(op, &catalog, has_replica, decision).await?;
+        }
         op.has_begun = true;
         // The lowest host goes first, so that it decides between concurrent requests.
         let (first, rest) = missing.split_at(missing.len().min(1));
@@ -189,10 +234,43 @@ impl Placement {
         self.run(timeout, move |mut op| async move {
             let new = group.checked()?;
             new.members.iter().try_for_each(|(host, _)| op.check_known(*host))?;
-            while let Err(error) = new.start_members(&mut op).await {
+            let mut decision = Decision::default();
+            while let Err(error) = new.start_members(&mut op, &mut decision).await {
                 op.retry(error).await?;
             }
-            Ok(GroupLocation::of(op.find_leader(new.group).await?.1))
+            let location = GroupLocation::of(op.find_leader(new.group).await?.1);
+            if let Some((catalog, history)) = decision.intent {
+                catalog.finish(Command::Created(new.group, history.0)).await;
+            }
+            Ok(location)
         })
+    }
+
+    /// Repeats a creation whose ID the catalog has decided.
+    pub(crate) fn finish_creation(
+        self: &Arc<Self>,
+        group: GroupId,
+        machine: String,
+        members: Vec<(HostId, ReplicaKind)>,
+        timeout: Duration,
+    ) -> PendingPlacement<GroupLocation> {
+        self.create_group(NewGroup { group, machine, members, unreachable_hosts_max: Some(usize::MAX) }, timeout)
+    }
+
+    /// Starts a group with one voter on exactly this store, unless that has been done before.
+    pub(crate) async fn bootstrap_alone(
+        self: &Arc<Self>,
+        group: GroupId,
+        machine: &str,
+        (host, store): (HostId, StoreId),
+        timeout: Duration,
+    ) -> Result<()> {
+        let membership = NewGroup::new(group, machine, [host]).first_members(|_| Ok(store))?;
+        let (history, machine) = (first_history(&membership).0, Some(machine.to_owned()));
+        let invitation = Box::new(Invitation { group, history, replica: ReplicaId(1), membership, machine });
+        match self.operation(timeout).ask(host, &Ask::Invite(invitation)).await {
+            Err(PlacementError::Tombstone { .. } | PlacementError::HostOccupied { .. }) => Ok(()),
+            invited => invited,
+        }
     }
 }

@@ -13,9 +13,10 @@
 use super::operation::{CALL_TIMEOUT, Operation, PendingPlacement, Survey};
 use super::protocol::{Ask, Notice, Receipt};
 use super::{Placement, PlacementError, Result};
+use crate::catalog::{Catalog, Command, GroupRecord, GroupState, Intent, is_catalog_group};
 use longboat_engine::mailbox::deletion::LastState;
 use longboat_engine::state::registry::placement_file::{DeletedGroup, Remains};
-use longboat_raft::{GroupId, HostId, Membership, ReplicaId};
+use longboat_raft::{GroupId, History, HostId, Membership, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,17 +41,35 @@ impl Placement {
     /// Deletes all replicas of a group, and their storage.
     pub fn delete_group(self: &Arc<Self>, group: GroupId, timeout: Duration) -> PendingPlacement<()> {
         self.run(timeout, move |op| async move {
-            let deleted = loop {
-                let survey = op.half().survey(group, None, &[]).await;
-                if let Some(deleted) = plan(&survey)? {
-                    break deleted;
+            if is_catalog_group(group) {
+                return Err(PlacementError::Invalid("the cluster's catalog cannot be deleted".to_owned()));
+            }
+            let (mut deleted, catalog) = find(&op, group).await?;
+            if let Some(catalog) = &catalog {
+                let record = |deleted: &DeletedGroup| GroupRecord::new(GroupState::Deleting, None, deleted.history());
+                // The survey may have reached only the replicas of an earlier epoch.
+                while let Some(later) = catalog.begin(group, record(&deleted), Intent::Delete, op.remaining()).await? {
+                    deleted = DeletedGroup::new(later.history());
                 }
-                // A host that has not answered may have the group.
-                let failure = survey.into_values().find_map(Result::err);
-                op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
-            };
-            Deletion::new(Notice { group, deleted, remains: Remains::default(), exact: false }).run(&op).await
+            }
+            let history = deleted.history;
+            Deletion::new(Notice { group, deleted, remains: Remains::default(), exact: false }).run(&op).await?;
+            if let Some(catalog) = catalog {
+                catalog.finish(Command::Deleted(group, history)).await;
+            }
+            Ok(())
         })
+    }
+
+    /// Repeats a deletion that the catalog has recorded.
+    pub(crate) fn finish_deletion(
+        self: &Arc<Self>,
+        group: GroupId,
+        history: History,
+        timeout: Duration,
+    ) -> PendingPlacement<()> {
+        let notice = Notice { group, deleted: DeletedGroup::new(history), remains: Remains::default(), exact: true };
+        self.run(timeout, move |op| async move { Deletion::new(notice).run(&op).await })
     }
 
     /// Keeps telling the hosts that may have missed a recorded deletion. Their replicas may be idle, and send nothing.
@@ -82,6 +101,27 @@ impl Placement {
                 }
             }
         });
+    }
+}
+
+/// Finds the group to delete, on the hosts or else in the catalog.
+async fn find(op: &Operation, group: GroupId) -> Result<(DeletedGroup, Option<Catalog>)> {
+    loop {
+        let survey = op.half().survey(group, None, &[]).await;
+        let (planned, catalog) = (plan(&survey)?, op.placement.catalog_after(&survey, op.remaining() / 4).await?);
+        if let Some(deleted) = planned {
+            return Ok((deleted, catalog));
+        }
+        // A host that has not answered may have the group, and must then have its factory.
+        let failure = survey.into_values().find_map(Result::err);
+        if let Some(catalog) = catalog.filter(|_| failure.is_none() || !op.awaits_connections())
+            && let Some(record) = catalog.group(group, op.remaining()).await?
+            && record.state != GroupState::Splitting
+            && (failure.is_none() || record.factory.is_some())
+        {
+            return Ok((DeletedGroup::new(record.history()), Some(catalog)));
+        }
+        op.retry(failure.ok_or(PlacementError::UnknownGroup(group))?).await?;
     }
 }
 

@@ -123,6 +123,9 @@ pub enum PlacementError {
     /// The calling host has closed or failed.
     #[error("this host is closed")]
     Closed,
+    /// The cluster's catalog, which decides creations and deletions, has no quorum. Nothing was changed.
+    #[error("the cluster's catalog is unavailable: {0}; see `longboat cluster health`")]
+    CatalogUnavailable(String),
 }
 
 mod change_error {

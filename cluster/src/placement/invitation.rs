@@ -88,7 +88,7 @@ impl Placement {
 
     /// Follows up a message for a group that has no replica here.
     pub(super) fn follow_up(self: Arc<Self>, from: HostId, group: GroupId) {
-        if self.host.factories.catalog().is_none() {
+        if !self.host.factories.may_manage(group) {
             return;
         }
         let mut is_stored = false;

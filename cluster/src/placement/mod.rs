@@ -26,6 +26,8 @@ pub use create::NewGroup;
 pub use error::PlacementError;
 pub use operation::{GroupLocation, PendingPlacement};
 
+use crate::Node;
+use crate::catalog::Catalog;
 use crate::rpc::Rpc;
 use longboat_engine::calls::Service;
 use longboat_engine::group::admin::{Changed, Replacement, Reply};
@@ -39,7 +41,7 @@ use longboat_raft::{GroupId, HostId, ReplicaId, Time};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 type Result<T> = std::result::Result<T, PlacementError>;
@@ -54,6 +56,8 @@ pub struct Placement {
     starter: Weak<Starter>,
     pool: Arc<dyn Spawner>,
     rpc: Rpc,
+    /// Set if the host takes part in the catalog.
+    node: OnceLock<Weak<Node>>,
     /// The managed replicas have been restarted, so a stopped one is not about to run.
     is_resumed: AtomicBool,
     /// The groups whose local replica is being started or deleted.
@@ -82,6 +86,7 @@ impl Placement {
             starter: Arc::downgrade(starter),
             pool,
             rpc,
+            node: OnceLock::new(),
             is_resumed: AtomicBool::new(false),
             claimed: Mutex::default(),
             strays: Mutex::default(),
@@ -110,6 +115,27 @@ impl Placement {
             op.check_known(host)?;
             op.ask(host, &protocol::Ask::List { after }).await
         })
+    }
+
+    /// Has creations and deletions recorded in the catalog of `node`, once there is one.
+    pub(crate) fn attach(&self, node: &Arc<Node>) {
+        self.node.get_or_init(|| Arc::downgrade(node));
+    }
+
+    /// The catalog, if this host or one of `hosts` that answers knows of one.
+    pub(crate) async fn catalog_among(&self, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<Option<Catalog>> {
+        let Some(node) = self.node.get().and_then(Weak::upgrade) else { return Ok(None) };
+        Ok(node.catalog_among(hosts, timeout).await?)
+    }
+
+    /// The catalog, if this host or one that has answered the survey knows of one.
+    async fn catalog_after(&self, survey: &operation::Survey, timeout: Duration) -> Result<Option<Catalog>> {
+        self.catalog_among(survey.iter().filter(|(_, answer)| answer.is_ok()).map(|(host, _)| *host).collect(), timeout)
+            .await
+    }
+
+    pub(crate) fn host(&self) -> &Arc<HostShared> {
+        &self.host
     }
 
     fn id(&self) -> HostId {

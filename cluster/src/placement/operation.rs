@@ -102,7 +102,7 @@ impl Operation {
         self.placement.host.clock.now()
     }
 
-    fn remaining(&self) -> Duration {
+    pub(super) fn remaining(&self) -> Duration {
         Duration::from_nanos(self.deadline.nanos_since(self.now().min(self.deadline)))
     }
 

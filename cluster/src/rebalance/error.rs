@@ -1,5 +1,6 @@
 //! The errors of rebalancing, decommissioning and repair.
 
+use crate::ClusterError;
 use crate::planner::PlanError;
 use longboat_raft::HostId;
 
@@ -65,4 +66,13 @@ pub enum RebalanceError {
     /// The local host is closing or has failed.
     #[error("the host is closed")]
     Closed,
+    /// The cluster's catalog, which decides decommissions, has no quorum or could not move off the host.
+    #[error(transparent)]
+    Catalog(ClusterError),
+}
+
+impl From<ClusterError> for RebalanceError {
+    fn from(error: ClusterError) -> Self {
+        if error == ClusterError::Closed { Self::Closed } else { Self::Catalog(error) }
+    }
 }

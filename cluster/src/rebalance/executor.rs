@@ -80,7 +80,7 @@ impl Executor {
         }
         let mut survey = self.surveyor.survey(false).await?;
         let before = survey.layout.replica_counts();
-        let mut plan = survey.layout.plan_for(self.goal, &self.options.plan)?;
+        let mut plan = self.admit(&mut survey.layout).await?;
         if self.options.dry_run {
             plan.steps.iter().for_each(|step| survey.layout.apply(step));
         } else {
@@ -91,6 +91,23 @@ impl Executor {
             plan.steps = self.steps.take_done();
         }
         Ok(self.report(&before, &survey, plan))
+    }
+
+    /// Makes the first plan. A decommission begins only if the catalog confirms that it allows for all others.
+    async fn admit(&self, layout: &mut Layout) -> Result<Plan, RebalanceError> {
+        if let Some(host) = self.leaving()
+            && let Some(catalog) = self.surveyor.catalog().await?
+        {
+            loop {
+                let leaving = catalog.summary(CALL_TIMEOUT).await?.leaving();
+                layout.hosts.iter_mut().for_each(|(id, other)| other.leaving |= leaving.contains(id));
+                let plan = layout.plan_for(self.goal, &self.options.plan)?;
+                if self.options.dry_run || catalog.begin_leaving(host, leaving, CALL_TIMEOUT).await? {
+                    return Ok(plan);
+                }
+            }
+        }
+        Ok(layout.plan_for(self.goal, &self.options.plan)?)
     }
 
     /// Returns the final survey, and its empty plan.
@@ -210,6 +227,9 @@ impl Executor {
 
     /// Retires a host here, and then on the others, which may not gossip.
     async fn retire(&self, host: HostId, layout: &Layout) -> Result<(), RebalanceError> {
+        if let Some(catalog) = self.surveyor.catalog().await? {
+            catalog.retire(host, self.options.stall_timeout.max(CALL_TIMEOUT)).await?;
+        }
         let (local, request) = (self.host.config.host, Call::Retire(host));
         let answer = call(&self.host, local, &request).await.unwrap_or_else(|error| Err(error.to_string()));
         answer.map_err(|reason| RebalanceError::HostFailed { host: local, reason })?;

@@ -6,6 +6,7 @@ use super::marks::Marks;
 use super::service::{Answer, CALL_TIMEOUT, Call, call};
 use super::{RebalanceError, now};
 use crate::Node;
+use crate::catalog::{Catalog, HostState};
 use crate::placement::{Placement, PlacementError};
 use crate::planner::{Goal, GroupLayout, HostLayout, Layout, MemberChange, MemberLayout, MemberState, PlanError};
 use crate::rpc::{HostEntry, Rpc};
@@ -96,7 +97,16 @@ impl Surveyor {
             return Err(RebalanceError::Retired(host));
         }
         self.exchange(false).await?.get(&host).ok_or(PlanError::UnknownHost(host))?;
+        if let Some(catalog) = self.catalog().await? {
+            catalog.set_host_state(host, HostState::Active, CALL_TIMEOUT).await?;
+        }
         self.mark(host, false).await
+    }
+
+    /// The catalog, if the cluster has one.
+    pub(super) async fn catalog(&self) -> Result<Option<Catalog>, RebalanceError> {
+        let hosts = &self.rpc.hosts() - &self.down;
+        Ok(self.placement.catalog_among(hosts, CALL_TIMEOUT).await.map_err(crate::ClusterError::from)?)
     }
 
     /// Records on every host that answers whether `host` is leaving. Call this after a survey.

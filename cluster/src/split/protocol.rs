@@ -1,5 +1,6 @@
 //! The requests and replies of the split service. `docs/internals/wire-format.md` describes their format.
 
+use crate::catalog::{FACTORY, is_catalog_group};
 use crate::rpc;
 use bytes::{Buf, BufMut, Bytes};
 use longboat_engine::calls::Service;
@@ -32,6 +33,9 @@ impl SplitRequest {
         let invalid = |text| Err(RequestError::SplitRefused(SplitError::Invalid(text)));
         if child.is_zero() || child == parent {
             return invalid(format!("the child's ID must not be zero or that of its parent, group {parent}"));
+        }
+        if is_catalog_group(parent) || is_catalog_group(child) || machine_type == FACTORY {
+            return invalid("that group ID or factory is reserved for the cluster's catalog".to_owned());
         }
         if !(1..=MACHINE_TYPE_BYTES_MAX).contains(&machine_type.len()) {
             return invalid(format!("the machine type must have 1 to {MACHINE_TYPE_BYTES_MAX} bytes"));

@@ -68,7 +68,7 @@ impl HostShared {
         error.filter(|e| matches!(e, RequestError::MachineFailed { .. })).unwrap_or(RequestError::NotHere(group))
     }
 
-    /// Summarizes every replica, sorted by group. A worker has `timeout` for each page, or is not asked if that is
+    /// Summarizes every replica but the catalog's, by group. A worker has `timeout` for each page, or is not asked if that is
     /// `None`. The replicas that it does not report are summarized from their published state.
     pub fn group_summaries(&self, timeout: Option<Duration>) -> Vec<GroupSummary> {
         let mut rows = Vec::with_capacity(self.registry.running_count());
@@ -121,6 +121,7 @@ impl HostShared {
             rows.sort_by_key(|row| row.group);
         }
         rows.dedup_by_key(|row| row.group);
+        rows.retain(|row| !crate::is_catalog_group(row.group));
         rows
     }
 

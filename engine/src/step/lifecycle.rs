@@ -6,6 +6,7 @@ use crate::events::ReplicaEvent;
 use crate::log::pipeline::AfterDurable;
 use crate::mailbox::ApplyItem;
 use crate::replica::Replica;
+use crate::state::peers::counted_timeout;
 use crate::status::stopped::Failure;
 use crate::step::StepWorker;
 use crate::step::teardown::Teardown;
@@ -48,7 +49,7 @@ impl StepWorker {
         let at = self.table.insert(replica);
         let (slot, replica) = (at.slot, self.table.replica(at.slot));
         replica.load(&mut self.cx, at);
-        let timeout = replica.core.shared_config().election_timeout_nanos;
+        let timeout = counted_timeout(replica.config.group, replica.core.shared_config().election_timeout_nanos);
         let members = Arc::clone(&shared.membership.lock());
         self.host.peers.replica_started(self.host.config.host, &members, timeout);
         self.host.stores.bind(shared.group, shared.epoch(), &members);
@@ -71,7 +72,7 @@ impl StepWorker {
         self.backpressure.release(&mut replica);
         self.handover.count_leader(&self.host, &mut replica, false);
         self.unindex(&mut replica);
-        let timeout = replica.core.shared_config().election_timeout_nanos;
+        let timeout = counted_timeout(replica.config.group, replica.core.shared_config().election_timeout_nanos);
         self.host.peers.replica_stopped(self.host.config.host, &replica.shared.membership.lock(), timeout);
         if !self.host.health.has_failed() {
             self.announce_stop(&replica);

@@ -70,8 +70,7 @@ impl NodeHost {
                 running: true,
             }
         });
-        let stored = self.starter().map_or_else(Vec::new, |s| s.stored());
-        let stored = stored.into_iter().map(|s| ReplicaInfo {
+        let stored = self.stored().into_iter().map(|s| ReplicaInfo {
             group: s.group,
             replica: s.replica,
             kind: s.kind,
@@ -122,7 +121,7 @@ impl NodeHost {
         let mut specs = Vec::new();
         let quarantined = self.starter().map_or_else(Vec::new, |s| s.quarantined());
         resumed.failed.extend(quarantined.into_iter().map(|q| (q.group, q.refusal())));
-        for stored in self.starter().map_or_else(Vec::new, |s| s.stored()) {
+        for stored in self.stored() {
             let Some(kind) = stored.kind else {
                 resumed.unknown.push(stored.group);
                 continue;
@@ -215,6 +214,12 @@ impl NodeHost {
         }
         done.extend(asked.into_iter().map(end));
         done
+    }
+
+    /// The application's stopped replicas.
+    fn stored(&self) -> Vec<StoredReplica> {
+        let stored = self.starter().map_or_else(Vec::new, |s| s.stored());
+        stored.into_iter().filter(|stored| !longboat_engine::is_catalog_group(stored.group)).collect()
     }
 
     fn running(&self) -> Vec<Replica> {

@@ -41,8 +41,8 @@ use longboat_cluster::{Cluster, Node};
 use longboat_engine::events::TransferInfo;
 use longboat_engine::log::inbox::WriterInbox;
 use longboat_engine::{
-    CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, QuarantinedReplica,
-    ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads,
+    CloseError, GroupShared, Host, HostParts, HostShared, Incarnations, PeerFile, PeerStores, PlacementFile,
+    QuarantinedReplica, ReplicaConfig, Start, StartError, StartSpec, Starter, ThreadLayout, Threads, is_catalog_group,
 };
 use longboat_io::{Clock, MonotonicClock, RayonSpawner, RealDisk, SharedDisk};
 use longboat_logdb::{LogStats, SharedLog, SharedLogConfig, SnapshotRecord};
@@ -270,7 +270,7 @@ impl NodeHost {
         let openings = Incarnations::begin(file.clone(), store, since_epoch.as_nanos() as u64, log.place)?;
         let incarnation = openings.incarnation();
         let unrestored = crate::ops::backup::read_unrestored(&file).map_err(longboat_logdb::OpenError::from)?;
-        let placement_file = placement::open_placement_file(&factories, &file)?;
+        let placement_file = PlacementFile::open(file.clone()).map_err(longboat_logdb::OpenError::from)?;
         let gossiped = discovery.load(&file)?;
         let local = Identity { deployment_id: config.deployment_id, host: config.host_id, store, incarnation };
         let transport =
@@ -309,11 +309,10 @@ impl NodeHost {
             (Arc::clone(&host.shared), Arc::clone(&host.starter), Arc::clone(&host.writer_inbox));
         starter.set_unrestored(unrestored);
         let node = Node::new(&host, discovery.lister(config.host_id, &transport));
-        if let Some(placement_file) = placement_file {
-            shared.factories.install(factories, placement_file);
-        }
+        // The catalog's comes first, so that no other factory adopts it.
+        shared.factories.install([vec![longboat_cluster::catalog::factory()], factories].concat(), placement_file);
         shared.workers.iter().for_each(|inbox| inbox.limit_frames(options.transport.receive_queue_bytes_max));
-        node.clients();
+        node.start_catalog(file.clone(), options.discovery.zone.clone()).map_err(longboat_logdb::OpenError::from)?;
         shared.metrics.set_recording(options.metrics.record_requests);
         if let Some(balancing) = options.leadership.balancing() {
             shared.leadership.balance(balancing);
@@ -465,11 +464,12 @@ impl NodeHost {
     }
 
     pub(crate) fn failed_groups(&self) -> Vec<GroupId> {
-        self.inner.shared.registry.failed()
+        self.inner.shared.registry.failed().into_iter().filter(|group| !is_catalog_group(*group)).collect()
     }
 
+    /// The application's running replicas.
     pub(crate) fn shared_groups(&self) -> Vec<Arc<GroupShared>> {
-        self.inner.shared.registry.running()
+        self.inner.shared.registry.running().into_iter().filter(|shared| !is_catalog_group(shared.group)).collect()
     }
 
     fn start(&self, specs: Vec<StartSpec>) -> Result<Vec<Arc<GroupShared>>, StartError> {
@@ -509,7 +509,11 @@ impl NodeHost {
     /// # Errors
     /// Returns [`RequestError::NotHere`] if the group is not running on this host.
     pub fn stop_replica(&self, group: GroupId) -> Result<(), RequestError> {
-        if self.inner.starter().is_some_and(|s| s.stop(group)) { Ok(()) } else { Err(RequestError::NotHere(group)) }
+        if !is_catalog_group(group) && self.inner.starter().is_some_and(|s| s.stop(group)) {
+            Ok(())
+        } else {
+            Err(RequestError::NotHere(group))
+        }
     }
 
     /// Deletes all local data of a stopped or removed replica.
@@ -538,12 +542,13 @@ impl NodeHost {
     /// Returns the groups that have a stored replica that is not running, including
     /// [quarantined](HostInfo::quarantined) ones.
     pub fn stopped_groups(&self) -> Vec<GroupId> {
-        self.inner.starter().map_or_else(Vec::new, |s| s.stopped())
+        self.stopped_replicas().into_iter().map(|(group, _)| group).collect()
     }
 
     /// Returns the same groups as [`NodeHost::stopped_groups`], each with its replica ID.
     pub fn stopped_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
-        self.inner.starter().map_or_else(Vec::new, |s| s.stopped_replicas())
+        let stopped = self.inner.starter().map_or_else(Vec::new, |s| s.stopped_replicas());
+        stopped.into_iter().filter(|(group, _)| !is_catalog_group(*group)).collect()
     }
 
     /// Adds a peer or changes its address. The change is not persisted, so also update [`NodeHostConfig::peers`].

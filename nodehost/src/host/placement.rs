@@ -1,20 +1,10 @@
 //! Creates, moves and deletes the replicas of any group, from any host.
 
-use super::{NodeHost, OpenError};
+use super::NodeHost;
 use longboat_cluster::placement::{GroupLocation, NewGroup, PendingPlacement, ReplicaChange};
-use longboat_engine::{MachineFactory, PeerFile, PlacementFile, ReplicaPage, StartError};
+use longboat_engine::{ReplicaPage, StartError};
 use longboat_raft::{GroupId, HostId, Index, ReplicaId, ReplicaKind};
-use std::sync::Arc;
 use std::time::Duration;
-
-/// Reads the `placement` file of a host that has factories.
-pub(super) fn open_placement_file(
-    factories: &[Arc<dyn MachineFactory>],
-    file: &PeerFile,
-) -> Result<Option<PlacementFile>, OpenError> {
-    let stored = (!factories.is_empty()).then(|| PlacementFile::open(file.clone())).transpose();
-    Ok(stored.map_err(longboat_logdb::OpenError::from)?)
-}
 
 impl NodeHost {
     /// Restarts the managed replicas, and begins to answer placement requests.

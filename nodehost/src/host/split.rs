@@ -7,7 +7,7 @@ use std::time::Duration;
 
 impl NodeHost {
     /// Like [`Replica::split`](crate::Replica::split), on any host. Without a local replica of `parent`, it asks a host
-    /// that has one.
+    /// that has one. If the cluster has a catalog, that decides the child's ID.
     ///
     /// # Errors
     /// As [`Replica::split`](crate::Replica::split). Resolves to [`RequestError::NotHere`] if all hosts answer and none runs a
@@ -20,6 +20,6 @@ impl NodeHost {
         argument: &[u8],
         timeout: Duration,
     ) -> Result<Pending<SplitDone>, RequestError> {
-        longboat_cluster::split::split_group(self.inner.node.rpc(), (parent, child), (machine_type, argument), timeout)
+        longboat_cluster::split::split_recorded(&self.inner.node, (parent, child), (machine_type, argument), timeout)
     }
 }

@@ -224,7 +224,7 @@ impl PeerTable {
     }
 
     fn note_shortest(&self, timeouts: &BTreeMap<u64, usize>) {
-        let shortest = timeouts.keys().next().copied().unwrap_or(0);
+        let shortest = timeouts.keys().next().map_or(0, |timeout| timeout & !LAST_RESORT);
         self.shortest_nanos.store(shortest, Ordering::Release);
     }
 
@@ -244,6 +244,15 @@ impl std::fmt::Debug for PeerTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PeerTable").field("peers", &self.peers.read().len()).finish_non_exhaustive()
     }
+}
+
+/// Sorts an election timeout after all others.
+const LAST_RESORT: u64 = 1 << 63;
+
+/// A replica's election timeout as the peer table counts it. The catalog's counts only if no other group runs, since
+/// it would make the host suspect its peers sooner than the application's groups allow.
+pub(crate) fn counted_timeout(group: GroupId, timeout_nanos: u64) -> u64 {
+    if crate::is_catalog_group(group) { timeout_nanos | LAST_RESORT } else { timeout_nanos }
 }
 
 /// The hosts of a group's members, without this one.

@@ -4,11 +4,11 @@
 //!
 //! Invariant: a state machine's storage is deleted only while its group has a tombstone and no other replica here.
 
-use crate::config::ReplicaConfig;
+use crate::config::{CATALOG_FACTORY, ReplicaConfig, is_catalog_group};
 use crate::error::StartError;
 use crate::state::HostShared;
 use crate::state::registry::placement_file::{DeletedGroup, Managed, PlacementFile};
-use longboat_raft::{GroupId, ReplicaId};
+use longboat_raft::{GroupId, History, ReplicaId};
 use longboat_rsm::{DynMachine, panic_text};
 use std::any::TypeId;
 use std::panic::AssertUnwindSafe;
@@ -81,9 +81,14 @@ impl Factories {
         self.find(machine).is_some()
     }
 
-    /// The names of the factories.
+    /// Whether some factory could build a replica of the group.
+    pub fn may_manage(&self, group: GroupId) -> bool {
+        self.all().iter().any(|factory| (factory.name() == CATALOG_FACTORY) == is_catalog_group(group))
+    }
+
+    /// The names of the application's factories.
     pub fn names(&self) -> Vec<String> {
-        self.all().iter().map(|factory| factory.name().to_owned()).collect()
+        self.all().iter().map(|factory| factory.name().to_owned()).filter(|name| name != CATALOG_FACTORY).collect()
     }
 
     /// The name of the first factory that adopts the group.
@@ -108,6 +113,11 @@ impl Factories {
     /// The record of a deleted group.
     pub fn deleted(&self, group: GroupId) -> Option<DeletedGroup> {
         self.catalog()?.deleted(group)
+    }
+
+    /// The groups that were deleted, sorted, each with its last history.
+    pub fn deletions(&self) -> Vec<(GroupId, History)> {
+        self.installed.get().map(|(_, file)| file.deletions()).unwrap_or_default()
     }
 
     /// Whether the group was deleted, so that its ID cannot be used again.

@@ -113,10 +113,10 @@ impl HostShared {
         Some(HostedReplica { group, replica, epoch, state, machine, membership, leader, applied, fenced, history })
     }
 
-    /// The replicas of the groups that follow `after`.
+    /// The replicas of the groups that follow `after`, without the catalog's.
     pub fn replica_page(&self, after: Option<GroupId>) -> ReplicaPage {
         let mut groups = self.registry.groups();
-        groups.retain(|group| Some(*group) > after);
+        groups.retain(|group| Some(*group) > after && !crate::is_catalog_group(*group));
         groups.sort_unstable();
         groups.dedup();
         let next = (groups.len() > PAGE_REPLICAS).then(|| groups[PAGE_REPLICAS - 1]);

@@ -67,7 +67,7 @@ impl ReplicaRegistry {
     }
 
     /// The groups that have a running, stopped or quarantined replica, in no particular order. One may appear twice.
-    pub(super) fn groups(&self) -> Vec<GroupId> {
+    pub fn groups(&self) -> Vec<GroupId> {
         let (stopped, running, quarantined) = (self.stopped.lock(), self.running.read(), self.quarantined.lock());
         stopped.keys().chain(running.keys()).chain(quarantined.keys()).copied().collect()
     }

@@ -180,6 +180,10 @@ impl PlacementFile {
         self.state.lock().records.remains.get(&group).cloned().unwrap_or_default()
     }
 
+    pub(crate) fn deletions(&self) -> Vec<(GroupId, History)> {
+        self.state.lock().records.deleted.iter().map(|(group, deleted)| (*group, deleted.history())).collect()
+    }
+
     /// The deleted groups that some host may still have.
     pub fn unfinished_deletions(&self) -> Vec<(GroupId, DeletedGroup)> {
         let state = self.state.lock();

@@ -1,0 +1,178 @@
+//! Reads and changes the catalog from any host.
+
+use super::machine::versioned;
+use super::state::{Command, Intent, Query};
+use super::{
+    ClusterRecord, Contents, GroupPage, GroupRecord, HostState, Policy, PolicyChange, RETRY_PAUSE, Result, Summary,
+};
+use crate::client::{ClientError, ClientErrorKind};
+use crate::planner::PlanOptions;
+use crate::{ClusterError, Node};
+use longboat_raft::{GroupId, HostId, Term};
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most IDs that one call allocates.
+const ALLOCATION_MAX: usize = 65_536;
+const REPAIR_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(366 * 24 * 3600);
+/// The longest that an outcome delays its operation. The catalog's leader records one that is lost.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// One generation of the catalog, as seen from one host. Reads are linearizable.
+///
+/// A call fails with [`ClusterError::CatalogUnavailable`] if the catalog has no quorum, and has then changed nothing.
+/// After [`ClusterError::Timeout`] the change may have been made.
+#[derive(Clone, Debug)]
+pub struct Catalog {
+    pub(super) node: Arc<Node>,
+    record: ClusterRecord,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type documents them")]
+impl Catalog {
+    pub(super) fn new(node: &Arc<Node>, record: ClusterRecord) -> Self {
+        Self { node: Arc::clone(node), record }
+    }
+
+    /// Its identity.
+    pub fn record(&self) -> ClusterRecord {
+        self.record
+    }
+
+    /// Its group.
+    pub fn id(&self) -> GroupId {
+        self.record.group
+    }
+
+    /// The term in which this host leads it, if it does.
+    pub fn leader_term(&self) -> Option<Term> {
+        let shared = self.node.host().group(self.id())?;
+        shared.leader().filter(|(_, leader)| *leader == shared.replica).map(|(term, _)| term)
+    }
+
+    /// Reads everything except the groups.
+    pub async fn summary(&self, timeout: Duration) -> Result<Summary> {
+        self.read(&Query::Summary, timeout).await
+    }
+
+    /// Reads one group's record.
+    pub async fn group(&self, group: GroupId, timeout: Duration) -> Result<Option<GroupRecord>> {
+        self.read(&Query::Group(group), timeout).await
+    }
+
+    /// Reads the page of groups that follows `after`.
+    pub async fn groups(&self, after: Option<GroupId>, timeout: Duration) -> Result<GroupPage> {
+        self.read(&Query::Groups(after), timeout).await
+    }
+
+    /// Reads everything.
+    pub async fn contents(&self, timeout: Duration) -> Result<Contents> {
+        let (rpc, mut groups, mut after) = (self.node.rpc(), BTreeMap::new(), None);
+        let deadline = rpc.after(timeout);
+        loop {
+            let page = self.groups(after, rpc.until(deadline)).await?;
+            groups.extend(page.groups);
+            after = page.next;
+            if after.is_none() {
+                // Last, so that `next_id` is above the IDs of these groups.
+                return Ok(Contents { summary: self.summary(rpc.until(deadline)).await?, groups });
+            }
+        }
+    }
+
+    /// Changes the policy, and returns the result.
+    pub async fn set_policy(&self, change: PolicyChange, timeout: Duration) -> Result<Policy> {
+        let options = PlanOptions { replicas: change.replicas.flatten(), ..PlanOptions::default() };
+        options.validate().map_err(|error| ClusterError::Invalid(error.to_string()))?;
+        if change.repair_after.flatten().is_some_and(|delay| !REPAIR_AFTER.contains(&delay)) {
+            return Err(ClusterError::Invalid("the repair delay must be between one second and one year".to_owned()));
+        }
+        self.change(&Command::SetPolicy(change), timeout).await
+    }
+
+    /// Returns IDs that no recorded group has, and that no other call returns.
+    pub async fn allocate_ids(&self, count: usize, timeout: Duration) -> Result<Vec<GroupId>> {
+        if !(1..=ALLOCATION_MAX).contains(&count) {
+            return Err(ClusterError::Invalid(format!("one call allocates 1 to {ALLOCATION_MAX} IDs, not {count}")));
+        }
+        self.change(&Command::Allocate(count as u32), timeout).await
+    }
+
+    /// Records whether a host stays.
+    pub async fn set_host_state(&self, host: HostId, state: HostState, timeout: Duration) -> Result<()> {
+        self.change(&Command::SetHostState(host, state), timeout).await
+    }
+
+    /// Marks `host` as leaving. Returns false instead if another host has begun to leave that is not in `seen`.
+    pub(crate) async fn begin_leaving(&self, host: HostId, seen: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
+        self.change(&Command::Leave(host, seen), timeout).await
+    }
+
+    /// Commits an intent, or returns the record that prevents it.
+    pub(crate) async fn begin(
+        &self,
+        group: GroupId,
+        record: GroupRecord,
+        intent: Intent,
+        timeout: Duration,
+    ) -> Result<Option<GroupRecord>> {
+        self.change(&Command::Begin(group, record, intent), timeout).await
+    }
+
+    /// Tries to commit the outcome of an intent.
+    pub(crate) async fn finish(&self, outcome: Command) {
+        if let Err(error) = self.propose::<()>(&outcome, OUTCOME_TIMEOUT).await {
+            tracing::debug!(?outcome, %error, "leaving an outcome to the catalog's leader");
+        }
+    }
+
+    /// Proposes only after a read. A leader without a quorum would append the entry, and might commit it much later.
+    pub(super) async fn change<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
+        let deadline = self.node.rpc().after(timeout);
+        self.group(GroupId::ZERO, timeout).await?;
+        self.propose(command, self.node.rpc().until(deadline)).await
+    }
+
+    pub(super) async fn propose<T: DeserializeOwned>(&self, command: &Command, timeout: Duration) -> Result<T> {
+        let (command, deadline) = (versioned(command), self.node.rpc().after(timeout));
+        let mut may_have_applied = false;
+        loop {
+            let remaining = self.node.rpc().until(deadline);
+            let mut error = match self.node.local().client.propose(self.id(), &command, remaining).await {
+                Ok(output) => return decode(&output),
+                Err(error) => error,
+            };
+            may_have_applied |= error.may_have_applied;
+            error.may_have_applied = may_have_applied;
+            if error.kind != ClientErrorKind::Interrupted {
+                return Err(failure(&error));
+            }
+            self.node.sleep(RETRY_PAUSE).await?;
+        }
+    }
+
+    pub(super) async fn read<T: DeserializeOwned>(&self, query: &Query, timeout: Duration) -> Result<T> {
+        let answer = self.node.local().client.read(self.id(), &versioned(query), timeout).await;
+        decode(&answer.map_err(|error| failure(&error))?)
+    }
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let malformed = |error| ClusterError::CatalogUnavailable { reason: format!("its answer is malformed: {error}") };
+    postcard::from_bytes(bytes).map_err(malformed)
+}
+
+fn failure(error: &ClientError) -> ClusterError {
+    let reason = match error.kind {
+        ClientErrorKind::Closed => return ClusterError::Closed,
+        _ if error.may_have_applied => {
+            return ClusterError::Timeout(format!("the catalog may or may not have made the change: {}", error.detail));
+        }
+        ClientErrorKind::UnknownGroup => "no known host has a replica of it".to_owned(),
+        _ => format!("no leader with a quorum answered ({})", error.detail),
+    };
+    ClusterError::CatalogUnavailable { reason }
+}

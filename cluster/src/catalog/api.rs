@@ -1,0 +1,84 @@
+//! The catalog's methods of [`Cluster`].
+
+use super::{
+    Catalog, CatalogLock, ClusterRecord, Contents, GroupRecord, InitOptions, InitReport, LockKind, Policy,
+    PolicyChange, Result, StrayReport,
+};
+use crate::{Cluster, PendingCluster};
+use longboat_raft::GroupId;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Except for `init`, these calls resolve to [`NoCatalog`](crate::ClusterError::NoCatalog) if the cluster was not
+/// initialized, and to [`CatalogUnavailable`](crate::ClusterError::CatalogUnavailable) if the catalog has no quorum.
+impl Cluster {
+    /// Creates the catalog, and records the existing groups in it. Any number of hosts may call this, any number of times.
+    ///
+    /// It needs a finalized upgrade and an answer from every known host, and otherwise changes nothing.
+    pub fn init(&self, options: InitOptions) -> PendingCluster<InitReport> {
+        self.node.run(super::init::run(Arc::clone(&self.node), options))
+    }
+
+    /// The cluster's identity, or `None` if this host has not heard of a catalog. A new host does within seconds.
+    pub fn record(&self) -> Option<ClusterRecord> {
+        self.node.catalog_record()
+    }
+
+    /// Reads the whole catalog.
+    pub fn catalog(&self, timeout: Duration) -> PendingCluster<Contents> {
+        self.with_catalog(timeout, |catalog, left| async move { catalog.contents(left).await })
+    }
+
+    /// Reads one group's record. A group that was started by hand, or by `Replica::split`, gets one within seconds.
+    pub fn group_record(&self, group: GroupId, timeout: Duration) -> PendingCluster<Option<GroupRecord>> {
+        self.with_catalog(timeout, move |catalog, left| async move { catalog.group(group, left).await })
+    }
+
+    /// Returns 1 to 65,536 group IDs that no recorded group has had, and that no other call returns.
+    pub fn allocate_group_ids(&self, count: usize, timeout: Duration) -> PendingCluster<Vec<GroupId>> {
+        self.with_catalog(timeout, move |catalog, left| async move { catalog.allocate_ids(count, left).await })
+    }
+
+    /// Reads the policy.
+    pub fn policy(&self, timeout: Duration) -> PendingCluster<Policy> {
+        self.with_catalog(timeout, |catalog, left| async move { Ok(catalog.summary(left).await?.policy) })
+    }
+
+    /// Changes the policy, and resolves to the result.
+    pub fn set_policy(&self, change: PolicyChange, timeout: Duration) -> PendingCluster<Policy> {
+        self.with_catalog(timeout, move |catalog, left| async move { catalog.set_policy(change, left).await })
+    }
+
+    /// Waits until no cluster backup runs, and keeps new ones waiting. Hold the lock while you move data between groups.
+    ///
+    /// Several callers can hold it at once. `holder` has 1 to 256 bytes, and tells a waiting backup what it waits for.
+    /// Resolves to [`Locked`](crate::ClusterError::Locked) if a backup outlasts `timeout`.
+    pub fn exclude_backups(&self, holder: &str, timeout: Duration) -> PendingCluster<CatalogLock> {
+        let holder = holder.to_owned();
+        self.with_catalog(
+            timeout,
+            |catalog, left| async move { catalog.lock(LockKind::Operation, &holder, left).await },
+        )
+    }
+
+    /// Lists the replicas that keep their data although they no longer belong to the cluster.
+    pub fn stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
+        self.with_catalog(timeout, |catalog, left| async move { catalog.strays(false, left).await })
+    }
+
+    /// Deletes the data of the stray replicas. **This cannot be undone.**
+    ///
+    /// It keeps a clash, and a superseded replica while the later epoch has no leader.
+    pub fn remove_stray_replicas(&self, timeout: Duration) -> PendingCluster<StrayReport> {
+        self.with_catalog(timeout, |catalog, left| async move { catalog.strays(true, left).await })
+    }
+
+    fn with_catalog<T: Send + 'static, F: Future<Output = Result<T>> + Send>(
+        &self,
+        timeout: Duration,
+        call: impl FnOnce(Catalog, Duration) -> F + Send + 'static,
+    ) -> PendingCluster<T> {
+        let (node, deadline) = (Arc::clone(&self.node), self.node.rpc().after(timeout));
+        self.node.run(async move { call(node.find_catalog(timeout).await?, node.rpc().until(deadline)).await })
+    }
+}

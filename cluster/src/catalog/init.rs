@@ -1,0 +1,245 @@
+//! Creates the catalog, or rebuilds a lost one. Every step can be repeated, by any host.
+//!
+//! 1. All hosts describe themselves. A caller continues the proposal that it finds, or makes a new one.
+//! 2. They accept it in the order of their IDs, so the first one decides between concurrent callers.
+//! 3. The first voter starts, every host reports its groups, and the catalog grows.
+//! 4. The record is established. Until then nothing uses the catalog, so a later proposal may replace it.
+
+use super::reconcile::Reconcile;
+use super::record::{Description, Exchange, LEVEL, Proposal, Stored};
+use super::state::Command;
+use super::{Catalog, ClusterId, ClusterRecord, FACTORY, REQUEST_TIMEOUT, RETRY_PAUSE, Result};
+use crate::placement::PlacementError;
+use crate::{ClusterError, Node};
+use longboat_engine::config::CATALOG_GROUPS;
+use longboat_raft::{GroupId, HostId, Time};
+use longboat_rsm::RequestError;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a host may take to connect, and a catalog to elect a leader before it counts as lost.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// The options of [`Cluster::init`](crate::Cluster::init).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "pass it to `Cluster::init`"]
+pub struct InitOptions {
+    timeout: Duration,
+    rebuild: bool,
+    lost: BTreeSet<HostId>,
+}
+
+impl Default for InitOptions {
+    fn default() -> Self {
+        Self { timeout: Duration::from_secs(60), rebuild: false, lost: BTreeSet::new() }
+    }
+}
+
+impl InitOptions {
+    /// Sets the time limit. The default is one minute.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Replaces a catalog that has no quorum by a new one, built from what the hosts have. The policy is reset.
+    ///
+    /// The `lost` hosts need not answer, and must not. Groups that only they have are taken in if they return.
+    pub fn rebuild(self, lost: impl IntoIterator<Item = HostId>) -> Self {
+        Self { rebuild: true, lost: lost.into_iter().collect(), ..self }
+    }
+}
+
+/// The result of [`Cluster::init`](crate::Cluster::init).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct InitReport {
+    /// The cluster and its catalog.
+    pub record: ClusterRecord,
+    /// Whether this call built the catalog, or helped to. If not, the cluster had it already.
+    pub created: bool,
+    /// The hosts that reported their groups.
+    pub hosts: Vec<HostId>,
+    /// The hosts of the catalog's voters.
+    pub voters: Vec<HostId>,
+    /// The number of live groups.
+    pub groups: u64,
+}
+
+struct Init {
+    node: Arc<Node>,
+    options: InitOptions,
+    grace: Time,
+    deadline: Time,
+    /// Some host may have accepted a proposal, so an unreachable host is awaited until the deadline.
+    has_begun: bool,
+}
+
+pub(super) async fn run(node: Arc<Node>, options: InitOptions) -> Result<InitReport> {
+    let rpc = node.rpc();
+    if let Some(host) = options.lost.difference(&node.hosts()).next() {
+        return Err(PlacementError::UnknownHost(*host).into());
+    }
+    let (grace, deadline) = (rpc.after(GRACE.min(options.timeout / 2)), rpc.after(options.timeout));
+    let mut init = Init { node: Arc::clone(&node), options, grace, deadline, has_begun: false };
+    loop {
+        let error = match init.attempt().await {
+            Ok(report) => return Ok(report),
+            Err(error) => error,
+        };
+        let until = match error {
+            ClusterError::HostsUnreachable { .. } | ClusterError::Unreachable(_) if !init.has_begun => grace,
+            ClusterError::CatalogUnavailable { .. } if !init.has_begun => return Err(error),
+            ClusterError::HostsUnreachable { .. }
+            | ClusterError::Unreachable(_)
+            | ClusterError::CatalogUnavailable { .. }
+            | ClusterError::Timeout(_)
+            | ClusterError::Placement(_) => deadline,
+            _ => return Err(error),
+        };
+        if rpc.until(until) <= 2 * RETRY_PAUSE {
+            return Err(error);
+        }
+        node.sleep(RETRY_PAUSE).await?;
+    }
+}
+
+impl Init {
+    fn remaining(&self) -> Duration {
+        self.node.rpc().until(self.deadline)
+    }
+
+    async fn attempt(&mut self) -> Result<InitReport> {
+        let hosts = self.describe().await?;
+        match self.node.placement().on_pool(|placement, _| Ok(placement.host().require_level(LEVEL))).await? {
+            Ok(()) => {}
+            Err(RequestError::NotFinalized { waiting_for: Some(host) }) => return Err(ClusterError::Unreachable(host)),
+            Err(_) => return Err(ClusterError::NotFinalized),
+        }
+        let established = latest_established(&hosts)?;
+        let (record, created) = match self.usable(established).await? {
+            Some(record) => (record, false),
+            None => (self.propose(&hosts, established).await?, true),
+        };
+        let catalog = Catalog::new(&self.node, record);
+        for (host, Description { store, zone, .. }) in &hosts {
+            let register = Command::Register(*host, *store, zone.clone());
+            catalog.propose::<()>(&register, self.remaining().min(2 * REQUEST_TIMEOUT)).await?;
+        }
+        let reports = self.node.rpc().call_all(hosts.keys().copied(), &Reconcile::report(record), self.remaining());
+        for (host, report) in reports.all().await {
+            report.map_err(|error| ClusterError::of_call(host, error))??;
+        }
+        catalog.place_voters(&self.options.lost, self.remaining()).await?;
+        for host in hosts.keys() {
+            if self.offer(*host, Stored { established: Some(record), proposed: None }).await?.established
+                != Some(record)
+            {
+                return Err(overtaken());
+            }
+        }
+        let members = self.node.placement().locate_group(record.group, self.remaining()).await?.membership;
+        let voters = BTreeSet::from_iter(members.voters.iter().filter_map(|voter| members.host_of(*voter)));
+        let groups = catalog.summary(self.remaining()).await?.groups;
+        Ok(InitReport { record, created, hosts: hosts.into_keys().collect(), voters: Vec::from_iter(voters), groups })
+    }
+
+    /// Asks every host that any host knows.
+    async fn describe(&self) -> Result<BTreeMap<HostId, Description>> {
+        let (rpc, lost) = (self.node.rpc(), &self.options.lost);
+        let timeout = rpc.until(self.grace).max(REQUEST_TIMEOUT).min(self.remaining());
+        let (mut hosts, mut silent) = (BTreeMap::new(), BTreeSet::new());
+        for (host, answer) in rpc.call_all(self.node.hosts(), &Exchange::default(), timeout).all().await {
+            match answer.map_err(|error| ClusterError::of_call(host, error)) {
+                Ok(_) if lost.contains(&host) => {
+                    return Err(ClusterError::Invalid(format!("host {host} is named as lost, but it answers")));
+                }
+                Ok(description) => drop(hosts.insert(host, description?)),
+                Err(ClusterError::Unreachable(_)) => drop(silent.insert(host)),
+                Err(error) => return Err(error),
+            }
+        }
+        let retired = BTreeSet::from_iter(rpc.directory().iter().filter(|entry| entry.retired).map(|entry| entry.host));
+        silent.extend(hosts.values().flat_map(|host| &host.known).filter(|known| !hosts.contains_key(known)));
+        silent.retain(|host| !lost.contains(host) && !retired.contains(host));
+        if silent.is_empty() {
+            Ok(hosts)
+        } else {
+            Err(ClusterError::HostsUnreachable { hosts: Vec::from_iter(silent) })
+        }
+    }
+
+    /// The established record, unless there is none or its catalog is to be rebuilt.
+    async fn usable(&self, established: Option<ClusterRecord>) -> Result<Option<ClusterRecord>> {
+        let Some(record) = established else { return Ok(None) };
+        let timeout = if self.options.rebuild { (2 * GRACE).min(self.remaining() / 2) } else { self.remaining() };
+        match Catalog::new(&self.node, record).summary(timeout).await {
+            Err(ClusterError::CatalogUnavailable { .. }) if self.options.rebuild => Ok(None),
+            summary => summary.map(|_| Some(record)),
+        }
+    }
+
+    /// Has all hosts accept one proposal, and starts its catalog.
+    async fn propose(
+        &mut self,
+        hosts: &BTreeMap<HostId, Description>,
+        established: Option<ClusterRecord>,
+    ) -> Result<ClusterRecord> {
+        let proposal = self.choose(hosts, established);
+        self.has_begun = true;
+        for host in hosts.keys() {
+            if self.offer(*host, Stored { established: None, proposed: Some(proposal) }).await?.proposed
+                != Some(proposal)
+            {
+                return Err(overtaken());
+            }
+        }
+        let Proposal { record, first } = proposal;
+        self.node.placement().bootstrap_alone(record.group, FACTORY, first, self.remaining()).await?;
+        let timeout = self.remaining().min(2 * REQUEST_TIMEOUT);
+        Catalog::new(&self.node, record).propose::<()>(&Command::Init(record), timeout).await?;
+        Ok(record)
+    }
+
+    /// The latest proposal, if it is unrivalled and its first voter's store exists. Otherwise one of a higher generation.
+    fn choose(&self, hosts: &BTreeMap<HostId, Description>, established: Option<ClusterRecord>) -> Proposal {
+        let generation = hosts.values().map(|host| host.stored.generation()).max().unwrap_or(0);
+        let proposals = hosts.values().filter_map(|host| host.stored.proposed);
+        let is_open = |record: ClusterRecord| established.is_none_or(|done| done.generation < record.generation);
+        let latest: Vec<_> = proposals.filter(|p| p.record.generation == generation && is_open(p.record)).collect();
+        if let Some(&proposal @ Proposal { first: (host, store), .. }) = latest.last()
+            && latest.iter().all(|other| *other == proposal)
+            && hosts.get(&host).is_some_and(|host| host.store == store)
+        {
+            return proposal;
+        }
+        let (node, earlier) = (&self.node, established.or(latest.last().map(|proposal| proposal.record)));
+        let random = || ClusterId(u128::from(node.token()) << u64::BITS | u128::from(node.token()));
+        let ids = CATALOG_GROUPS.end - CATALOG_GROUPS.start;
+        let mut groups = std::iter::repeat_with(|| GroupId(CATALOG_GROUPS.start + node.token() % ids));
+        let group = groups.find(|group| earlier.is_none_or(|earlier| earlier.group != *group)).expect("it is endless");
+        let cluster = earlier.map_or_else(random, |earlier| earlier.cluster);
+        let first = hosts.iter().min_by_key(|(id, host)| (host.refuses_new_replicas, **id != node.rpc().id()));
+        let first = first.map(|(id, host)| (*id, host.store)).expect("this host has answered");
+        Proposal { record: ClusterRecord { cluster, generation: generation + 1, group }, first }
+    }
+
+    async fn offer(&self, host: HostId, offered: Stored) -> Result<Stored> {
+        let answer = self.node.rpc().call(host, &Exchange(offered), self.remaining().min(REQUEST_TIMEOUT)).await;
+        Ok(answer.map_err(|error| ClusterError::of_call(host, error))??.stored)
+    }
+}
+
+fn latest_established(hosts: &BTreeMap<HostId, Description>) -> Result<Option<ClusterRecord>> {
+    let records = || hosts.iter().filter_map(|(id, host)| Some((*id, host.stored.established?)));
+    let Some((host, latest)) = records().max_by_key(|(_, record)| record.generation) else { return Ok(None) };
+    match records().find(|(_, record)| record.cluster != latest.cluster) {
+        Some((other, _)) => Err(ClusterError::ClusterMismatch { host, other }),
+        None => Ok(Some(latest)),
+    }
+}
+
+fn overtaken() -> ClusterError {
+    ClusterError::Timeout("another initialization is under way".to_owned())
+}

@@ -1,0 +1,106 @@
+//! The duties of the catalog's leader: it finishes the intents that their callers have left, and expires locks.
+//!
+//! It cannot tell a dead caller from a slow one, and need not: every operation may run twice. A new leader starts all
+//! delays again.
+
+use super::lock::LEASE;
+use super::state::{Command, Intent, Query, Unfinished};
+use super::{Catalog, REQUEST_TIMEOUT, Result, TICK};
+use crate::Node;
+use longboat_raft::{GroupId, Index, Term, Time};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The age at which an intent is first taken over. The delay doubles after each attempt, up to the maximum.
+const DELAY_MIN: Duration = Duration::from_secs(3);
+const DELAY_MAX: Duration = Duration::from_secs(60);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_ATTEMPTS_MAX: usize = 64;
+
+/// What a leader has seen in its term.
+#[derive(Default)]
+struct Duties {
+    /// When each intent is due, and the delay before that.
+    intents: BTreeMap<(GroupId, Index), (Time, Duration)>,
+    /// When each renewal of a lock expires.
+    locks: BTreeMap<(u64, Index), Time>,
+    /// Each running attempt holds a clone.
+    attempts: Arc<()>,
+}
+
+pub(super) async fn run(node: Arc<Node>) {
+    let (mut led, mut duties) = (None::<(GroupId, Term)>, Duties::default());
+    while node.sleep(TICK).await.is_ok() {
+        let Ok(catalog) = node.catalog() else { continue };
+        let Some(term) = catalog.leader_term() else { continue };
+        if led.replace((catalog.id(), term)) != Some((catalog.id(), term)) {
+            duties = Duties::default();
+        }
+        if let Err(error) = duties.round(&catalog).await {
+            tracing::debug!(%error, "the catalog's leader cannot read it");
+            led = None;
+        }
+    }
+}
+
+impl Duties {
+    async fn round(&mut self, catalog: &Catalog) -> Result<()> {
+        let (rpc, summary) = (catalog.node.rpc(), catalog.summary(REQUEST_TIMEOUT).await?);
+        let earlier = std::mem::take(&mut self.locks);
+        for lock in summary.locks {
+            let key = (lock.token, lock.renewed);
+            if *self.locks.entry(key).or_insert(earlier.get(&key).copied().unwrap_or(rpc.after(LEASE))) <= rpc.now() {
+                tracing::warn!(holder = lock.holder, host = %lock.host, "expiring a lock that was not renewed");
+                catalog.propose::<()>(&Command::Unlock(lock.token, lock.renewed), REQUEST_TIMEOUT).await?;
+            }
+        }
+        let (earlier, mut after) = (std::mem::take(&mut self.intents), None);
+        let mut has_more = summary.unfinished > 0;
+        while has_more {
+            let page: Vec<Unfinished> = catalog.read(&Query::Intents(after), REQUEST_TIMEOUT).await?;
+            (has_more, after) = (!page.is_empty(), page.last().map(|last| last.group));
+            for unfinished in page {
+                // Nothing is gained by giving up a split while its caller may be waiting for it.
+                let first = match unfinished.intent {
+                    Intent::Split { timeout, .. } => timeout.clamp(DELAY_MIN, DELAY_MAX),
+                    _ => DELAY_MIN,
+                };
+                let key = (unfinished.group, unfinished.since);
+                let (mut due, mut delay) = earlier.get(&key).copied().unwrap_or((rpc.after(first), first));
+                if due <= rpc.now() && Arc::strong_count(&self.attempts) <= CONCURRENT_ATTEMPTS_MAX {
+                    delay = DELAY_MAX.min(2 * delay);
+                    due = rpc.after(delay);
+                    let (attempt, permit) = (finish(catalog.clone(), unfinished), Arc::clone(&self.attempts));
+                    catalog.node.spawn(async move {
+                        attempt.await;
+                        drop(permit);
+                    });
+                }
+                self.intents.insert(key, (due, delay));
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn finish(catalog: Catalog, Unfinished { group, record, since, intent }: Unfinished) {
+    let (placement, history) = (catalog.node.placement(), record.history());
+    let outcome = match intent {
+        Intent::Create(members) => {
+            let created =
+                placement.finish_creation(group, record.factory.unwrap_or_default(), members, ATTEMPT_TIMEOUT);
+            created.await.map(|_| Command::Created(group, history.0))
+        }
+        Intent::Delete => placement
+            .finish_deletion(group, history, ATTEMPT_TIMEOUT)
+            .await
+            .map(|()| Command::Deleted(group, history.0)),
+        // A split finishes by itself. If it has happened, or still does, the child's hosts report the child.
+        Intent::Split { .. } => Ok(Command::SplitAbandoned(group, since)),
+    };
+    match outcome {
+        Ok(outcome) => catalog.finish(outcome).await,
+        Err(error) => tracing::debug!(%group, state = ?record.state, %error, "cannot finish an operation yet"),
+    }
+}

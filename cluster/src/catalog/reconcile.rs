@@ -1,0 +1,360 @@
+//! Compares a host's replicas with the catalog: reports those that it lacks, and deals with the obsolete ones.
+//!
+//! A host sends only what has changed locally, and everything after a deletion or a new epoch anywhere.
+//!
+//! Invariant: without an operator, data is deleted only if a factory manages it, and its epoch and origin match a
+//! recorded deletion or its group's leader confirms its removal. The exception is a catalog that has been replaced.
+
+use super::state::{Command, Comparison, Query};
+use super::{Catalog, ClusterRecord, GroupRecord, GroupState, REQUEST_TIMEOUT, Result, TICK, is_catalog_group};
+use crate::rpc::Method;
+use crate::{ClusterError, Node};
+use longboat_engine::{HostShared, HostedReplica, HostedState};
+use longboat_raft::{GroupEpoch, GroupId, HostId, Index, ReplicaId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The groups per request.
+const BATCH_GROUPS: usize = 1024;
+/// What each replica adds to the pause between two passes, so that they take a small share of the time.
+const PAUSE_PER_REPLICA: Duration = Duration::from_micros(100);
+/// The most replicas without a leader whose groups are searched for in one pass, and the first and last pause for each.
+const SEARCHES_MAX: usize = 32;
+const SEARCH_DELAY_MIN: Duration = Duration::from_secs(2);
+const SEARCH_DELAY_MAX: Duration = Duration::from_secs(60);
+/// The most strays that a host lists in one reply.
+const LISTED_MAX: usize = 100_000;
+
+/// Why a replica does not belong to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StrayReason {
+    /// An import, a restore or a recovery has started a later epoch of its group.
+    Superseded,
+    /// Its group was deleted, and no factory manages it.
+    Deleted,
+    /// It was removed from its group, and no factory manages it.
+    Removed,
+    /// Its group has the ID of another, which the catalog recorded first. It keeps running, and is never removed.
+    Clash,
+}
+
+impl fmt::Display for StrayReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Superseded => "superseded by a later epoch",
+            Self::Deleted => "its group was deleted",
+            Self::Removed => "removed from its group",
+            Self::Clash => "another group has the same ID",
+        })
+    }
+}
+
+/// A replica that keeps its data although it does not belong to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StrayReplica {
+    /// Its host.
+    pub host: HostId,
+    /// Its group.
+    pub group: GroupId,
+    /// Its ID.
+    pub replica: ReplicaId,
+    /// Its epoch.
+    pub epoch: GroupEpoch,
+    /// Why it is a stray.
+    pub reason: StrayReason,
+}
+
+/// The stray replicas of all hosts, at most 100,000 of each.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StrayReport {
+    /// Those that still have their data.
+    pub remaining: Vec<StrayReplica>,
+    /// Those whose data this call removed.
+    pub removed: Vec<StrayReplica>,
+    /// The hosts that did not answer, and may have more.
+    pub unreachable: Vec<HostId>,
+}
+
+pub(super) type Strays = BTreeMap<GroupId, StrayReplica>;
+
+/// Has a host make a full pass.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Reconcile {
+    record: ClusterRecord,
+    remove: bool,
+}
+
+impl Reconcile {
+    pub(super) fn report(record: ClusterRecord) -> Self {
+        Self { record, remove: false }
+    }
+}
+
+impl Method for Reconcile {
+    const ID: u8 = 2;
+    type Reply = Result<StrayReport>;
+}
+
+pub(super) fn serve(node: &Arc<Node>) {
+    node.serve(|node, Reconcile { record, remove }, _| async move {
+        let catalog = Catalog::new(&node, record);
+        Reconciler::default().pass(&catalog).await?;
+        let mut report = StrayReport::default();
+        for stray in node.stray_replicas().into_iter().take(LISTED_MAX) {
+            let is_removed = remove && remove_data(&catalog, stray).await?;
+            if is_removed { &mut report.removed } else { &mut report.remaining }.push(stray);
+        }
+        Ok(report)
+    });
+}
+
+/// Keeps a superseded replica while its successor has no leader, since it may then be the only usable copy.
+async fn remove_data(catalog: &Catalog, stray: StrayReplica) -> Result<bool> {
+    let placement = catalog.node.placement();
+    let may_remove = match stray.reason {
+        StrayReason::Superseded => {
+            catalog.group(stray.group, REQUEST_TIMEOUT).await?.is_some_and(|record| record.is_deleted())
+                || placement.locate_group(stray.group, REQUEST_TIMEOUT).await.is_ok_and(|at| at.epoch > stray.epoch)
+        }
+        StrayReason::Deleted | StrayReason::Removed => true,
+        StrayReason::Clash => false,
+    };
+    if may_remove {
+        placement.remove_obsolete(stray.group, stray.replica, stray.epoch).await?;
+    }
+    Ok(may_remove)
+}
+
+impl Catalog {
+    /// Has every host compare its replicas with the catalog and, with `remove`, delete the strays.
+    pub(super) async fn strays(&self, remove: bool, timeout: Duration) -> Result<StrayReport> {
+        let (rpc, mut all) = (self.node.rpc(), StrayReport::default());
+        let deadline = rpc.after(timeout);
+        self.summary(timeout).await?;
+        let request = Reconcile { record: self.record(), remove };
+        for (host, answer) in rpc.call_all(self.node.hosts(), &request, rpc.until(deadline)).all().await {
+            match answer.map_err(|error| ClusterError::of_call(host, error)) {
+                Err(ClusterError::Unreachable(_)) | Ok(Err(ClusterError::Closed)) => all.unreachable.push(host),
+                answer => {
+                    let report = answer??;
+                    all.remaining.extend(report.remaining);
+                    all.removed.extend(report.removed);
+                }
+            }
+        }
+        Ok(all)
+    }
+}
+
+impl Node {
+    /// This host's stray replicas, as of its last comparison with the catalog.
+    pub fn stray_replicas(&self) -> Vec<StrayReplica> {
+        let Some(local) = self.catalog.get() else { return Vec::new() };
+        let is_here = |stray: &StrayReplica| {
+            self.host()
+                .hosted_replica(stray.group)
+                .is_some_and(|r| (r.replica, r.epoch) == (stray.replica, stray.epoch))
+        };
+        let mut strays = local.strays.lock();
+        strays.retain(|_, stray| is_here(stray));
+        strays.values().copied().collect()
+    }
+}
+
+pub(super) async fn run(node: Arc<Node>) {
+    let (mut reconciler, mut last) = (Reconciler::default(), None);
+    while node.sleep(TICK + PAUSE_PER_REPLICA * reconciler.compared.len() as u32).await.is_ok() {
+        let Ok(catalog) = node.catalog() else { continue };
+        if last.replace(catalog.record()) != Some(catalog.record()) {
+            reconciler = Reconciler::default();
+        }
+        if let Err(error) = reconciler.round(&catalog).await {
+            tracing::debug!(%error, "cannot compare this host's replicas with the catalog");
+        }
+    }
+}
+
+/// What changes when a replica has news for the catalog.
+type Version = (u64, Index);
+
+#[derive(Default)]
+struct Reconciler {
+    /// The replicas that the catalog has confirmed since its count of retractions last changed.
+    compared: BTreeMap<GroupId, Version>,
+    retractions: u64,
+    has_reported_deletions: bool,
+    /// When to search for the group of each replica without a leader, and the pause before that.
+    searches: BTreeMap<GroupId, (longboat_raft::Time, Duration)>,
+}
+
+/// The result of a look at all local replicas.
+#[derive(Default)]
+struct Scan {
+    unchanged: BTreeMap<GroupId, Version>,
+    changed: Vec<(HostedReplica, GroupRecord)>,
+    leaderless: Vec<GroupId>,
+    catalogs: Vec<HostedReplica>,
+}
+
+impl Scan {
+    fn of(host: &HostShared, compared: &BTreeMap<GroupId, Version>) -> Self {
+        let (mut scan, mut groups) = (Self::default(), host.registry.groups());
+        groups.sort_unstable();
+        groups.dedup();
+        for hosted in groups.into_iter().filter_map(|group| host.hosted_replica(group)) {
+            if is_catalog_group(hosted.group) {
+                scan.catalogs.push(hosted);
+                continue;
+            }
+            if hosted.leader.is_none() || hosted.state != HostedState::Running {
+                scan.leaderless.push(hosted.group);
+            }
+            if compared.get(&hosted.group) == Some(&version(&hosted)) && hosted.state == HostedState::Running {
+                scan.unchanged.insert(hosted.group, version(&hosted));
+            } else if !hosted.is_blank() {
+                let record = describe(host, &hosted);
+                scan.changed.push((hosted, record));
+            }
+        }
+        scan
+    }
+}
+
+fn version(hosted: &HostedReplica) -> Version {
+    (hosted.history().0, hosted.membership.change_id)
+}
+
+fn describe(host: &HostShared, hosted: &HostedReplica) -> GroupRecord {
+    let members = &hosted.membership;
+    GroupRecord {
+        parent: host.group(hosted.group).and_then(|shared| shared.lineage().parent()).map(|link| link.parent),
+        hosts: members.hosts.values().map(|member| member.host).collect(),
+        change_id: members.change_id,
+        voters: u8::try_from(members.voters.len()).unwrap_or(u8::MAX),
+        ..GroupRecord::new(GroupState::Live, hosted.machine.clone(), hosted.history())
+    }
+}
+
+impl Reconciler {
+    async fn round(&mut self, catalog: &Catalog) -> Result<()> {
+        let (node, summary) = (&catalog.node, catalog.summary(REQUEST_TIMEOUT).await?);
+        let (id, store, zone) = (node.rpc().id(), node.host().openings.store(), &node.local().zone);
+        if summary.hosts.get(&id).is_none_or(|known| (known.store, &known.zone) != (store, zone)) {
+            catalog.propose::<()>(&Command::Register(id, store, zone.clone()), REQUEST_TIMEOUT).await?;
+        }
+        if std::mem::replace(&mut self.retractions, summary.retractions) != summary.retractions {
+            self.compared.clear();
+        }
+        let scan = self.pass(catalog).await?;
+        let stored = node.local().records.stored();
+        let in_use = [stored.established, stored.proposed.map(|proposal| proposal.record), Some(catalog.record())];
+        for old in scan.catalogs.iter().filter(|r| in_use.iter().flatten().all(|record| record.group != r.group)) {
+            node.placement().remove_obsolete(old.group, old.replica, old.epoch).await?;
+        }
+        if let Some(own) = scan.catalogs.iter().find(|own| own.group == catalog.id() && own.leader.is_none()) {
+            let current = node.placement().locate_group(own.group, REQUEST_TIMEOUT).await?;
+            if !own.is_blank() && own.epoch < current.epoch {
+                node.placement().remove_obsolete(own.group, own.replica, own.epoch).await?;
+            }
+        }
+        self.find_removed(node, scan.leaderless).await
+    }
+
+    async fn pass(&mut self, catalog: &Catalog) -> Result<Scan> {
+        let (node, compared) = (&catalog.node, std::mem::take(&mut self.compared));
+        if !self.has_reported_deletions {
+            let deleted = node.host().factories.deletions().into_iter();
+            let deleted = deleted.map(|(group, history)| (group, GroupRecord::new(GroupState::Deleted, None, history)));
+            for batch in Vec::from_iter(deleted).chunks(BATCH_GROUPS) {
+                report(catalog, batch.to_vec()).await?;
+            }
+            self.has_reported_deletions = true;
+        }
+        let mut scan = node.placement().on_pool(move |placement, _| Ok(Scan::of(placement.host(), &compared))).await?;
+        self.compared = std::mem::take(&mut scan.unchanged);
+        for batch in scan.changed.chunks(BATCH_GROUPS) {
+            let reports = batch.iter().map(|(hosted, record)| (hosted.group, record.clone())).collect();
+            for ((hosted, _), comparison) in batch.iter().zip(report(catalog, reports).await?) {
+                match comparison {
+                    Comparison::Known => {
+                        self.compared.insert(hosted.group, version(hosted));
+                        let mut strays = node.local().strays.lock();
+                        if strays.get(&hosted.group).is_some_and(|stray| stray.reason != StrayReason::Removed) {
+                            strays.remove(&hosted.group);
+                        }
+                    }
+                    Comparison::New => {}
+                    Comparison::Deleted if hosted.machine.is_some() => node.placement().delete_recorded(hosted).await,
+                    Comparison::Deleted => set_aside(node, hosted, StrayReason::Deleted).await?,
+                    Comparison::Superseded => set_aside(node, hosted, StrayReason::Superseded).await?,
+                    Comparison::Clash => set_aside(node, hosted, StrayReason::Clash).await?,
+                }
+            }
+        }
+        Ok(scan)
+    }
+
+    /// Asks the leaders of other hosts about the replicas that have known none for a while.
+    async fn find_removed(&mut self, node: &Arc<Node>, leaderless: Vec<GroupId>) -> Result<()> {
+        let (rpc, earlier, strays) =
+            (node.rpc(), std::mem::take(&mut self.searches), node.local().strays.lock().clone());
+        let mut running = Vec::new();
+        for group in leaderless.into_iter().filter(|group| !strays.contains_key(group)) {
+            let (mut due, mut delay) =
+                earlier.get(&group).copied().unwrap_or((rpc.after(SEARCH_DELAY_MIN), SEARCH_DELAY_MIN));
+            if due <= rpc.now() && running.len() < SEARCHES_MAX {
+                delay = SEARCH_DELAY_MAX.min(2 * delay);
+                due = rpc.after(delay);
+                running.push(node.placement().find_if_removed(group));
+            }
+            self.searches.insert(group, (due, delay));
+        }
+        for search in running {
+            match search.await? {
+                Some(own) if own.machine.is_some() => node.placement().delete_removed(own.group, own.replica),
+                Some(own) => set_aside(node, &own, StrayReason::Removed).await?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Compares the reports with the catalog, and commits those that are new.
+async fn report(catalog: &Catalog, reports: Vec<(GroupId, GroupRecord)>) -> Result<Vec<Comparison>> {
+    let query = Query::Compare(reports.clone());
+    let comparisons: Vec<Comparison> = catalog.read(&query, 2 * REQUEST_TIMEOUT).await?;
+    let new = reports.into_iter().zip(&comparisons).filter(|(_, comparison)| **comparison == Comparison::New);
+    let new = Vec::from_iter(new.map(|(report, _)| report));
+    if new.is_empty() {
+        return Ok(comparisons);
+    }
+    catalog.propose::<()>(&Command::Mirror(new), 2 * REQUEST_TIMEOUT).await?;
+    // Another host may have come first.
+    catalog.read(&query, 2 * REQUEST_TIMEOUT).await
+}
+
+/// Lists a replica as a stray, and stops it unless it is a clash.
+async fn set_aside(node: &Arc<Node>, hosted: &HostedReplica, reason: StrayReason) -> Result<()> {
+    let (group, replica, epoch) = (hosted.group, hosted.replica, hosted.epoch);
+    let running = node.host().group(group).filter(|shared| (shared.replica, shared.epoch()) == (replica, epoch));
+    if let Some(shared) = running.filter(|_| reason != StrayReason::Clash) {
+        let stop = node.placement().on_pool(move |_, starter| {
+            starter.stop_incarnation(shared);
+            Ok(())
+        });
+        stop.await?;
+    }
+    let stray = StrayReplica { host: node.rpc().id(), group, replica, epoch, reason };
+    if node.local().strays.lock().insert(group, stray) != Some(stray) {
+        tracing::warn!(%group, %replica, %reason, "stray replica keeps its data; see `longboat cluster cleanup`");
+    }
+    Ok(())
+}

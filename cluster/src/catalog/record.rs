@@ -1,0 +1,306 @@
+//! The `cluster` file, which names the catalog, and how hosts pass its record on.
+//!
+//! A record is *proposed* while an initialization builds its catalog, and *established* once that is complete. Only an
+//! established one is used. Invariant: both only move to higher generations, and are durable before they take effect.
+
+use super::{Catalog, REQUEST_TIMEOUT, RETRY_PAUSE, Result, TICK};
+use crate::rpc::Method;
+use crate::{ClusterError, Node};
+use longboat_engine::PeerFile;
+use longboat_raft::{GroupId, HostId, StoreId, crc::crc32c};
+use parking_lot::Mutex;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+const FILE: &str = "cluster";
+const MAGIC: &[u8; 8] = b"LBCLUST1";
+const FILE_BYTES_MAX: u64 = 4096;
+/// The feature level of the file, and of the catalog.
+pub(super) const LEVEL: u32 = 2;
+/// How long a host that is not suspected has to connect.
+const CONNECT_GRACE: Duration = Duration::from_secs(2);
+
+/// The random ID that a cluster gets when it is initialized. Restores and rebuilds keep it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterId(pub u128);
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl Serialize for ClusterId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.to_string())
+    }
+}
+
+impl<'de> Deserialize<'de> for ClusterId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
+        u128::from_str_radix(&String::deserialize(deserializer)?, 16).map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
+/// Identifies a cluster and its catalog.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterRecord {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Orders the cluster's catalogs. A rebuild or a restore raises it.
+    pub generation: u64,
+    /// The catalog's group.
+    pub group: GroupId,
+}
+
+impl ClusterRecord {
+    /// The record of a cluster that is restored from a backup with this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restored(self) -> Self {
+        Self { generation: self.generation.saturating_add(1), ..self }
+    }
+}
+
+/// A catalog that is being built, and the store of its first voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Proposal {
+    pub(super) record: ClusterRecord,
+    pub(super) first: (HostId, StoreId),
+}
+
+/// The file's body.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Stored {
+    pub(super) established: Option<ClusterRecord>,
+    pub(super) proposed: Option<Proposal>,
+}
+
+impl Stored {
+    pub(super) fn generation(&self) -> u64 {
+        let records = self.established.into_iter().chain(self.proposed.map(|proposal| proposal.record));
+        records.map(|record| record.generation).max().unwrap_or(0)
+    }
+
+    fn merged(mut self, offered: Self) -> Self {
+        let own = self.established;
+        let is_later =
+            |new: &ClusterRecord| own.is_none_or(|own| own.cluster == new.cluster && own.generation < new.generation);
+        self.established = offered.established.filter(is_later).or(own);
+        let proposed =
+            offered.proposed.filter(|new| is_later(&new.record) && new.record.generation > self.generation());
+        let is_open = |open: &Proposal| self.established.is_none_or(|done| done.generation < open.record.generation);
+        Self { proposed: proposed.or(self.proposed).filter(is_open), ..self }
+    }
+
+    fn read(file: &PeerFile) -> io::Result<Self> {
+        let decode = |bytes: Vec<u8>| {
+            let (sum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
+            postcard::from_bytes(body).ok().filter(|_| crc32c(0, body) == u32::from_le_bytes(*sum))
+        };
+        let path = file.path(FILE);
+        let stored = match file.read_bytes(FILE, FILE_BYTES_MAX) {
+            Ok(bytes) => bytes.map_or(Some(Self::default()), decode),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+        };
+        let remedy = "is corrupt or has an unknown version; delete it, and the host copies it from another";
+        stored.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{} {remedy}", path.display())))
+    }
+
+    fn write(&self, file: &PeerFile) -> io::Result<()> {
+        let body = crate::rpc::encode(Vec::new(), self);
+        let written = file.write(FILE, &[&MAGIC[..], &crc32c(0, &body).to_le_bytes(), &body].concat());
+        written.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.path(FILE).display())))
+    }
+}
+
+/// Reads the record in a data directory.
+///
+/// # Errors
+/// If the file is unreadable or corrupt.
+pub fn read_record(file: &PeerFile) -> io::Result<Option<ClusterRecord>> {
+    Ok(Stored::read(file)?.established)
+}
+
+/// Replaces the record in the data directory of a closed host.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn write_record(file: &PeerFile, record: &ClusterRecord) -> io::Result<()> {
+    Stored { established: Some(*record), proposed: None }.write(file)
+}
+
+/// The records of a running host.
+pub(super) struct Records {
+    /// Locked during a write.
+    file: Mutex<PeerFile>,
+    stored: Mutex<Stored>,
+    /// The hosts that have compared their record with this one since they connected.
+    compared: Mutex<BTreeSet<HostId>>,
+}
+
+impl Records {
+    pub(super) fn open(file: PeerFile) -> io::Result<Self> {
+        Ok(Self { stored: Mutex::new(Stored::read(&file)?), file: Mutex::new(file), compared: Mutex::default() })
+    }
+
+    pub(super) fn stored(&self) -> Stored {
+        *self.stored.lock()
+    }
+
+    pub(super) fn established(&self) -> Option<ClusterRecord> {
+        self.stored().established
+    }
+
+    /// Blocks on the disk. Returns whether the host has got its first established record.
+    fn accept(&self, offered: Stored) -> io::Result<bool> {
+        let file = self.file.lock();
+        let before = self.stored();
+        let merged = before.merged(offered);
+        merged.write(&file)?;
+        *self.stored.lock() = merged;
+        if merged.established != before.established {
+            self.compared.lock().clear();
+        }
+        Ok(before.established.is_none() && merged.established.is_some())
+    }
+}
+
+/// Offers records to a host, which keeps those that are later than its own.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Exchange(pub(super) Stored);
+
+/// A host's description of itself, after an [`Exchange`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Description {
+    pub(super) stored: Stored,
+    pub(super) store: StoreId,
+    pub(super) zone: Option<String>,
+    pub(super) refuses_new_replicas: bool,
+    pub(super) known: BTreeSet<HostId>,
+}
+
+impl Method for Exchange {
+    const ID: u8 = 1;
+    type Reply = Result<Description>;
+}
+
+pub(super) fn serve(node: &Arc<Node>) {
+    node.serve(|node, Exchange(offered), _| async move {
+        accept(&node, offered).await?;
+        Ok(Description {
+            stored: node.local().records.stored(),
+            store: node.host().openings.store(),
+            zone: node.local().zone.clone(),
+            refuses_new_replicas: node.host().factories.refuses_new_replicas(),
+            known: node.hosts(),
+        })
+    });
+}
+
+async fn accept(node: &Arc<Node>, offered: Stored) -> Result<()> {
+    let own = node.local().records.stored();
+    if own.merged(offered) == own {
+        return Ok(());
+    } else if node.host().finalized_level() < LEVEL {
+        return Err(ClusterError::NotFinalized);
+    }
+    let writer = Arc::clone(node);
+    let written = node.placement().on_pool(move |_, _| Ok(writer.local().records.accept(offered))).await?;
+    if written.map_err(|error| ClusterError::Failed { host: node.rpc().id(), reason: error.to_string() })? {
+        super::start_tasks(node);
+    }
+    Ok(())
+}
+
+/// Keeps passing the record on to the hosts that connect.
+pub(super) fn spread(node: &Arc<Node>) {
+    let (listener, task) = (Arc::downgrade(node), Arc::clone(node));
+    node.host().calls.on_connect(move |host| {
+        let Some(node) = listener.upgrade() else { return };
+        node.local().records.compared.lock().remove(&host);
+    });
+    node.spawn(async move {
+        while task.sleep(TICK).await.is_ok() {
+            // A host that fails is asked again in the next round.
+            let _ = task.compare_records(task.hosts(), REQUEST_TIMEOUT).await;
+        }
+    });
+}
+
+impl Node {
+    /// Exchanges the established record with those of `hosts` that have not done so. Returns whether all answered.
+    async fn compare_records(self: &Arc<Self>, hosts: BTreeSet<HostId>, timeout: Duration) -> Result<bool> {
+        let records = &self.local().records;
+        let offer = |established| Stored { established, proposed: None };
+        let (own, mut hosts) = (records.established(), &hosts - &records.compared.lock());
+        hosts.retain(|host| *host != self.rpc().id() && !self.host().peers.is_suspected(*host));
+        let (mut answers, mut is_complete) = (self.rpc().call_all(hosts, &Exchange(offer(own)), timeout), true);
+        while let Some((host, answer)) = answers.next().await {
+            let Ok(Ok(Description { stored, .. })) = answer else {
+                is_complete = false;
+                continue;
+            };
+            accept(self, offer(stored.established)).await?;
+            if records.established() != own {
+                break;
+            }
+            if let Some(theirs) =
+                stored.established.filter(|theirs| own.is_some_and(|own| own.cluster != theirs.cluster))
+            {
+                tracing::error!(%host, cluster = %theirs.cluster, "a peer belongs to another cluster");
+            }
+            // Two hosts without a record may both have missed it, so only that answer is never kept.
+            records.compared.lock().extend(own.map(|_| host));
+        }
+        Ok(is_complete)
+    }
+
+    /// The catalog, if this host or one of `hosts` that answers knows of one.
+    pub(crate) async fn catalog_among(
+        self: &Arc<Self>,
+        hosts: BTreeSet<HostId>,
+        timeout: Duration,
+    ) -> Result<Option<Catalog>> {
+        if self.catalog.get().is_some() && self.catalog_record().is_none() && self.host().finalized_level() >= LEVEL {
+            self.compare_records(hosts, timeout.min(TICK)).await?;
+        }
+        Ok(self.catalog().ok())
+    }
+
+    /// The catalog. A host that knows of none first asks the others.
+    ///
+    /// # Errors
+    /// [`ClusterError::NoCatalog`] if no host that answers knows of one, and [`ClusterError::Unreachable`] if none answers.
+    pub async fn find_catalog(self: &Arc<Self>, timeout: Duration) -> Result<Catalog> {
+        let (rpc, grace) = (self.rpc(), self.rpc().after(CONNECT_GRACE.min(timeout / 2)));
+        while self.catalog.get().is_some() && self.catalog_record().is_none() {
+            let others = self.hosts().into_iter().filter(|host| *host != rpc.id());
+            let mut answers = rpc.call_all(others, &Exchange::default(), TICK.min(timeout / 2));
+            let (mut silent, mut has_answer) = (None, false);
+            while let Some((host, answer)) = answers.next().await {
+                match answer {
+                    Ok(Ok(Description { stored: Stored { established: established @ Some(_), .. }, .. })) => {
+                        accept(self, Stored { established, proposed: None }).await?;
+                        return self.catalog();
+                    }
+                    Err(error) if error.is_transient() => silent = Some(host),
+                    _ => has_answer = true,
+                }
+            }
+            match silent {
+                Some(host) if rpc.now() < grace && !self.host().peers.is_suspected(host) => {
+                    self.sleep(RETRY_PAUSE).await?
+                }
+                Some(host) if !has_answer => return Err(ClusterError::Unreachable(host)),
+                _ => break,
+            }
+        }
+        self.catalog()
+    }
+}

@@ -1,0 +1,365 @@
+//! The catalog's replicated state, and the rules for changing it. Pure and deterministic.
+//!
+//! Invariants: a group has an intent exactly while it is creating, splitting or deleting. Its epoch never falls. A
+//! command may be applied twice, or late, so each names the state that it expects.
+
+use super::types::leaving;
+use super::{
+    ClusterRecord, GroupPage, GroupRecord, GroupState, HostRecord, HostState, LockInfo, LockKind, Policy, PolicyChange,
+    Summary,
+};
+use crate::rpc::encode;
+use bytes::Bytes;
+use longboat_raft::{GroupId, History, HostId, Index, ReplicaKind, StoreId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::time::Duration;
+
+const PAGE_GROUPS: usize = 8192;
+const PAGE_INTENTS: usize = 1024;
+/// The most holders of the lock and callers that wait for it.
+const LOCKS_MAX: usize = 1024;
+/// Allocation continues above every recorded ID below this one. Larger IDs, such as hashes, would exhaust the range.
+const SEQUENTIAL_IDS_MAX: u64 = 1 << 48;
+/// The IDs per generation. A rebuilt catalog cannot know all that the lost one allocated, so it starts a new range.
+const GENERATION_IDS: u64 = 1 << 32;
+
+/// An operation that has begun.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Intent {
+    Create(Vec<(HostId, ReplicaKind)>),
+    /// `token` names the only call that has tried this split, if there was just one.
+    Split {
+        token: Option<u64>,
+        timeout: Duration,
+    },
+    Delete,
+}
+
+/// A log entry. Its output is the type named here, or `()`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Init(ClusterRecord),
+    /// An `Option<GroupRecord>`: the record that prevents the operation.
+    Begin(GroupId, GroupRecord, Intent),
+    /// Ends the creation or split of the group with this history.
+    Created(GroupId, u64),
+    /// Ends the deletion of the group with this history.
+    Deleted(GroupId, u64),
+    /// Frees a child's ID, because the call with this token has certainly not split.
+    SplitRefused(GroupId, u64),
+    /// Gives up the split whose intent has this index.
+    SplitAbandoned(GroupId, Index),
+    /// Takes in what a host has.
+    Mirror(Vec<(GroupId, GroupRecord)>),
+    /// A `Vec<GroupId>`.
+    Allocate(u32),
+    /// A [`Policy`].
+    SetPolicy(PolicyChange),
+    Register(HostId, StoreId, Option<String>),
+    SetHostState(HostId, HostState),
+    /// A `bool`: whether no other hosts than these were leaving, so that the host now is.
+    Leave(HostId, BTreeSet<HostId>),
+    /// Joins the lock's queue. An `Option<LockInfo>`: who is in the way.
+    Lock(LockInfo),
+    /// A `bool`: whether this token holds the lock.
+    Renew(u64),
+    /// Leaves the queue, unless the token was renewed after this index.
+    Unlock(u64, Index),
+}
+
+/// A read. Its answer is the type named here.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Query {
+    /// A [`Summary`].
+    Summary,
+    /// An `Option<GroupRecord>`.
+    Group(GroupId),
+    /// A [`GroupPage`].
+    Groups(Option<GroupId>),
+    /// A `Vec<Unfinished>`, which is empty after the last.
+    Intents(Option<GroupId>),
+    /// A `Vec<Comparison>`, in the same order.
+    Compare(Vec<(GroupId, GroupRecord)>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Unfinished {
+    pub(super) group: GroupId,
+    pub(super) record: GroupRecord,
+    pub(super) since: Index,
+    pub(super) intent: Intent,
+}
+
+/// How what a host has of a group relates to the catalog's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Comparison {
+    /// It adds nothing.
+    Known,
+    /// It would change the record.
+    New,
+    /// The group has a later epoch.
+    Superseded,
+    /// The group was deleted.
+    Deleted,
+    /// The ID belongs to a group of another origin.
+    Clash,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct State {
+    record: ClusterRecord,
+    policy: Policy,
+    /// The highest ID that is allocated or skipped.
+    last_id: u64,
+    hosts: BTreeMap<HostId, HostRecord>,
+    groups: BTreeMap<GroupId, GroupRecord>,
+    intents: BTreeMap<GroupId, (Index, Intent)>,
+    /// In the order of arrival.
+    locks: Vec<LockInfo>,
+    live: u64,
+    operations: u64,
+    retractions: u64,
+}
+
+fn output(value: impl Serialize) -> Bytes {
+    encode(Vec::new(), &value)
+}
+
+impl State {
+    pub(super) fn restored(
+        record: ClusterRecord,
+        policy: Policy,
+        next_id: GroupId,
+        groups: impl IntoIterator<Item = (GroupId, GroupRecord)>,
+    ) -> Self {
+        let mut state = Self { record, policy, last_id: next_id.0.saturating_sub(1), ..Self::default() };
+        for (group, mut record) in groups {
+            record.state = match record.state {
+                GroupState::Deleting | GroupState::Deleted => GroupState::Deleted,
+                GroupState::Live => GroupState::Live,
+                _ => continue,
+            };
+            state.set(group, Some(record));
+        }
+        state
+    }
+
+    pub(super) fn apply(&mut self, index: Index, command: Command) -> Bytes {
+        match command {
+            Command::Init(record) => {
+                let first = record.generation.saturating_sub(1).saturating_mul(GENERATION_IDS);
+                (self.record, self.last_id) = (record, self.last_id.max(first));
+            }
+            Command::Begin(group, record, intent) => return output(self.begin(index, group, record, intent)),
+            Command::Created(group, history) => self.finish(group, History(history), GroupState::Live),
+            Command::Deleted(group, history) => self.finish(group, History(history), GroupState::Deleted),
+            Command::SplitRefused(group, by) => {
+                if matches!(self.intents.get(&group), Some((_, Intent::Split { token, .. })) if *token == Some(by)) {
+                    self.set(group, None);
+                }
+            }
+            Command::SplitAbandoned(group, since) => {
+                if matches!(self.intents.get(&group), Some((at, Intent::Split { .. })) if *at == since) {
+                    self.set_state(group, GroupState::Reserved);
+                }
+            }
+            Command::Mirror(reports) => reports.into_iter().for_each(|(group, report)| self.mirror(group, &report)),
+            Command::Allocate(count) => return output(Vec::from_iter((0..count).map(|_| self.allocate()))),
+            Command::SetPolicy(change) => {
+                self.policy = change.applied_to(self.policy);
+                return output(self.policy);
+            }
+            Command::Register(host, store, zone) => {
+                let record = self.hosts.entry(host).or_default();
+                // Without gossip, a new machine may take a retired host's ID.
+                if record.state == HostState::Retired && ![store, StoreId::ZERO].contains(&record.store) {
+                    record.state = HostState::Active;
+                }
+                (record.store, record.zone) = (store, zone);
+            }
+            Command::SetHostState(host, state) => self.hosts.entry(host).or_default().state = state,
+            Command::Leave(host, seen) => {
+                let is_current = leaving(&self.hosts).iter().all(|other| *other == host || seen.contains(other));
+                if is_current {
+                    self.hosts.entry(host).or_default().state = HostState::Leaving;
+                }
+                return output(is_current);
+            }
+            Command::Lock(lock) => return output(self.lock(index, lock)),
+            Command::Renew(token) => {
+                let held = self.locks.iter_mut().find(|lock| lock.token == token && lock.granted);
+                return output(held.map(|lock| lock.renewed = index).is_some());
+            }
+            Command::Unlock(token, seen) => {
+                self.locks.retain(|lock| lock.token != token || lock.renewed > seen);
+                self.grant();
+            }
+        }
+        Bytes::new()
+    }
+
+    pub(super) fn lookup(&self, query: Query) -> Bytes {
+        let following = |after: Option<GroupId>| (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        match query {
+            Query::Summary => output(Summary {
+                record: self.record,
+                policy: self.policy,
+                hosts: self.hosts.clone(),
+                next_id: GroupId(self.last_id + 1),
+                groups: self.live,
+                unfinished: self.intents.len() as u64,
+                locks: self.locks.clone(),
+                operations: self.operations,
+                retractions: self.retractions,
+            }),
+            Query::Group(group) => output(self.groups.get(&group)),
+            Query::Groups(after) => {
+                let page = self.groups.range(following(after)).take(PAGE_GROUPS);
+                let groups: Vec<_> = page.map(|(group, record)| (*group, record.clone())).collect();
+                output(GroupPage { next: groups.get(PAGE_GROUPS - 1).map(|(group, _)| *group), groups })
+            }
+            Query::Intents(after) => {
+                let page = self.intents.range(following(after)).take(PAGE_INTENTS);
+                output(Vec::from_iter(page.map(|(&group, (since, intent))| Unfinished {
+                    group,
+                    record: self.groups[&group].clone(),
+                    since: *since,
+                    intent: intent.clone(),
+                })))
+            }
+            Query::Compare(reports) => {
+                let compare = |(group, report): &(_, _)| merge(self.groups.get(group), report);
+                output(Vec::from_iter(reports.iter().map(|report| compare(report).err().unwrap_or(Comparison::New))))
+            }
+        }
+    }
+
+    fn set(&mut self, group: GroupId, record: Option<GroupRecord>) {
+        let is_live = |record: Option<&GroupRecord>| u64::from(record.is_some_and(|r| r.state == GroupState::Live));
+        let old = self.groups.remove(&group);
+        self.live = self.live + is_live(record.as_ref()) - is_live(old.as_ref());
+        if old.as_ref().map(|old| old.state) != record.as_ref().map(|new| new.state) {
+            self.intents.remove(&group);
+        }
+        let Some(record) = record else { return };
+        let retracts = |old: GroupRecord| record.epoch > old.epoch || (record.is_deleted() && !old.is_deleted());
+        self.retractions += u64::from(old.is_some_and(retracts));
+        if group.0 < SEQUENTIAL_IDS_MAX {
+            self.last_id = self.last_id.max(group.0);
+        }
+        self.groups.insert(group, record);
+    }
+
+    fn set_state(&mut self, group: GroupId, state: GroupState) {
+        self.set(group, self.groups.get(&group).map(|record| GroupRecord { state, ..record.clone() }));
+    }
+
+    fn begin(&mut self, index: Index, group: GroupId, new: GroupRecord, intent: Intent) -> Option<GroupRecord> {
+        use GroupState::{Creating, Deleted, Reserved, Splitting};
+        let (record, intent) = match (self.groups.get(&group), intent) {
+            (None, intent) => (new, intent),
+            (Some(old), Intent::Create(_))
+                if (old.state, old.history(), &old.factory) == (Creating, new.history(), &new.factory) =>
+            {
+                return None;
+            }
+            (Some(old), Intent::Split { token, timeout })
+                if matches!(old.state, Splitting | Reserved) && old.parent == new.parent =>
+            {
+                // An earlier call may still split, so the refusal of this one must not free the ID.
+                let earlier = self.intents.get(&group).map(|(_, intent)| intent);
+                let is_repeated = matches!(earlier, Some(Intent::Split { token: own, .. }) if *own == token);
+                (new, Intent::Split { token: token.filter(|_| is_repeated), timeout })
+            }
+            (Some(old), Intent::Delete) if old.state == Deleted && old.epoch >= new.epoch => return None,
+            (Some(old), Intent::Delete) if old.epoch <= new.epoch => {
+                let origin = if old.epoch == new.epoch && new.origin == 0 { old.origin } else { new.origin };
+                (GroupRecord { state: new.state, epoch: new.epoch, origin, ..old.clone() }, Intent::Delete)
+            }
+            (Some(old), _) => return Some(old.clone()),
+        };
+        self.set(group, Some(record));
+        self.intents.insert(group, (index, intent));
+        None
+    }
+
+    fn finish(&mut self, group: GroupId, history: History, state: GroupState) {
+        let is_it = |record: &GroupRecord| {
+            let is_same = record.epoch == history.epoch() && !record.history().conflicts_with(history);
+            is_same && record.is_deleted() == (state == GroupState::Deleted)
+        };
+        if self.groups.get(&group).is_some_and(is_it) {
+            self.set_state(group, state);
+        }
+    }
+
+    fn mirror(&mut self, group: GroupId, report: &GroupRecord) {
+        if let Ok(merged) = merge(self.groups.get(&group), report) {
+            self.set(group, Some(merged));
+        }
+    }
+
+    fn allocate(&mut self) -> GroupId {
+        loop {
+            self.last_id += 1;
+            if !self.groups.contains_key(&GroupId(self.last_id)) {
+                return GroupId(self.last_id);
+            }
+        }
+    }
+
+    fn lock(&mut self, index: Index, lock: LockInfo) -> Option<LockInfo> {
+        let at = self.locks.iter().position(|queued| queued.token == lock.token).unwrap_or(self.locks.len());
+        if at == LOCKS_MAX {
+            return self.locks.first().cloned();
+        } else if at == self.locks.len() {
+            self.locks.push(lock);
+            self.grant();
+        }
+        self.locks[at].renewed = index;
+        let own = &self.locks[at];
+        self.locks[..at].iter().find(|other| other.kind != own.kind).cloned()
+    }
+
+    /// Grants the lock to the callers at the head of the queue, so that neither kind starves the other.
+    fn grant(&mut self) {
+        let kind = self.locks.first().map(|lock| lock.kind);
+        for lock in self.locks.iter_mut().take_while(|lock| Some(lock.kind) == kind).filter(|lock| !lock.granted) {
+            lock.granted = true;
+            self.operations += u64::from(lock.kind == LockKind::Operation);
+        }
+    }
+}
+
+/// The record after a host's report of a replica or a deletion, or why the report changes nothing.
+fn merge(known: Option<&GroupRecord>, report: &GroupRecord) -> Result<GroupRecord, Comparison> {
+    let Some(known) = known else { return Ok(report.clone()) };
+    let mut merged = known.clone();
+    if report.epoch < known.epoch {
+        return Err(Comparison::Superseded);
+    } else if report.history().conflicts_with(known.history()) {
+        return Err(Comparison::Clash);
+    } else if report.epoch > known.epoch {
+        merged = GroupRecord { parent: known.parent, voters: known.voters, is_regrowing: true, ..report.clone() };
+        merged.factory = merged.factory.or_else(|| known.factory.clone());
+    } else if known.is_deleted() {
+        return Err(Comparison::Deleted);
+    }
+    // One member does not show that the others have started.
+    if merged.state != GroupState::Creating || report.is_deleted() || !report.change_id.is_zero() {
+        merged.state = report.state;
+    }
+    merged.origin = merged.origin.max(report.origin);
+    merged.factory = merged.factory.or_else(|| report.factory.clone());
+    merged.parent = merged.parent.or(report.parent);
+    if report.change_id >= merged.change_id && !report.is_deleted() {
+        (merged.hosts, merged.change_id) = (report.hosts.clone(), report.change_id);
+        merged.is_regrowing &= report.voters < merged.voters;
+        if !merged.is_regrowing {
+            merged.voters = report.voters;
+        }
+    }
+    if merged == *known { Err(Comparison::Known) } else { Ok(merged) }
+}

@@ -1,0 +1,239 @@
+//! What the catalog records. These types are stored as postcard, so their fields and variants keep their order.
+
+use super::ClusterRecord;
+use longboat_raft::{GroupEpoch, GroupId, History, HostId, Index, StoreId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Where a group is in its life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum GroupState {
+    /// Its creation has begun. The catalog's leader finishes it if the caller does not.
+    Creating,
+    /// It is the child of a split that is under way.
+    Splitting,
+    /// A split into this ID ended without a known outcome, and no child was found. Only that split may use the ID.
+    Reserved,
+    /// It exists.
+    Live,
+    /// Its deletion has begun, and some host may still have a replica.
+    Deleting,
+    /// It was deleted. Only an import, which starts a later epoch, brings it back.
+    Deleted,
+}
+
+/// The catalog's record of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupRecord {
+    /// Its state.
+    pub state: GroupState,
+    /// The factory that manages it, if any does.
+    pub factory: Option<String>,
+    /// Its latest epoch.
+    pub epoch: GroupEpoch,
+    /// The fingerprint of that epoch's origin, or 0 if it is unknown.
+    pub origin: u64,
+    /// The group that it split off.
+    pub parent: Option<GroupId>,
+    /// The hosts of its members. The group's own log decides them, and this copy follows within seconds.
+    pub hosts: Vec<HostId>,
+    /// The change ID of that membership.
+    pub change_id: Index,
+    /// Its number of voters. While a new epoch has fewer than the one before, it is the earlier number.
+    pub voters: u8,
+    /// `voters` is that of an earlier epoch.
+    pub(super) is_regrowing: bool,
+}
+
+impl GroupRecord {
+    /// A group whose origin its hosts have yet to report.
+    #[doc(hidden)]
+    pub fn live(factory: Option<String>, epoch: GroupEpoch, parent: Option<GroupId>, hosts: Vec<HostId>) -> Self {
+        let (state, change_id) = (GroupState::Live, Index::ZERO);
+        Self { state, factory, epoch, origin: 0, parent, hosts, change_id, voters: 0, is_regrowing: false }
+    }
+
+    /// A deleted group.
+    #[doc(hidden)]
+    pub fn deleted(epoch: GroupEpoch, origin: u64) -> Self {
+        Self { state: GroupState::Deleted, origin, ..Self::live(None, epoch, None, Vec::new()) }
+    }
+
+    pub(crate) fn new(state: GroupState, factory: Option<String>, history: History) -> Self {
+        Self { state, factory, ..Self::deleted(history.epoch(), history.0 >> u16::BITS) }
+    }
+
+    pub(crate) fn history(&self) -> History {
+        History(self.origin << u16::BITS | self.epoch.0)
+    }
+
+    /// Whether its deletion has begun or finished.
+    pub fn is_deleted(&self) -> bool {
+        matches!(self.state, GroupState::Deleting | GroupState::Deleted)
+    }
+}
+
+/// Whether a host stays in the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum HostState {
+    /// It stays. This does not say that it is reachable.
+    #[default]
+    Active,
+    /// It is being decommissioned.
+    Leaving,
+    /// It has left.
+    Retired,
+}
+
+/// The catalog's record of a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HostRecord {
+    /// The store ID that it last reported, or zero if it never has.
+    pub store: StoreId,
+    /// Its zone.
+    pub zone: Option<String>,
+    /// Whether it stays.
+    pub state: HostState,
+}
+
+/// What the cluster does by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Policy {
+    /// The voters of each group. With `None`, the default, each group keeps its number.
+    pub replicas: Option<usize>,
+    /// How long a host may be absent before its replicas are rebuilt elsewhere. The default is 10 minutes; `None` is never.
+    pub repair_after: Option<Duration>,
+    /// Whether replicas move to even out the hosts. Off by default.
+    pub balance: bool,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self { replicas: None, repair_after: Some(Duration::from_secs(600)), balance: false }
+    }
+}
+
+/// A change of some fields of the [`Policy`]. The others keep their values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[must_use = "pass it to `Cluster::set_policy`"]
+pub struct PolicyChange {
+    pub(super) replicas: Option<Option<usize>>,
+    pub(super) repair_after: Option<Option<Duration>>,
+    balance: Option<bool>,
+}
+
+impl PolicyChange {
+    /// Sets [`Policy::replicas`], within the limits of the planner's option of that name.
+    pub fn replicas(self, replicas: Option<usize>) -> Self {
+        Self { replicas: Some(replicas), ..self }
+    }
+
+    /// Sets [`Policy::repair_after`], to between one second and one year.
+    pub fn repair_after(self, delay: Option<Duration>) -> Self {
+        Self { repair_after: Some(delay), ..self }
+    }
+
+    /// Sets [`Policy::balance`].
+    pub fn balance(self, balance: bool) -> Self {
+        Self { balance: Some(balance), ..self }
+    }
+
+    pub(super) fn applied_to(self, policy: Policy) -> Policy {
+        Policy {
+            replicas: self.replicas.unwrap_or(policy.replicas),
+            repair_after: self.repair_after.unwrap_or(policy.repair_after),
+            balance: self.balance.unwrap_or(policy.balance),
+        }
+    }
+}
+
+/// The two sides of the catalog's lock. Holders of one kind share it, and exclude the other kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LockKind {
+    /// A cluster backup.
+    Backup,
+    /// An application's operation across groups.
+    Operation,
+}
+
+/// A holder of the catalog's lock, or a caller that waits for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LockInfo {
+    /// Its side.
+    pub kind: LockKind,
+    /// Its description of itself.
+    pub holder: String,
+    /// Its host.
+    pub host: HostId,
+    /// Whether it holds the lock.
+    pub granted: bool,
+    pub(super) token: u64,
+    /// The entry that last renewed it.
+    pub(super) renewed: Index,
+}
+
+/// All of the catalog except the records of its groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The cluster's and the catalog's identity.
+    pub record: ClusterRecord,
+    /// The policy.
+    pub policy: Policy,
+    /// The hosts, including retired ones.
+    pub hosts: BTreeMap<HostId, HostRecord>,
+    /// No lower group ID will be allocated.
+    pub next_id: GroupId,
+    /// The number of live groups.
+    pub groups: u64,
+    /// The number of creations, splits and deletions that have not finished.
+    pub unfinished: u64,
+    /// The holders of the lock, then those that wait for it.
+    pub locks: Vec<LockInfo>,
+    /// How often the lock was granted to an [operation](LockKind::Operation).
+    pub operations: u64,
+    /// How often a change may have made a replica obsolete.
+    pub(super) retractions: u64,
+}
+
+impl Summary {
+    /// The hosts that are being decommissioned.
+    pub fn leaving(&self) -> BTreeSet<HostId> {
+        leaving(&self.hosts)
+    }
+}
+
+pub(super) fn leaving(hosts: &BTreeMap<HostId, HostRecord>) -> BTreeSet<HostId> {
+    hosts.iter().filter(|(_, host)| host.state == HostState::Leaving).map(|(id, _)| *id).collect()
+}
+
+/// One page of the catalog's groups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupPage {
+    /// At most 8,192 groups, sorted.
+    pub groups: Vec<(GroupId, GroupRecord)>,
+    /// The group after which the next page starts, or `None` on the last page.
+    pub next: Option<GroupId>,
+}
+
+/// All of the catalog. It is read in pages, so it may include some of the changes that were made meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Contents {
+    /// The hosts, the policy and the counts.
+    pub summary: Summary,
+    /// All groups, including deleted ones.
+    pub groups: BTreeMap<GroupId, GroupRecord>,
+}

@@ -1,0 +1,71 @@
+//! Records a split in the catalog: its intent before, and its outcome after.
+
+use super::forward::split_group;
+use super::propose::UnknownOnDrop;
+use super::protocol::SplitRequest;
+use crate::catalog::{Command, GroupRecord, GroupState, Intent};
+use crate::{ClusterError, Node};
+use longboat_engine::Reply;
+use longboat_engine::config::FIRST_EPOCH;
+use longboat_raft::{GroupId, History, Time};
+use longboat_rsm::lineage::LINEAGE_LEVEL;
+use longboat_rsm::{Pending, RequestError, SplitDone, SplitError};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Like [`split_group`], but the catalog decides the child's ID if the cluster has one.
+///
+/// # Errors
+/// As [`split_group`].
+pub fn split_recorded(
+    node: &Arc<Node>,
+    (parent, child): (GroupId, GroupId),
+    (machine_type, argument): (&str, &[u8]),
+    timeout: Duration,
+) -> Result<Pending<SplitDone>, RequestError> {
+    if node.host().finalized_level() < LINEAGE_LEVEL {
+        return split_group(node.rpc(), (parent, child), (machine_type, argument), timeout);
+    }
+    let (request, deadline) = (SplitRequest::new(parent, child, machine_type, argument)?, node.rpc().after(timeout));
+    let (pending, reply) = Reply::new(deadline);
+    let (mut outcome, caller) = (UnknownOnDrop(reply), Arc::clone(node));
+    node.spawn(async move {
+        let result = run(&caller, &request, deadline).await;
+        outcome.0.resolve(result);
+    });
+    Ok(pending)
+}
+
+async fn run(node: &Arc<Node>, request: &SplitRequest, deadline: Time) -> Result<SplitDone, RequestError> {
+    let (rpc, parent, child) = (node.rpc(), request.parent, request.child);
+    let arguments = (request.machine_type.as_str(), &request.argument[..]);
+    let split = async { split_group(rpc, (parent, child), arguments, rpc.until(deadline))?.await };
+    let Some(catalog) = node.catalog_among(node.hosts(), rpc.until(deadline) / 8).await.map_err(refusal)? else {
+        return split.await;
+    };
+    let (history, token, timeout) = (History::from(FIRST_EPOCH), node.token(), rpc.until(deadline));
+    let mut record = GroupRecord::new(GroupState::Splitting, Some(request.machine_type.clone()), history);
+    record.parent = Some(parent);
+    let intent = Intent::Split { token: Some(token), timeout };
+    if let Some(existing) = catalog.begin(child, record, intent, timeout / 2).await.map_err(refusal)? {
+        let host = existing.hosts.first().copied().unwrap_or(rpc.id());
+        return Err(RequestError::SplitRefused(SplitError::ChildExists { child, host }));
+    }
+    let result = split.await;
+    match &result {
+        Ok(_) => catalog.finish(Command::Created(child, history.0)).await,
+        Err(error) if error.may_have_applied() => {}
+        Err(_) => catalog.finish(Command::SplitRefused(child, token)).await,
+    }
+    result
+}
+
+fn refusal(error: ClusterError) -> RequestError {
+    match error {
+        ClusterError::Closed => RequestError::Stopped,
+        ClusterError::CatalogUnavailable { reason } => {
+            RequestError::SplitRefused(SplitError::CatalogUnavailable(reason))
+        }
+        error => RequestError::SplitRefused(SplitError::CatalogUnavailable(error.to_string())),
+    }
+}
