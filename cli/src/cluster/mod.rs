@@ -2,10 +2,12 @@
 //!
 //! Each subcommand has a file with its arguments and a `run` method, and a line in the list below.
 
+mod cleanup;
 mod debug_bundle;
 mod groups;
 pub(crate) mod health;
 pub(crate) mod hosts;
+mod init;
 mod session;
 
 use crate::Outcome;
@@ -34,6 +36,8 @@ macro_rules! subcommands {
 }
 
 subcommands! {
+    /// List the replicas that no longer belong to the cluster, or delete their data; fail if any remain.
+    Cleanup(cleanup::Cleanup),
     /// Collect the status, metrics and settings of all hosts in one archive, without keys or user data.
     DebugBundle(debug_bundle::DebugBundle),
     /// List the groups of the cluster, with their leaders and members.
@@ -42,6 +46,8 @@ subcommands! {
     Health(health::Health),
     /// List the hosts of the cluster.
     Hosts(hosts::Hosts),
+    /// Create the catalog, and record the existing groups in it. Repeating this is harmless.
+    Init(init::Init),
 }
 
 #[derive(Debug, Args)]

@@ -2,6 +2,7 @@
 //!
 //! To add one, write a function that takes the host, its own arguments and the reply, and name it in [`execute`].
 
+mod catalog;
 mod failure;
 mod progress;
 mod view;
@@ -24,10 +25,12 @@ struct NoArgs {}
 pub(super) fn execute(host: &NodeHost, name: &str, line: &[u8], reply: &mut Reply) -> Result<Value, Failure> {
     let call = Call { host, line, reply };
     match name {
+        "cleanup" => call.run(catalog::cleanup),
         "debug_bundle" => call.run(view::debug_bundle),
         "groups" => call.run(view::groups),
         "health" => call.run(view::health),
         "hosts" => call.run(view::hosts),
+        "init" => call.run(catalog::init),
         _ => Err(Failure::invalid(format_args!("this host has no cluster request {name:?}"))),
     }
 }

@@ -1,0 +1,45 @@
+//! `longboat cluster cleanup`.
+
+use super::Session;
+use crate::Outcome;
+use crate::text::{cell, items};
+use serde_json::{Value, json};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Cleanup {
+    /// Delete their data, which cannot be undone. Without this flag they are only listed.
+    #[arg(long)]
+    yes: bool,
+}
+
+impl Cleanup {
+    pub(super) fn run(self, host: &Session) -> Outcome<bool> {
+        let report = host.request("cleanup", json!({ "remove": self.yes }))?;
+        let [remaining, removed, unreachable] =
+            ["remaining", "removed", "unreachable"].map(|name| items(&report[name]));
+        let row = |stray: &Value, data: &str| {
+            let [host, group, replica, epoch, reason] =
+                ["host", "group", "replica", "epoch", "reason"].map(|name| cell(&stray[name]));
+            [host, group, replica, epoch, reason, data.to_owned()]
+        };
+        let mut rows = Vec::from_iter(removed.iter().map(|stray| row(stray, "deleted")));
+        rows.extend(remaining.iter().map(|stray| row(stray, "kept")));
+        host.print(&report, |out| {
+            match rows.is_empty() {
+                true => out.line("no stray replicas")?,
+                false => out.table(["HOST", "GROUP", "REPLICA", "EPOCH", "REASON", "DATA"], &rows)?,
+            }
+            for host in unreachable {
+                out.line(format!("host {} did not answer, and may have some", cell(host)))?;
+            }
+            match (remaining.is_empty(), self.yes) {
+                (true, _) => Ok(()),
+                (false, false) => out.line("repeat this with --yes to delete their data"),
+                (false, true) => {
+                    out.line("a clash is kept, and so is a superseded replica while its group has no leader")
+                }
+            }
+        })?;
+        Ok(remaining.is_empty() && unreachable.is_empty())
+    }
+}
